@@ -32,7 +32,6 @@ mod backend_usage;
 mod client_limits;
 mod client_socket;
 pub mod config;
-#[allow(missing_docs, reason = "`simulated` exports some of it")]
 mod connect;
 mod connected_proxies;
 pub mod disk_full;
@@ -52,7 +51,6 @@ mod proxies;
 pub mod restore;
 mod schedule;
 pub mod serve;
-#[allow(missing_docs, reason = "`simulated` exports some of it")]
 mod session;
 mod socket;
 #[cfg(test)]

@@ -53,12 +53,10 @@ mod data_dir;
 mod forwarding;
 mod in_flight;
 mod log;
-#[allow(missing_docs, reason = "`simulated` exports some of it")]
 mod membership;
 #[cfg(test)]
 mod modules_test;
 mod open;
-#[allow(missing_docs, reason = "`simulated` exports some of it")]
 mod raft;
 mod replica;
 mod rocksdb;
@@ -67,9 +65,7 @@ mod state;
 mod status;
 mod store;
 mod system;
-#[allow(missing_docs, reason = "`simulated` exports some of it")]
 mod tasks;
-#[allow(missing_docs, reason = "`simulated` exports some of it")]
 mod transport;
 
 pub use api::*;

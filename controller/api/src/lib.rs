@@ -11,6 +11,7 @@
 //! 1. JSON shapes are those of Plane 0.5.6 where Plane has them; fields that are ours alone are optional on input.
 //! 2. Unknown fields are ignored.
 //! 3. Every string from outside has a named bound in [`limits`] and a check that names the field.
+#![warn(missing_docs)]
 
 pub mod access_tokens;
 pub mod credentials;

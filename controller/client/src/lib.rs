@@ -7,6 +7,7 @@
 //! Any live controller is enough: the client finds the leader, and retries what is safe to retry.
 //!
 //! A program that works only while it holds a key:
+#![warn(missing_docs)]
 #![doc = concat!("```no_run\n", include_str!("../examples/lock.rs"), "```")]
 //! A program that connects to the backend of a key:
 #![doc = concat!("```no_run\n", include_str!("../examples/connect.rs"), "```")]

@@ -19,8 +19,6 @@
 //! 3. A header that contradicts the rows is refused.
 //! 4. A program that is too old for a backup says so. One that lacks a table is complete.
 
-#![allow(missing_docs, reason = "a comment says only what the name does not")]
-
 mod inspect;
 mod reader;
 mod writer;

@@ -109,8 +109,6 @@
 //! (under which keys), then [`apply`]. The state is a set of ordered tables behind the trait [`kv::ReadState`]:
 //! RocksDB in `raft-store`, a `BTreeMap` in tests.
 
-#![allow(missing_docs, reason = "a comment says only what the name does not")]
-
 pub mod apply;
 pub mod checksums;
 pub mod clock;

@@ -3,8 +3,6 @@
 //! The order of their variants and fields is part of the log's format; a test in `holdfast-core` compares the bytes. They are
 //! also part of the JSON of the HTTP API and of the drone socket (`holdfast-api`), whose shapes are those of Plane 0.5.6.
 
-#![allow(missing_docs, reason = "a comment says only what the name does not")]
-
 mod access;
 pub mod address;
 pub mod backend;

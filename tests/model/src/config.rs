@@ -119,10 +119,6 @@ impl Limits {
 
 /// One step of one process, of a pair of processes, of an operator or of fate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[expect(
-    missing_docs,
-    reason = "the fields name the addresses and ids that the variant's sentence speaks of"
-)]
 pub enum Step {
     /// The coordinator of an init dies and starts again from its disk.
     Crash(Slot),

@@ -23,7 +23,6 @@
 //!
 //! `docs/testing.md` says how to run it, what it covers and what it does not.
 
-#![allow(missing_docs, reason = "a comment says only what the name does not")]
 #![allow(clippy::expect_used, reason = "a simulation that cannot go on has found something")]
 #![allow(clippy::cast_possible_truncation, reason = "simulated times and counts are small")]
 

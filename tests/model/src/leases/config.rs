@@ -69,7 +69,6 @@ pub enum Way {
 
 /// One step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-#[expect(missing_docs, reason = "the fields name what the variant's sentence speaks of")]
 pub enum Step {
     /// A third of a lease passes, and what is overdue ends.
     Tick,
