@@ -6,12 +6,17 @@ use std::io::Write;
 /// Exit code of the program where it cannot make hosts.
 const SKIPPED: i32 = 77;
 
-/// The run itself fails if a key had two holders, an answer cannot be explained, or something did not recover.
+/// The run itself fails if a key had two holders, an answer cannot be explained, or something did not recover. It needs no
+/// container engine.
 #[test]
 fn a_minute_of_faults_leaves_every_answer_explained() {
     let dir = tempfile::Builder::new().prefix("torture-").tempdir_in(target_tmp()).unwrap();
     let mut torture = command(&binary("torture"), None);
-    let output = torture.args(["--minutes", "1", "--dir"]).arg(dir.path()).output().unwrap();
+    let output = torture
+        .args(["--minutes", "1", "--without", "engine_restart", "--dir"])
+        .arg(dir.path())
+        .output()
+        .unwrap();
     let said =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     if output.status.code() == Some(SKIPPED) {

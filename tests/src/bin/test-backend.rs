@@ -3,7 +3,7 @@
 //!
 //! | variable | meaning |
 //! | --- | --- |
-//! | `PORT`, `SESSION_BACKEND_…` | set by the drone |
+//! | `HOST`, `PORT`, `SESSION_BACKEND_…` | set by the drone |
 //! | `JOURNAL` | file of the journal |
 //! | `LOCKDIR`, `LOCK_NAME` | directory and name of the file that it locks while it runs |
 //! | `START_DELAY_MS` | time before it listens |
@@ -213,7 +213,8 @@ fn main() {
     }
     sleep(env_ms("START_DELAY_MS").unwrap_or_default());
     let port: u16 = env("PORT").parse().expect("PORT");
-    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, port)).expect("listening on PORT");
+    let host = env("HOST").parse().unwrap_or(Ipv4Addr::LOCALHOST);
+    let listener = TcpListener::bind((host, port)).expect("listening on PORT");
     for stream in listener.incoming().flatten() {
         let life = Arc::clone(&life);
         // Fails only if the caller has gone.

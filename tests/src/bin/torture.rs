@@ -2,8 +2,8 @@
 //! `holdfast_tests::torture`.
 //!
 //! ```text
-//! torture [--minutes 60] [--seed N] [--schedule FILE] [--dir DIR]    make faults; exit code 1 if anything is wrong
-//! torture --judge HISTORY                                            judge the history of an earlier run again
+//! torture [--minutes 60] [--seed N] [--schedule FILE] [--without FAULT]… [--dir DIR]    exit code 1 if anything is wrong
+//! torture --judge HISTORY    judge the history of an earlier run again
 //! ```
 //!
 //! Everything happens in network namespaces and a mount namespace of this command. They end with it; what a killed one leaves
@@ -34,8 +34,13 @@ enum Task {
 }
 
 fn task() -> Result<Task, Box<dyn Error>> {
-    let mut options =
-        Options { minutes: 60.0, seed: rand::random::<u32>().into(), schedule: None, dir: PathBuf::new() };
+    let mut options = Options {
+        minutes: 60.0,
+        seed: rand::random::<u32>().into(),
+        schedule: None,
+        without: Vec::new(),
+        dir: PathBuf::new(),
+    };
     let mut arguments = std::env::args().skip(1);
     while let Some(flag) = arguments.next() {
         let value = arguments.next().ok_or_else(|| format!("{flag} needs a value"))?;
@@ -45,12 +50,14 @@ fn task() -> Result<Task, Box<dyn Error>> {
             "--schedule" => {
                 options.schedule = Some(serde_json::from_slice::<Vec<Planned>>(&std::fs::read(value)?)?)
             }
+            "--without" => options.without.push(serde_json::from_value(value.into())?),
             "--dir" => options.dir = value.into(),
             "--judge" => return Ok(Task::Judge(value.into())),
             _ => {
-                return Err(
-                    format!("unknown flag {flag}; known: --minutes --seed --schedule --dir --judge").into()
-                );
+                return Err(format!(
+                    "unknown flag {flag}; known: --minutes --seed --schedule --without --dir --judge"
+                )
+                .into());
             }
         }
     }

@@ -58,7 +58,7 @@ impl Books {
 #[derive(Debug)]
 pub struct Resource {
     addr: SocketAddr,
-    listener: Arc<TcpListener>,
+    listeners: Vec<Arc<TcpListener>>,
     books: Arc<Mutex<Books>>,
     stop: Arc<AtomicBool>,
 }
@@ -66,9 +66,11 @@ pub struct Resource {
 impl Drop for Resource {
     fn drop(&mut self) {
         self.stop.store(true, Ordering::Relaxed);
-        // Wakes the thread that accepts, whatever network namespace the listener is in.
-        // SAFETY: the descriptor is open while `self` lives.
-        unsafe { libc::shutdown(self.listener.as_raw_fd(), libc::SHUT_RDWR) };
+        for listener in &self.listeners {
+            // Wakes the thread that accepts, whatever network namespace the listener is in.
+            // SAFETY: the descriptor is open while `self` lives.
+            unsafe { libc::shutdown(listener.as_raw_fd(), libc::SHUT_RDWR) };
+        }
     }
 }
 
@@ -97,10 +99,16 @@ impl Resource {
     /// On a listener, which may be in another network namespace.
     pub fn on(listener: TcpListener) -> Self {
         let addr = listener.local_addr().expect("its address");
+        let mut resource = Self { addr, listeners: Vec::new(), books: Arc::default(), stop: Arc::default() };
+        resource.serve_on(listener);
+        resource
+    }
+
+    /// Takes writes on a further listener.
+    pub fn serve_on(&mut self, listener: TcpListener) {
         let listener = Arc::new(listener);
-        let books: Arc<Mutex<Books>> = Arc::default();
-        let stop: Arc<AtomicBool> = Arc::default();
-        let (shared, stopped, accepting) = (Arc::clone(&books), Arc::clone(&stop), Arc::clone(&listener));
+        let (shared, stopped, accepting) =
+            (Arc::clone(&self.books), Arc::clone(&self.stop), Arc::clone(&listener));
         spawn(move || {
             for stream in accepting.incoming() {
                 if stopped.load(Ordering::Relaxed) {
@@ -112,7 +120,7 @@ impl Resource {
                 spawn(move || serve(&stream, &books).ok());
             }
         });
-        Self { addr, listener, books, stop }
+        self.listeners.push(listener);
     }
 
     /// Where it listens.

@@ -35,6 +35,14 @@ fn make_namespace(name: &str) -> Result<Namespace, String> {
     Namespace::open(name).map_err(|error| format!("opening the namespace {name}: {error}"))
 }
 
+fn listen_in(namespace: Namespace, addr: (Ipv4Addr, u16)) -> TcpListener {
+    let listening = std::thread::spawn(move || {
+        namespace.enter()?;
+        TcpListener::bind(addr)
+    });
+    listening.join().expect("no panic").expect("a listener in a namespace")
+}
+
 /// A network namespace for each host, and the switch between them. Removed when dropped, with every process in it.
 #[derive(Debug)]
 pub struct Network {
@@ -161,11 +169,12 @@ impl Network {
     /// A listener that every host reaches, whatever lines between hosts are cut.
     pub fn listener(&self) -> TcpListener {
         let namespace = self.namespaces.0.last().cloned().expect("a network that was made");
-        let listening = std::thread::spawn(move || {
-            namespace.enter()?;
-            TcpListener::bind((LISTENER, 0))
-        });
-        listening.join().expect("no panic").expect("a listener that every host reaches")
+        listen_in(namespace, (LISTENER, 0))
+    }
+
+    /// A listener on a host.
+    pub fn listener_at(&self, at: usize, port: u16) -> TcpListener {
+        listen_in(self.namespace(at), (self.addr(at), port))
     }
 
     /// Replaces all faults of lines by these.

@@ -28,6 +28,8 @@ const PAUSE_MS_MAX: u64 = 160;
 const WAITS_MS: [u64; 3] = [0, 200, 1_500];
 /// How long a backend lives that nothing ends, in milliseconds.
 const LIVES_MS: std::ops::Range<u64> = 2_000..45_000;
+/// The share of real backends that are containers. They compete with processes for the same keys.
+const CONTAINER_SHARE: f64 = 0.4;
 
 /// A key's name, and its namespace.
 struct Key {
@@ -116,7 +118,12 @@ impl Client<'_> {
 
     fn spawn_config(&self, key: &Key, offered: &str, random: &mut StdRng) -> Value {
         let mut config = match key.is_real() {
-            true => self.site.test_backend(&key.name, random.random_range(LIVES_MS), random.random_bool(0.3)),
+            true => {
+                let env =
+                    self.site.backend_env(&key.name, random.random_range(LIVES_MS), random.random_bool(0.3));
+                let in_container = self.site.engine.is_some() && random.random_bool(CONTAINER_SHARE);
+                if in_container { self.site.container(env) } else { self.site.process(env) }
+            }
             false => json!({"cluster": CLUSTER, "pool": SIM_POOL, "executable": {"command": ["true"]}}),
         };
         config["id"] = json!(offered);

@@ -7,8 +7,6 @@ use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
-/// Size of each, in MiB: several times what a controller keeps in an hour.
-const SIZE_MIB: u32 = 768;
 /// Bytes that stay free on a full disk.
 const LEFT_BYTES: u64 = 64 << 10;
 
@@ -20,9 +18,9 @@ pub(super) struct Disk {
 
 impl Disk {
     /// Mounts one at `path`, which is made.
-    pub(super) fn mount(path: &Path) -> io::Result<Self> {
+    pub(super) fn mount(path: &Path, size_mib: u32) -> io::Result<Self> {
         create_dir_all(path)?;
-        let options = format!("size={SIZE_MIB}m");
+        let options = format!("size={size_mib}m");
         mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))?;
         Ok(Self { path: path.to_owned() })
     }

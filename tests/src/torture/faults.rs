@@ -1,7 +1,7 @@
 //! Making one fault, healing it, and waiting until what was hit works again.
 
 use super::schedule::{Fault, Planned};
-use super::site::{Node, Site, UPGRADED_DRONE};
+use super::site::{ENGINE_DRONE, Node, Site, UPGRADED_DRONE};
 use crate::checker::history::boot_us;
 use crate::harness::binary;
 use crate::hosts::{Host, Line, Lines};
@@ -66,6 +66,7 @@ impl Site {
             Fault::RollingRestart => self.restart_all(lasts, &mut target).await,
             Fault::MemberReplacement => self.replace_member(planned.choice, &mut target).await,
             Fault::DroneUpgrade => self.upgrade_drone(planned.choice, lasts, &mut target).await,
+            Fault::EngineRestart => self.restart_engine(planned.choice, lasts, &mut target).await,
         };
         let recovered_us = boot_us();
         let (healed_us, problem) = match done {
@@ -243,6 +244,26 @@ impl Site {
         host.wipe();
         host.process.start();
         Ok(boot_us())
+    }
+
+    async fn restart_engine(&self, choice: u64, lasts: Duration, target: &mut String) -> Result<u64, String> {
+        let mut engine = self.engine.as_ref().ok_or("a site without an engine")?.lock().await;
+        let (is_killed, live_restore) = (choice & 1 == 0, choice & 2 == 0);
+        *target = format!(
+            "{} by {}",
+            self.drones[ENGINE_DRONE].name,
+            if is_killed { "SIGKILL" } else { "SIGTERM" }
+        );
+        if is_killed {
+            engine.dockerd.kill9();
+        } else {
+            engine.terminate().await;
+        }
+        sleep(lasts).await;
+        engine.run(live_restore).map_err(|error| format!("starting the engine: {error}"))?;
+        let healed_us = boot_us();
+        self.wait_container().await?;
+        Ok(healed_us)
     }
 
     async fn upgrade_drone(&self, choice: u64, pause: Duration, target: &mut String) -> Result<u64, String> {

@@ -100,16 +100,17 @@ impl Seen<'_> {
     }
 
     /// What this run has seen too little of.
-    pub(super) fn missing(&self, judged: &Judged, bars: Bars) -> Vec<String> {
+    pub(super) fn missing(&self, judged: &Judged, bars: Bars, without: &[Fault]) -> Vec<String> {
         let count =
             |fault| self.made.iter().filter(|made| made.fault == fault && made.problem.is_none()).count();
-        let faults = Fault::ALL.map(|fault| (fault.label(), count(fault), bars.faults));
+        let faults = Fault::ALL.into_iter().filter(|fault| !without.contains(fault));
+        let faults = faults.map(|fault| (fault.label(), count(fault), bars.faults));
         let others = [
             ("answered requests", self.answered(), bars.operations),
             ("expiries", judged.expiries, bars.expiries),
             ("take-overs", judged.takeovers, bars.takeovers),
         ];
-        let too_few = faults.into_iter().chain(others).filter(|(_, seen, least)| seen < least);
+        let too_few = faults.chain(others).filter(|(_, seen, least)| seen < least);
         too_few.map(|(what, seen, least)| format!("too few to count: {what}: {seen} of {least}")).collect()
     }
 

@@ -4,7 +4,7 @@ use super::clients::Client;
 use super::faults::Made;
 use super::holders::HolderDrone;
 use super::report::{Seen, judge};
-use super::schedule::{Bars, Planned, schedule};
+use super::schedule::{Bars, Fault, Planned, schedule};
 use super::site::{Site, patiently};
 use super::timeline;
 use crate::checker::history::boot_us;
@@ -38,6 +38,8 @@ pub struct Options {
     pub seed: u64,
     /// Another schedule than that of the seed.
     pub schedule: Option<Vec<Planned>>,
+    /// Kinds of faults that are left out. A run without restarts of the engine has no containers.
+    pub without: Vec<Fault>,
     /// Where everything is kept that the run leaves: an empty directory.
     pub dir: PathBuf,
 }
@@ -118,9 +120,10 @@ fn panics(dir: &Path) -> io::Result<Vec<String>> {
 
 /// Runs, writes report, timeline, history, schedule and logs into the directory, and returns whether all is well.
 pub async fn run(options: &Options) -> io::Result<bool> {
-    let dir = &options.dir;
-    fs::create_dir_all(dir)?;
-    let planned = options.schedule.clone().unwrap_or_else(|| schedule(options.seed, options.minutes));
+    fs::create_dir_all(&options.dir)?;
+    let dir = &options.dir.canonicalize()?;
+    let mut planned = options.schedule.clone().unwrap_or_else(|| schedule(options.seed, options.minutes));
+    planned.retain(|planned| !options.without.contains(&planned.fault));
     fs::write(dir.join("schedule.json"), serde_json::to_string_pretty(&planned)?)?;
     println!(
         "seed {}, {} faults in {} minutes, kept in {}",
@@ -130,7 +133,7 @@ pub async fn run(options: &Options) -> io::Result<bool> {
         dir.display()
     );
 
-    let site = Site::make(dir)?;
+    let site = Site::make(dir, planned.iter().any(|planned| planned.fault == Fault::EngineRestart))?;
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
     let (began_us, stop) = (boot_us(), Arc::new(AtomicBool::new(false)));
     let urls: Vec<String> = site.controllers.iter().map(|node| node.url.clone()).collect();
@@ -175,7 +178,7 @@ pub async fn run(options: &Options) -> io::Result<bool> {
     let judged = judge(&operations);
     problems.extend(judged.problems.iter().cloned());
     let seen = Seen { operations: &operations, made: &made, began_us, ended_us, looks };
-    problems.extend(seen.missing(&judged, Bars::of_minutes(options.minutes)));
+    problems.extend(seen.missing(&judged, Bars::of_minutes(options.minutes), &options.without));
     let report = seen.report(&judged, &problems);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     fs::write(dir.join("report.txt"), &report)?;

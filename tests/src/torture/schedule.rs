@@ -47,11 +47,13 @@ pub enum Fault {
     MemberReplacement,
     /// A drone is replaced by another program file on the same data.
     DroneUpgrade,
+    /// The container engine of a drone is killed or terminated, and started again.
+    EngineRestart,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 18] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopController,
@@ -69,6 +71,7 @@ impl Fault {
         Self::RollingRestart,
         Self::MemberReplacement,
         Self::DroneUpgrade,
+        Self::EngineRestart,
     ];
 
     /// For people.
@@ -91,6 +94,7 @@ impl Fault {
             Self::RollingRestart => "rolling restart",
             Self::MemberReplacement => "member replacement",
             Self::DroneUpgrade => "drone upgrade",
+            Self::EngineRestart => "engine restart",
         }
     }
 
@@ -98,7 +102,7 @@ impl Fault {
     fn lasts_ms(self) -> std::ops::Range<u64> {
         match self {
             Self::KillController | Self::KillDrone | Self::LostDisk => 50..5_000,
-            Self::StopController | Self::StopDrone => 200..9_000,
+            Self::StopController | Self::StopDrone | Self::EngineRestart => 200..9_000,
             Self::RollingRestart | Self::MemberReplacement | Self::DroneUpgrade => 0..1_000,
             Self::Partition | Self::OneWayPartition | Self::PartialPartition => 500..9_000,
             Self::Loss | Self::Delay | Self::SlowLink | Self::DiskFull | Self::SlowSync | Self::ClockStep => {

@@ -1,17 +1,18 @@
 //! The hosts of a run, with everything on them that can be broken.
 
 use super::disks::Disk;
+use super::engine::{Engine, IMAGE};
 use crate::checker::Resource;
-use crate::checker::history::History;
+use crate::checker::history::{History, boot_us};
 use crate::harness::{Answer, binary, libfaketime};
 use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network, Watch};
 use crate::power::Shim;
 use holdfast_api::LeaseConfig;
-use holdfast_api::http::{DronePage, InitCluster};
+use holdfast_api::http::{ConnectResponse, DronePage, InitCluster};
 use nix::sys::signal::Signal;
 use reqwest::Method;
 use serde_json::{Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -25,8 +26,20 @@ const LEASE: LeaseConfig =
 pub(super) const EXPIRY_MS: u64 = 6_500;
 /// Members of the cluster. One more controller is the spare.
 const MEMBERS: usize = 3;
+/// The disk of a controller: several times what it keeps in an hour.
+const DISK_MIB: u32 = 768;
 /// Hosts of real drones.
 const DRONES: usize = 3;
+/// The drone that runs containers, in a run that has an engine.
+pub(super) const ENGINE_DRONE: usize = DRONES - 1;
+/// The pool of that drone.
+const CONTAINER_POOL: &str = "containers";
+/// The port of the resource on that drone's host. Containers reach no other host.
+const RESOURCE_PORT: u16 = 7300;
+/// The directory of the backends' journal and locks, in that of the run.
+const SHARED: &str = "backends";
+/// How long a container lives that only shows that the engine works, in milliseconds.
+const PROBE_LIVES_MS: u64 = 2_000;
 /// Hosts of clients and simulated drones.
 const CLIENTS: usize = 3;
 /// Within this time after a fault everything must work again, whatever else is broken meanwhile.
@@ -156,6 +169,8 @@ pub(super) struct Site {
     /// Those of the members and the spare.
     pub(super) controllers: Vec<Node>,
     pub(super) drones: Vec<Node>,
+    /// Locked by the fault that restarts it.
+    pub(super) engine: Option<tokio::sync::Mutex<Engine>>,
     pub(super) clients: Vec<HostThreads>,
     /// No fault hits this host.
     operator: HostThreads,
@@ -172,14 +187,14 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Makes the hosts, with logs and history in `dir`. Nothing runs on them yet.
-    pub(super) fn make(dir: &Path) -> std::io::Result<Self> {
+    /// Makes the hosts, with logs and history in `dir`. None of our programs runs on them yet.
+    pub(super) fn make(dir: &Path, has_engine: bool) -> std::io::Result<Self> {
         binary("test-backend");
         std::fs::copy(binary("holdfast-drone"), dir.join(UPGRADED_DRONE))?;
         let net = Network::make(MEMBERS + 1 + DRONES + CLIENTS + 1);
         let mut controllers = Vec::new();
         for at in 0..=MEMBERS {
-            let disk = Disk::mount(&dir.join(format!("disk-{}", at + 1)))?;
+            let disk = Disk::mount(&dir.join(format!("disk-{}", at + 1)), DISK_MIB)?;
             let shim = Shim::new(&disk.data_dir(), &dir.join(format!("disk-{}-faults", at + 1)));
             controllers.push(Node::new(Host::controller(&net, at, dir), dir, Some((disk, shim))));
         }
@@ -188,17 +203,30 @@ impl Site {
             let host = Host::drone(&net, MEMBERS + 1 + number, &format!("dr-{number}"), &urls, dir);
             Node::new(host, dir, None)
         };
-        let drones = (0..DRONES).map(drone).collect();
+        let mut drones: Vec<Node> = (0..DRONES).map(drone).collect();
+        std::fs::create_dir_all(dir.join(SHARED))?;
+        let (mut resource, mut engine) = (Resource::on(net.listener()), None);
+        if has_engine {
+            let host = drones[ENGINE_DRONE].host.get_mut();
+            let started = Engine::start(&net.namespace(host.at), dir)?;
+            host.process.set_flag("--runtime", "docker");
+            host.process.set_flag("--docker-socket", &started.socket());
+            host.process.set_flag("--mount-base", &dir.display().to_string());
+            host.process.set_flag("--pool", CONTAINER_POOL);
+            resource.serve_on(net.listener_at(host.at, RESOURCE_PORT));
+            engine = Some(tokio::sync::Mutex::new(started));
+        }
         let first_client = MEMBERS + 1 + DRONES;
         let clients = (first_client..first_client + CLIENTS).map(|at| HostThreads::start(&net, at)).collect();
         let asked = controllers.iter().map(|node| (node.url.clone(), node.client.clone())).collect();
         Ok(Self {
             controllers,
             drones,
+            engine,
             clients,
             operator: HostThreads::start(&net, first_client + CLIENTS),
-            watch: Watch::start(&dir.join("journal"), asked),
-            resource: Resource::on(net.listener()),
+            watch: Watch::start(&dir.join(SHARED).join("journal"), asked),
+            resource,
             history: Arc::new(History::create(&dir.join("history.jsonl"))?),
             net,
             lines: Mutex::default(),
@@ -210,6 +238,11 @@ impl Site {
 
     /// Starts everything and forms the cluster.
     pub(super) async fn form(&self) -> Result<(), String> {
+        if let Some(engine) = &self.engine {
+            let (engine, shared) = (engine.lock().await, self.dir.join(SHARED));
+            let import = async || engine.import_image(&shared).map_err(|error| error.to_string());
+            patiently("the engine has the image", import).await?;
+        }
         for node in &self.controllers {
             node.host.lock().await.process.start();
         }
@@ -237,7 +270,24 @@ impl Site {
         for node in &self.drones {
             self.wait_drone(node).await?;
         }
-        Ok(())
+        if self.engine.is_some() { self.wait_container().await } else { Ok(()) }
+    }
+
+    /// Waits until a new container is in the process table and has written to the resource: both checkers see containers.
+    pub(super) async fn wait_container(&self) -> Result<(), String> {
+        let key = format!("probe-{}", boot_us());
+        let config = self.container(self.backend_env(&key, PROBE_LIVES_MS, false));
+        let body = json!({"key": {"name": key}, "spawn_config": config});
+        let mut backends = BTreeSet::new();
+        patiently("a new container runs", async || {
+            let held: ConnectResponse =
+                self.command(Method::POST, "/ctrl/connect", Some(body.clone())).await?.read();
+            backends.insert(held.backend_id.clone());
+            let is_seen =
+                |id: &String| self.watch.processes.life(id).is_some() && self.resource.accepted(id) > 0;
+            if backends.iter().any(is_seen) { Ok(()) } else { Err(format!("{held:?}")) }
+        })
+        .await
     }
 
     /// Waits until some controller says that a drone can be scheduled to.
@@ -281,6 +331,13 @@ impl Site {
     pub(super) async fn mend_all(&self) {
         self.lines.lock().unwrap_or_else(PoisonError::into_inner).by_id.clear();
         self.net.heal();
+        if let Some(engine) = &self.engine {
+            let mut engine = engine.lock().await;
+            if engine.dockerd.pid().is_none() {
+                // An engine that stays down is noticed.
+                let _ = engine.run(false);
+            }
+        }
         for node in self.controllers.iter().chain(&self.drones) {
             node.set_clock("+0");
             if let Some((disk, shim)) = &node.storage {
@@ -357,14 +414,26 @@ impl Site {
         pairs.filter(|(is_hit, _)| *is_hit).map(|(_, pair)| (pair, line)).collect()
     }
 
-    /// The command that a client sends to get a key whose backend real drones run.
-    pub(super) fn test_backend(&self, key: &str, lives_ms: u64, ignores_term: bool) -> Value {
-        let path = |name: &str| self.dir.join(name).display().to_string();
-        let env = json!({
+    /// The environment of a `test-backend`.
+    pub(super) fn backend_env(&self, key: &str, lives_ms: u64, ignores_term: bool) -> Value {
+        let path = |name: &str| self.dir.join(SHARED).join(name).display().to_string();
+        json!({
             "JOURNAL": path("journal"), "LOCKDIR": path("locks"), "LOCK_NAME": key, "SITTERS": "1",
-            "RESOURCE": self.resource.addr().to_string(), "ALIVE_EVERY_MS": "500",
+            "ALIVE_EVERY_MS": "500",
             "EXIT_AFTER_MS": lives_ms.to_string(), "IGNORE_TERM": if ignores_term { "1" } else { "0" },
-        });
+        })
+    }
+
+    /// The `spawn_config` of a `test-backend` in a container.
+    pub(super) fn container(&self, mut env: Value) -> Value {
+        env["RESOURCE"] = json!(format!("{}:{RESOURCE_PORT}", self.net.addr(self.drones[ENGINE_DRONE].at)));
+        let executable = json!({"image": IMAGE, "pull_policy": "Never", "mount": SHARED, "env": env});
+        json!({"cluster": CLUSTER, "pool": CONTAINER_POOL, "executable": executable})
+    }
+
+    /// The `spawn_config` of a `test-backend` as a process.
+    pub(super) fn process(&self, mut env: Value) -> Value {
+        env["RESOURCE"] = json!(self.resource.addr());
         json!({"cluster": CLUSTER, "executable": {"command": [binary("test-backend")], "env": env}})
     }
 }

@@ -29,6 +29,7 @@ fn colour(fault: Fault) -> &'static str {
         Fault::RollingRestart => "#58d68d",
         Fault::MemberReplacement => "#1e8449",
         Fault::DroneUpgrade => "#af7ac5",
+        Fault::EngineRestart => "#935116",
     }
 }
 
@@ -84,7 +85,8 @@ pub(super) fn draw(seen: &Seen<'_>) -> String {
         *y = first_row + f64::from(number) * ROW_HEIGHT;
     }
     let bottom = first_row + float(rows.len() as u64) * ROW_HEIGHT;
-    let (width, height) = (LEFT + PLOT_WIDTH + RIGHT, bottom.max(first_row + 17.0 * 16.0) + 20.0);
+    let (width, height) =
+        (LEFT + PLOT_WIDTH + RIGHT, bottom.max(first_row + float(Fault::ALL.len() as u64) * 16.0) + 20.0);
     let mut out = format!(
         "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" font-family=\"sans-serif\" \
          font-size=\"12\">\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
