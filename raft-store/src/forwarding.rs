@@ -11,8 +11,10 @@ use crate::raft::types::LogId;
 use crate::replica::Replica;
 use crate::tasks::disk_watch::HAND_OVER_TIMEOUTS;
 use crate::transport::client::RpcError;
+use crate::transport::early_election::{Follower, witness};
+use crate::transport::leader_link::Leadership;
 use crate::transport::server::Forwarded;
-use crate::transport::wire::{ProposeRefusal, ProposedReply, ReadIndexReply, Reply, Request};
+use crate::transport::wire::{ProposeRefusal, ProposedReply, ReadIndexReply, Reply, Request, Witness};
 use bytes::Bytes;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, Proposal};
@@ -281,7 +283,11 @@ impl Forwarded for PeerRequests {
     }
 
     fn may_lead(&self) -> bool {
-        self.replica.disk.may_lead() && !self.replica.directory.checksums.is_stopped()
+        self.replica.may_lead()
+    }
+
+    async fn witness(&self, leader: Leadership) -> Option<Witness> {
+        witness(&*self.replica, leader).await
     }
 
     fn committed(&self) -> Option<LogId> {

@@ -117,9 +117,11 @@ pub mod simulated {
     pub use crate::tasks::leader_duties::{due_ends, due_sweep, due_tick};
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
     pub use crate::transport::directory::Directory;
+    pub use crate::transport::early_election::{Follower, run as elect_early, witness};
+    pub use crate::transport::leader_link::{Incoming, LeaderLink, Leadership};
     pub use crate::transport::learner_gate::LearnerGate;
     pub use crate::transport::wire::{
-        Mode, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Refusal, Versions,
+        Mode, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Refusal, Versions, Witness,
     };
 }
 

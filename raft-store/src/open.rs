@@ -27,6 +27,7 @@ use crate::system::raft_thread::RaftThread;
 use crate::tasks::{disk_watch, leader_duties, scrub};
 use crate::transport::client::RpcClients;
 use crate::transport::directory::Directory;
+use crate::transport::early_election;
 use crate::transport::network::PeerFactory;
 use crate::transport::opening::Openings;
 use crate::transport::server::PeerServer;
@@ -174,6 +175,7 @@ async fn start(
     let cancel = cancel.clone();
     tasks.spawn(async move { server.run(listener, cancel).await });
     tasks.spawn(watch_leader(replica.clone()));
+    tasks.spawn(elect_early(replica.clone()));
     tasks.spawn(duties::run(replica.clone()));
     tasks.spawn(duties::greet(replica.clone()));
     if let Some(members) = naming.founding.as_ref().and_then(initial_membership).filter(|_| is_pristine) {
@@ -268,6 +270,11 @@ fn initial_membership(founding: &Founding) -> Option<BTreeMap<u64, Member>> {
         (at as u64 + 1, Member { peer_addr: addr.clone(), identity: *identity })
     };
     (!founding.identities.is_empty()).then(|| members.map(member).collect())
+}
+
+async fn elect_early(replica: Arc<Replica>) {
+    let timeout = Duration::from_millis(replica.config.election_timeout_ms);
+    replica.life.cancel.run_until_cancelled(early_election::run(&*replica, replica.id(), timeout)).await;
 }
 
 /// Publishes the leader as this replica knows it, and notices when openraft has failed.

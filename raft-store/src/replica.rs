@@ -7,12 +7,14 @@ use crate::raft::stamper::Stamper;
 use crate::raft::types::{Proposed, Response, TypeConfig};
 use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
-use crate::state::machine::{AppliedTo, Raft};
+use crate::state::machine::{AppliedTo, Raft, StateMachine};
 use crate::system::disk_fitness::DiskFitness;
 use crate::system::lifetime::Lifetime;
 use crate::transport::client::{RpcClient, RpcClients};
 use crate::transport::directory::Directory;
-use crate::transport::wire::{ProposeRefusal, ProposedReply};
+use crate::transport::early_election::Follower;
+use crate::transport::leader_link::{LeaderLink, Leadership};
+use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request, Witness};
 use bytes::Bytes;
 use holdfast_planted::{Bug, planted};
 use openraft::async_runtime::instant::Instant as _;
@@ -212,6 +214,35 @@ impl Replica {
                 tracing::warn!(%error, "the state was not made durable; the log will replay it")
             }
             Err(error) => tracing::warn!(%error, "closing the databases failed"),
+        }
+    }
+}
+
+impl Follower for Replica {
+    type Config = TypeConfig;
+    type Machine = StateMachine;
+
+    fn raft(&self) -> &Raft {
+        &self.raft
+    }
+
+    fn link(&self) -> &LeaderLink {
+        &self.directory.leader
+    }
+
+    fn may_lead(&self) -> bool {
+        self.disk.may_lead() && self.stopped().is_none()
+    }
+
+    async fn is_refused_by(&self, member: u64, within: Duration) -> bool {
+        let Some(client) = self.client(member) else { return false };
+        tokio::time::timeout(within, client.is_refused()).await.unwrap_or(false)
+    }
+
+    async fn ask_witness(&self, member: u64, leader: Leadership, within: Duration) -> Option<Witness> {
+        match self.client(member)?.request(&Request::LeaderGone(leader), within).await {
+            Ok(Reply::LeaderGone(witness)) => witness,
+            _ => None,
         }
     }
 }

@@ -15,9 +15,11 @@ use holdfast_core::codec::{decode, encode};
 use holdfast_tls::PeerTls;
 use std::collections::HashMap;
 use std::future::Future;
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
+use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -191,6 +193,15 @@ impl RpcClient {
                 Err(RpcError::NoAnswer(format!("nothing came within {} ms", timeout.as_millis())))
             }
         }
+    }
+
+    /// Whether the connection is closed and the peer's host refuses a new one: no process listens there, or a firewall says so.
+    pub async fn is_refused(&self) -> bool {
+        if self.live.lock().await.as_ref().is_some_and(|live| !live.closed.load(Ordering::Acquire)) {
+            return false;
+        }
+        let connected = TcpStream::connect(&self.node.peer_addr).await;
+        connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
     async fn live(&self) -> Result<Arc<Live>, String> {

@@ -2,6 +2,7 @@
 
 use super::certificates;
 use super::hello::{KnownSender, judge, lacks_level};
+use super::leader_link::{LeaderLink, Leadership};
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
 use crate::checksums::known::Checksums;
 use crate::membership::address::MemberAddrs;
@@ -71,8 +72,8 @@ pub struct Directory {
     knows_members: watch::Sender<bool>,
     /// HTTP URL and versions of each member, as it has told them last.
     introduced: Mutex<BTreeMap<u64, (String, Versions)>>,
-    /// Term and id of the newest leader that sent anything.
-    leader: Mutex<Option<(u64, u64)>>,
+    /// The newest leader that sent anything, and whether it is still connected.
+    pub leader: LeaderLink,
     /// The newest start of each disk that was seen.
     seen: watch::Sender<BTreeMap<DiskIdentity, Start>>,
     /// Why the last hello in the name of each id was refused.
@@ -108,7 +109,7 @@ impl Directory {
             told_addrs: Mutex::default(),
             knows_members: watch::Sender::new(false),
             introduced,
-            leader: Mutex::default(),
+            leader: LeaderLink::default(),
             seen: watch::Sender::default(),
             refused: Mutex::default(),
             contacts: Mutex::default(),
@@ -432,14 +433,15 @@ impl Directory {
 
     /// Records a message of a leader.
     pub fn heard_leader(&self, term: u64, id: u64) {
-        let mut leader = locked(&self.leader);
-        *leader = (*leader).max(Some((term, id)));
+        self.leader.heard(Leadership { term, id });
     }
 
     /// The leader of a later term than `term`, if one has sent anything.
     pub fn leader_after(&self, term: u64) -> Option<u64> {
-        let leader = *locked(&self.leader);
-        leader.filter(|(heard, id)| *heard > term && *id != self.me.id).map(|(_, id)| id)
+        self.leader
+            .newest()
+            .filter(|leader| leader.term > term && leader.id != self.me.id)
+            .map(|leader| leader.id)
     }
 
     /// Notified when the connection that appends to a member must send the commit index at once. Call it for members

@@ -18,9 +18,11 @@ pub mod contradiction;
 #[cfg(test)]
 mod contradiction_test;
 pub mod directory;
+pub mod early_election;
 mod empty_append_delay;
 pub mod frames;
 pub mod hello;
+pub mod leader_link;
 pub mod learner_gate;
 pub mod network;
 pub mod opening;

@@ -3,10 +3,11 @@
 use super::contradiction::{contradicts, snapshot_contradicts};
 use super::directory::Directory;
 use super::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply};
+use super::leader_link::Leadership;
 use super::opening::Openings;
 use super::wire::{
     Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Reply,
-    Request, StreamReply,
+    Request, StreamReply, Witness,
 };
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::membership::naming::Naming;
@@ -66,6 +67,9 @@ pub trait Forwarded: Send + Sync + 'static {
 
     /// Whether this replica would be a good leader.
     fn may_lead(&self) -> bool;
+
+    /// Says whether this replica has evidence that the process of that leader has ended.
+    fn witness(&self, leader: Leadership) -> impl Future<Output = Option<Witness>> + Send;
 
     /// The last entry that this replica knows to be committed.
     fn committed(&self) -> Option<LogId>;
@@ -162,6 +166,7 @@ impl<F: Forwarded> PeerServer<F> {
                 return Err(io::Error::other(refusal));
             }
         }
+        let _open = directory.leader.opened(hello.from);
         let certificate = frames.get_ref().certificate().cloned();
         let served = async {
             match hello.mode {
@@ -284,6 +289,7 @@ impl<F: Forwarded> PeerServer<F> {
                 Reply::MembersChanged(self.forwarded.change_members_here(change).await)
             }
             Request::MayLead => Reply::MayLead(self.forwarded.may_lead()),
+            Request::LeaderGone(leader) => Reply::LeaderGone(self.forwarded.witness(leader).await),
             Request::Checksums { from, published } => {
                 Reply::Checksums(self.directory.checksums.exchange(from, published))
             }

@@ -10,6 +10,7 @@
 //!   the level. So does one of whose parts gets a field or a variant, such as [`MemberError`]. What only entries of a later
 //!   format level can cause, such as a new refusal, needs no new protocol.
 
+use super::leader_link::Leadership;
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::membership::naming::{DiskIdentity, Naming, Starts};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry, encode_entry};
@@ -205,6 +206,8 @@ pub enum Request {
     RaiseFormatLevel {
         level: u32,
     },
+    /// Asks whether the receiver has evidence of its own that the process of this leader has ended.
+    LeaderGone(Leadership),
     /// Asks for the version of the program. In protocol 2.
     #[cfg(feature = "next-format")]
     Program,
@@ -224,7 +227,8 @@ impl Request {
             | Self::MayLead
             | Self::Checksums { .. }
             | Self::AcceptChecksum { .. }
-            | Self::RaiseFormatLevel { .. } => 1,
+            | Self::RaiseFormatLevel { .. }
+            | Self::LeaderGone(_) => 1,
             #[cfg(feature = "next-format")]
             Self::Program => 2,
         }
@@ -252,8 +256,17 @@ pub enum Reply {
     ChecksumAccepted(Result<bool, MemberError>),
     /// Whether the level was lower before.
     FormatLevelRaised(Result<bool, MemberError>),
+    /// None if the peer has no such evidence.
+    LeaderGone(Option<Witness>),
     #[cfg(feature = "next-format")]
     Program(String),
+}
+
+/// What a follower that has seen its leader end says of itself.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Witness {
+    pub last_log_id: Option<WireLogId>,
+    pub may_lead: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

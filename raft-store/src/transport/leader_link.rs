@@ -1,0 +1,157 @@
+//! What the connections from its leader show a follower. [`super::early_election`] acts on it.
+
+use std::collections::BTreeMap;
+use tokio::sync::watch;
+
+/// A member as the leader of one term. A later one is larger.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, bincode::Encode, bincode::Decode)]
+pub struct Leadership {
+    pub term: u64,
+    pub id: u64,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Link {
+    /// A connection from the leader is open, or was opened since the last one was closed.
+    Open,
+    /// The last connection from the leader was closed.
+    Closed,
+    /// After that its host has refused a connection.
+    Refused,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The number of open connections from each member that has any.
+    open: BTreeMap<u64, usize>,
+    /// The newest leader that has sent anything.
+    leader: Option<(Leadership, Link)>,
+}
+
+impl Known {
+    /// Sets the link if member `id` is the leader. Returns whether that changed anything.
+    fn set(&mut self, id: u64, to: Link) -> bool {
+        match &mut self.leader {
+            Some((leader, link)) if leader.id == id => std::mem::replace(link, to) != to,
+            _ => false,
+        }
+    }
+}
+
+/// Follows the newest leader, and whether it is connected to this member.
+#[derive(Default)]
+pub struct LeaderLink(watch::Sender<Known>);
+
+/// An accepted connection from a member. It counts as open until this is dropped.
+pub struct Incoming {
+    from: u64,
+    known: watch::Sender<Known>,
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.known.send_if_modified(|known| match known.open.get_mut(&self.from) {
+            Some(count) if *count > 1 => {
+                *count -= 1;
+                false
+            }
+            _ => {
+                known.open.remove(&self.from);
+                known.set(self.from, Link::Closed)
+            }
+        });
+    }
+}
+
+impl LeaderLink {
+    /// Records a connection from a member, which voids all evidence that this member is gone.
+    pub fn opened(&self, from: u64) -> Incoming {
+        self.0.send_if_modified(|known| {
+            *known.open.entry(from).or_default() += 1;
+            known.set(from, Link::Open)
+        });
+        Incoming { from, known: self.0.clone() }
+    }
+
+    /// Records a message of a leader.
+    pub fn heard(&self, leader: Leadership) {
+        self.0.send_if_modified(|known| {
+            let is_newer = known.leader.is_none_or(|(newest, _)| newest < leader);
+            if is_newer {
+                known.leader = Some((leader, Link::Open));
+            }
+            is_newer
+        });
+    }
+
+    /// Records that the leader's host has refused a connection. It counts only while no connection from the leader is open.
+    pub fn refused(&self, leader: Leadership) {
+        self.0.send_if_modified(|known| {
+            if known.leader == Some((leader, Link::Closed)) {
+                known.set(leader.id, Link::Refused);
+            }
+            // The only task that waits for changes is the caller.
+            false
+        });
+    }
+
+    /// The newest leader that has sent anything.
+    pub fn newest(&self) -> Option<Leadership> {
+        self.0.borrow().leader.map(|(leader, _)| leader)
+    }
+
+    /// Whether this member has evidence of its own that the process of that leader has ended.
+    pub fn is_gone(&self, leader: Leadership) -> bool {
+        self.0.borrow().leader == Some((leader, Link::Refused))
+    }
+
+    /// The newest leader if its last connection was closed, and a future that resolves when the answer may be another one.
+    pub fn disconnected(&self) -> (Option<Leadership>, impl Future<Output = ()> + use<'_>) {
+        let mut known = self.0.subscribe();
+        let leader = known.borrow_and_update().leader.filter(|(_, link)| *link != Link::Open);
+        // `changed` can't fail while `self` is borrowed.
+        (leader.map(|(leader, _)| leader), async move { known.changed().await.unwrap_or_default() })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    const LEADER: Leadership = Leadership { term: 4, id: 2 };
+
+    fn gone() -> LeaderLink {
+        let link = LeaderLink::default();
+        let (heartbeats, appends, _other) = (link.opened(2), link.opened(2), link.opened(3));
+        link.heard(LEADER);
+        drop(heartbeats);
+        link.refused(LEADER);
+        assert_eq!(link.disconnected().0, None);
+        drop(appends);
+        assert_eq!(link.disconnected().0, Some(LEADER));
+        assert!(!link.is_gone(LEADER), "the refusal came while a connection was open");
+        link.refused(LEADER);
+        assert!(link.is_gone(LEADER));
+        link
+    }
+
+    #[test]
+    fn a_connection_from_the_leader_voids_the_evidence() {
+        let link = gone();
+        let (_, changed) = link.disconnected();
+        drop(link.opened(2));
+        assert!(!link.is_gone(LEADER));
+        assert!(changed.now_or_never().is_some());
+    }
+
+    #[test]
+    fn evidence_counts_for_one_term() {
+        let (link, next) = (gone(), Leadership { term: 5, ..LEADER });
+        assert!(!link.is_gone(next));
+        link.heard(Leadership { term: 3, id: 3 });
+        assert!(link.is_gone(LEADER), "a deposed leader changes nothing");
+        link.heard(next);
+        assert!(!link.is_gone(LEADER) && !link.is_gone(next));
+    }
+}
