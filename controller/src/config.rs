@@ -9,8 +9,8 @@ use holdfast_api::{ControllerUrl, FieldError};
 use holdfast_client::{ClientTls, URLS_MAX};
 use holdfast_core::limits::{KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_logging::{Filter, Format};
-use holdfast_raft_store::StoreConfig;
 use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
+use holdfast_raft_store::{StateMemory, StoreConfig};
 use holdfast_settings::{
     ControllerAccess, checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text,
 };
@@ -162,6 +162,9 @@ pub struct Flags {
         value_parser = size_bytes("disk-reserve", DISK_RESERVE_BYTES_MAX)
     )]
     disk_reserve_bytes: u64,
+    /// Memory for the caches and write buffers of the state, taken only as it is needed. The default suits a million held keys
+    #[arg(long, value_name = "SIZE", default_value = size_text(StateMemory::BYTES_DEFAULT), value_parser = state_memory)]
+    state_memory: StateMemory,
     /// What to log, such as debug or info,holdfast_raft_store=debug; without it RUST_LOG applies
     #[arg(long, value_name = "FILTER", env = "RUST_LOG", default_value = "info,openraft=error")]
     pub log: Filter,
@@ -363,6 +366,7 @@ impl Flags {
                 election_timeout_ms: self.election_timeout_ms,
                 snapshot_every: self.snapshot_every,
                 disk_reserve_bytes: self.disk_reserve_bytes,
+                state_memory: self.state_memory,
                 peer_tls: tls.peers.clone(),
             },
             listen,
@@ -380,6 +384,15 @@ impl Flags {
             connects_per_client: self.connects_per_client,
         })
     }
+}
+
+fn state_memory(text: &str) -> Result<StateMemory, FieldError> {
+    StateMemory::new(size_bytes("state-memory", StateMemory::BYTES_MAX)(text)?).ok_or_else(|| {
+        FieldError::new(
+            "state-memory",
+            format!("must be at least {}, got {text}", size_text(StateMemory::BYTES_MIN)),
+        )
+    })
 }
 
 #[cfg(test)]
@@ -488,6 +501,7 @@ mod tests {
             (&["--election-timeout=1"], "election-timeout has \"1\", which is not a duration"),
             (&["--terminated-keep=1ms"], "terminated-keep must be 1000..=604800000 ms, got 1 ms"),
             (&["--snapshot-every=1"], "snapshot-every must be 100..=10000000, got 1"),
+            (&["--state-memory=1MiB"], "state-memory must be at least 128MiB, got 1MiB"),
             (&["--disk-reserve=64MB"], "disk-reserve must be a number of bytes or a size like 64MiB"),
             (&["--disk-reserve=1025GiB"], "at most 1024GiB, got 1025GiB"),
             (&["--listen=::1"], "listen must be HOST:PORT with an IPv6 address in brackets ([::1]:PORT)"),

@@ -2,6 +2,7 @@
 
 use crate::membership::naming::DiskIdentity;
 use crate::state::handle::{DatedState, StateHandle};
+use crate::state::memory::StateMemory;
 use bincode::{Decode, Encode};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::view::View;
@@ -29,6 +30,8 @@ pub struct StoreConfig {
     pub snapshot_every: u64,
     /// Disk space to keep free, in bytes: with less than that this replica does not lead.
     pub disk_reserve_bytes: u64,
+    /// Memory for the caches and write buffers of the state.
+    pub state_memory: StateMemory,
     /// Certificates for connections between members. All members have some, or none.
     pub peer_tls: Option<PeerTls>,
 }

@@ -77,6 +77,7 @@ pub use membership::naming::{DiskIdentity, MEMBERS_MAX};
 pub use membership::waiting::{Waiting, WeakWaiting};
 pub use open::Opened;
 pub use state::handle::{DatedState, StateHandle};
+pub use state::memory::StateMemory;
 pub use state::wakeups::RenewalsWanted;
 pub use status::StoreMetrics;
 pub use store::{PROPOSAL_BYTES_MAX, Store};

@@ -107,7 +107,7 @@ async fn start(
     let lock = lock_whole_dir(&dir)?;
     let checksums = Checksums::open(&dir)?;
     let stamper = Arc::new(Stamper::default());
-    let (log, state, snapshots) = open_databases(&dir, &stamper)?;
+    let (log, state, snapshots) = open_databases(&config, &stamper)?;
     let naming =
         log.naming().ok_or_else(|| storage("opening the log", &dir.join("log"))("this disk has no name"))?;
     let is_pristine = log.is_pristine();
@@ -192,9 +192,11 @@ async fn start(
 
 type Databases = (LogStore, StateHandle, Arc<Snapshots>);
 
-fn open_databases(dir: &Path, stamper: &Arc<Stamper>) -> Result<Databases, OpenError> {
+fn open_databases(config: &StoreConfig, stamper: &Arc<Stamper>) -> Result<Databases, OpenError> {
+    let dir = &config.data_dir;
     let state_dir = dir.join("state");
-    let state = StateHandle::open(&state_dir).map_err(storage("opening the state", &state_dir))?;
+    let state = StateHandle::open(&state_dir, config.state_memory)
+        .map_err(storage("opening the state", &state_dir))?;
     let snapshot_dir = dir.join("snapshots");
     let snapshots =
         Snapshots::open(&snapshot_dir).map_err(storage("opening the snapshots", &snapshot_dir))?;

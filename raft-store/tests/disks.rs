@@ -21,6 +21,7 @@ fn config(dir: &Path, addrs: &BTreeMap<u64, SocketAddr>, id: u64) -> StoreConfig
         election_timeout_ms: 300,
         snapshot_every: 10_000,
         disk_reserve_bytes: 0,
+        state_memory: Default::default(),
         peer_tls: None,
     }
 }

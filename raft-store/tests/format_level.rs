@@ -19,6 +19,7 @@ async fn cluster(dir: &TempDir, size: u64) -> (Vec<StoreConfig>, Vec<Store>) {
         election_timeout_ms: 500,
         snapshot_every: 10_000,
         disk_reserve_bytes: 0,
+        state_memory: Default::default(),
         peer_tls: None,
     };
     let configs: Vec<StoreConfig> = (1..=size).map(config).collect();

@@ -320,6 +320,7 @@ impl Prepared {
             election_timeout_ms: 300,
             snapshot_every: 10_000,
             disk_reserve_bytes: 0,
+            state_memory: Default::default(),
             peer_tls: None,
         };
         let settings = Settings {

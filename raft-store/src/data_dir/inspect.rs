@@ -7,6 +7,7 @@ use crate::log::store::LogStore;
 use crate::raft::stamper::Stamper;
 use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
+use crate::state::memory::StateMemory;
 use crate::state::read_only::scrub_dir;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, Proposal};
@@ -44,7 +45,8 @@ pub struct Ends {
 pub fn open(dir: &Path) -> Result<Inspected, OpenError> {
     let lock = lock_dir(dir)?;
     let (state_dir, snapshot_dir, log_dir) = (dir.join("state"), dir.join("snapshots"), dir.join("log"));
-    let state = StateHandle::open(&state_dir).map_err(storage("opening the state", &state_dir))?;
+    let state = StateHandle::open(&state_dir, StateMemory::default())
+        .map_err(storage("opening the state", &state_dir))?;
     let snapshots =
         Snapshots::open(&snapshot_dir).map_err(storage("opening the snapshots", &snapshot_dir))?;
     let log = LogStore::open(&log_dir, Arc::new(Stamper::default()), Box::new(|| Ok(())))

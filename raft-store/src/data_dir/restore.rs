@@ -30,6 +30,7 @@ use crate::raft::stamper::Stamper;
 use crate::raft::types::{CommittedLeader, LeaderId, LogId, Member, StoredMembership, Vote};
 use crate::state::bulk::TableRow;
 use crate::state::handle::StateHandle;
+use crate::state::memory::StateMemory;
 use crate::system::files::{remove_dir_if_there, sync_dir, write_durably};
 use holdfast_backup::{BackupError, Reader, Row, Summary, inspect};
 use holdfast_core::codec::{Format, decode, encode_at};
@@ -209,7 +210,7 @@ impl Plan {
         let bad = |error| bad(&options.file, error);
         let content = |error: StateError| bad(BackupError::Content(error.to_string()));
         let mut reader = Reader::open(open(&options.file)?).map_err(bad)?;
-        let state = StateHandle::open(&dir).map_err(wrote)?;
+        let state = StateHandle::open(&dir, StateMemory::default()).map_err(wrote)?;
         let mut carry = Carry::new(&self.backup, options);
         while let Some(rows) = reader.next_rows().map_err(bad)? {
             let mut kept = Vec::with_capacity(rows.len());

@@ -6,6 +6,7 @@ use crate::raft::types::TypeConfig;
 use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
 use crate::state::machine::{AppliedTo, StateMachine};
+use crate::state::memory::StateMemory;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, TempDir> for Builder {
     async fn build(&self) -> Result<(TempDir, LogStore, StateMachine), StorageError<TypeConfig>> {
         let dir = TempDir::new().unwrap();
         let stamper = Arc::new(Stamper::default());
-        let state = StateHandle::open(&dir.path().join("state")).unwrap();
+        let state = StateHandle::open(&dir.path().join("state"), StateMemory::default()).unwrap();
         let snapshots = Arc::new(Snapshots::open(&dir.path().join("snapshots")).unwrap());
         let durable = state.clone();
         let log = LogStore::open(

@@ -2,6 +2,7 @@
 
 use crate::raft::types::{CommittedLeader, LogId};
 use crate::state::handle::StateHandle;
+use crate::state::memory::StateMemory;
 use holdfast_core::codec::encode;
 use holdfast_core::kv::{Table, Writes, keys};
 use holdfast_core::records::{KeyHolder, KeyRecord};
@@ -56,7 +57,7 @@ fn renew(state: &StateHandle, from: u64, stop: &dyn Fn() -> bool) -> Vec<Duratio
 #[ignore = "takes minutes: make soak"]
 fn commits_go_on_while_a_checkpoint_of_a_million_keys_is_made() {
     let dir = tempfile::tempdir_in(concat!(env!("CARGO_MANIFEST_DIR"), "/../target")).unwrap();
-    let state = StateHandle::open(&dir.path().join("state")).unwrap();
+    let state = StateHandle::open(&dir.path().join("state"), StateMemory::default()).unwrap();
     for batch in 0..KEYS / 1_000 {
         let writes: Writes = (0..1_000).map(|n| key(batch * 1_000 + n, 1_700_000_060_000)).collect();
         state.commit(writes, at(batch + 1), None).unwrap();

@@ -4,6 +4,7 @@ use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::rocksdb::options::{db_options, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
+use crate::state::memory::StateMemory;
 use crate::state::scan_lower_bounds::LowerBounds;
 use crate::state::write_buffer::{Layer, Layers};
 use crate::system::files::{io_error, make_dir_whole, remove_dir_if_there};
@@ -20,10 +21,6 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
-/// Memory for blocks read from the database's files, over all tables.
-const BLOCK_CACHE_BYTES: usize = 256 << 20;
-/// Memory for what was written and is in none of the files yet, over all tables.
-const WRITE_BUFFERS_BYTES: usize = 256 << 20;
 /// Bits per row of the filters that save looking for a row that is not there.
 const BLOOM_BITS: f64 = 10.0;
 
@@ -73,9 +70,9 @@ impl Drop for Replaced {
     }
 }
 
-fn table_options(cache: &Cache) -> Options {
+fn table_options(cache: &Cache, memory: StateMemory) -> Options {
     let mut options = Options::default();
-    options.set_write_buffer_size(WRITE_BUFFERS_BYTES / 4);
+    options.set_write_buffer_size(memory.write_buffers_bytes() / 4);
     // Most rows are looked for by their whole key, and a new name or id mostly in vain.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.02);
@@ -87,34 +84,34 @@ fn table_options(cache: &Cache) -> Options {
     options
 }
 
-fn open_db(dir: &Path) -> io::Result<DB> {
+fn open_db(dir: &Path, memory: StateMemory) -> io::Result<DB> {
     check_db(dir, Wal::Unsynced)?;
     // The WAL of this database is not synced, so after power loss it may end early, or lack an end while its successor
     // has one. Recover the prefix without a hole; the Raft log brings the rest again.
     let mut options = db_options(rocksdb::DBRecoveryMode::PointInTime);
     // A batch touches several tables: they must reach the disk together even when memtables are flushed.
     options.set_atomic_flush(true);
-    options.set_db_write_buffer_size(WRITE_BUFFERS_BYTES);
-    options.set_max_total_wal_size(2 * WRITE_BUFFERS_BYTES as u64);
-    let cache = Cache::new_lru_cache(BLOCK_CACHE_BYTES);
+    options.set_db_write_buffer_size(memory.write_buffers_bytes());
+    options.set_max_total_wal_size(2 * memory.write_buffers_bytes() as u64);
+    let cache = Cache::new_lru_cache(memory.block_cache_bytes());
     let mut unknown = tables_of(dir)?;
     unknown.retain(|name| Table::ALL.iter().all(|table| table.name() != name));
     let known = Table::ALL.map(|table| table.name().to_owned());
     // Those that are missing are made.
     let cfs = known.into_iter().chain(unknown);
-    let cfs = cfs.map(|name| ColumnFamilyDescriptor::new(name, table_options(&cache)));
+    let cfs = cfs.map(|name| ColumnFamilyDescriptor::new(name, table_options(&cache, memory)));
     DB::open_cf_descriptors(&options, dir, cfs).map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
 impl OpenDb {
     /// Opens the database with this number below `root`, or makes an empty one.
-    pub fn open(root: &Path, number: u64, timer: Arc<IoTimer>) -> io::Result<Self> {
+    pub fn open(root: &Path, number: u64, memory: StateMemory, timer: Arc<IoTimer>) -> io::Result<Self> {
         let dir = root.join(format!("db-{number}"));
         if !dir.try_exists()? {
             // RocksDB makes a new database in several steps, between which the power may fail.
-            make_dir_whole(&dir, |aside| open_db(aside).map(drop))?;
+            make_dir_whole(&dir, |aside| open_db(aside, memory).map(drop))?;
         }
-        let db = open_db(&dir)?;
+        let db = open_db(&dir, memory)?;
         let (layers, bounds) = (RwLock::default(), LowerBounds::default());
         let replaced = Replaced { dir: dir.clone(), is_replaced: AtomicBool::new(false) };
         Ok(Self { db, dir, number, layers, bounds, flushing: Mutex::new(Ok(())), timer, replaced })

@@ -3,6 +3,7 @@
 use crate::raft::types::{CommittedLeader, LogId};
 use crate::rocksdb::options::db_options;
 use crate::state::handle::StateHandle;
+use crate::state::memory::StateMemory;
 use crate::state::read_only::{read_meta, scrub_dir};
 use holdfast_core::codec::FORMAT_LEVEL_MAX;
 use holdfast_core::kv::{ReadState, Table, Writes, keys};
@@ -28,7 +29,7 @@ fn change_tables(dir: &Path, change: impl FnOnce(&mut DB)) {
 fn a_state_may_have_an_unknown_table_and_lack_a_known_one() {
     let dir = tempfile::tempdir().unwrap();
     let (root, copy) = (dir.path().join("state"), dir.path().join("copy"));
-    let state = StateHandle::open(&root).unwrap();
+    let state = StateHandle::open(&root, StateMemory::default()).unwrap();
     write(&state, 1, Table::Keys, b"k", b"v");
     drop(state);
     change_tables(&root.join("db-1"), |db| {
@@ -36,7 +37,7 @@ fn a_state_may_have_an_unknown_table_and_lack_a_known_one() {
         db.drop_cf(Table::SuppliedEnds.name()).unwrap();
     });
     assert_eq!(read_meta(&root.join("db-1")).unwrap().last_log_id.unwrap().index, 1);
-    let state = StateHandle::open(&root).unwrap();
+    let state = StateHandle::open(&root, StateMemory::default()).unwrap();
     assert_eq!(state.scan(Table::SuppliedEnds, b"", None, 1).unwrap(), []);
     state.checkpoint(&copy).unwrap();
     scrub_dir(&copy, || true).unwrap();
@@ -48,7 +49,7 @@ fn a_state_may_have_an_unknown_table_and_lack_a_known_one() {
 fn a_state_of_a_later_format_level_is_refused_by_name() {
     let dir = tempfile::tempdir().unwrap();
     let (root, copy) = (dir.path().join("state"), dir.path().join("copy"));
-    let state = StateHandle::open(&root).unwrap();
+    let state = StateHandle::open(&root, StateMemory::default()).unwrap();
     write(&state, 1, Table::Keys, b"k", b"v");
     write(&state, 2, Table::Meta, keys::FORMAT, &(FORMAT_LEVEL_MAX + 1).to_be_bytes());
     let noted = std::fs::read_to_string(dir.path().join("format")).unwrap();
@@ -60,5 +61,5 @@ fn a_state_of_a_later_format_level_is_refused_by_name() {
     };
     refused(state.replace(&copy).unwrap_err());
     drop(state);
-    refused(StateHandle::open(&root).err().unwrap());
+    refused(StateHandle::open(&root, StateMemory::default()).err().unwrap());
 }

@@ -13,6 +13,7 @@ use crate::data_dir::format_file;
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
 use crate::rocksdb::health::{background_errors, check_tables, read_through};
+use crate::state::memory::StateMemory;
 use crate::system::files::{
     copy_or_link_dir, io_error, remove_dir_if_there, sync_dir, sync_parent, write_durably,
 };
@@ -47,6 +48,7 @@ pub struct StateHandle {
 struct Shared {
     current: RwLock<Arc<OpenDb>>,
     root: PathBuf,
+    memory: StateMemory,
     /// Held while the state is copied or replaced: a copy must not lose the files it is linking.
     copying: Mutex<()>,
     /// Wakes the flusher; dropping it ends the flusher.
@@ -98,7 +100,7 @@ fn level_of(db: &OpenDb) -> io::Result<Option<u32>> {
 
 impl StateHandle {
     /// Opens the state below `root`, or makes an empty one.
-    pub fn open(root: &Path) -> io::Result<Self> {
+    pub fn open(root: &Path, memory: StateMemory) -> io::Result<Self> {
         std::fs::create_dir_all(root)?;
         sync_parent(root)?;
         let number = match tidy(root)? {
@@ -110,11 +112,12 @@ impl StateHandle {
         };
         let (wake, woken) = sync_channel(1);
         let timer = Arc::new(IoTimer::default());
-        let db = OpenDb::open(root, number, timer.clone())?;
+        let db = OpenDb::open(root, number, memory, timer.clone())?;
         level_of(&db)?;
         let shared = Arc::new(Shared {
             current: RwLock::new(Arc::new(db)),
             root: root.to_owned(),
+            memory,
             copying: Mutex::default(),
             wake: Mutex::new(Some(wake)),
             flusher: Mutex::default(),
@@ -128,6 +131,11 @@ impl StateHandle {
             .spawn(move || run_flusher(&weak, &woken))?;
         *shared.flusher.lock().unwrap_or_else(PoisonError::into_inner) = Some(flusher);
         Ok(Self { shared })
+    }
+
+    /// The memory that it was opened with.
+    pub(crate) fn memory(&self) -> StateMemory {
+        self.shared.memory
     }
 
     /// Notes a format level in the data directory, before the state has it.
@@ -307,7 +315,7 @@ impl StateHandle {
         remove_dir_if_there(&dir)?;
         copy_or_link_dir(source, &dir)?;
         sync_dir(root)?;
-        let new = OpenDb::open(root, number, self.shared.timer.clone())?;
+        let new = OpenDb::open(root, number, self.shared.memory, self.shared.timer.clone())?;
         if let Some(level) = level_of(&new)? {
             self.note_level(level)?;
         }
@@ -389,9 +397,18 @@ mod tests {
     use std::time::Instant;
 
     #[test]
+    fn the_database_gets_its_share_of_the_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateHandle::open(dir.path(), StateMemory::new(220 << 20).unwrap()).unwrap();
+        let db = &state.shared.current().db;
+        let capacity = db.property_int_value_cf(cf(db, Table::Keys).unwrap(), "rocksdb.block-cache-capacity");
+        assert_eq!((capacity.unwrap(), state.memory().row_cache_bytes()), (Some(40 << 20), 140 << 20));
+    }
+
+    #[test]
     fn a_scan_knows_how_far_the_state_was() {
         let dir = tempfile::tempdir().unwrap();
-        let state = StateHandle::open(dir.path()).unwrap();
+        let state = StateHandle::open(dir.path(), StateMemory::default()).unwrap();
         let dated = DatedState::new(&state);
         for index in 1..5 {
             let writes = Writes::from([((Table::Keys, vec![index]), Some(Vec::new()))]);
@@ -414,7 +431,7 @@ mod tests {
     #[test]
     fn a_replaced_database_is_deleted_once_no_one_reads_it() {
         let dir = tempfile::tempdir().unwrap();
-        let state = StateHandle::open(&dir.path().join("state")).unwrap();
+        let state = StateHandle::open(&dir.path().join("state"), StateMemory::default()).unwrap();
         let writes = Writes::from([((Table::Keys, b"k".to_vec()), Some(b"v".to_vec()))]);
         state.commit(writes, WireLogId { term: 1, index: 1 }.into(), None).unwrap();
         let copy = dir.path().join("copy");

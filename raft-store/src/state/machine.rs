@@ -62,10 +62,15 @@ struct Applier {
     kept: Mutex<Kept>,
 }
 
-#[derive(Default)]
 struct Kept {
     cache: RowCache,
     head: Option<Head>,
+}
+
+impl Kept {
+    fn empty(state: &StateHandle) -> Self {
+        Self { cache: RowCache::holding(state.memory().row_cache_bytes()), head: None }
+    }
 }
 
 impl StateMachine {
@@ -78,7 +83,7 @@ impl StateMachine {
         members: watch::Sender<AppliedMembers>,
         wakeups: Arc<Wakeups>,
     ) -> io::Result<Self> {
-        let kept = Mutex::default();
+        let kept = Mutex::new(Kept::empty(&state));
         let applier = Arc::new(Applier { state, snapshots, stamper, applied, members, wakeups, kept });
         applier.publish_progress()?;
         let (jobs, queue) = mpsc::channel::<Job>();
@@ -218,7 +223,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if applied >= meta.last_log_id {
                 return Ok(false);
             }
-            *applier.kept.lock().unwrap_or_else(PoisonError::into_inner) = Kept::default();
+            *applier.kept.lock().unwrap_or_else(PoisonError::into_inner) = Kept::empty(&applier.state);
             install(&applier.state, &applier.snapshots, &snapshot, &meta)?;
             applier.publish_progress()?;
             Ok(true)

@@ -11,6 +11,7 @@ pub mod entry;
 mod formats_test;
 pub mod handle;
 pub mod machine;
+pub mod memory;
 pub mod read_only;
 mod row_cache;
 mod scan_lower_bounds;

@@ -10,10 +10,6 @@ use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
 use std::cell::RefCell;
 
-/// Memory for rows, of both tables together. A million held keys take about 750 MB; if more rows are in use, the
-/// least used ones are read from the database each time: mostly ended backends, which are kept for an hour and hardly
-/// ever read.
-pub const ROW_CACHE_BYTES: u64 = 896 << 20;
 /// Memory that a row takes beside its bytes, about.
 const ROW_EXTRA_BYTES: usize = 96;
 /// What a row takes, about; only the number of evicted rows that are remembered depends on it.
@@ -47,14 +43,10 @@ pub struct RowCache {
     rows: RefCell<Cache<RowKey, Box<[u8]>, Bytes>>,
 }
 
-impl Default for RowCache {
-    fn default() -> Self {
-        Self::holding(ROW_CACHE_BYTES)
-    }
-}
-
 impl RowCache {
-    fn holding(bytes: u64) -> Self {
+    /// An empty cache for so many bytes. If more rows are in use, the least used ones are read from the database each time:
+    /// mostly ended backends, which are kept for an hour and hardly ever read.
+    pub fn holding(bytes: u64) -> Self {
         let items = usize::try_from(bytes / ROW_BYTES_USUAL).unwrap_or(usize::MAX);
         let options = OptionsBuilder::new()
             .weight_capacity(bytes)
@@ -140,12 +132,13 @@ impl ReadState for CachedState<'_> {
 mod tests {
     use super::*;
     use crate::raft::encoding::WireLogId;
+    use crate::state::memory::StateMemory;
 
     #[test]
     fn the_cache_says_what_the_state_says_after_every_commit() {
         let dir = tempfile::tempdir().unwrap();
-        let state = StateHandle::open(dir.path()).unwrap();
-        let cache = RowCache::default();
+        let state = StateHandle::open(dir.path(), StateMemory::default()).unwrap();
+        let cache = RowCache::holding(1 << 20);
         let cached = CachedState { state: &state, cache: &cache };
         let mut random = 1u32;
         for index in 1..400u64 {

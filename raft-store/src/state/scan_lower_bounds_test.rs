@@ -2,6 +2,7 @@
 
 use crate::raft::types::{CommittedLeader, LogId};
 use crate::state::handle::StateHandle;
+use crate::state::memory::StateMemory;
 use holdfast_core::kv::{ReadState, Table, Writes};
 use proptest::prelude::*;
 use rocksdb::perf::{PerfContext, PerfMetric, PerfStatsLevel, set_perf_stats};
@@ -15,7 +16,7 @@ struct Log(StateHandle, u64);
 
 impl Log {
     fn open(dir: &std::path::Path) -> Self {
-        Self(StateHandle::open(&dir.join("state")).unwrap(), 0)
+        Self(StateHandle::open(&dir.join("state"), StateMemory::default()).unwrap(), 0)
     }
 
     fn commit(&mut self, rows: impl IntoIterator<Item = (Vec<u8>, Option<Vec<u8>>)>) {

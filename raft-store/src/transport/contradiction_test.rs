@@ -31,6 +31,7 @@ async fn lone_member(dir: &TempDir) -> Store {
         election_timeout_ms: 200,
         snapshot_every: 1_000,
         disk_reserve_bytes: 0,
+        state_memory: Default::default(),
         peer_tls: None,
     };
     let Opened::Waiting(waiting) = Store::open(config.clone()).await.unwrap() else {

@@ -118,6 +118,7 @@ impl Cluster {
             election_timeout_ms: self.election_timeout_ms,
             snapshot_every: self.snapshot_every,
             disk_reserve_bytes: 0,
+            state_memory: Default::default(),
             peer_tls: self.certificates.get(&id).cloned(),
         }
     }

@@ -176,6 +176,7 @@ impl World {
             election_timeout_ms: self.election_timeout_ms,
             snapshot_every: self.snapshot_every,
             disk_reserve_bytes: 0,
+            state_memory: Default::default(),
             peer_tls: None,
         };
         let mut config = raft_config(&config).expect("the settings are in bounds");
