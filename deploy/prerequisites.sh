@@ -46,6 +46,7 @@ has_libclang || missing+=(libclang-dev)
 if [ "$mode" = test ]; then
     command -v faketime >/dev/null || missing+=(faketime)
     has_admin_program ip || missing+=(iproute2)
+    has_admin_program iptables || missing+=(iptables)
     command -v python3 >/dev/null || missing+=(python3)
     command -v node >/dev/null || missing+=(nodejs)
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }

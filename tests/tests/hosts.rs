@@ -2,6 +2,7 @@
 //! not stopped, and disks that are lost. In each schedule a checker looks at the process table and a resource at tokens.
 
 mod added_again;
+mod early_election;
 mod init;
 mod lost_disk;
 mod strangers;

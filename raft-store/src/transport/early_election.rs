@@ -118,6 +118,7 @@ async fn replace<F: Follower>(follower: &F, me: u64, leader: Leadership, electio
     while pause < election_timeout {
         let Some((_, voters)) = following(follower, leader).await else { return };
         if !link.is_gone(leader) && follower.is_refused_by(leader.id, within).await {
+            tracing::info!(leader = leader.id, "the leader has closed its connections and refuses new ones");
             link.refused(leader);
         }
         if link.is_gone(leader) {
