@@ -230,6 +230,10 @@ async fn a_leader_told_to_stop_hands_over_and_finishes_its_requests() {
     let new = cluster.leader_other_than(old).await;
     let took = begin.elapsed();
     assert!(took < ELECTION_AFTER, "{took:?}: that was an election, not a hand-over");
+    assert!(
+        cluster.controllers.iter().all(|it| !it.log().contains("the leader is gone")),
+        "it ended without a hand-over"
+    );
     for name in unanswered {
         assert!(cluster.key(&name).await.is_none(), "{name} was let in, and has got no answer");
     }

@@ -21,6 +21,7 @@ use super::wire::Witness;
 use crate::raft::encoding::{WireLogId, WireVote};
 use crate::raft::types::{LeaderId, Vote};
 use futures::future::join_all;
+use openraft::async_runtime::instant::Instant as _;
 use openraft::raft::TransferLeaderRequest;
 use openraft::storage::RaftStateMachine;
 use openraft::type_config::TypeConfigExt;
@@ -32,6 +33,8 @@ use std::time::Duration;
 /// Pause after the first attempt; it doubles. The kernel closes the sockets of a process one by one, and other followers may
 /// notice later.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// The longest pause is the election time-out divided by this. For as long a witness waits for all others to become one.
+const PAUSES_PER_TIMEOUT: u32 = 20;
 /// The wait for an answer is the election time-out divided by this: at least two round trips, if the time-out is well chosen.
 const ANSWERS_PER_TIMEOUT: u32 = 4;
 
@@ -63,7 +66,7 @@ pub trait Follower: Sync {
 type Voters = Vec<BTreeSet<u64>>;
 
 /// The witness that is to stand for election: the one with the newest log among those that may lead, and of those the lowest id.
-/// All witnesses choose the same one, so they do not split the vote. None if the witnesses alone would not elect it.
+/// Members that know the same witnesses choose the same one. None if the witnesses alone would not elect it.
 fn candidate(witnesses: &BTreeMap<u64, Witness>, voters: &Voters) -> Option<u64> {
     let log = |witness: &Witness| witness.last_log_id.map(|id| (id.term, id.index));
     let is_voter = |id: &u64| voters.iter().any(|set| set.contains(id));
@@ -114,8 +117,9 @@ pub async fn run(follower: &impl Follower, me: u64, election_timeout: Duration) 
 /// Tries until a member stands, or until the usual election is about due.
 async fn replace<F: Follower>(follower: &F, me: u64, leader: Leadership, election_timeout: Duration) {
     let (link, within) = (follower.link(), election_timeout / ANSWERS_PER_TIMEOUT);
+    let (began, pause_max) = (F::Config::now(), election_timeout / PAUSES_PER_TIMEOUT);
     let mut pause = PAUSE_MIN;
-    while pause < election_timeout {
+    while began.elapsed() < election_timeout * 3 / 2 {
         let Some((_, voters)) = following(follower, leader).await else { return };
         if !link.is_gone(leader) && follower.is_refused_by(leader.id, within).await {
             tracing::info!(leader = leader.id, "the leader has closed its connections and refuses new ones");
@@ -126,9 +130,12 @@ async fn replace<F: Follower>(follower: &F, me: u64, leader: Leadership, electio
             let others = others.into_iter().filter(|id| *id != me && *id != leader.id);
             let answers =
                 others.map(|id| async move { Some((id, follower.ask_witness(id, leader, within).await?)) });
-            let mut witnesses: BTreeMap<_, _> = join_all(answers).await.into_iter().flatten().collect();
+            let answers = join_all(answers).await;
+            // A voter that is about to become a witness could stand too, and split the vote.
+            let is_settled = answers.iter().all(Option::is_some) || began.elapsed() >= pause_max;
+            let mut witnesses: BTreeMap<_, _> = answers.into_iter().flatten().collect();
             witnesses.extend(witness(follower, leader).await.map(|own| (me, own)));
-            if candidate(&witnesses, &voters) == Some(me) {
+            if is_settled && candidate(&witnesses, &voters) == Some(me) {
                 let witnesses: Vec<u64> = witnesses.into_keys().collect();
                 tracing::info!(
                     leader = leader.id,
@@ -144,7 +151,7 @@ async fn replace<F: Follower>(follower: &F, me: u64, leader: Leadership, electio
             }
         }
         F::Config::sleep(pause).await;
-        pause *= 2;
+        pause = (pause * 2).min(pause_max);
     }
 }
 

@@ -12,9 +12,11 @@ const STANDS: &str = "the leader is gone: standing at once";
 const ALL: [usize; 3] = [0, 1, 2];
 
 /// The leader, the followers and the term.
-async fn roles(hosts: &Hosts) -> (usize, [usize; 2], u64) {
-    let leader = hosts.leader_of(&ALL).await;
-    (leader, [(leader + 1) % 3, (leader + 2) % 3], term(hosts, leader).await)
+async fn roles(hosts: &Hosts) -> (usize, Vec<usize>, u64) {
+    let mut members: Vec<usize> = (0..hosts.members.len()).collect();
+    let leader = hosts.leader_of(&members).await;
+    members.remove(leader);
+    (leader, members, term(hosts, leader).await)
 }
 
 async fn term(hosts: &Hosts, at: usize) -> u64 {
@@ -26,26 +28,28 @@ async fn wait_logged(hosts: &Hosts, by_one_of: &[usize], line: &str) {
     wait_until(line, LONG, async || is_logged().then_some(()).ok_or("not logged")).await;
 }
 
-fn iptables(hosts: &Hosts, at: usize, args: &str) {
-    let mut iptables = command(Path::new("/usr/sbin/iptables"), Some(&hosts.net.namespace(at)));
-    assert!(iptables.args(args.split(' ')).status().unwrap().success(), "iptables {args}");
+fn shell(hosts: &Hosts, at: usize, script: &str) {
+    let mut sh = command(Path::new("/bin/sh"), Some(&hosts.net.namespace(at)));
+    let output = sh.env("PATH", "/usr/sbin:/usr/bin").args(["-c", script]).output().unwrap();
+    assert!(output.status.success(), "{script}: {output:?}");
 }
 
-/// Makes a follower see what it would see if the leader's process had ended: whatever it sends there is answered by a reset.
+/// Makes a follower see what it would see if the leader's process had ended: its connections are reset, and new ones too.
 fn reject(hosts: &Hosts, leader: usize, follower: usize) {
     let from = hosts.net.addr(follower);
-    iptables(hosts, leader, &format!("-A INPUT -s {from} -p tcp -j REJECT --reject-with tcp-reset"));
+    shell(hosts, leader, &format!("iptables -A INPUT -s {from} -p tcp -j REJECT --reject-with tcp-reset"));
+    shell(hosts, leader, &format!("ss --tcp --kill dst {from}"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_killed_leader_is_replaced_without_a_time_out() {
-    let mut hosts = Hosts::calm(3, 0, 1).await;
+    let mut hosts = Hosts::calm(5, 0, 1).await;
     let (leader, followers, before) = roles(&hosts).await;
     let held = hosts.connect(leader, KEY, 0).await;
     hosts.members[leader].process.kill9();
     wait_logged(&hosts, &followers, STANDS).await;
     let next = hosts.leader_of(&followers).await;
-    assert_eq!(term(&hosts, next).await, before + 1);
+    assert_eq!(term(&hosts, next).await, before + 1, "the vote was split");
     assert_eq!(hosts.connect(next, KEY, 0).await, held);
     hosts.finish(&followers).await;
 }
@@ -61,9 +65,10 @@ async fn a_firewall_that_rejects_costs_one_election_and_no_stale_read() {
     assert_eq!([term(&hosts, leader).await, term(&hosts, followers[0]).await], [before; 2]);
 
     reject(&hosts, leader, followers[1]);
+    wait_logged(&hosts, &followers, STANDS).await;
     let next = hosts.leader_of(&followers).await;
     hosts.assert_serves_nothing(leader, KEY).await;
-    iptables(&hosts, leader, "-F INPUT");
+    shell(&hosts, leader, "iptables -F INPUT");
     hosts.wait_ready(&ALL).await;
     assert_eq!(hosts.connect(leader, KEY, 0).await, held);
     assert_eq!(term(&hosts, next).await, before + 1);
