@@ -1,6 +1,7 @@
 //! Proposals and reads on their way to the leader, as in `raft-store/src/{store,forwarding}.rs`.
 
 use super::Controller;
+use crate::invariants::observe;
 use crate::raft::{Answer, Ask, AskError, ask};
 use crate::runtime::{SimInstant, SimRuntime};
 use bytes::Bytes;
@@ -86,6 +87,7 @@ async fn propose_at(
 /// Waits until this member has applied everything that was acknowledged before the call. `None` if no leader confirmed that
 /// in time.
 pub async fn read(controller: &Controller, within: Duration) -> Option<ReadIndexReply> {
+    let at_least = observe(|it| it.answers_are_current.read_begins());
     let mut search = Search::new(within);
     loop {
         let left = search.left();
@@ -95,6 +97,7 @@ pub async fn read(controller: &Controller, within: Duration) -> Option<ReadIndex
         let within = left.min(READ_INDEX_TIMEOUT);
         match SimRuntime::timeout(within, confirm(controller, within)).await {
             Ok(Some(at)) => {
+                observe(|it| it.read_confirmed(at.index, at_least));
                 return controller.state.reaches(at.index, search.left()).await.then_some(ReadIndexReply {
                     now_ms: at.now_ms.max(controller.state.cluster_time_ms()),
                     ..at

@@ -126,7 +126,12 @@ impl Controller {
                 }
             }
             Ask::Vote(request) => match self.raft.vote(request).await {
-                Ok(response) => Answer::Vote(response),
+                Ok(response) => {
+                    if response.vote_granted {
+                        self.log.has_given(response.vote);
+                    }
+                    Answer::Vote(response)
+                }
                 Err(error) => Answer::Failed(error.to_string()),
             },
             Ask::PreVote(request) => match self.raft.pre_vote(request).await {

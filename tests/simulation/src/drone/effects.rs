@@ -1,7 +1,7 @@
 //! What the agent asks for, and what comes of it. It follows the loop and the runtime of `drone/src`.
 
 use super::Directory;
-use crate::world::{MS, World};
+use crate::world::{MS, SECOND, World};
 use holdfast_agent::{
     Boot, Content, CreateFailure, Desired, Effect, EndNote, Found, Input, Left, Observation, Record, Spawn,
     judge,
@@ -10,6 +10,8 @@ use std::net::SocketAddr;
 
 /// Longest time that a drone's disk takes, in milliseconds.
 const DISK_MS_MAX: u64 = 8;
+/// Longest time that a busy machine takes to start a process, in milliseconds.
+const START_MS_MAX: u64 = 30_000;
 
 impl World {
     pub fn carry_out(&mut self, machine: usize, start: u64, effect: Effect) {
@@ -28,7 +30,8 @@ impl World {
                 let backend = spawn.backend.clone();
                 let starting = Input::Observed { backend, observation: Observation::Starting };
                 self.after(0, move |world| world.drone_learns(machine, start, starting));
-                let starts_ns = self.dice.within(5..=60) * MS;
+                let start_ms_max = if self.dice.chance(30) { START_MS_MAX } else { 60 };
+                let starts_ns = self.dice.within(5..=start_ms_max) * MS;
                 self.after(starts_ns, move |world| world.begin(drone, &spawn));
             }
             Effect::SetDesired { backend, desired } => {
@@ -112,6 +115,12 @@ impl World {
             };
             let journal = Some(record.encode().expect("it is JSON"));
             it.directories.insert(backend.clone(), Directory { journal, ..Directory::default() });
+            if let Some(loses_ns) = it.loses_data_after_spawn.take() {
+                self.after(loses_ns, move |world| {
+                    world.lose_data(machine);
+                    world.after(SECOND, move |world| world.start_drone(machine));
+                });
+            }
             Ok(address)
         };
         self.drone_learns(machine, start, Input::Created { backend, result });

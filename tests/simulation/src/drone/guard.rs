@@ -57,6 +57,7 @@ impl World {
         }
         self.note(|| format!("machine {machine} runs {backend} of {key} with token {token}"));
         observe(|it| it.backend_started(&key, backend, token));
+        self.may_run(machine, backend, now_ns);
         self.counts.backends_started += 1;
         self.guard_says(machine, backend, Report::Started { pid: 1 });
         self.await_ready(machine, backend);
@@ -91,7 +92,16 @@ impl World {
         };
         guard.told = update;
         guard.timeline.update(update);
+        self.may_run(machine, backend, 0);
         self.step_guard(machine, backend);
+    }
+
+    /// A backend may run until its guard has killed it, which begins at the hard deadline and not before `begins_ns`.
+    fn may_run(&self, machine: usize, backend: &str, begins_ns: u64) {
+        let it = &self.machines[machine];
+        let Some(guard) = it.guards.get(backend) else { return };
+        let kill_ns = it.clock.real_ns_of(guard.timeline.hard_at()).max(begins_ns);
+        observe(|it| it.may_run(backend, kill_ns.saturating_add(self.lease.kill_ms() * MS)));
     }
 
     /// The guard does what is due, and is woken when something else is.

@@ -31,6 +31,8 @@ pub struct Machine {
     pub directories: BTreeMap<String, Directory>,
     /// Nothing can be written.
     pub is_full: bool,
+    /// The data directory will be lost so long after the next backend was made durable.
+    pub loses_data_after_spawn: Option<u64>,
     pub guards: BTreeMap<String, Guard>,
     pub process: Option<DroneProcess>,
 }
@@ -56,6 +58,7 @@ impl World {
                 cluster_id: None,
                 directories: BTreeMap::new(),
                 is_full: false,
+                loses_data_after_spawn: None,
                 guards: BTreeMap::new(),
                 process: None,
             });

@@ -1,5 +1,5 @@
 //! Answers are current: no request is answered from a state that is older than what some client knew when the request
-//! began. Tokens tell: they grow with every acquisition of a key.
+//! began. Tokens tell: they grow with every acquisition of a key. And no read is confirmed that may miss a committed entry.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +7,8 @@ use std::collections::BTreeMap;
 pub struct AnswersAreCurrent {
     /// By key: the newest token that any client was answered.
     known: BTreeMap<String, u64>,
+    /// Index of the newest entry that any member has applied.
+    committed: u64,
 }
 
 impl AnswersAreCurrent {
@@ -15,7 +17,24 @@ impl AnswersAreCurrent {
         self.known.get(key).copied().unwrap_or(0)
     }
 
-    /// It is answered.
+    pub fn committed(&mut self, index: u64) {
+        self.committed = self.committed.max(index);
+    }
+
+    /// A read begins. It must see the entries up to this one.
+    pub fn read_begins(&self) -> u64 {
+        self.committed
+    }
+
+    /// A leader has confirmed that the read sees everything if it sees the entries up to `index`.
+    pub fn read_confirmed(index: u64, at_least: u64) -> Result<(), String> {
+        if index >= at_least {
+            return Ok(());
+        }
+        Err(format!("a read was confirmed at {index}, but {at_least} was committed when it began"))
+    }
+
+    /// A request is answered.
     pub fn answered(&mut self, key: &str, token: u64, at_least: u64) -> Result<(), String> {
         let known = self.known.entry(key.to_owned()).or_default();
         *known = (*known).max(token);

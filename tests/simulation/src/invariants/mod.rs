@@ -90,6 +90,18 @@ impl Invariants {
         self.check("tokens_grow", started);
     }
 
+    /// A leader has confirmed a read.
+    pub fn read_confirmed(&mut self, index: u64, at_least: u64) {
+        let confirmed = answers_are_current::AnswersAreCurrent::read_confirmed(index, at_least);
+        self.check("answers_are_current", confirmed);
+    }
+
+    /// Something of a backend may run until then, in real time.
+    pub fn may_run(&mut self, backend: &str, until_ns: u64) {
+        let may_run = self.exclusion.may_run(backend, until_ns);
+        self.check("exclusion", may_run);
+    }
+
     /// Nothing of a backend runs any more.
     pub fn backend_ended(&mut self, key: &str, backend: &str) {
         self.exclusion.ended(key, backend);
@@ -115,6 +127,8 @@ impl Invariants {
     /// It was the first one that applied it.
     pub fn committed(&mut self, committed: &Committed<'_>) {
         let at = committed.entry.log_id;
+        self.answers_are_current.committed(at.index);
+        self.exclusion.stamped(committed.cluster_time_ms, committed.appended_ns);
         let durable = self.acknowledged_is_durable.committed(committed.entry);
         self.check("acknowledged_is_durable", durable);
         let known = self.unknown_is_unknown.committed(committed.proposal);
@@ -125,6 +139,9 @@ impl Invariants {
                 KeyEvent::Acquired { key, is_held } => {
                     let acquired = self.tokens_grow.acquired(&key, at.index);
                     self.check("tokens_grow", acquired);
+                    if let Some(held) = self.keys.held(&key) {
+                        self.exclusion.extended(&held.backend, held.expires_at_ms);
+                    }
                     let free =
                         if is_held { Err(format!("{key} was acquired while it was held")) } else { Ok(()) };
                     self.check("exclusion", free);
@@ -134,6 +151,7 @@ impl Invariants {
                     self.check("no_early_expiry", ended);
                 }
                 KeyEvent::Renewed { held, by } => {
+                    self.exclusion.extended(&by.backend, committed.cluster_time_ms + expiry_ms);
                     let renewed = no_resurrection::renewed(held.as_ref(), &by, committed.cluster_time_ms);
                     self.check("no_resurrection", renewed);
                 }

@@ -78,6 +78,15 @@ impl LogStore {
         lock(&self.0.seen).committed
     }
 
+    /// A vote is given to a candidate. It must be durable, or this member could vote twice in a term.
+    pub fn has_given(&self, vote: Vote) {
+        if lock(&self.0.disk).log.vote < Some(vote) {
+            let what =
+                format!("member {} has given the vote {vote}, which is not on its disk", self.0.member);
+            observe(|it| it.check("acknowledged_is_durable", Err(what)));
+        }
+    }
+
     /// The process has crashed: the first of the writes in flight may have reached the disk.
     pub fn crash(&self, dice: &mut Dice) {
         let Queue { ops, has_failed, .. } = std::mem::take(&mut *lock(&self.0.queue));

@@ -37,6 +37,7 @@ pub enum Fault {
     DroneStop,
     DroneDiskFull,
     DroneDataLost,
+    DroneDataLostAfterSpawn,
     MachineReboot,
     MachineClockSpeed,
     GuardKilled,
@@ -64,6 +65,7 @@ const WEIGHTS: &[(Fault, u64)] = &[
     (Fault::DroneStop, 3),
     (Fault::DroneDiskFull, 2),
     (Fault::DroneDataLost, 2),
+    (Fault::DroneDataLostAfterSpawn, 3),
     (Fault::MachineReboot, 3),
     (Fault::MachineClockSpeed, 3),
     (Fault::GuardKilled, 3),
@@ -230,6 +232,10 @@ impl World {
                 let lasts_ns = self.lasts(20_000);
                 self.lose_data(machine);
                 self.after(lasts_ns, move |world| world.start_drone(machine));
+            }
+            // The controllers may not know yet that the drone has the spawn.
+            Fault::DroneDataLostAfterSpawn => {
+                self.machines[machine].loses_data_after_spawn = Some(self.dice.within(0..=100) * MS);
             }
             Fault::MachineReboot => {
                 let lasts_ns = self.lasts(60_000);

@@ -5,6 +5,7 @@ use super::clients::key_names;
 use super::registration::DRONE_CLUSTER;
 use super::{SECOND, World};
 use crate::controller::index_of;
+use crate::invariants::observe;
 
 /// How long healing may take. A key whose drone can prove nothing ends by its expiry; what holds it then may be asked to end
 /// and expire once more.
@@ -31,6 +32,7 @@ impl World {
         }
         for machine in 0..self.machines.len() {
             self.machines[machine].is_full = false;
+            self.machines[machine].loses_data_after_spawn = None;
             self.resume_drone(machine);
             self.start_drone(machine);
         }
@@ -77,6 +79,14 @@ impl World {
             if !is_listed || !has_session {
                 return Err(format!("drone {} has no session", machine.name));
             }
+        }
+        let was_asked_to_end = |backend: &String| {
+            let record = leader.state.read(|view| view.backend(backend)).expect("the state can be read");
+            record.is_some_and(|record| record.termination_asked.is_some())
+        };
+        let running = observe(|it| it.exclusion.backends());
+        if let Some(backend) = running.into_iter().find(was_asked_to_end) {
+            return Err(format!("{backend} was asked to end, and runs"));
         }
         if let Some(key) = key_names().find(|key| !self.served.contains(key)) {
             return Err(format!("key {key} has no backend that is ready"));
