@@ -53,25 +53,37 @@ struct Options {
     /// Checks in each state that a majority of good disks serves in the end.
     #[arg(long)]
     recovery: bool,
+    /// Explores the leases with so many changes of the leader instead of the scenarios. Also takes --lost-disks.
+    #[arg(long, conflicts_with = "members")]
+    leader_changes: Option<u8>,
+    /// Restarts of drones.
+    #[arg(long, default_value_t = 0, requires = "leader_changes")]
+    restarts: u8,
+    /// Messages that stay in flight at a time.
+    #[arg(long, default_value_t = 0, requires = "leader_changes")]
+    in_flight: usize,
 }
 
 fn main() -> ExitCode {
     let options = Options::parse();
-    let scenarios = match options.members {
-        Some(members) => vec![scenarios::Scenario {
-            name: "given bounds",
-            model: Holdfast::new(given(&options, members)),
-            violates: None,
-        }],
-        None => scenarios::all(),
-    };
     let mut table = Table::new();
     table.set_header(["scenario", "unique states", "in total", "depth", "seconds", "result", "steps"]);
-    let mut as_expected = explore(scenarios, &options, &mut table);
-    if options.members.is_none() {
-        as_expected &= explore(leases::scenarios::all(), &options, &mut table);
-        as_expected &= explore(levels::scenarios(), &options, &mut table);
-    }
+    let (name, violates) = ("given bounds", None);
+    let as_expected = if let Some(members) = options.members {
+        let model = Holdfast::new(given(&options, members));
+        explore(vec![Scenario { name, model, violates }], &options, &mut table)
+    } else if let Some(leader_changes) = options.leader_changes {
+        let Options { restarts, in_flight, .. } = options;
+        let lost_disks = options.lost_disks.min(leader_changes);
+        let limits =
+            leases::Limits { leader_changes, lost_disks, restarts, in_flight, ..leases::Limits::calm() };
+        let model = leases::Leases::new(limits, &[]);
+        explore(vec![Scenario { name, model, violates }], &options, &mut table)
+    } else {
+        explore(scenarios::all(), &options, &mut table)
+            & explore(leases::scenarios::all(), &options, &mut table)
+            & explore(levels::scenarios(), &options, &mut table)
+    };
     println!("{table}");
     if as_expected { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }

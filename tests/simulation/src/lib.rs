@@ -26,6 +26,7 @@
 #![allow(clippy::expect_used, reason = "a simulation that cannot go on has found something")]
 #![allow(clippy::cast_possible_truncation, reason = "simulated times and counts are small")]
 
+mod campaign;
 mod controller;
 mod dice;
 mod drone;
@@ -41,9 +42,10 @@ mod world;
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
+pub use campaign::Campaign;
 pub use controller::Connected;
 pub use invariants::Violation;
 pub use options::{MINUTES_DEFAULT, Options};
 pub use report::Counts;
 pub use run::{Outcome, run};
-pub use world::{Failure, Operation};
+pub use world::{Failure, Fault, Operation};

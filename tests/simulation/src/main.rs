@@ -2,14 +2,13 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this program talks to a person")]
 
-use clap::Parser;
-use holdfast_simulation::{Connected, Counts, MINUTES_DEFAULT, Operation, Options, Outcome, run};
+use clap::{Parser, ValueEnum};
+use holdfast_simulation::{Campaign, Connected, Fault, MINUTES_DEFAULT, Operation, Options, Outcome, run};
 use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 /// Lines of the event log that are shown of a failure.
@@ -21,9 +20,22 @@ struct Arguments {
     /// Run this seed and write its event log.
     #[arg(long)]
     seed: Option<u64>,
-    /// Run these seeds: FIRST..END.
+    /// Run these seeds: FIRST..END, or FIRST.. without an end.
     #[arg(long, default_value = "0..100", value_parser = seeds)]
     seeds: Range<u64>,
+    /// Begin no further seed after so many minutes of real time.
+    #[arg(long, value_name = "MINUTES")]
+    stop_after: Option<u64>,
+    /// Append the result of each seed to this file. Seeds that it has are counted and not run again, so use it for one version
+    /// and one set of flags.
+    #[arg(long)]
+    journal: Option<PathBuf>,
+    /// Cause only these kinds of faults.
+    #[arg(long, value_delimiter = ',')]
+    faults: Vec<Fault>,
+    /// Continue after other invariants are broken, to see whether a key gets two running backends.
+    #[arg(long)]
+    only_exclusion: bool,
     /// Simulated minutes of each seed.
     #[arg(long, default_value_t = MINUTES_DEFAULT)]
     minutes: u64,
@@ -53,7 +65,8 @@ struct Arguments {
 fn seeds(text: &str) -> Result<Range<u64>, String> {
     let wrong = || format!("{text:?} is not FIRST..END");
     let (first, end) = text.split_once("..").ok_or_else(wrong)?;
-    Ok(first.parse().map_err(|_| wrong())?..end.parse().map_err(|_| wrong())?)
+    let end = if end.is_empty() { u64::MAX } else { end.parse().map_err(|_| wrong())? };
+    Ok(first.parse().map_err(|_| wrong())?..end)
 }
 
 impl Arguments {
@@ -63,6 +76,8 @@ impl Arguments {
             minutes: self.minutes,
             checks_identity: usual.checks_identity && !self.without_identity_check,
             disks_lie: usual.disks_lie || self.disks_lie,
+            faults: self.faults.clone(),
+            only_exclusion: self.only_exclusion,
             ..usual
         }
     }
@@ -73,10 +88,15 @@ impl Arguments {
         if self.minutes != MINUTES_DEFAULT {
             command += &format!(" --minutes {}", self.minutes);
         }
-        for (is_set, flag) in
-            [(self.without_identity_check, " --without-identity-check"), (self.disks_lie, " --disks-lie")]
-        {
+        for (is_set, flag) in [
+            (self.without_identity_check, " --without-identity-check"),
+            (self.disks_lie, " --disks-lie"),
+            (self.only_exclusion, " --only-exclusion"),
+        ] {
             command += if is_set { flag } else { "" };
+        }
+        for fault in self.faults.iter().filter_map(Fault::to_possible_value) {
+            command += &format!(" --faults {}", fault.get_name());
         }
         command
     }
@@ -145,39 +165,34 @@ fn run_one(arguments: &Arguments, seed: u64) -> std::io::Result<bool> {
 }
 
 fn run_all(arguments: &Arguments) -> std::io::Result<bool> {
-    let (next, stops) = (AtomicU64::new(arguments.seeds.start), AtomicBool::new(false));
-    let (sum, failed) = (Mutex::new(Counts::default()), Mutex::new(Vec::new()));
+    let campaign = arguments.journal.as_deref().map(Campaign::resume).transpose()?.unwrap_or_default();
+    let shared = Mutex::new((arguments.seeds.clone(), campaign));
+    let lock = || shared.lock().unwrap_or_else(PoisonError::into_inner);
     let began = Instant::now();
+    let next_seed = || {
+        let (seeds, campaign) = &mut *lock();
+        let has_time = arguments.stop_after.is_none_or(|minutes| began.elapsed().as_secs() / 60 < minutes);
+        let continues = has_time && (arguments.keep_going || campaign.failed.is_empty());
+        seeds.find(|seed| !campaign.done.contains(seed)).filter(|_| continues)
+    };
+    let work = || {
+        std::iter::from_fn(next_seed).try_for_each(|seed| {
+            let outcome = run(&arguments.options(seed));
+            if let Err(failure) = &outcome.result {
+                eprintln!("seed {seed}: {} ({})", failure.violation.invariant, failure.violation.what);
+            }
+            lock().1.record(seed, outcome)
+        })
+    };
     std::thread::scope(|scope| {
-        for _ in 0..arguments.jobs.max(1) {
-            scope.spawn(|| {
-                while !stops.load(Ordering::Relaxed) {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= arguments.seeds.end {
-                        break;
-                    }
-                    let outcome = run(&arguments.options(seed));
-                    if let Ok(mut sum) = sum.lock() {
-                        sum.add(&outcome.counts);
-                    }
-                    if let Err(failure) = outcome.result {
-                        eprintln!(
-                            "seed {seed}: {} ({})",
-                            failure.violation.invariant, failure.violation.what
-                        );
-                        if let Ok(mut failed) = failed.lock() {
-                            failed.push(seed);
-                        }
-                        stops.fetch_or(!arguments.keep_going, Ordering::Relaxed);
-                    }
-                }
-            });
-        }
-    });
-    let (sum, failed) = (sum.into_inner().unwrap_or_default(), failed.into_inner().unwrap_or_default());
+        let jobs: Vec<_> = (0..arguments.jobs.max(1)).map(|_| scope.spawn(work)).collect();
+        jobs.into_iter()
+            .try_for_each(|job| job.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })?;
+    let Campaign { sum, failed, .. } = &lock().1;
     println!("{sum}{:>12} s", began.elapsed().as_secs());
+    println!("{} seeds failed: {failed:?}", failed.len());
     if let Some(seed) = failed.first() {
-        println!("{} seeds failed: {failed:?}", failed.len());
         run_one(arguments, *seed)?;
     }
     Ok(failed.is_empty())

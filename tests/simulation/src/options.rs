@@ -1,5 +1,6 @@
 //! What a run is asked to be.
 
+use crate::world::Fault;
 use holdfast_planted::{Bug, planted};
 
 /// Settings of a run. Everything else follows from the seed.
@@ -12,6 +13,10 @@ pub struct Options {
     pub checks_identity: bool,
     /// Disks say that entries are durable before they are.
     pub disks_lie: bool,
+    /// The kinds of faults. If it is empty, the seed draws them for each phase.
+    pub faults: Vec<Fault>,
+    /// Continue after other invariants are broken, to see whether a key gets two running backends.
+    pub only_exclusion: bool,
     /// Keep the event log.
     pub logs: bool,
     /// Keep what clients asked and were answered.
@@ -31,6 +36,8 @@ impl Options {
             minutes: MINUTES_DEFAULT,
             checks_identity: !planted(Bug::IdentityNotChecked),
             disks_lie: planted(Bug::LogNotSynced),
+            faults: Vec::new(),
+            only_exclusion: false,
             logs: false,
             keeps_history: false,
             until_step: None,

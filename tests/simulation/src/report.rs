@@ -3,13 +3,15 @@
 use crate::controller::Connected;
 use crate::invariants::Invariants;
 use crate::world::{Fault, SECOND};
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt;
 
 /// See the module.
-#[derive(Debug, Default, Clone)]
+#[derive(Debug, Default, Clone, Serialize, Deserialize)]
 pub struct Counts {
     pub runs: u64,
+    pub simulated_s: u64,
     pub faults: BTreeMap<Fault, u64>,
     pub acquired: u64,
     pub found: u64,
@@ -65,6 +67,7 @@ impl Counts {
     /// Adds what the invariants have counted.
     pub fn finish(&mut self, invariants: &Invariants) {
         self.runs = 1;
+        self.simulated_s = crate::runtime::now_ns() / SECOND;
         self.expired = invariants.keys.expired;
         self.taken_over = invariants.keys.taken_over;
         self.released = invariants.keys.released;
@@ -85,9 +88,10 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 26] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 27] {
         [
             ("runs", &mut self.runs),
+            ("simulated seconds", &mut self.simulated_s),
             ("entries committed", &mut self.entries),
             ("terms with a leader", &mut self.terms),
             ("leader changes", &mut self.leader_changes),

@@ -6,7 +6,6 @@
 use clap::Parser;
 use holdfast_planted::{Bug, plant};
 use holdfast_simulation::{Failure, Options, run};
-use std::collections::BTreeSet;
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -37,15 +36,18 @@ struct Arguments {
 }
 
 /// What finds a bug, and how many seeds that took.
-type Found = Option<(Failure, usize)>;
+type Found = Option<(Failure, u64)>;
 
-/// Runs these seeds until one of them finds the bug.
-fn look_for(bug: Bug, seeds: &BTreeSet<u64>) -> Found {
-    plant(Some(bug));
-    let runs = seeds.iter().map(|seed| run(&Options::new(*seed)).result);
-    let found = runs.enumerate().find_map(|(at, result)| Some((result.err()?, at + 1)));
-    plant(None);
-    found
+/// Runs seeds until one of them fails with the bug, and passes without it.
+fn look_for(bug: Bug, seeds: u64) -> Found {
+    let run_with = |bug, seed| {
+        plant(bug);
+        run(&Options::new(seed)).result
+    };
+    (0..seeds).find_map(|seed| {
+        let failure = run_with(Some(bug), seed).err()?;
+        run_with(None, seed).is_ok().then_some((failure, seed + 1))
+    })
 }
 
 /// Does something for each item, on some threads, and gives the answers in order.
@@ -74,19 +76,10 @@ fn main() -> ExitCode {
     let arguments = Arguments::parse();
     // A panic finds a bug too.
     std::panic::set_hook(Box::new(|_| {}));
-    let all: Vec<u64> = (0..arguments.seeds).collect();
-    let fails = on_threads(arguments.jobs, &all, |seed| run(&Options::new(*seed)).result.is_err());
-    let failing: Vec<u64> =
-        all.iter().zip(&fails).filter(|(_, fails)| **fails).map(|(seed, _)| *seed).collect();
-    if !failing.is_empty() {
-        println!("Left out, because they fail without a planted bug: seeds {failing:?}\n");
-    }
-    let seeds: BTreeSet<u64> = all.into_iter().filter(|seed| !failing.contains(seed)).collect();
-
     let is_wanted = |bug: &Bug| arguments.bugs.is_empty() || arguments.bugs.contains(&format!("{bug:?}"));
     let bugs: Vec<(Bug, &str)> = Bug::ALL.iter().copied().filter(|(bug, _)| is_wanted(bug)).collect();
     let found = on_threads(arguments.jobs, &bugs, |(bug, _)| {
-        let found = look_for(*bug, &seeds);
+        let found = look_for(*bug, arguments.seeds);
         eprintln!("{bug:?}: {found:?}");
         found
     });
@@ -110,7 +103,7 @@ fn main() -> ExitCode {
     println!(
         "\n{simulated} of {} bugs are found by the simulation within {} seeds; {missed} are found by nothing.",
         bugs.len(),
-        seeds.len()
+        arguments.seeds
     );
     ExitCode::from(u8::from(missed > 0))
 }

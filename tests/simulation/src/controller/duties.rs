@@ -52,7 +52,8 @@ pub async fn watch(controller: Arc<Controller>) {
 }
 
 /// Does what the leader has to do, while this member is it.
-pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig) {
+pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_ms: u64) {
+    let mut sweeps_at_ms = 0;
     let mut last_applied = (0, boot_ms());
     loop {
         SimRuntime::sleep(LOOK_EVERY).await;
@@ -68,8 +69,13 @@ pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig) {
             continue;
         }
         let (now_ms, quiet_ms) = (controller.now_ms(), boot_ms() - last_applied.1);
+        let sweeps = boot_ms() >= sweeps_at_ms;
+        if sweeps {
+            sweeps_at_ms = boot_ms() + sweep_pause_ms;
+        }
         let due = controller.state.read(|view| {
-            let due = [due_tick(view, quiet_ms), due_sweep(view, now_ms), due_ends(view, now_ms)];
+            let sweep = if sweeps { due_sweep(view, now_ms) } else { Ok(None) };
+            let due = [due_tick(view, quiet_ms), sweep, due_ends(view, now_ms)];
             due.map(|command| command.expect("the state can be read"))
         });
         for command in due.into_iter().flatten() {

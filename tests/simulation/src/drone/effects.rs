@@ -1,11 +1,13 @@
 //! What the agent asks for, and what comes of it. It follows the loop and the runtime of `drone/src`.
 
 use super::Directory;
-use crate::world::{MS, SECOND, World};
+use crate::invariants::observe;
+use crate::world::{MS, Moment, World};
 use holdfast_agent::{
     Boot, Content, CreateFailure, Desired, Effect, EndNote, Found, Input, Left, Observation, Record, Spawn,
     judge,
 };
+use holdfast_api::drone::MessageFromDrone;
 use std::net::SocketAddr;
 
 /// Longest time that a drone's disk takes, in milliseconds.
@@ -19,6 +21,7 @@ impl World {
         let disk_ns = self.dice.within(1..=DISK_MS_MAX) * MS;
         match effect {
             Effect::Send(message) => {
+                self.sends(machine, &message);
                 let process = self.machines[machine].process.as_ref();
                 if let Some((number, _)) = process.and_then(|process| process.session) {
                     self.drone_says(number, *message);
@@ -26,6 +29,7 @@ impl World {
             }
             Effect::Create(spawn) => self.after(disk_ns, move |world| world.create(drone, *spawn)),
             Effect::Start { spawn, desired, .. } => {
+                self.has_come(Moment::BackendStarts, machine);
                 self.want(drone, &spawn.backend, desired);
                 let backend = spawn.backend.clone();
                 let starting = Input::Observed { backend, observation: Observation::Starting };
@@ -43,7 +47,7 @@ impl World {
             }
             Effect::Forget { backend } => {
                 if let Some(directory) = self.machines[machine].directories.get_mut(&backend) {
-                    (directory.journal, directory.end) = (None, None);
+                    (directory.journal, directory.end, directory.end_kind) = (None, None, None);
                 }
             }
             Effect::Look { backend } => self.after(disk_ns, move |world| world.look(drone, backend)),
@@ -56,6 +60,7 @@ impl World {
                 world.drone_learns(machine, start, input);
             }),
             Effect::Adopt { backend, desired, .. } => {
+                self.has_come(Moment::Adoption, machine);
                 self.want(drone, &backend, desired);
                 self.adopt(drone, &backend);
             }
@@ -81,6 +86,21 @@ impl World {
                 }
                 world.drone_learns(machine, start, Input::ClusterIdKept { durable });
             }),
+        }
+    }
+
+    /// Tells the invariants and the faults what a drone sends.
+    fn sends(&mut self, machine: usize, message: &MessageFromDrone) {
+        match message {
+            MessageFromDrone::AckAction { action_id } => observe(|it| {
+                let would_continue =
+                    |backend: &str, kind| self.machines[machine].would_continue(backend, kind);
+                let durable = it.intentions_survive.acknowledged(machine, action_id, would_continue);
+                it.check("intentions_survive", durable);
+            }),
+            MessageFromDrone::RenewKeys(_) => self.has_come(Moment::Renewal, machine),
+            MessageFromDrone::Backends(_) => self.has_come(Moment::List, machine),
+            _ => {}
         }
     }
 
@@ -115,12 +135,6 @@ impl World {
             };
             let journal = Some(record.encode().expect("it is JSON"));
             it.directories.insert(backend.clone(), Directory { journal, ..Directory::default() });
-            if let Some(loses_ns) = it.loses_data_after_spawn.take() {
-                self.after(loses_ns, move |world| {
-                    world.lose_data(machine);
-                    world.after(SECOND, move |world| world.start_drone(machine));
-                });
-            }
             Ok(address)
         };
         self.drone_learns(machine, start, Input::Created { backend, result });
@@ -151,6 +165,7 @@ impl World {
         let is_full = it.is_full;
         let noted = it.directories.get_mut(&backend).filter(|_| !is_full).map(|directory| {
             directory.end = Some(note.encode().expect("it is JSON"));
+            directory.end_kind = Some(note.kind);
             note.kind
         });
         self.drone_learns(machine, start, Input::EndNoted { backend, kind: noted });

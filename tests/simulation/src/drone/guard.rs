@@ -99,9 +99,9 @@ impl World {
     /// A backend may run until its guard has killed it, which begins at the hard deadline and not before `begins_ns`.
     fn may_run(&self, machine: usize, backend: &str, begins_ns: u64) {
         let it = &self.machines[machine];
-        let Some(guard) = it.guards.get(backend) else { return };
+        let Some(guard) = it.guards.get(backend).filter(|guard| guard.runs) else { return };
         let kill_ns = it.clock.real_ns_of(guard.timeline.hard_at()).max(begins_ns);
-        observe(|it| it.may_run(backend, kill_ns.saturating_add(self.lease.kill_ms() * MS)));
+        observe(|it| it.may_run(&guard.key, backend, kill_ns.saturating_add(self.lease.kill_ms() * MS)));
     }
 
     /// The guard does what is due, and is woken when something else is.

@@ -9,6 +9,7 @@ pub use process::DroneProcess;
 
 use crate::runtime::Clock;
 use crate::world::{SECOND, World};
+use holdfast_api::TerminationKind;
 use std::collections::BTreeMap;
 
 /// What is on a drone's disk of one backend.
@@ -16,6 +17,8 @@ use std::collections::BTreeMap;
 pub struct Directory {
     pub journal: Option<Vec<u8>>,
     pub end: Option<Vec<u8>>,
+    /// The kind of end that `end` records.
+    pub end_kind: Option<TerminationKind>,
     pub outcome: Option<Vec<u8>>,
 }
 
@@ -31,13 +34,17 @@ pub struct Machine {
     pub directories: BTreeMap<String, Directory>,
     /// Nothing can be written.
     pub is_full: bool,
-    /// The data directory will be lost so long after the next backend was made durable.
-    pub loses_data_after_spawn: Option<u64>,
     pub guards: BTreeMap<String, Guard>,
     pub process: Option<DroneProcess>,
 }
 
 impl Machine {
+    /// Whether the next drone would adopt a backend without knowing that it is to end in this way.
+    fn would_continue(&self, backend: &str, kind: TerminationKind) -> bool {
+        self.guards.contains_key(backend)
+            && self.directories.get(backend).is_some_and(|it| it.end_kind < Some(kind))
+    }
+
     /// `CLOCK_BOOTTIME` in milliseconds.
     pub fn boot_ms(&self, now_ns: u64) -> i64 {
         self.clock.boot_ms(now_ns)
@@ -58,7 +65,6 @@ impl World {
                 cluster_id: None,
                 directories: BTreeMap::new(),
                 is_full: false,
-                loses_data_after_spawn: None,
                 guards: BTreeMap::new(),
                 process: None,
             });

@@ -1,10 +1,11 @@
 //! The process of a drone: the agent, when it wakes, and its session with a controller.
 
 use super::Machine;
+use crate::invariants::observe;
 use crate::runtime::EXACT_PPM;
-use crate::world::{Handshake, Job, MS, SECOND, World};
+use crate::world::{Handshake, Job, MS, Moment, SECOND, World};
 use holdfast_agent::{Agent, Desired, DroneClock, Input, Start};
-use holdfast_api::drone::{ControllerHandshake, Heartbeat, MessageFromDrone, MessageToDrone};
+use holdfast_api::drone::{Action, ControllerHandshake, Heartbeat, MessageFromDrone, MessageToDrone};
 use std::collections::BTreeMap;
 
 /// Longest time between two heartbeats, in milliseconds. Short leases shorten it.
@@ -248,6 +249,14 @@ impl World {
         self.as_drone((machine, start), move |world| {
             let Some(drone) = world.machines[machine].drone(start) else { return };
             let Some((_, session)) = drone.session.filter(|(session, _)| *session == number) else { return };
+            if let MessageToDrone::Action(order) = &message {
+                if let Action::Terminate { kind, .. } = order.action {
+                    observe(|it| {
+                        it.intentions_survive.ordered(machine, &order.action_id, &order.backend_id, kind)
+                    });
+                }
+                world.has_come(Moment::ActionArrives, machine);
+            }
             world.drone_learns(machine, start, Input::Message { session, message: Box::new(message) });
         });
     }

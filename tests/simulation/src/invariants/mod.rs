@@ -8,11 +8,14 @@
 mod acknowledged_is_durable;
 mod answers_are_current;
 mod exclusion;
+mod intentions_survive;
 mod keys;
+mod newest_session_counts;
 mod no_early_expiry;
 mod no_resurrection;
 mod one_leader_per_term;
 mod replicas_agree;
+mod runs_under_its_key;
 mod tokens_grow;
 mod unknown_is_unknown;
 
@@ -22,6 +25,9 @@ use holdfast_raft_store::simulated::{LogEntry, LogId};
 use keys::KeyEvent;
 use std::cell::RefCell;
 use std::collections::BTreeSet;
+
+/// Cluster time and real time are rounded to milliseconds in several places.
+const ROUNDING_NS: u64 = 5_000_000;
 
 /// A broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -55,6 +61,11 @@ pub struct Invariants {
     pub one_leader_per_term: one_leader_per_term::OneLeaderPerTerm,
     pub unknown_is_unknown: unknown_is_unknown::UnknownIsUnknown,
     pub answers_are_current: answers_are_current::AnswersAreCurrent,
+    pub runs_under_its_key: runs_under_its_key::RunsUnderItsKey,
+    pub intentions_survive: intentions_survive::IntentionsSurvive,
+    pub newest_session_counts: newest_session_counts::NewestSessionCounts,
+    /// See [`crate::Options::only_exclusion`].
+    pub only_exclusion: bool,
     /// Snapshots that a member has installed.
     pub snapshots_installed: u64,
     /// The first that was broken.
@@ -77,7 +88,11 @@ pub fn reset() {
 
 impl Invariants {
     pub fn check(&mut self, invariant: &'static str, check: Check) {
-        if let Err(what) = check {
+        // A run that does not heal must end too.
+        let counts = !self.only_exclusion || matches!(invariant, "exclusion" | "heals");
+        if let Err(what) = check
+            && counts
+        {
             self.violation.get_or_insert(Violation { invariant, what });
         }
     }
@@ -88,6 +103,7 @@ impl Invariants {
         self.check("exclusion", started);
         let started = self.tokens_grow.started(key, token);
         self.check("tokens_grow", started);
+        self.check("intentions_survive", self.intentions_survive.started(backend));
     }
 
     /// A leader has confirmed a read.
@@ -97,9 +113,9 @@ impl Invariants {
     }
 
     /// Something of a backend may run until then, in real time.
-    pub fn may_run(&mut self, backend: &str, until_ns: u64) {
-        let may_run = self.exclusion.may_run(backend, until_ns);
-        self.check("exclusion", may_run);
+    pub fn may_run(&mut self, key: &str, backend: &str, until_ns: u64) {
+        let may_run = self.runs_under_its_key.may_run(backend, self.keys.held(key), until_ns);
+        self.check("runs_under_its_key", may_run);
     }
 
     /// Nothing of a backend runs any more.
@@ -128,30 +144,30 @@ impl Invariants {
     pub fn committed(&mut self, committed: &Committed<'_>) {
         let at = committed.entry.log_id;
         self.answers_are_current.committed(at.index);
-        self.exclusion.stamped(committed.cluster_time_ms, committed.appended_ns);
+        self.runs_under_its_key.stamped(committed.cluster_time_ms, committed.appended_ns);
         let durable = self.acknowledged_is_durable.committed(committed.entry);
         self.check("acknowledged_is_durable", durable);
         let known = self.unknown_is_unknown.committed(committed.proposal);
         self.check("unknown_is_unknown", known);
+        let newest = self.newest_session_counts.committed(committed);
+        self.check("newest_session_counts", newest);
         for event in self.keys.follow(committed) {
             let expiry_ms = self.keys.expiry_ms();
             match event {
                 KeyEvent::Acquired { key, is_held } => {
                     let acquired = self.tokens_grow.acquired(&key, at.index);
                     self.check("tokens_grow", acquired);
-                    if let Some(held) = self.keys.held(&key) {
-                        self.exclusion.extended(&held.backend, held.expires_at_ms);
-                    }
                     let free =
                         if is_held { Err(format!("{key} was acquired while it was held")) } else { Ok(()) };
-                    self.check("exclusion", free);
+                    self.check("no_early_expiry", free);
                 }
                 KeyEvent::Freed { key, held, is_reported } => {
                     let ended = no_early_expiry::freed(&key, &held, is_reported, committed, expiry_ms);
                     self.check("no_early_expiry", ended);
+                    let gone = runs_under_its_key::freed(&key, self.exclusion.running(&key));
+                    self.check("runs_under_its_key", gone);
                 }
                 KeyEvent::Renewed { held, by } => {
-                    self.exclusion.extended(&by.backend, committed.cluster_time_ms + expiry_ms);
                     let renewed = no_resurrection::renewed(held.as_ref(), &by, committed.cluster_time_ms);
                     self.check("no_resurrection", renewed);
                 }

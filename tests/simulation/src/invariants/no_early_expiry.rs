@@ -1,11 +1,8 @@
 //! Invariant 3. No early expiry: a key that its drone has not released ends at its expiry in cluster time and not before, and
 //! cluster time runs at most 5 % faster than real time.
 
-use super::Committed;
 use super::keys::Held;
-
-/// Cluster time and real time are rounded to milliseconds in several places.
-const ROUNDING_NS: u64 = 5_000_000;
+use super::{Committed, ROUNDING_NS};
 
 pub fn freed(
     key: &str,

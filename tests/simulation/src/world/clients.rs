@@ -2,7 +2,7 @@
 
 use super::registration::DRONE_CLUSTER;
 use super::{MS, SECOND, World};
-use crate::controller::{Connect, Connected, connect, propose};
+use crate::controller::{Connect, Connected, connect};
 use crate::invariants::observe;
 use crate::runtime::spawn_in;
 use holdfast_api::{TerminationKind, TerminationReason};
@@ -142,8 +142,6 @@ impl World {
             return;
         }
         let host = self.dice.index(self.hosts.len());
-        let Some(controller) = self.hosts[host].controller().cloned() else { return };
-        let Some(running) = &self.hosts[host].running else { return };
         let kind = if self.dice.chance(500) { TerminationKind::Soft } else { TerminationKind::Hard };
         let reason = TerminationReason::External;
         let command = if self.dice.chance(300) {
@@ -151,10 +149,7 @@ impl World {
         } else {
             Command::Terminate { backend_id: backend.to_owned(), kind, reason }
         };
-        spawn_in(running.process, async move {
-            // The operator does not look at the answer.
-            let _ = propose(&controller, command, Duration::from_secs(5)).await;
-        });
+        self.propose_and_forget(host, command);
         self.counts.terminates += 1;
     }
 }

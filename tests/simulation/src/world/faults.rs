@@ -1,21 +1,13 @@
 //! What goes wrong, at random and several things at a time. Each fault has its own end; at last everything is mended.
 
-use super::{MS, SECOND, World};
+use super::{MS, Moment, SECOND, World};
 use crate::runtime::{self, enter, spawn_in};
 use holdfast_agent::Input;
+use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// How long faults come, before everything has to heal.
-const PHASE_NS: (u64, u64) = (60 * SECOND, 180 * SECOND);
-/// No faults begin any more when the run has less time left than this.
-const PHASE_NS_MIN: u64 = 30 * SECOND;
-/// The cluster forms before the first fault.
-const FIRST_FAULT_NS: u64 = 12 * SECOND;
-/// Longest pause between two faults.
-const PAUSE_MS_MAX: u64 = 9_000;
-
-/// A kind of fault.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+/// A kind of fault. Those of the drones' machines come last.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, clap::ValueEnum)]
 pub enum Fault {
     Crash,
     CrashOfAll,
@@ -23,6 +15,9 @@ pub enum Fault {
     Partition,
     OneWayPartition,
     LeaderCutOff,
+    LinkCut,
+    MovingCut,
+    Stragglers,
     Delay,
     Loss,
     Duplicates,
@@ -34,23 +29,32 @@ pub enum Fault {
     ClockSpeed,
     DroneCrash,
     DronePause,
+    DroneUnheard,
     DroneStop,
     DroneDiskFull,
     DroneDataLost,
-    DroneDataLostAfterSpawn,
     MachineReboot,
     MachineClockSpeed,
     GuardKilled,
 }
 
+impl Fault {
+    pub(super) fn hits_a_machine(self) -> bool {
+        self >= Self::DroneCrash
+    }
+}
+
 /// How often each kind is chosen.
-const WEIGHTS: &[(Fault, u64)] = &[
+pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::Crash, 12),
     (Fault::CrashOfAll, 2),
     (Fault::Pause, 8),
     (Fault::Partition, 8),
     (Fault::OneWayPartition, 5),
     (Fault::LeaderCutOff, 8),
+    (Fault::LinkCut, 4),
+    (Fault::MovingCut, 4),
+    (Fault::Stragglers, 5),
     (Fault::Delay, 4),
     (Fault::Loss, 3),
     (Fault::Duplicates, 3),
@@ -62,53 +66,16 @@ const WEIGHTS: &[(Fault, u64)] = &[
     (Fault::ClockSpeed, 3),
     (Fault::DroneCrash, 8),
     (Fault::DronePause, 5),
+    (Fault::DroneUnheard, 4),
     (Fault::DroneStop, 3),
     (Fault::DroneDiskFull, 2),
-    (Fault::DroneDataLost, 2),
-    (Fault::DroneDataLostAfterSpawn, 3),
+    (Fault::DroneDataLost, 4),
     (Fault::MachineReboot, 3),
     (Fault::MachineClockSpeed, 3),
     (Fault::GuardKilled, 3),
 ];
 
 impl World {
-    /// Faults come from now on, for a while, unless the run is nearly over.
-    pub(super) fn begin_faults(&mut self) {
-        self.heals_since = None;
-        let left_ns = self.end_ns().saturating_sub(self.now_ns());
-        self.has_faults = left_ns >= PHASE_NS_MIN;
-        if !self.has_faults {
-            return;
-        }
-        let lasts_ns = self.dice.within(PHASE_NS.0..=PHASE_NS.1);
-        // What would be left for another phase is added to this one.
-        let is_last = left_ns < lasts_ns + PHASE_NS_MIN;
-        let until_ns = self.now_ns() + if is_last { left_ns } else { lasts_ns };
-        let first_ns = if self.heal_count == 0 { FIRST_FAULT_NS } else { SECOND };
-        self.after(first_ns, move |world| world.next_fault(until_ns));
-        self.at(until_ns, Self::heal);
-    }
-
-    fn next_fault(&mut self, until_ns: u64) {
-        if self.now_ns() >= until_ns {
-            return;
-        }
-        let all: u64 = WEIGHTS.iter().map(|(_, weight)| weight).sum();
-        let mut place = self.dice.below(all);
-        let chosen = WEIGHTS.iter().find(|(_, weight)| {
-            let is_here = place < *weight;
-            place = place.saturating_sub(*weight);
-            is_here
-        });
-        if let Some((fault, _)) = chosen
-            && self.cause(*fault)
-        {
-            self.counts.fault(*fault);
-        }
-        let pause_ns = self.dice.within(0..=PAUSE_MS_MAX) * MS;
-        self.after(pause_ns, move |world| world.next_fault(until_ns));
-    }
-
     /// How long a fault lasts.
     fn lasts(&mut self, max_ms: u64) -> u64 {
         // Short ones are more frequent.
@@ -116,10 +83,9 @@ impl World {
         self.dice.within(50..=max_ms) * MS
     }
 
-    /// Returns whether it could be caused.
-    fn cause(&mut self, fault: Fault) -> bool {
-        let host = self.dice.index(self.hosts.len());
-        let machine = self.dice.index(self.machines.len());
+    /// Causes a fault at a host or a machine. Returns whether that was possible.
+    pub(super) fn cause(&mut self, fault: Fault, place: usize) -> bool {
+        let (host, machine) = (place, place);
         match fault {
             Fault::Crash => {
                 let lasts_ns = self.lasts(40_000);
@@ -146,11 +112,16 @@ impl World {
                 let side: BTreeSet<usize> = (0..self.net.size()).filter(|_| self.dice.chance(300)).collect();
                 self.cut_between(&side, false);
             }
-            Fault::LeaderCutOff => {
-                let Some(leader) = (0..self.hosts.len()).find(|host| self.leads(*host)) else { return false };
-                // Clients and drones still reach it.
-                let others = (0..self.hosts.len()).filter(|host| *host != leader);
-                self.cut_pairs(others.map(|host| (leader, host)).collect(), true);
+            Fault::LeaderCutOff => return self.cut_off_leader().is_some(),
+            Fault::LinkCut => {
+                let other = (host + 1 + self.dice.index(self.hosts.len() - 1)) % self.hosts.len();
+                self.cut_pairs(vec![(host, other)], true);
+            }
+            Fault::MovingCut => return self.move_cut(),
+            Fault::Stragglers => {
+                let lasts_ns = self.lasts(180_000);
+                self.net.stragglers = self.dice.within(100..=800);
+                self.after(lasts_ns, |world| world.net.stragglers = 0);
             }
             Fault::Delay => {
                 let lasts_ns = self.lasts(40_000);
@@ -211,6 +182,10 @@ impl World {
                 self.pause_drone(machine);
                 self.after(lasts_ns, move |world| world.resume_drone(machine));
             }
+            Fault::DroneUnheard => {
+                let from = self.hosts.len() + machine;
+                self.cut_pairs((0..self.hosts.len()).map(|host| (from, host)).collect(), false);
+            }
             Fault::DroneStop => {
                 let Some(start) = self.machines[machine].process.as_ref().map(|drone| drone.start) else {
                     return false;
@@ -232,10 +207,6 @@ impl World {
                 let lasts_ns = self.lasts(20_000);
                 self.lose_data(machine);
                 self.after(lasts_ns, move |world| world.start_drone(machine));
-            }
-            // The controllers may not know yet that the drone has the spawn.
-            Fault::DroneDataLostAfterSpawn => {
-                self.machines[machine].loses_data_after_spawn = Some(self.dice.within(0..=100) * MS);
             }
             Fault::MachineReboot => {
                 let lasts_ns = self.lasts(60_000);
@@ -265,7 +236,26 @@ impl World {
         self.cut_pairs(pairs, both);
     }
 
-    fn cut_pairs(&mut self, pairs: Vec<(usize, usize)>, both: bool) {
+    /// Cuts the leader off from the other controllers, and returns for how long. Clients and drones still reach it.
+    fn cut_off_leader(&mut self) -> Option<u64> {
+        let leader = (0..self.hosts.len()).find(|host| self.leads(*host))?;
+        let others = (0..self.hosts.len()).filter(|host| *host != leader);
+        Some(self.cut_pairs(others.map(|host| (leader, host)).collect(), true))
+    }
+
+    /// Cuts the leader off, and its successor at the moment at which the first one returns.
+    fn move_cut(&mut self) -> bool {
+        let Some(lasts_ns) = self.cut_off_leader() else { return false };
+        self.after_in_phase(lasts_ns, |world| {
+            world.cut_off_leader();
+        });
+        let host = self.dice.index(self.hosts.len());
+        self.after_in_phase(lasts_ns - 10 * MS, move |world| world.has_come(Moment::CutMoves, host));
+        true
+    }
+
+    /// Returns how long the cut lasts.
+    fn cut_pairs(&mut self, pairs: Vec<(usize, usize)>, both: bool) -> u64 {
         let lasts_ns = self.lasts(90_000);
         let mut cuts = pairs.clone();
         if both {
@@ -273,13 +263,11 @@ impl World {
         }
         self.note(|| format!("cut: {cuts:?}"));
         cuts.iter().for_each(|(from, to)| self.net.cut(*from, *to));
-        let phase = self.heal_count;
-        self.after(lasts_ns, move |world| {
-            if world.heal_count == phase {
-                cuts.iter().for_each(|(from, to)| world.net.join(*from, *to));
-                world.note(|| "a cut is mended".to_owned());
-            }
+        self.after_in_phase(lasts_ns, move |world| {
+            cuts.iter().for_each(|(from, to)| world.net.join(*from, *to));
+            world.note(|| format!("mended: {cuts:?}"));
         });
+        lasts_ns
     }
 
     /// Whether a host's member leads, as far as it knows.

@@ -2,6 +2,7 @@
 //! invariant about time, so it is looked at again and again, and fails at the end.
 
 use super::clients::key_names;
+use super::plan::Plan;
 use super::registration::DRONE_CLUSTER;
 use super::{SECOND, World};
 use crate::controller::index_of;
@@ -19,6 +20,7 @@ impl World {
         self.note(|| "all faults end".to_owned());
         self.heal_count += 1;
         self.net.mend();
+        self.plan = Plan::default();
         self.heals_since = Some(self.now_ns());
         self.served.clear();
         for host in 0..self.hosts.len() {
@@ -32,7 +34,6 @@ impl World {
         }
         for machine in 0..self.machines.len() {
             self.machines[machine].is_full = false;
-            self.machines[machine].loses_data_after_spawn = None;
             self.resume_drone(machine);
             self.start_drone(machine);
         }

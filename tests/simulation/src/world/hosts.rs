@@ -132,7 +132,7 @@ impl World {
         let owner = Owner { host, start, member: naming.member_id };
         self.note(|| format!("host {host} starts as member {}", owner.member));
         let me = Me { id: owner.member, cluster_id: naming.cluster_id, disk: me };
-        let config = self.raft_config(host);
+        let (config, sweep_pause_ms) = (self.raft_config(host), self.sweep_pause_ms);
         let (timeout_ms, lease, checks) =
             (self.election_timeout_ms, self.lease, self.options.checks_identity);
         spawn_in(process, async move {
@@ -159,7 +159,7 @@ impl World {
             let started = controller.clone();
             super::later(move |world| world.started(started));
             spawn_in(process, watch(controller.clone()));
-            spawn_in(process, lead(controller, lease));
+            spawn_in(process, lead(controller, lease, sweep_pause_ms));
             if let Some(members) = initialises {
                 raft.initialize(members).await.expect("the log is empty");
             }

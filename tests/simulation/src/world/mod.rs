@@ -9,6 +9,7 @@ mod hosts;
 mod net;
 mod operator;
 mod peers;
+mod plan;
 mod proposals;
 mod registration;
 mod sessions;
@@ -16,6 +17,7 @@ mod sessions;
 pub use clients::{Client, Operation};
 pub use faults::Fault;
 pub use hosts::Host;
+pub use plan::Moment;
 pub use registration::Handshake;
 
 use crate::dice::Dice;
@@ -26,6 +28,7 @@ use crate::report::Counts;
 use crate::runtime;
 use holdfast_api::LeaseConfig;
 use net::Net;
+use plan::Plan;
 use proposals::Waiting;
 use sessions::Session;
 use std::cell::RefCell;
@@ -63,6 +66,9 @@ pub struct World {
     pub lease: LeaseConfig,
     pub election_timeout_ms: u64,
     pub snapshot_every: u64,
+    /// Pause between two sweeps. With many keys the sweep lags, and other commands meet keys that have expired.
+    sweep_pause_ms: u64,
+    plan: Plan,
     events: BTreeMap<(u64, u64), Job>,
     event_count: u64,
     /// Events that have happened.
@@ -101,26 +107,35 @@ pub struct World {
     pub log: Option<Vec<String>>,
 }
 
+/// The default lease or a short one. Half of them have the least margin that the check of a lease accepts.
+fn random_lease(dice: &mut Dice) -> LeaseConfig {
+    let short = LeaseConfig {
+        renew_ms: 10_000,
+        soft_terminate_ms: 14_000,
+        hard_terminate_ms: 18_000,
+        expiry_ms: 22_000,
+    };
+    let lease = if dice.chance(600) { short } else { LeaseConfig::default() };
+    let latest_ms = if dice.chance(500) { lease.expiry_ms } else { lease.hard_terminate_ms };
+    let mut leases =
+        (0..=latest_ms).rev().map(|hard_terminate_ms| LeaseConfig { hard_terminate_ms, ..lease });
+    leases.find(|lease| lease.check().is_ok()).expect("both are safe as they are")
+}
+
 impl World {
     /// The world of a seed.
     pub fn new(options: Options) -> Self {
         runtime::reset(options.seed);
         invariants::reset();
+        observe(|it| it.only_exclusion = options.only_exclusion);
         JOBS.with(|it| it.borrow_mut().clear());
         let mut dice = Dice::new(options.seed ^ 0x686f_6c64_6661_7374);
-        let long = LeaseConfig::default();
-        let short = LeaseConfig {
-            renew_ms: 10_000,
-            soft_terminate_ms: 14_000,
-            hard_terminate_ms: 18_000,
-            expiry_ms: 22_000,
-        };
-        let lease = if dice.chance(600) { short } else { long };
-        lease.check().expect("both are safe");
         let mut world = Self {
-            lease,
+            lease: random_lease(&mut dice),
             election_timeout_ms: dice.pick(&[1_000, 2_000, 3_000]).unwrap_or(2_000),
             snapshot_every: dice.within(50..=400),
+            sweep_pause_ms: if dice.chance(500) { 0 } else { 30_000 },
+            plan: Plan::default(),
             events: BTreeMap::new(),
             event_count: 0,
             step: 0,

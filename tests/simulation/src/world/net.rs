@@ -16,6 +16,8 @@ pub struct Net {
     pub loss: u64,
     /// Requests that arrive twice, in thousandths.
     pub duplicates: u64,
+    /// Proposals of drone sessions and requests for votes of which a copy arrives much later, in thousandths.
+    pub stragglers: u64,
 }
 
 /// Latency without faults, in microseconds.
@@ -31,6 +33,7 @@ impl Net {
             latency_us: LATENCY_US,
             loss: 0,
             duplicates: 0,
+            stragglers: 0,
         }
     }
 

@@ -2,10 +2,11 @@
 //! of `raft-store` on both sides.
 
 use super::hosts::host_at;
-use super::{MS, SECOND, World};
+use super::{MS, Moment, SECOND, World};
 use crate::raft::{Answer, Ask, AskError, Owner, Reply};
 use crate::runtime::spawn_in;
 use holdfast_raft_store::simulated::{Member, Mode, OpeningReply, Versions};
+use openraft::entry::RaftEntry;
 use tokio::sync::oneshot;
 
 /// A connection on which nothing arrives for this long is given up, in nanoseconds.
@@ -27,15 +28,21 @@ impl World {
         };
         let overtakes = self.net.overtakes(from.host, to, self.now_ns() + trip_ns);
         self.counts.messages_reordered += u64::from(overtakes);
-        if matches!(ask, Ask::Append(_) | Ask::Vote(_)) && self.dice.chance(self.net.duplicates) {
+        let is_repeated =
+            matches!(ask, Ask::Append(_) | Ask::Vote(_)) && self.dice.chance(self.net.duplicates);
+        let late_ns = if matches!(ask, Ask::Vote(_)) { self.straggles() } else { None };
+        if let Some(again_ns) = late_ns.or(is_repeated.then_some(trip_ns * 3)) {
             self.counts.messages_duplicated += 1;
             let (again, node) = (ask.clone(), node.clone());
             let (no_reply, _) = oneshot::channel();
-            self.after(trip_ns * 3, move |world| {
-                world.peer_asked((from, to), target, &node, again, no_reply)
-            });
+            self.after(again_ns, move |world| world.peer_asked((from, to), target, &node, again, no_reply));
         }
         self.after(trip_ns, move |world| world.peer_asked((from, to), target, &node, ask, reply));
+    }
+
+    /// How much later a copy of a request arrives, if one does: it has waited in a connection or in a paused process.
+    pub(super) fn straggles(&mut self) -> Option<u64> {
+        self.dice.chance(self.net.stragglers).then(|| self.dice.below(2 * self.lease.expiry_ms) * MS)
     }
 
     fn peer_asked(&mut self, (from, to): (Owner, usize), target: u64, node: &Member, ask: Ask, reply: Reply) {
@@ -61,6 +68,15 @@ impl World {
         };
         if self.options.checks_identity && receiver.directory.standing.is_gone(from.member) {
             self.connected.remove(&(from.start, start));
+        }
+        match &ask {
+            Ask::Vote(_) => self.has_come(Moment::Vote, to),
+            Ask::Snapshot(..) => self.has_come(Moment::Snapshot, to),
+            Ask::Append(request) if request.entries.iter().any(|entry| entry.get_membership().is_some()) => {
+                let host = if self.dice.chance(500) { from.host } else { to };
+                self.has_come(Moment::MembershipChange, host);
+            }
+            _ => {}
         }
         spawn_in(process, async move {
             let answer = receiver.handle(ask).await;

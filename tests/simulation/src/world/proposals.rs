@@ -54,11 +54,29 @@ impl World {
         let number = self.number();
         let command = Command::Batch(commands.iter().map(|waiting| waiting.command.clone()).collect());
         self.waiting.insert(number, commands);
+        self.repeat_late(&command);
         let process =
             self.hosts[owner.host].running.as_ref().map(|running| running.process).unwrap_or_default();
         spawn_in(process, async move {
             let answer = propose(&controller, command, DEADLINE).await;
             super::later(move |world| world.entry_made(owner, number, answer));
+        });
+    }
+
+    /// Sessions repeat a proposal whose outcome is unknown, so an earlier attempt may still reach a leader long afterwards.
+    pub(super) fn repeat_late(&mut self, command: &Command) {
+        let Some(late_ns) = self.straggles() else { return };
+        let (command, host) = (command.clone(), self.dice.index(self.hosts.len()));
+        self.counts.messages_duplicated += 1;
+        self.after(late_ns, move |world| world.propose_and_forget(host, command));
+    }
+
+    /// Proposes a command at a host, if its controller runs. No one waits for the outcome.
+    pub(super) fn propose_and_forget(&self, host: usize, command: Command) {
+        let Some(running) = &self.hosts[host].running else { return };
+        let Some(controller) = running.controller.clone() else { return };
+        spawn_in(running.process, async move {
+            let _ = propose(&controller, command, DEADLINE).await;
         });
     }
 
@@ -106,12 +124,9 @@ impl World {
     /// Records a heartbeat, together with others.
     pub(super) fn record_heartbeat(&mut self, owner: Owner, heartbeat: HeartbeatItem) {
         self.after(COLLECT_NS, move |world| {
-            let Some(controller) = world.controller(owner) else { return };
-            let Some(running) = &world.hosts[owner.host].running else { return };
-            spawn_in(running.process, async move {
-                // The next one is on its way.
-                let _ = propose(&controller, Command::Heartbeats(vec![heartbeat]), DEADLINE).await;
-            });
+            if world.controller(owner).is_some() {
+                world.propose_and_forget(owner.host, Command::Heartbeats(vec![heartbeat]));
+            }
         });
     }
 }

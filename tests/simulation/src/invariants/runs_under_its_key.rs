@@ -1,0 +1,38 @@
+//! A backend runs only while it holds its key, and its guard has no deadline that the key could expire before. Exclusion
+//! follows from this. It is broken sooner than exclusion, which also needs a client that asks for the key at that moment.
+
+use super::ROUNDING_NS;
+use super::keys::Held;
+
+#[derive(Default)]
+pub struct RunsUnderItsKey {
+    /// The newest cluster time, with the real time at which a leader gave it to an entry.
+    stamped: (u64, u64),
+}
+
+impl RunsUnderItsKey {
+    /// An entry was committed.
+    pub fn stamped(&mut self, cluster_time_ms: u64, appended_ns: u64) {
+        // Changes of membership have no time.
+        if cluster_time_ms > self.stamped.0 {
+            self.stamped = (cluster_time_ms, appended_ns);
+        }
+    }
+
+    /// Something of a backend may run until then. Cluster time is at most 5 % faster than real time.
+    pub fn may_run(&self, backend: &str, held: Option<&Held>, until_ns: u64) -> Result<(), String> {
+        let Some(held) = held.filter(|held| held.backend == backend) else {
+            return Err(format!("{backend} runs, and its key is held by {held:?}"));
+        };
+        let (stamp_ms, stamped_ns) = self.stamped;
+        let left_ns = held.expires_at_ms.saturating_sub(stamp_ms) * 1_000_000 * 100 / 105;
+        match until_ns.saturating_sub(stamped_ns + left_ns + ROUNDING_NS).div_ceil(1_000_000) {
+            0 => Ok(()),
+            late_ms => Err(format!("{backend} may run {late_ms} ms longer than its key is certainly held")),
+        }
+    }
+}
+
+pub fn freed(key: &str, running: Option<&str>) -> Result<(), String> {
+    running.map_or(Ok(()), |backend| Err(format!("key {key} was freed while {backend} runs")))
+}
