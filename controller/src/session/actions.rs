@@ -12,6 +12,7 @@ use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_core::limits::ACTIONS_PER_READ_MAX;
 use holdfast_core::records::{PendingAction, SpawnTarget};
 use holdfast_core::view::DueAction;
+use holdfast_planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
@@ -225,6 +226,7 @@ impl Tracker {
 /// reaches it, so that needs an entry first (`apply/drones.rs` in the core).
 fn is_repeated(action: &DueAction) -> bool {
     !matches!(action.record.action, PendingAction::Spawn { target: SpawnTarget::Session { .. }, .. })
+        || planted(Bug::PlaneSpawnResentUnrecorded)
 }
 
 /// An action as the drone gets it. The error is an executable that is not JSON, which no controller accepts.

@@ -54,7 +54,8 @@ impl Timeline {
 
     /// The drone has spoken. Deadlines only grow, and only before the soft one has passed.
     pub fn update(&mut self, update: Update) {
-        if matches!(self.phase, Phase::Running | Phase::Ending { by_deadline: false, .. }) {
+        let is_frozen = planted(Bug::GraceIgnoresRenewals) && self.is_ending_softly();
+        if matches!(self.phase, Phase::Running | Phase::Ending { by_deadline: false, .. }) && !is_frozen {
             self.soft_at = self.soft_at.max(update.soft_boot_ms);
             self.hard_at = self.hard_at.max(update.hard_boot_ms);
         }

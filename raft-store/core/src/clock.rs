@@ -61,7 +61,8 @@ impl ClusterClock {
                 base_ms: last_logged_ms,
                 began_boot_ms: boot_ms,
                 last_stamp_ms: last_logged_ms,
-                own_term_only: leaderless_ms.is_none_or(|ms| ms > LONG_OUTAGE_MS),
+                own_term_only: leaderless_ms
+                    .map_or(!planted(Bug::UnknownOutageIsShort), |ms| ms > LONG_OUTAGE_MS),
             }),
         };
         led.last_stamp_ms = led.now_ms(boot_ms);

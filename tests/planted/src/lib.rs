@@ -82,6 +82,24 @@ bugs! {
     IdentityNotChecked,
     /// A replica that gets a snapshot lacks a table.
     SnapshotWithoutATable,
+
+    // Planted without knowing the suites.
+    /// A drone that has restarted gets deadlines from a heartbeat of its earlier incarnation.
+    HeartbeatSurvivesRestart,
+    /// A repeated request for a lock gets its first answer although the key is no longer held under that token.
+    LostLockIsReplayed,
+    /// The record of a backend whose key has expired is never deleted.
+    LostBackendsStayForever,
+    /// A leader that does not know how long there was none trusts heartbeats of earlier terms.
+    UnknownOutageIsShort,
+    /// A backend whose guard has died is reported as ended although a process of it may be left.
+    UnknownRemainsAreNothing,
+    /// A hard end that comes while a soft one is being made durable is acknowledged with it.
+    SoftNoteCoversHardEnd,
+    /// A guard ignores renewals during a grace period, and kills at the old hard deadline.
+    GraceIgnoresRenewals,
+    /// A drone of Plane's gets an unacknowledged spawn again on the same session, without an entry.
+    PlaneSpawnResentUnrecorded,
 }
 
 /// Whether this process has that bug.

@@ -69,7 +69,8 @@ impl Agent {
         };
         backend.noted.durable = backend.noted.durable.max(Some(kind));
         let asked = std::mem::take(&mut backend.end_acks).into_iter();
-        let (durable, rest): (Vec<_>, Vec<_>) = asked.partition(|(_, asked)| *asked <= kind);
+        let (durable, rest): (Vec<_>, Vec<_>) =
+            asked.partition(|(_, asked)| *asked <= kind || planted(Bug::SoftNoteCoversHardEnd));
         backend.end_acks = rest;
         let harder = backend.end_acks.iter().map(|(_, asked)| *asked).max();
         for (action_id, _) in durable {

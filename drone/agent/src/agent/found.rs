@@ -6,6 +6,7 @@ use crate::journal::{Fate, Judged, Record};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_guard::{EndNow, Update};
+use holdfast_planted::{Bug, planted};
 use tracing::{info, warn};
 
 /// A guard that has not greeted although everything that it guards must have ended by now gets this much longer, in
@@ -287,6 +288,9 @@ impl Agent {
         if backend.lifecycle.is_some() {
             match left {
                 Left::Nothing => self.ended(id, vec![Observation::Lost], now),
+                Left::Unknown if planted(Bug::UnknownRemainsAreNothing) => {
+                    self.ended(id, vec![Observation::Lost], now);
+                }
                 Left::Unknown => {
                     warn!(
                         backend = id,

@@ -10,6 +10,7 @@ use crate::records::{
     ActionRecord, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, PendingAction, Presence,
     SpawnTarget,
 };
+use holdfast_planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn register_drone(&mut self, register: &RegisterDrone) -> Result<Outcome, StateError> {
@@ -60,7 +61,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             offer: register.offer.clone(),
             registered_at_ms: self.now_ms,
             // Another process has another clock: nothing can be chosen for it before its own first heartbeat.
-            heartbeat: old.heartbeat.filter(|_| !restarted),
+            heartbeat: old.heartbeat.filter(|_| !restarted || planted(Bug::HeartbeatSurvivesRestart)),
             stopping: old.stopping && !restarted,
             ..old
         };

@@ -8,6 +8,7 @@ use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{IDEMPOTENCY_KEEP_MS, IDEMPOTENCY_RECORDS_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::IdempotencyRecord;
+use holdfast_planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Runs a command unless an answer is recorded under its key. Returns the answer and whether it is a recorded one.
@@ -23,7 +24,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             if record.body_digest != *body_digest {
                 return refused(Refusal::IdempotencyMismatch);
             }
-            if !self.is_still_held(command, &record.outcome)? {
+            if !self.is_still_held(command, &record.outcome)? && !planted(Bug::LostLockIsReplayed) {
                 return refused(Refusal::NotHolder);
             }
             return Ok((record.outcome, true));

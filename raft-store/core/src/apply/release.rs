@@ -5,6 +5,7 @@ use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::SUPPLIED_ID_KEEP_MS;
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{BackendRecord, KeyChange, KeyHolder, KeyRecord};
+use holdfast_planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
@@ -54,7 +55,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let (kind, reason) = (TerminationKind::Hard, TerminationReason::KeyExpired);
             self.queue_terminate(id, &mut backend, kind, reason)?;
         }
-        self.file_terminated(id, &backend);
+        if !planted(Bug::LostBackendsStayForever) {
+            self.file_terminated(id, &backend);
+        }
         self.put_backend(id, &mut backend);
         Ok(())
     }
