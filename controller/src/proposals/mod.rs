@@ -109,25 +109,6 @@ impl Proposer {
     }
 }
 
-/// Repeats a proposal until its outcome is known or `end` has come. Only for commands that may be applied twice. `propose` gets
-/// the time that remains.
-pub async fn until_known<F>(
-    end: Instant,
-    mut propose: impl FnMut(Duration) -> F,
-) -> Result<Answer, ProposeError>
-where
-    F: Future<Output = Result<Answer, ProposeError>>,
-{
-    loop {
-        match propose(end.saturating_duration_since(Instant::now())).await {
-            Err(ProposeError::OutcomeUnknown(_)) if Instant::now() + RETRY_PAUSE < end => {
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-            answer => return answer,
-        }
-    }
-}
-
 /// What the answers to proposals show about the leader and about this replica.
 #[derive(Debug, Default)]
 struct Contact {
@@ -165,19 +146,6 @@ impl Contact {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// A leader whose log has failed answers at once.
-    #[tokio::test]
-    async fn a_proposal_without_an_outcome_is_repeated_after_a_pause() {
-        let mut proposals = 0;
-        let propose = |_| {
-            proposals += 1;
-            std::future::ready(Err(ProposeError::OutcomeUnknown(String::new())))
-        };
-        let answer = until_known(Instant::now() + 4 * RETRY_PAUSE, propose).await;
-        assert_eq!(answer, Err(ProposeError::OutcomeUnknown(String::new())));
-        assert!(proposals <= 4, "{proposals} proposals within 4 pauses");
-    }
 
     #[test]
     fn a_replica_is_behind_only_while_it_lacks_an_entry_that_was_named() {

@@ -6,7 +6,6 @@ use super::drone::Drone;
 use super::session::Session;
 use crate::app::App;
 use crate::ids;
-use crate::proposals::until_known;
 use crate::socket::End;
 use crate::socket::Outbox;
 use crate::socket::handshake::{self, TEXT_BYTES_MAX, check_version};
@@ -187,9 +186,10 @@ async fn propose(
         version: handshake.version.version,
         git_hash: handshake.version.git_hash,
     });
-    // The same session may be registered twice.
-    let propose = |left| app.proposals.proposer.propose(command.clone(), None, left);
-    let answer = until_known(end, propose).await.map_err(End::go_elsewhere)?;
+    // Never repeated: a late copy would make this session the newest again after a later process has registered. Its late
+    // reports would then count, and could free the key of a backend that the later process runs.
+    let answer =
+        app.proposals.proposer.propose(command, None, remaining(end)).await.map_err(End::go_elsewhere)?;
     match answer.outcome {
         Outcome::Registered { drone_id } => Ok((drone_id, answer.index)),
         Outcome::Refused(refusal @ Refusal::NameTaken) => Err(End::name_taken(refusal)),

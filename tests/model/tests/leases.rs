@@ -94,6 +94,12 @@ fn a_report_of_an_old_session_gives_two_backends() {
     finds("leases: report of an old session", Violation::TwoRunning);
 }
 
+/// A drone refuses a spawn, is restarted, and starts it. Then its first registration arrives again, and the refusal after it.
+#[test]
+fn a_registration_that_is_proposed_twice_gives_two_backends() {
+    finds("leases: registers twice", Violation::TwoRunning);
+}
+
 #[test]
 fn an_answer_before_the_commit_is_lost_and_gives_two_backends() {
     finds("leases: answers uncommitted", Violation::AcknowledgedLost);

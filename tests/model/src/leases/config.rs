@@ -23,6 +23,8 @@ pub enum Variant {
     ListFreesKeys,
     /// A report counts whatever session it was sent on.
     ReportsOfAnySession,
+    /// A registration is proposed again when its outcome is unknown. The run begins with such a first attempt in flight.
+    RegistersTwice,
     /// A leader applies and answers before a majority has the entry.
     AnswersUncommitted,
 }

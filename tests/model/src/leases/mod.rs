@@ -237,7 +237,11 @@ impl Leases {
             self.steps_of(state, number, host, steps);
             let registered = state.store.drones[usize::from(host.drone)];
             if !host.is_registered {
-                steps.extend(ways().map(|way| Step::Register { host: number, way }));
+                // A registration is proposed once. One that follows a lost one stands for another session.
+                let is_own = |request: &Request| matches!(request, Request::Register { session, .. } if *session == host.session);
+                if !state.pending().any(is_own) {
+                    steps.extend(ways().map(|way| Step::Register { host: number, way }));
+                }
             } else if registered.session == host.session && !registered.is_listed {
                 let lists = (0..1 << BACKENDS).filter(|ended| ended & !host.running() == 0);
                 steps.extend(
@@ -263,9 +267,9 @@ impl Leases {
             steps.push(Step::Lose { message });
             let repeats = match in_flight {
                 Message::ToLog(_) if !commits => continue,
-                Message::ToLog(Request::Renew { .. }) | Message::Spawn { .. } | Message::Renewed { .. } => {
-                    false
-                }
+                Message::ToLog(Request::Renew { .. } | Request::Register { .. })
+                | Message::Spawn { .. }
+                | Message::Renewed { .. } => false,
                 Message::ToLog(_) => true,
             };
             steps.push(Step::Arrive { message, again: false });
@@ -330,6 +334,8 @@ impl Model for Leases {
             is_registered: true,
             backends: Default::default(),
         };
+        let first_attempt =
+            Message::ToLog(Request::Register { drone: 0, disk: 0, incarnation: 0, session: 0 });
         vec![State {
             store: self.machine.form(),
             cut: None,
@@ -341,7 +347,7 @@ impl Model for Leases {
             sessions: DRONES as u8,
             acquired: 0,
             hosts: [Some(host(0)), Some(host(1)), None, None],
-            network: Vec::new(),
+            network: Vec::from_iter(self.is(Variant::RegistersTwice).then_some(first_attempt)),
             lease_lasted_ms: 0,
             truncated_ahead_ms: 0,
             violations: Vec::new(),

@@ -72,6 +72,10 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
         let changes = Limits { leader_changes: 2, ..calm };
         all.extend([
             holds("leases: another machine, late message", Limits { in_flight: 1, ..machine }),
+            holds(
+                "leases: restart, 2 late messages",
+                Limits { restarts: 1, refusals: true, in_flight: 2, ..late.clone() },
+            ),
             holds("leases: leader change, late message", Limits { leader_changes: 1, ..late }),
             holds("leases: leader change, restart", Limits { restarts: 1, ..change }),
             holds("leases: 2 lost disks", changes.clone()),
@@ -99,6 +103,12 @@ pub fn variants() -> Vec<Scenario<Leases>> {
         breaks("leases: spawn with old deadlines", restart.clone(), ResendsOldDeadlines, TwoRunning),
         breaks("leases: spawn to another disk", machine.clone(), ResendsToAnotherDisk, TwoRunning),
         breaks("leases: list frees keys", machine, ListFreesKeys, TwoRunning),
+        breaks(
+            "leases: registers twice",
+            Limits { refusals: true, in_flight: 2, ..restart.clone() },
+            RegistersTwice,
+            TwoRunning,
+        ),
         breaks(
             "leases: report of an old session",
             Limits { refusals: true, ..restart },

@@ -4,13 +4,12 @@ use super::sessions::Session;
 use super::{SECOND, World};
 use crate::controller::{Controller, propose, read};
 use crate::raft::Owner;
-use crate::runtime::{SimInstant, SimRuntime, spawn_in};
+use crate::runtime::{SimInstant, spawn_in};
 use holdfast_api::Offer;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_raft_store::ProposeError;
-use openraft::async_runtime::{AsyncRuntime, Instant};
+use openraft::async_runtime::Instant;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -18,8 +17,6 @@ use std::time::Duration;
 pub const DRONE_CLUSTER: &str = "c:1";
 /// How long everything between a drone's handshake and the answer may take.
 const REGISTER_DEADLINE: Duration = Duration::from_millis(1800);
-/// Pause before a registration is proposed again.
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
 /// How long a drone waits for the answer.
 const CONNECT_TIMEOUT_NS: u64 = 2 * SECOND;
 
@@ -78,28 +75,14 @@ async fn register(
         version: String::new(),
         git_hash: String::new(),
     });
-    loop {
-        let left = until - SimInstant::now();
-        let answer = match propose(controller, command.clone(), left).await {
-            Ok(answer) => answer,
-            Err(ProposeError::OutcomeUnknown(_)) if SimInstant::now() + RETRY_PAUSE < until => {
-                SimRuntime::sleep(RETRY_PAUSE).await;
-                continue;
-            }
-            Err(_) => return Registered::Failed,
-        };
-        return match answer.outcome {
-            Outcome::Registered { drone_id } => {
-                let left = until - SimInstant::now();
-                if controller.state.reaches(answer.index, left).await {
-                    Registered::As(drone_id)
-                } else {
-                    Registered::Failed
-                }
-            }
-            Outcome::Refused(Refusal::NameTaken) => Registered::NameTaken,
-            _ => Registered::Failed,
-        };
+    let left = || until - SimInstant::now();
+    let Ok(answer) = propose(controller, command, left()).await else { return Registered::Failed };
+    match answer.outcome {
+        Outcome::Registered { drone_id } if controller.state.reaches(answer.index, left()).await => {
+            Registered::As(drone_id)
+        }
+        Outcome::Refused(Refusal::NameTaken) => Registered::NameTaken,
+        _ => Registered::Failed,
     }
 }
 
