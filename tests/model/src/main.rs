@@ -13,6 +13,10 @@ use comfy_table::Table;
 use holdfast_model::scenarios::{self, Scenario};
 use holdfast_model::{Explored, Holdfast, Limits, Outcome, check, leases, levels};
 
+/// Each step copies a state.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// Explores the models of the membership and of the leases. Without bounds of its own: all scenarios.
 #[derive(Parser)]
 struct Options {
