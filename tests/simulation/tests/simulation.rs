@@ -2,52 +2,70 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "these are tests")]
 
-use holdfast_simulation::{Options, run};
+use holdfast_simulation::{Fault, Options, run};
+use std::process::Command;
 
-/// Seeds of every run of the tests: about 20 s on a core of their own.
-const SEEDS: std::ops::Range<u64> = 0..40;
-
-fn check(options: &Options) {
-    let outcome = run(options);
-    if let Err(failure) = outcome.result {
-        panic!(
-            "seed {}: {failure:?}\nrun it again: cargo run --release -p holdfast-simulation -- --seed {}",
-            options.seed, options.seed
-        );
-    }
+/// Runs the program. Returns whether all seeds passed, and what it printed.
+fn simulate(arguments: &[&str]) -> (bool, String) {
+    let output = Command::new(env!("CARGO_BIN_EXE_holdfast-simulation"))
+        .args(arguments)
+        .args(["--logs", concat!(env!("CARGO_TARGET_TMPDIR"), "/simulation")])
+        .output()
+        .unwrap();
+    (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
 
 #[test]
 fn all_invariants_hold_in_simulated_clusters() {
-    SEEDS.for_each(|seed| check(&Options::new(seed)));
+    let (passed, printed) = simulate(&["--seeds", "0..40"]);
+    assert!(passed, "{printed}");
 }
 
-/// Runs seeds until one of them breaks one of these invariants.
-fn finds(options: impl Fn(u64) -> Options, seeds: std::ops::Range<u64>, invariants: &[&str]) {
-    let mut found = Vec::new();
-    for seed in seeds {
-        if let Err(failure) = run(&options(seed)).result {
-            let invariant = failure.violation.invariant;
-            found.push((seed, invariant));
-            if invariants.contains(&invariant) {
-                return;
-            }
-        }
-    }
-    panic!("no seed breaks one of {invariants:?}: {found:?}");
-}
-
-/// A member whose disk was lost has forgotten its votes, and votes again under its old id. Then an entry that was answered is
-/// lost, or a key has two backends.
-#[test]
-fn a_member_that_votes_again_after_it_lost_its_disk_is_noticed() {
-    let options = |seed| Options { checks_identity: false, ..Options::new(seed) };
-    finds(options, 0..60, &["exclusion", "replicas_agree"]);
+/// A member whose disk was lost votes again under its old id. Random schedules of lost disks and cuts must break this
+/// invariant. The range of seeds is wide because each change of the code gives every seed another run.
+fn without_the_identity_check_seeds_break(invariant: &str) {
+    let options = |seed| Options {
+        checks_identity: false,
+        faults: vec![Fault::LostDisk, Fault::MovingCut],
+        only_exclusion: invariant == "exclusion",
+        ..Options::new(seed)
+    };
+    let mut failures = (0..400).filter_map(|seed| run(&options(seed)).result.err());
+    assert!(failures.any(|failure| failure.violation.invariant == invariant));
 }
 
 #[test]
-fn disks_that_lie_are_noticed() {
-    finds(|seed| Options { disks_lie: true, ..Options::new(seed) }, 0..1, &["acknowledged_is_durable"]);
+fn without_the_identity_check_acknowledged_entries_are_replaced() {
+    without_the_identity_check_seeds_break("replicas_agree");
+}
+
+#[test]
+fn without_the_identity_check_a_key_has_two_backends() {
+    without_the_identity_check_seeds_break("exclusion");
+}
+
+#[test]
+fn a_failure_leaves_a_log_and_a_command_that_repeats_it() {
+    let (passed, printed) =
+        simulate(&["--seeds", "1000..1001", "--disks-lie", "--faults", "crash,slow-disk"]);
+    let after = |start: &str| printed.lines().find_map(|line| line.strip_prefix(start)).unwrap();
+    assert!(!passed);
+    let failure = after("seed 1000 breaks the invariant acknowledged_is_durable");
+    assert!(std::fs::read_to_string(after("event log: ")).unwrap().contains("host 0 starts"));
+    let (_, arguments) = after("run it again: ").split_once(" -- ").unwrap();
+    assert!(simulate(&Vec::from_iter(arguments.split(' '))).1.contains(failure));
+}
+
+#[test]
+fn a_campaign_continues_from_its_journal() {
+    let journal = format!("{}/journal-{}", env!("CARGO_TARGET_TMPDIR"), std::process::id());
+    std::fs::write(&journal, "").unwrap();
+    simulate(&["--minutes", "1", "--journal", &journal, "--seeds", "0..2"]);
+    simulate(&["--minutes", "1", "--journal", &journal, "--seeds", "1..3"]);
+    let (_, printed) = simulate(&["--journal", &journal, "--seeds", "0..", "--stop-after", "0"]);
+    assert!(printed.contains(" 3 runs"), "{printed}");
+    assert_eq!(std::fs::read_to_string(&journal).unwrap().lines().count(), 3);
+    std::fs::remove_file(journal).unwrap();
 }
 
 #[test]
