@@ -21,7 +21,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
 /// How long ended backends are kept, in milliseconds: a short time, so that the sweep has something to do and states stay
 /// small.
-const TERMINATED_KEEP_MS: u64 = 60_000;
+pub const TERMINATED_KEEP_MS: u64 = 60_000;
 /// How many changes of holders are kept: few, so that they are replaced by newer ones.
 const KEY_EVENTS_KEPT: u32 = 64;
 /// Where cluster time begins, in milliseconds.

@@ -46,7 +46,16 @@ pub async fn propose(
     command: Command,
     within: Duration,
 ) -> Result<ProposedReply, ProposeError> {
-    let bytes = Bytes::from(encode(&Proposal { command, idempotency: None }));
+    submit(controller, &Proposal { command, idempotency: None }, within).await
+}
+
+/// The same for a proposal that may have an idempotency key.
+pub async fn submit(
+    controller: &Controller,
+    proposal: &Proposal,
+    within: Duration,
+) -> Result<ProposedReply, ProposeError> {
+    let bytes = Bytes::from(encode(proposal));
     let mut search = Search::new(within);
     loop {
         if let Some(why) = controller.stopped() {

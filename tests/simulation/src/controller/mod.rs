@@ -6,8 +6,8 @@ mod duties;
 mod leader;
 
 pub use connect::{Connect, Connected, connect};
-pub use duties::{lead, watch};
-pub use leader::{propose, read};
+pub use duties::{TERMINATED_KEEP_MS, lead, watch};
+pub use leader::{propose, read, submit};
 
 use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;

@@ -12,13 +12,16 @@ use std::net::SocketAddr;
 
 /// Longest time that a drone's disk takes, in milliseconds.
 const DISK_MS_MAX: u64 = 8;
+/// The same while it is busy.
+const BUSY_DISK_MS_MAX: u64 = 2_000;
 /// Longest time that a busy machine takes to start a process, in milliseconds.
 const START_MS_MAX: u64 = 30_000;
 
 impl World {
     pub fn carry_out(&mut self, machine: usize, start: u64, effect: Effect) {
         let drone = (machine, start);
-        let disk_ns = self.dice.within(1..=DISK_MS_MAX) * MS;
+        let disk_ms_max = if self.dice.chance(100) { BUSY_DISK_MS_MAX } else { DISK_MS_MAX };
+        let disk_ns = self.dice.within(1..=disk_ms_max) * MS;
         match effect {
             Effect::Send(message) => {
                 self.sends(machine, &message);
@@ -67,6 +70,13 @@ impl World {
             Effect::EndLeft { backend } => {
                 let takes_ns = self.dice.within(1..=self.lease.kill_ms()) * MS;
                 self.after(takes_ns, move |world| {
+                    if world.machines[machine].guards.get(&backend).is_some_and(|guard| guard.is_dead) {
+                        return world.drone_learns(
+                            machine,
+                            start,
+                            Input::LeftEnded { backend, left: Left::Unknown },
+                        );
+                    }
                     world.backend_is_gone(machine, &backend);
                     world.machines[machine].guards.remove(&backend);
                     world.drone_learns(machine, start, Input::LeftEnded { backend, left: Left::Nothing });
@@ -177,7 +187,7 @@ impl World {
         let content = |bytes: Option<Vec<u8>>| bytes.map_or(Content::None, Content::Bytes);
         let found = Found {
             journal: content(directory.journal),
-            guarded: it.guards.contains_key(&backend),
+            guarded: it.is_guarded(&backend),
             outcome: content(directory.outcome),
             end: content(directory.end),
         };

@@ -1,6 +1,6 @@
 //! Guards and the backends below them. A guard ends its backend by the real timeline, whatever becomes of its drone.
 
-use crate::invariants::observe;
+use crate::invariants::{no_early_kill, observe};
 use crate::world::{MS, World};
 use holdfast_agent::{Desired, Input, Observation};
 use holdfast_guard::{OUTCOME_VERSION, OutcomeHead, Report, Timeline, TimelineStep, Update};
@@ -18,6 +18,9 @@ pub struct Guard {
     pub drone: Option<u64>,
     /// The backend's processes run.
     runs: bool,
+    /// The guard is dead, and a process is left that no drone can recognise. One that outlived its lease would be outside
+    /// the fault model, so it still ends by the timeline.
+    pub is_dead: bool,
     is_killing: bool,
     /// When it is woken next, in real time.
     wakes_ns: u64,
@@ -46,6 +49,7 @@ impl World {
             reports: Vec::new(),
             drone: Some(start),
             runs: may_start,
+            is_dead: false,
             is_killing: false,
             wakes_ns: u64::MAX,
         };
@@ -123,7 +127,12 @@ impl World {
                         self.after(ends_ns, move |world| world.backend_exits(machine, &id, Some(0)));
                     }
                 }
-                TimelineStep::Kill => self.kill_backend(machine, backend),
+                TimelineStep::Kill => {
+                    let due =
+                        no_early_kill::kills(backend, guard.told, &guard.reports, clock.boot_ms(now_ns));
+                    observe(|it| it.check("no_early_kill", due));
+                    self.kill_backend(machine, backend);
+                }
             }
         }
         self.wake_guard(machine, backend);
@@ -177,7 +186,7 @@ impl World {
         let it = &mut self.machines[machine];
         let Some(mut guard) = it.guards.remove(backend) else { return };
         guard.reports.push(Report::Gone);
-        if let Some(directory) = it.directories.get_mut(backend) {
+        if let Some(directory) = it.directories.get_mut(backend).filter(|_| !guard.is_dead) {
             directory.outcome = Some(outcome(&guard.reports));
         }
         self.tell_drone(machine, guard.drone, backend, Observation::Gone);

@@ -39,10 +39,13 @@ pub struct Machine {
 }
 
 impl Machine {
+    fn is_guarded(&self, backend: &str) -> bool {
+        self.guards.get(backend).is_some_and(|guard| !guard.is_dead)
+    }
+
     /// Whether the next drone would adopt a backend without knowing that it is to end in this way.
     fn would_continue(&self, backend: &str, kind: TerminationKind) -> bool {
-        self.guards.contains_key(backend)
-            && self.directories.get(backend).is_some_and(|it| it.end_kind < Some(kind))
+        self.is_guarded(backend) && self.directories.get(backend).is_some_and(|it| it.end_kind < Some(kind))
     }
 
     /// `CLOCK_BOOTTIME` in milliseconds.
@@ -60,7 +63,7 @@ impl World {
                 name: format!("dr-{machine}"),
                 clock,
                 boot_id: format!("boot-{machine}-0"),
-                wall_ms: 0,
+                wall_ms: 1_700_000_000_000,
                 data_id: format!("data-{machine}-0"),
                 cluster_id: None,
                 directories: BTreeMap::new(),

@@ -12,8 +12,9 @@ use std::collections::BTreeMap;
 const HEARTBEAT_MS_MAX: u64 = 5_000;
 /// Longest pause between two attempts to connect.
 const BACKOFF_MAX_NS: u64 = SECOND;
-/// How far a wall clock may be off, in milliseconds: by years.
-const WALL_ERROR_MS: u64 = 200_000_000_000;
+/// How far a wall clock may be stepped between two starts, in milliseconds: by years, or so little that deadlines of the earlier
+/// process still look plausible.
+const WALL_STEPS_MS: [u64; 3] = [100_000_000_000, 30_000, 8_000];
 
 /// See the module.
 pub struct DroneProcess {
@@ -47,10 +48,11 @@ impl World {
             return;
         }
         let start = self.number();
-        let wall_ms = self.dice.within(0..=2 * WALL_ERROR_MS) as i64;
+        let step_ms_max = WALL_STEPS_MS[self.dice.index(WALL_STEPS_MS.len())];
+        let step_ms = self.dice.within(0..=2 * step_ms_max) as i64 - step_ms_max as i64;
         let (now_ns, seed) = (self.now_ns(), self.dice.roll());
         let it = &mut self.machines[machine];
-        it.wall_ms = 1_700_000_000_000 - WALL_ERROR_MS as i64 + wall_ms;
+        it.wall_ms += step_ms;
         let clock = DroneClock::with_offset(it.wall_ms);
         let incarnation = format!("in-{start}");
         let begin = Start {

@@ -1,7 +1,16 @@
 //! Answers are current: no request is answered from a state that is older than what some client knew when the request
 //! began. Tokens tell: they grow with every acquisition of a key. And no read is confirmed that may miss a committed entry.
 
+use super::keys::Held;
 use std::collections::BTreeMap;
+
+/// A program is answered again that it holds a key.
+pub fn confirmed(held: Option<&Held>, token: u64, now_ms: u64) -> Result<(), String> {
+    if held.is_some_and(|held| held.token == token && held.expires_at_ms > now_ms) {
+        return Ok(());
+    }
+    Err(format!("token {token} is said to hold at {now_ms} what is {held:?}"))
+}
 
 #[derive(Default)]
 pub struct AnswersAreCurrent {

@@ -11,8 +11,6 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Debug, Clone)]
 pub struct Held {
     pub backend: String,
-    /// The drone's name.
-    pub drone: String,
     pub token: u64,
     /// In cluster time.
     pub expires_at_ms: u64,
@@ -31,6 +29,7 @@ pub struct Renewer {
 pub enum KeyEvent {
     Acquired { key: String, is_held: bool },
     Freed { key: String, held: Held, is_reported: bool },
+    Confirmed { held: Option<Held>, token: u64 },
     Renewed { held: Option<Held>, by: Renewer },
 }
 
@@ -60,6 +59,13 @@ impl Keys {
         let (Some(proposal), Some(outcome)) = (committed.proposal, committed.outcome) else { return events };
         let now_ms = committed.cluster_time_ms;
         match (&proposal.command, outcome) {
+            (Command::Lock(lock), Outcome::Locked { token, .. }) if committed.is_replayed => {
+                return vec![KeyEvent::Confirmed { held: self.held(&lock.key.name).cloned(), token: *token }];
+            }
+            (Command::RenewLock(lock), Outcome::Locked { .. }) => {
+                let item = RenewKey { backend_id: program_name(lock.token), token: Some(lock.token) };
+                events.push(self.renewed(&item, committed));
+            }
             (Command::FormCluster(form), Outcome::Formed(true)) => self.expiry_ms = form.lease.expiry_ms,
             (Command::SetAllowRenew { name, allow, .. }, Outcome::Updated(_)) => {
                 if let Some(held) = self.held.get_mut(name) {
@@ -92,16 +98,21 @@ impl Keys {
                 events.push(KeyEvent::Freed { key: name.clone(), held, is_reported });
             }
         }
-        if let Outcome::Acquired(holder) = outcome {
+        let acquired = match (&proposal.command, outcome) {
+            (_, Outcome::Acquired(holder)) => Some((holder.key.name.clone(), holder.backend_id.clone())),
+            (Command::Lock(lock), Outcome::Locked { token, .. }) => {
+                Some((lock.key.name.clone(), program_name(*token)))
+            }
+            _ => None,
+        };
+        if let Some((key, backend)) = acquired {
             let held = Held {
-                backend: holder.backend_id.clone(),
-                drone: holder.drone.clone(),
+                backend,
                 token: committed.entry.log_id.index,
                 expires_at_ms: now_ms + self.expiry_ms,
                 extended_ns: committed.appended_ns,
                 allow_renew: true,
             };
-            let key = holder.key.name.clone();
             self.taken_over += u64::from(self.lapsed.remove(&key));
             let is_held = self.held.insert(key.clone(), held).is_some();
             events.push(KeyEvent::Acquired { key, is_held });
@@ -121,8 +132,16 @@ impl Keys {
     }
 }
 
-/// Whether a drone has said, by this command, that the backend has terminated.
+/// A program that holds a key counts as a backend of this name.
+pub fn program_name(token: u64) -> String {
+    format!("program-{token}")
+}
+
+/// Whether a drone or a program has said, by this command, that the backend has terminated.
 fn is_reported(command: &Command, backend: &str) -> bool {
+    if let Command::Unlock(lock) = command {
+        return program_name(lock.token) == backend;
+    }
     let Command::Batch(commands) = command else { return false };
     commands.iter().any(|command| match command {
         FromDrone::ReportStates(report) => report

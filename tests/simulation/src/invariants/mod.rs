@@ -12,12 +12,15 @@ mod intentions_survive;
 mod keys;
 mod newest_session_counts;
 mod no_early_expiry;
+pub mod no_early_kill;
 mod no_resurrection;
 mod one_leader_per_term;
 mod replicas_agree;
 mod runs_under_its_key;
 mod tokens_grow;
 mod unknown_is_unknown;
+
+pub use keys::program_name;
 
 use holdfast_core::command::Proposal;
 use holdfast_core::outcome::{Outcome, Wakeup};
@@ -45,6 +48,8 @@ pub struct Committed<'a> {
     /// Of an ordinary entry.
     pub proposal: Option<&'a Proposal>,
     pub outcome: Option<&'a Outcome>,
+    /// The outcome is that of an earlier entry with the same idempotency key.
+    pub is_replayed: bool,
     pub wakeups: &'a [Wakeup],
     pub cluster_time_ms: u64,
     /// When its leader appended it, in real time.
@@ -166,6 +171,11 @@ impl Invariants {
                     self.check("no_early_expiry", ended);
                     let gone = runs_under_its_key::freed(&key, self.exclusion.running(&key));
                     self.check("runs_under_its_key", gone);
+                }
+                KeyEvent::Confirmed { held, token } => {
+                    let current =
+                        answers_are_current::confirmed(held.as_ref(), token, committed.cluster_time_ms);
+                    self.check("answers_are_current", current);
                 }
                 KeyEvent::Renewed { held, by } => {
                     let renewed = no_resurrection::renewed(held.as_ref(), &by, committed.cluster_time_ms);

@@ -196,7 +196,8 @@ impl SharedState {
             it.committed(&Committed {
                 entry,
                 proposal: proposal.as_ref(),
-                outcome: answer.filter(|answer| !answer.replayed).map(|answer| &answer.outcome),
+                outcome: answer.map(|answer| &answer.outcome),
+                is_replayed: answer.is_some_and(|answer| answer.replayed),
                 wakeups,
                 cluster_time_ms: answer.map_or(0, |answer| answer.cluster_time_ms),
                 appended_ns: it.acknowledged_is_durable.appended_ns(entry.log_id),

@@ -10,7 +10,7 @@ use holdfast_core::command::Command;
 use std::time::Duration;
 
 /// Keys that all clients share.
-const KEYS: usize = 5;
+pub const KEYS: usize = 5;
 /// How long a client waits for an answer.
 const PATIENCE_NS: u64 = 15 * SECOND;
 /// Longest pause between two requests of a client.
@@ -136,20 +136,30 @@ impl World {
         self.after(pause_ns, move |world| world.client_acts(client));
     }
 
-    /// Asks for the end of some backends, and prevents the renewal of some keys.
+    /// Asks for the end of some backends, and prevents the renewal of some keys or tries to revoke them.
     fn end_some(&mut self, key: &str, backend: &str) {
         if self.heals_since.is_some() || !self.dice.chance(150) {
             return;
         }
         let host = self.dice.index(self.hosts.len());
         let kind = if self.dice.chance(500) { TerminationKind::Soft } else { TerminationKind::Hard };
-        let reason = TerminationReason::External;
-        let command = if self.dice.chance(300) {
-            Command::SetAllowRenew { namespace: String::new(), name: key.to_owned(), allow: false }
-        } else {
-            Command::Terminate { backend_id: backend.to_owned(), kind, reason }
+        let end = |kind| Command::Terminate {
+            backend_id: backend.to_owned(),
+            kind,
+            reason: TerminationReason::External,
+        };
+        let (namespace, name) = (String::new(), key.to_owned());
+        let command = match self.dice.below(10) {
+            0..3 => Command::SetAllowRenew { namespace, name, allow: false },
+            3 => Command::RevokeKey { namespace, name },
+            _ => end(kind),
         };
         self.propose_and_forget(host, command);
+        // Some lose their patience at once.
+        if self.dice.chance(250) {
+            let (hard, after_ns) = (end(TerminationKind::Hard), self.dice.below(30 * MS));
+            self.after(after_ns, move |world| world.propose_and_forget(host, hard));
+        }
         self.counts.terminates += 1;
     }
 }

@@ -36,6 +36,7 @@ pub enum Fault {
     MachineReboot,
     MachineClockSpeed,
     GuardKilled,
+    DroneAndGuardsKilled,
 }
 
 impl Fault {
@@ -73,6 +74,7 @@ pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::MachineReboot, 3),
     (Fault::MachineClockSpeed, 3),
     (Fault::GuardKilled, 3),
+    (Fault::DroneAndGuardsKilled, 2),
 ];
 
 impl World {
@@ -216,6 +218,10 @@ impl World {
             Fault::MachineClockSpeed => {
                 let speed_ppm = self.random_clock().speed_ppm;
                 self.change_clock(machine, speed_ppm);
+            }
+            Fault::DroneAndGuardsKilled => {
+                self.machines[machine].guards.values_mut().for_each(|guard| guard.is_dead = true);
+                return self.cause(Fault::DroneCrash, machine);
             }
             Fault::GuardKilled => {
                 let guards: Vec<String> = self.machines[machine].guards.keys().cloned().collect();

@@ -5,14 +5,30 @@ use super::clients::key_names;
 use super::plan::Plan;
 use super::registration::DRONE_CLUSTER;
 use super::{SECOND, World};
-use crate::controller::index_of;
+use crate::controller::{TERMINATED_KEEP_MS, index_of};
 use crate::invariants::observe;
+use holdfast_api::BackendStatus;
+use holdfast_core::codec::decode;
+use holdfast_core::kv::{MemState, Table};
+use holdfast_core::records::BackendRecord;
 
 /// How long healing may take. A key whose drone can prove nothing ends by its expiry; what holds it then may be asked to end
 /// and expire once more.
 const HEAL_NS_MAX: u64 = 200 * SECOND;
 /// How often it is looked at.
 const LOOK_NS: u64 = 2 * SECOND;
+
+/// Invariant 7: the state does not grow, because the records of ended backends are deleted.
+fn is_swept(rows: &MemState, now_ms: u64) -> Result<(), String> {
+    for ((_, id), value) in rows.rows().filter(|((table, _), _)| *table == Table::Backends) {
+        let record: BackendRecord = decode(value).expect("the state can be read");
+        let is_old = record.history.last().is_some_and(|(at_ms, _)| at_ms + 2 * TERMINATED_KEEP_MS < now_ms);
+        if is_old && record.state().status() == BackendStatus::Terminated {
+            return Err(format!("the record of {} is still kept", String::from_utf8_lossy(id)));
+        }
+    }
+    Ok(())
+}
 
 impl World {
     /// Ends all faults.
@@ -93,6 +109,7 @@ impl World {
             return Err(format!("key {key} has no backend that is ready"));
         }
         let leaders = leader.state.image();
+        is_swept(&leaders.rows, leader.state.cluster_time_ms())?;
         for host in &self.hosts {
             let controller = host.controller().ok_or("a controller does not run")?;
             let image = controller.state.image();

@@ -10,6 +10,7 @@ mod net;
 mod operator;
 mod peers;
 mod plan;
+mod programs;
 mod proposals;
 mod registration;
 mod sessions;
@@ -163,6 +164,7 @@ impl World {
         world.make_hosts();
         world.make_machines();
         world.make_clients();
+        world.make_program();
         world.net = Net::new(world.hosts.len() + world.machines.len() + world.clients.len());
         world.begin_operator();
         world.begin_faults();

@@ -1,0 +1,86 @@
+//! A program that holds keys without a drone, as `holdfast run` does. It competes with the backends for their keys.
+
+use super::clients::{KEYS, key_name};
+use super::{World, later};
+use crate::controller::submit;
+use crate::dice::Dice;
+use crate::invariants::{observe, program_name};
+use crate::runtime::{SimInstant, SimRuntime, new_process, spawn_in};
+use holdfast_api::KeyConfig;
+use holdfast_core::command::{Command, Idempotency, Lock, LockToken, Proposal};
+use holdfast_core::outcome::Outcome;
+use openraft::async_runtime::{AsyncRuntime, Instant};
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+/// How long the program waits for an answer.
+const PATIENCE: Duration = Duration::from_secs(3);
+/// Longest pause before it asks for another key.
+const PAUSE_MS_MAX: u64 = 10_000;
+/// Longest pause before it repeats a request: the key may have expired by then.
+const REPEAT_MS_MAX: u64 = 90_000;
+
+impl World {
+    pub(super) fn make_program(&mut self) {
+        let mut dice = Dice::new(self.dice.roll());
+        spawn_in(new_process(self.random_clock()), async move {
+            loop {
+                SimRuntime::sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
+                hold(&mut dice).await;
+            }
+        });
+    }
+}
+
+/// Sends a request to some controller. `None` if no outcome arrives.
+async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outcome> {
+    let (reply, answered) = oneshot::channel();
+    later(move |world| {
+        if idempotency.is_none() {
+            world.repeat_late(&command);
+        }
+        let (host, is_lost) = (world.dice.index(world.hosts.len()), world.dice.chance(200));
+        let Some(running) = &world.hosts[host].running else { return };
+        let Some(controller) = running.controller.clone() else { return };
+        spawn_in(running.process, async move {
+            let answer = submit(&controller, &Proposal { command, idempotency }, PATIENCE).await;
+            let _ = reply.send(answer.ok().filter(|_| !is_lost));
+        });
+    });
+    Some(SimRuntime::timeout(PATIENCE, answered).await.ok()?.ok()??.outcome)
+}
+
+/// Acquires a key, works under it for a few renewals, and gives it back. Deadlines count from the first sending of a request.
+async fn hold(dice: &mut Dice) {
+    // One more than the clients use, so that one key is often free.
+    let name = key_name(dice.index(2 * KEYS).min(KEYS));
+    let key = KeyConfig { name: name.clone(), ..KeyConfig::default() };
+    let lock = Command::Lock(Lock { key, holder: "program".to_owned(), expiry_ms: None });
+    let idempotency = Some(Idempotency { key: dice.roll().to_string(), body_digest: [0; 16] });
+    let mut from = SimInstant::now();
+    let mut outcome = ask(lock.clone(), idempotency.clone()).await;
+    if outcome.is_none() {
+        let pause_ms_max = dice.within(1..=REPEAT_MS_MAX);
+        SimRuntime::sleep(Duration::from_millis(dice.below(pause_ms_max))).await;
+        outcome = ask(lock, idempotency).await;
+    }
+    let Some(Outcome::Locked { token, lease }) = outcome else { return };
+    let [renew, hard] = [lease.renew_ms, lease.hard_terminate_ms].map(Duration::from_millis);
+    let held = LockToken { namespace: String::new(), name: name.clone(), token };
+    if SimInstant::now() < from + hard {
+        observe(|it| it.backend_started(&name, &program_name(token), token));
+        for _ in 0..dice.below(3) {
+            SimRuntime::sleep_until(from + renew).await;
+            let asked = SimInstant::now();
+            let renewed =
+                SimRuntime::timeout_at(from + hard, ask(Command::RenewLock(held.clone()), None)).await;
+            if !matches!(renewed, Ok(Some(Outcome::Locked { .. }))) {
+                SimRuntime::sleep_until(from + hard).await;
+                break;
+            }
+            from = asked;
+        }
+        observe(|it| it.backend_ended(&name, &program_name(token)));
+    }
+    ask(Command::Unlock(held), None).await;
+}
