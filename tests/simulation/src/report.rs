@@ -42,6 +42,7 @@ pub struct Counts {
     pub entries: u64,
     pub terms: u64,
     pub leader_changes: u64,
+    pub early_elections: u64,
     pub snapshots_installed: u64,
 }
 
@@ -67,6 +68,7 @@ impl Counts {
     /// Adds what the invariants have counted.
     pub fn finish(&mut self, invariants: &Invariants) {
         self.runs = 1;
+        self.early_elections = invariants.early_terms.len() as u64;
         self.simulated_s = crate::runtime::now_ns() / SECOND;
         self.expired = invariants.keys.expired;
         self.taken_over = invariants.keys.taken_over;
@@ -88,13 +90,14 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 27] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 28] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
             ("entries committed", &mut self.entries),
             ("terms with a leader", &mut self.terms),
             ("leader changes", &mut self.leader_changes),
+            ("early elections", &mut self.early_elections),
             ("snapshots installed", &mut self.snapshots_installed),
             ("members removed", &mut self.members_removed),
             ("members added", &mut self.members_added),

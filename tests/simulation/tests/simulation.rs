@@ -19,6 +19,12 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
 fn all_invariants_hold_in_simulated_clusters() {
     let (passed, printed) = simulate(&["--seeds", "0..40"]);
     assert!(passed, "{printed}");
+    for event in
+        ["early elections", "snapshots installed", "members added", "keys taken over after their expiry"]
+    {
+        let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
+        assert_ne!(count.trim(), "0", "{event}");
+    }
 }
 
 /// A member whose disk was lost votes again under its old id. Random schedules of lost disks and cuts must break this

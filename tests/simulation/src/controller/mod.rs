@@ -3,6 +3,7 @@
 
 mod connect;
 mod duties;
+mod follower;
 mod leader;
 
 pub use connect::{Connect, Connected, connect};
@@ -15,7 +16,7 @@ use bytes::Bytes;
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
     Directory, LogId, Member, ProposeRefusal, Proposed, ProposedReply, ReadIndexReply, Stamper, Vote,
-    answer_to, contradicts, is_cut_off, snapshot_contradicts,
+    answer_to, contradicts, is_cut_off, snapshot_contradicts, witness,
 };
 use openraft::ReadPolicy;
 use openraft::async_runtime::AsyncRuntime;
@@ -143,6 +144,8 @@ impl Controller {
             }
             Ask::Snapshot(vote, snapshot) => self.install(vote, Snapshot::clone(&snapshot)).await,
             Ask::Propose(proposal, within) => Answer::Proposed(self.propose_here(proposal, within).await),
+            Ask::Connect => Answer::Connected,
+            Ask::LeaderGone(leader) => Answer::LeaderGone(witness(self, leader).await),
             Ask::ReadIndex => Answer::ReadIndex(self.read_index_here().await),
         }
     }

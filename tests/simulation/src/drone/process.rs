@@ -170,7 +170,7 @@ impl World {
 
     fn connect_drone(&mut self, machine: usize, start: u64) {
         self.as_drone((machine, start), move |world| {
-            let leader = (0..world.hosts.len()).find(|host| world.leads(*host));
+            let leader = world.leading_host();
             // It asks the controllers which one leads. Some do not know, or are wrong.
             let random = world.dice.index(world.hosts.len());
             let host = leader.filter(|_| world.dice.chance(700)).unwrap_or(random);

@@ -67,8 +67,4 @@ impl AcknowledgedIsDurable {
         let durable: Vec<u64> = (0..64).filter(|member| has(&member)).collect();
         Err(format!("entry {at} took effect, and of the voters {:?} only {durable:?} have it", self.configs))
     }
-
-    pub fn configs(&self) -> &[BTreeSet<u64>] {
-        &self.configs
-    }
 }

@@ -71,6 +71,8 @@ pub struct Invariants {
     pub newest_session_counts: newest_session_counts::NewestSessionCounts,
     /// See [`crate::Options::only_exclusion`].
     pub only_exclusion: bool,
+    /// Terms in which a member stood without waiting for the time-out, because the leader seemed to have ended.
+    pub early_terms: BTreeSet<u64>,
     /// Snapshots that a member has installed.
     pub snapshots_installed: u64,
     /// The first that was broken.
@@ -183,10 +185,5 @@ impl Invariants {
                 }
             }
         }
-    }
-
-    /// Voters of the last membership that was committed, of both if it is a joint one.
-    pub fn configs(&self) -> &[BTreeSet<u64>] {
-        self.acknowledged_is_durable.configs()
     }
 }

@@ -13,8 +13,8 @@ pub struct RunsUnderItsKey {
 impl RunsUnderItsKey {
     /// An entry was committed.
     pub fn stamped(&mut self, cluster_time_ms: u64, appended_ns: u64) {
-        // Changes of membership have no time.
-        if cluster_time_ms > self.stamped.0 {
+        // Changes of membership have no time. A new leader begins with the last stamp again.
+        if cluster_time_ms >= self.stamped.0 {
             self.stamped = (cluster_time_ms, appended_ns);
         }
     }

@@ -9,7 +9,8 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
-    Directory, LearnerGate, LogId, Member, ProposeRefusal, ProposedReply, ReadIndexReply, TypeConfig, Vote,
+    Directory, Leadership, LearnerGate, LogId, Member, ProposeRefusal, ProposedReply, ReadIndexReply,
+    TypeConfig, Vote, Witness,
 };
 use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, Select2};
@@ -40,6 +41,9 @@ pub enum Ask {
     Snapshot(Vote, Arc<Snapshot>),
     Propose(Bytes, Duration),
     ReadIndex,
+    /// Only opens a connection.
+    Connect,
+    LeaderGone(Leadership),
 }
 
 /// The answer to it.
@@ -52,9 +56,14 @@ pub enum Answer {
     Installed(Vote),
     Proposed(Result<ProposedReply, ProposeRefusal>),
     ReadIndex(Option<ReadIndexReply>),
+    Connected,
+    LeaderGone(Option<Witness>),
     /// The peer could not handle it.
     Failed(String),
 }
+
+/// Why a request was not sent if no process listens, or a firewall says so.
+pub const REFUSED: &str = "the connection is refused";
 
 /// There is no answer.
 #[derive(Debug, Clone)]

@@ -7,7 +7,7 @@ mod log;
 mod state;
 
 pub use disk::{Disk, SharedDisk, shared};
-pub use link::{Answer, Ask, AskError, Links, Reply, ask};
+pub use link::{Answer, Ask, AskError, Links, REFUSED, Reply, ask};
 pub use log::LogStore;
 pub use state::{Owner, SharedState, Snapshot, StateMachine};
 

@@ -15,6 +15,7 @@ pub enum Fault {
     Partition,
     OneWayPartition,
     LeaderCutOff,
+    FirewallRejects,
     LinkCut,
     MovingCut,
     Stragglers,
@@ -53,6 +54,7 @@ pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::Partition, 8),
     (Fault::OneWayPartition, 5),
     (Fault::LeaderCutOff, 8),
+    (Fault::FirewallRejects, 4),
     (Fault::LinkCut, 4),
     (Fault::MovingCut, 4),
     (Fault::Stragglers, 5),
@@ -114,7 +116,11 @@ impl World {
                 let side: BTreeSet<usize> = (0..self.net.size()).filter(|_| self.dice.chance(300)).collect();
                 self.cut_between(&side, false);
             }
-            Fault::LeaderCutOff => return self.cut_off_leader().is_some(),
+            Fault::LeaderCutOff => return self.cut_off_leader(),
+            Fault::FirewallRejects => {
+                let lasts_ns = self.lasts(40_000);
+                return self.reject_leader(lasts_ns);
+            }
             Fault::LinkCut => {
                 let other = (host + 1 + self.dice.index(self.hosts.len() - 1)) % self.hosts.len();
                 self.cut_pairs(vec![(host, other)], true);
@@ -237,32 +243,45 @@ impl World {
 
     /// Nothing passes between one side and the others; or only in one direction.
     fn cut_between(&mut self, side: &BTreeSet<usize>, both: bool) {
+        self.cut_pairs(self.pairs_across(side), both);
+    }
+
+    fn pairs_across(&self, side: &BTreeSet<usize>) -> Vec<(usize, usize)> {
         let others: Vec<usize> = (0..self.net.size()).filter(|it| !side.contains(it)).collect();
-        let pairs = side.iter().flat_map(|from| others.iter().map(|to| (*from, *to))).collect();
-        self.cut_pairs(pairs, both);
+        side.iter().flat_map(|from| others.iter().map(|to| (*from, *to))).collect()
     }
 
-    /// Cuts the leader off from the other controllers, and returns for how long. Clients and drones still reach it.
-    fn cut_off_leader(&mut self) -> Option<u64> {
-        let leader = (0..self.hosts.len()).find(|host| self.leads(*host))?;
+    /// Cuts the leader off from the other controllers. Clients and drones still reach it.
+    fn cut_off_leader(&mut self) -> bool {
+        let Some(leader) = self.leading_host() else { return false };
         let others = (0..self.hosts.len()).filter(|host| *host != leader);
-        Some(self.cut_pairs(others.map(|host| (leader, host)).collect(), true))
-    }
-
-    /// Cuts the leader off, and its successor at the moment at which the first one returns.
-    fn move_cut(&mut self) -> bool {
-        let Some(lasts_ns) = self.cut_off_leader() else { return false };
-        self.after_in_phase(lasts_ns, |world| {
-            world.cut_off_leader();
-        });
-        let host = self.dice.index(self.hosts.len());
-        self.after_in_phase(lasts_ns - 10 * MS, move |world| world.has_come(Moment::CutMoves, host));
+        self.cut_pairs(others.map(|host| (leader, host)).collect(), true);
         true
     }
 
-    /// Returns how long the cut lasts.
-    fn cut_pairs(&mut self, pairs: Vec<(usize, usize)>, both: bool) -> u64 {
+    /// Cuts the leader off in a network that is whole. At the moment at which it returns, its successor is cut off together
+    /// with some drones.
+    fn move_cut(&mut self) -> bool {
+        let Some(first) = self.leading_host().filter(|_| self.net.is_whole()) else { return false };
+        let lasts_ns = self.dice.within(10..=40) * SECOND;
+        self.cut_for(self.pairs_across(&BTreeSet::from([first])), true, lasts_ns);
+        self.after_in_phase(lasts_ns, move |world| {
+            let Some(second) = world.leading_host() else { return };
+            let drones = world.hosts.len()..world.hosts.len() + world.machines.len();
+            let side = drones.filter(|_| world.dice.chance(500)).chain([second]).collect();
+            world.cut_for(world.pairs_across(&side), true, lasts_ns);
+            let between = (0..world.hosts.len()).filter(|host| ![first, second].contains(host));
+            between.for_each(|host| world.has_come(Moment::CutMoves, host));
+        });
+        true
+    }
+
+    fn cut_pairs(&mut self, pairs: Vec<(usize, usize)>, both: bool) {
         let lasts_ns = self.lasts(90_000);
+        self.cut_for(pairs, both, lasts_ns);
+    }
+
+    fn cut_for(&mut self, pairs: Vec<(usize, usize)>, both: bool, lasts_ns: u64) {
         let mut cuts = pairs.clone();
         if both {
             cuts.extend(pairs.into_iter().map(|(from, to)| (to, from)));
@@ -273,7 +292,10 @@ impl World {
             cuts.iter().for_each(|(from, to)| world.net.join(*from, *to));
             world.note(|| format!("mended: {cuts:?}"));
         });
-        lasts_ns
+    }
+
+    pub fn leading_host(&self) -> Option<usize> {
+        (0..self.hosts.len()).find(|host| self.leads(*host))
     }
 
     /// Whether a host's member leads, as far as it knows.
@@ -286,7 +308,7 @@ impl World {
     }
 
     fn transfer_leader(&mut self, to: usize) -> bool {
-        let Some(leader) = (0..self.hosts.len()).find(|host| self.leads(*host)) else { return false };
+        let Some(leader) = self.leading_host() else { return false };
         let target = self.hosts[to].controller().map(|controller| controller.owner.member);
         let (Some(target), Some(running)) = (target, &self.hosts[leader].running) else { return false };
         let Some(controller) = running.controller.clone().filter(|_| to != leader) else { return false };

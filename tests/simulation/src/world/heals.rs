@@ -62,10 +62,6 @@ impl World {
             let took_ns = self.now_ns() - self.heals_since.unwrap_or(0);
             self.counts.healed(took_ns);
             self.note(|| "everything has healed".to_owned());
-            if !self.options.checks_identity {
-                // As those think who let such a member back in: it has everything again.
-                self.lost_members.clear();
-            }
             self.begin_faults();
             return;
         };
@@ -86,7 +82,7 @@ impl World {
         if self.options.checks_identity && !self.all_are_voters() {
             return Err("not every host has a voter".to_owned());
         }
-        let leader = (0..self.hosts.len()).find(|host| self.leads(*host)).ok_or("there is no leader")?;
+        let leader = self.leading_host().ok_or("there is no leader")?;
         let leader = self.hosts[leader].controller().ok_or("the leader has just ended")?;
         for machine in &self.machines {
             let drone = leader.state.read(|view| view.drone_by_name(DRONE_CLUSTER, &machine.name));

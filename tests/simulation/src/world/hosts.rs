@@ -6,11 +6,12 @@ use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
 use holdfast_raft_store::simulated::{
-    Directory, Disk as DiskName, Me, Member, Naming, Stamper, Standing, raft_config,
+    Directory, Disk as DiskName, Me, Member, Naming, Stamper, Standing, elect_early, raft_config,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
+use std::time::Duration;
 
 /// Name of the cluster.
 const CLUSTER: &str = "simulated";
@@ -158,6 +159,8 @@ impl World {
             });
             let started = controller.clone();
             super::later(move |world| world.started(started));
+            let (follower, timeout) = (controller.clone(), Duration::from_millis(timeout_ms));
+            spawn_in(process, async move { elect_early(&*follower, owner.member, timeout).await });
             spawn_in(process, watch(controller.clone()));
             spawn_in(process, lead(controller, lease, sweep_pause_ms));
             if let Some(members) = initialises {
@@ -204,6 +207,7 @@ impl World {
         if let Some(controller) = running.controller {
             controller.log.crash(&mut self.dice);
         }
+        self.close_connections(host, running.start);
         self.host_is_gone(host);
     }
 

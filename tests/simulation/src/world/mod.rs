@@ -28,6 +28,7 @@ use crate::options::Options;
 use crate::report::Counts;
 use crate::runtime;
 use holdfast_api::LeaseConfig;
+use holdfast_raft_store::simulated::Incoming;
 use net::Net;
 use plan::Plan;
 use proposals::Waiting;
@@ -84,7 +85,7 @@ pub struct World {
     /// Proposals of drone sessions that have no answer yet.
     waiting: BTreeMap<u64, Vec<Waiting>>,
     /// Connections between controllers' processes, by the numbers of both.
-    connected: BTreeSet<(u64, u64)>,
+    connected: BTreeMap<(u64, u64), Incoming>,
     /// Processes, sessions and proposals that there were so far: each has a number of its own.
     numbers: u64,
     pub counts: Counts,
@@ -146,7 +147,7 @@ impl World {
             clients: Vec::new(),
             sessions: BTreeMap::new(),
             waiting: BTreeMap::new(),
-            connected: BTreeSet::new(),
+            connected: BTreeMap::new(),
             numbers: 0,
             counts: Counts::default(),
             epoch: Instant::now(),

@@ -2,6 +2,7 @@
 
 use super::MS;
 use crate::dice::Dice;
+use std::collections::BTreeSet;
 
 #[derive(Default)]
 pub struct Net {
@@ -18,6 +19,8 @@ pub struct Net {
     pub duplicates: u64,
     /// Proposals of drone sessions and requests for votes of which a copy arrives much later, in thousandths.
     pub stragglers: u64,
+    /// Senders and receivers between which a firewall rejects connections.
+    pub rejected: BTreeSet<(usize, usize)>,
 }
 
 /// Latency without faults, in microseconds.
@@ -34,6 +37,7 @@ impl Net {
             loss: 0,
             duplicates: 0,
             stragglers: 0,
+            rejected: BTreeSet::new(),
         }
     }
 
@@ -55,6 +59,10 @@ impl Net {
         let overtakes = at_ns < *latest_ns;
         *latest_ns = at_ns.max(*latest_ns);
         overtakes
+    }
+
+    pub fn is_whole(&self) -> bool {
+        self.cuts.iter().all(|cuts| *cuts == 0)
     }
 
     pub fn is_cut(&self, from: usize, to: usize) -> bool {

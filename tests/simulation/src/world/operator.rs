@@ -4,6 +4,7 @@
 use super::hosts::{address, host_at};
 use super::{SECOND, World};
 use crate::controller::{Controller, index_of};
+use crate::invariants::observe;
 use crate::runtime::{SimRuntime, enter, spawn_in};
 use holdfast_raft_store::simulated::{Member, StoredMembership, check_removal, has_answered};
 use openraft::async_runtime::AsyncRuntime;
@@ -55,9 +56,21 @@ impl World {
         self.after(LOOK_NS, |world| {
             if world.options.checks_identity {
                 world.operate();
+            } else {
+                world.forgive_losses();
             }
             world.begin_operator();
         });
+    }
+
+    /// Without identities, a member that has lost its disk counts as repaired once it has all committed entries again.
+    fn forgive_losses(&mut self) {
+        let entries = observe(|it| it.replicas_agree.entries());
+        for host in self.hosts.iter().filter(|host| host.disk().log.next_index() >= entries) {
+            if let Some(controller) = host.controller() {
+                self.lost_members.remove(&controller.owner.member);
+            }
+        }
     }
 
     /// Has a member replaced by a new process on an empty disk.
@@ -71,7 +84,7 @@ impl World {
     }
 
     fn operate(&mut self) {
-        let Some(leader) = (0..self.hosts.len()).find(|host| self.leads(*host)) else { return };
+        let Some(leader) = self.leading_host() else { return };
         let Some(running) = &self.hosts[leader].running else { return };
         let (process, Some(controller)) = (running.process, running.controller.clone()) else { return };
         let metrics = controller.raft.metrics().borrow_watched().clone();

@@ -3,7 +3,7 @@
 
 use super::hosts::host_at;
 use super::{MS, Moment, SECOND, World};
-use crate::raft::{Answer, Ask, AskError, Owner, Reply};
+use crate::raft::{Answer, Ask, AskError, Owner, REFUSED, Reply};
 use crate::runtime::spawn_in;
 use holdfast_raft_store::simulated::{Member, Mode, OpeningReply, Versions};
 use openraft::entry::RaftEntry;
@@ -19,6 +19,14 @@ impl World {
         if let Ask::Append(request) = &ask {
             let leader = request.vote.leader_id;
             crate::invariants::observe(|it| it.leads(leader.term, leader.voted_for));
+        }
+        if let Ask::Vote(request) = &ask
+            && request.leadership_transfer
+        {
+            let link = &sender.directory.leader;
+            if link.newest().is_some_and(|leader| link.is_gone(leader)) {
+                crate::invariants::observe(|it| it.early_terms.insert(request.vote.leader_id.term));
+            }
         }
         let node = sender.directory.standing.member(target).unwrap_or(node);
         let to = host_at(&node.peer_addr);
@@ -46,11 +54,12 @@ impl World {
     }
 
     fn peer_asked(&mut self, (from, to): (Owner, usize), target: u64, node: &Member, ask: Ask, reply: Reply) {
-        let Some(running) = &self.hosts[to].running else {
-            return self.answer_peer(to, from, Err(AskError::NotSent("no one listens".to_owned())), reply);
+        let is_rejected = self.net.rejected.contains(&(from.host, to));
+        let Some(running) = self.hosts[to].running.as_ref().filter(|_| !is_rejected) else {
+            return self.answer_peer(to, from, Err(AskError::NotSent(REFUSED.to_owned())), reply);
         };
         let (start, process) = (running.start, running.process);
-        if !self.connected.contains(&(from.start, start)) {
+        if !self.connected.contains_key(&(from.start, start)) {
             if self.hosts[to].is_paused() {
                 // The kernel accepts the connection, and no one says hello.
                 return self.after(SILENCE_NS, move |world| {
@@ -61,11 +70,13 @@ impl World {
             if let Err(why) = self.greet(from, to, target, node) {
                 return self.answer_peer(to, from, Err(AskError::NotSent(why)), reply);
             }
-            self.connected.insert((from.start, start));
         }
         let Some(receiver) = self.hosts[to].controller().cloned() else {
             return self.answer_peer(to, from, Err(AskError::NotSent("it is starting".to_owned())), reply);
         };
+        self.connected
+            .entry((from.start, start))
+            .or_insert_with(|| receiver.directory.leader.opened(from.member));
         if self.options.checks_identity && receiver.directory.standing.is_gone(from.member) {
             self.connected.remove(&(from.start, start));
         }
@@ -89,6 +100,35 @@ impl World {
             Some(trip_ns) => self.after(trip_ns, move |_| drop(reply.send(answer))),
             None => self.after(SILENCE_NS, move |_| drop(reply)),
         }
+    }
+
+    /// A process has ended, and its kernel closes its connections. After a power loss the others notice only the silence.
+    pub(super) fn close_connections(&mut self, host: usize, start: u64) {
+        let has_power = self.dice.chance(700);
+        for to in 0..self.hosts.len() {
+            let Some(other) = self.hosts[to].running.as_ref().map(|running| running.start) else { continue };
+            let trip_ns = self.net.trip(&mut self.dice, host, to).filter(|_| has_power);
+            self.after(trip_ns.unwrap_or(5 * SILENCE_NS), move |world| {
+                drop(world.connected.remove(&(start, other)))
+            });
+        }
+    }
+
+    /// A firewall resets and rejects the connections between the leader and some others, to which it seems to have ended.
+    pub(super) fn reject_leader(&mut self, lasts_ns: u64) -> bool {
+        let Some(leader) = self.leading_host() else { return false };
+        let others: Vec<usize> =
+            (0..self.hosts.len()).filter(|host| *host != leader && self.dice.chance(700)).collect();
+        for (from, to) in others.iter().flat_map(|other| [(leader, *other), (*other, leader)]) {
+            self.net.rejected.insert((from, to));
+            if let (Some(from), Some(to)) = (&self.hosts[from].running, &self.hosts[to].running) {
+                self.connected.remove(&(from.start, to.start));
+            }
+            self.after_in_phase(lasts_ns, move |world| {
+                world.net.rejected.remove(&(from, to));
+            });
+        }
+        !others.is_empty()
     }
 
     /// Opens a connection between two processes.
