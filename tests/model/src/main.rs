@@ -23,9 +23,9 @@ struct Options {
     /// Only scenarios whose name contains this.
     #[arg(long, default_value = "")]
     only: String,
-    /// Stops a scenario after so many states in total.
-    #[arg(long, default_value_t = 10_000_000)]
-    states: usize,
+    /// Stops a scenario after so many states in total [default: 10 million, and 40 million for the leases].
+    #[arg(long)]
+    states: Option<usize>,
     /// Threads per scenario of the protocol. Broken rules are explored by one, which finds a shortest
     /// counterexample.
     #[arg(long, default_value_t = 2)]
@@ -100,7 +100,7 @@ where
     let mut as_expected = true;
     for scenario in scenarios.into_iter().filter(|scenario| scenario.name.contains(&options.only)) {
         let threads = if scenario.violates.is_some() { 1 } else { options.threads };
-        let outcome = check(scenario.model.clone(), threads, options.states);
+        let outcome = check(scenario.model.clone(), threads, options.states.unwrap_or(M::STATES_MAX));
         as_expected &= scenario.accepts(&outcome);
         println!("{}: {}", scenario.name, outcome.summary());
         if options.steps || !scenario.accepts(&outcome) {

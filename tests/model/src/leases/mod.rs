@@ -64,12 +64,7 @@
 //! - An entry that a cut-off leader appends, and that only advances time: the leader could have reached the others for a moment.
 //! - States in which no backend runs and none can be started have no successors.
 //!
-//! # The number of states
-//!
-//! Estimated before the first run, for one message in flight, two acquisitions, two leader changes and one restart: the
-//! replicated state has some 500 forms (who holds the key, four ages, what each drone has registered); what machines know
-//! multiplies that by 10, a message in flight by 15, the leader by 6, and the counters of faults by 10. About one in ten
-//! combinations can be reached: a million states. [`scenarios`] has the bounds, and `docs/model.md` the real numbers.
+//! [`scenarios`] has the bounds, and `docs/model.md` the numbers of states.
 //!
 //! # What is left out
 //!
@@ -319,7 +314,10 @@ impl Leases {
     }
 }
 
-impl Explored for Leases {}
+impl Explored for Leases {
+    /// Two leader changes and a restart need 27 million.
+    const STATES_MAX: usize = 40_000_000;
+}
 
 impl Model for Leases {
     type State = State;
