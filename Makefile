@@ -95,9 +95,17 @@ torture: prerequisites-test build ## break a cluster on hosts of its own for MIN
 	$(CARGO) build --release --workspace --examples --bin test-backend --bin torture
 	target/release/torture --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED)) $(TORTURE_FLAGS)
 
+# The journal is of one build of the program, so a run that was interrupted continues and a changed program begins again.
+.PHONY: soak-simulation
+soak: soak-simulation
+soak-simulation: prerequisites ## simulate SEEDS=10000 clusters on all cores, for at most MINUTES=180; continues an earlier run
+	$(CARGO) build --release --workspace --examples --bin holdfast-simulation
+	target/release/holdfast-simulation --seeds 0..$(or $(SEEDS),10000) --stop-after $(or $(MINUTES),180) --jobs $$(nproc) \
+		--keep-going --journal target/simulation-$$(sha256sum target/release/holdfast-simulation | cut -c-12).jsonl
+
 # `--workspace` gives every dependency the features that it has in `make test`.
 sensitivity: prerequisites ## plant bugs one after the other, and see which of them the simulation finds; SEEDS=40
-	$(CARGO) build --release --workspace --features holdfast-simulation/planted --bin sensitivity
+	$(CARGO) build --release --workspace --features holdfast-simulation/planted --examples --bin sensitivity
 	target/release/sensitivity --seeds $(or $(SEEDS),40)
 
 # The benchmarks are a workspace of their own, which only these targets build. They start the programs of this one.
