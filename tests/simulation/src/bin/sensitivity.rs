@@ -12,13 +12,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The random runs of the state machine alone.
 const STATE_MACHINE: &str = "`the_invariants_hold_whatever_happens`";
-/// Bugs that the simulation does not reach, each with a test that was seen to find it.
+/// Bugs that the simulation reaches seldom or never, each with a test that was seen to find it.
 const FOUND_ELSEWHERE: &[(Bug, &str)] = &[
-    (Bug::RenewalIgnoresHolder, STATE_MACHINE),
     (Bug::RenewalRevivesKeys, STATE_MACHINE),
     (Bug::SpawnToAnotherDisk, STATE_MACHINE),
     (Bug::NoQuarantineAfterRestore, "`a_restored_cluster_acquires_nothing_for_one_full_expiry`"),
-    (Bug::OldSessionsCount, "`a_report_of_an_older_session_changes_nothing`"),
+    (Bug::UnknownOutageIsShort, "`after_a_long_outage_heartbeats_of_earlier_terms_are_not_trusted`"),
+    (Bug::PlaneSpawnResentUnrecorded, "`a_spawn_is_sent_once_per_session_to_a_plane_drone`"),
 ];
 
 /// Says which planted bugs the simulation finds.

@@ -1,6 +1,6 @@
 //! Guards and the backends below them. A guard ends its backend by the real timeline, whatever becomes of its drone.
 
-use crate::invariants::{no_early_kill, observe};
+use crate::invariants::{no_early_kill, observe, runs_under_its_key};
 use crate::world::{MS, World};
 use holdfast_agent::{Desired, Input, Observation};
 use holdfast_guard::{OUTCOME_VERSION, OutcomeHead, Report, Timeline, TimelineStep, Update};
@@ -61,6 +61,9 @@ impl World {
         }
         self.note(|| format!("machine {machine} runs {backend} of {key} with token {token}"));
         observe(|it| it.backend_started(&key, backend, token));
+        let in_time =
+            runs_under_its_key::starts(backend, self.machines[machine].boot_ms(now_ns), update.soft_boot_ms);
+        observe(|it| it.check("runs_under_its_key", in_time));
         self.may_run(machine, backend, now_ns);
         self.counts.backends_started += 1;
         self.guard_says(machine, backend, Report::Started { pid: 1 });

@@ -16,7 +16,7 @@ pub mod no_early_kill;
 mod no_resurrection;
 mod one_leader_per_term;
 mod replicas_agree;
-mod runs_under_its_key;
+pub mod runs_under_its_key;
 mod tokens_grow;
 mod unknown_is_unknown;
 

@@ -33,6 +33,14 @@ impl RunsUnderItsKey {
     }
 }
 
+/// From the soft deadline on, the rest of a lease is for ending its backend. Both times are of the machine's clock.
+pub fn starts(backend: &str, boot_ms: i64, soft_boot_ms: i64) -> Result<(), String> {
+    if boot_ms < soft_boot_ms {
+        return Ok(());
+    }
+    Err(format!("{backend} is started {} ms after its soft deadline", boot_ms - soft_boot_ms))
+}
+
 pub fn freed(key: &str, running: Option<&str>) -> Result<(), String> {
     running.map_or(Ok(()), |backend| Err(format!("key {key} was freed while {backend} runs")))
 }
