@@ -5,6 +5,7 @@
 #   deploy/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   deploy/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
 #   deploy/prerequisites.sh bench    also etcd, PostgreSQL and nginx, to compare Holdfast with
+#   deploy/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #
 # Services that it installs are neither started nor enabled, although Debian's packages would do both.
 set -euo pipefail
@@ -30,9 +31,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | bench) ;;
+    build | test | bench | failover) ;;
     *)
-        echo "usage: deploy/prerequisites.sh [build|test|bench]" >&2
+        echo "usage: deploy/prerequisites.sh [build|test|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -53,8 +54,12 @@ if [ "$mode" = test ]; then
     # Ubuntu has it only as a snap, which containers can't run. Without it, the test of the console says that it was left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
 fi
-if [ "$mode" = bench ]; then
+if [ "$mode" = bench ] || [ "$mode" = failover ]; then
+    has_admin_program ip || missing+=(iproute2)
+    python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
     command -v etcd >/dev/null || { missing+=(etcd-server) && services+=(etcd.service); }
+fi
+if [ "$mode" = bench ]; then
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \
         || { missing+=(postgresql) && services+=(postgresql.service); }
     has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }

@@ -54,6 +54,9 @@ pub struct Options {
     /// Where the clients of etcd connect
     #[arg(long, value_enum, default_value_t = Place::Leader)]
     etcd_place: Place,
+    /// The program of the system etcd35; that of etcd is found in PATH
+    #[arg(long, default_value = "target/etcd-3.5/etcd")]
+    etcd35_program: PathBuf,
     /// Connections that the clients of PostgreSQL share
     #[arg(long, default_value_t = 20, value_parser = positive)]
     postgres_connections: usize,
@@ -78,6 +81,10 @@ impl Options {
 
     async fn cluster(&self) -> Result<holdfast::Cluster> {
         holdfast::Cluster::start(self.election_timeout.as_deref(), &[]).await
+    }
+
+    fn etcd(&self, system: System) -> &Path {
+        if system == System::Etcd35 { &self.etcd35_program } else { Path::new("etcd") }
     }
 
     fn temp_dir(&self) -> Result<TempDir> {
@@ -106,8 +113,8 @@ async fn acquire(system: System, clients: usize, options: &Options, dir: &Path) 
             holdfast::Working::stop_all(working, 0).await?;
             Ok(measured)
         }
-        System::Etcd => {
-            let cluster = etcd::Cluster::start(dir).await?;
+        System::Etcd | System::Etcd35 => {
+            let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
             let load = cluster.acquirers(clients, options.etcd_place).await?;
             Ok(load::run(load, span, &cluster.servers()).await?.0)
         }
@@ -128,8 +135,8 @@ async fn renew(system: System, clients: usize, options: &Options, dir: &Path) ->
             let load = drones.into_iter().map(|drone| holdfast::Renewer::new(drone, RENEW_KEYS)).collect();
             Ok(load::run(load, span, &cluster.servers()).await?.0)
         }
-        System::Etcd => {
-            let cluster = etcd::Cluster::start(dir).await?;
+        System::Etcd | System::Etcd35 => {
+            let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
             let load = cluster.renewers(clients, RENEW_KEYS, options.etcd_place).await?;
             Ok(load::run(load, span, &cluster.servers()).await?.0)
         }

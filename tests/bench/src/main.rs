@@ -4,6 +4,7 @@
 //! `docs/benchmarks.md`.
 
 mod child;
+mod client_failover;
 mod compare;
 mod disk;
 mod drone_costs;
@@ -39,7 +40,9 @@ enum Command {
     Million(million::Options),
     /// Run at full load and count elections and pauses.
     Elections(elections::Options),
-    /// Kill the leader and time the next connect.
+    /// Kill the leader and time the next connect of two clients.
+    ClientFailover(client_failover::Options),
+    /// Lose the leader in five ways and time the pause of writes, also of etcd.
     Failover(failover::Options),
     /// Restart each controller under load and time the pauses.
     Rolling(rolling::Options),
@@ -64,6 +67,7 @@ fn run(command: Command) -> Result<()> {
             Command::Compare(options) => compare::run(&options).await,
             Command::Million(options) => million::run(&options).await,
             Command::Elections(options) => elections::run(&options).await,
+            Command::ClientFailover(options) => client_failover::run(&options).await,
             Command::Failover(options) => failover::run(&options).await,
             Command::Rolling(options) => rolling::run(&options).await,
             Command::Drone(options) => drone_costs::run(&options).await,

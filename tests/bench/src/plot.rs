@@ -26,7 +26,7 @@ struct Panel {
 }
 
 /// Formats a number as 1 k, 10 k or 1 M.
-fn short(value: f64) -> String {
+pub fn short(value: f64) -> String {
     match value {
         v if v >= 1e6 => format!("{} M", v / 1e6),
         v if v >= 1e3 => format!("{} k", v / 1e3),
@@ -35,7 +35,7 @@ fn short(value: f64) -> String {
 }
 
 /// Returns the exponents of the powers of ten around `low` and `high`.
-fn decades(low: f64, high: f64) -> (f64, f64) {
+pub fn decades(low: f64, high: f64) -> (f64, f64) {
     let low = low.max(1e-3).log10().floor();
     (low, high.max(1e-3).log10().ceil().max(low + 1.0))
 }
@@ -50,7 +50,8 @@ fn escape(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;")
 }
 
-fn text(out: &mut String, x: f64, y: f64, anchor: &str, size: u32, text: &str) {
+/// Writes text at a point.
+pub fn text(out: &mut String, x: f64, y: f64, anchor: &str, size: u32, text: &str) {
     // Writing into a string cannot fail.
     let _ = writeln!(
         out,
@@ -59,7 +60,8 @@ fn text(out: &mut String, x: f64, y: f64, anchor: &str, size: u32, text: &str) {
     );
 }
 
-fn line(out: &mut String, from: (f64, f64), to: (f64, f64), stroke: &str) {
+/// Draws a straight line.
+pub fn line(out: &mut String, from: (f64, f64), to: (f64, f64), stroke: &str) {
     let _ = writeln!(
         out,
         r#"<line x1="{:.1}" y1="{:.1}" x2="{:.1}" y2="{:.1}" stroke="{stroke}"/>"#,
@@ -67,7 +69,8 @@ fn line(out: &mut String, from: (f64, f64), to: (f64, f64), stroke: &str) {
     );
 }
 
-fn mark(out: &mut String, at: usize, x: f64, y: f64) {
+/// Draws the mark of a series, in its colour.
+pub fn mark(out: &mut String, at: usize, x: f64, y: f64) {
     let colour = COLOURS[at % COLOURS.len()];
     let _ = match at % COLOURS.len() {
         0 => writeln!(out, r#"<circle cx="{x:.1}" cy="{y:.1}" r="4" fill="{colour}"/>"#),

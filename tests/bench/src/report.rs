@@ -12,6 +12,7 @@ use std::fmt;
 pub enum System {
     Holdfast,
     Etcd,
+    Etcd35,
     Postgres,
 }
 
@@ -43,7 +44,7 @@ impl fmt::Display for Operation {
 
 impl System {
     /// All systems, in the order of the table.
-    pub const ALL: [Self; 3] = [Self::Holdfast, Self::Etcd, Self::Postgres];
+    pub const ALL: [Self; 4] = [Self::Holdfast, Self::Etcd, Self::Etcd35, Self::Postgres];
 }
 
 impl Operation {

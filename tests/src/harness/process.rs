@@ -29,9 +29,10 @@ pub fn target_tmp() -> PathBuf {
     tmp
 }
 
-/// A binary of the workspace. Cargo builds those of other crates only when asked to.
+/// A binary of the workspace. Cargo builds those of other crates only when asked to. `HOLDFAST_TEST_PROGRAMS` names the
+/// directory of another build.
 pub fn binary(name: &str) -> PathBuf {
-    let path = target_dir().join(name);
+    let path = std::env::var_os("HOLDFAST_TEST_PROGRAMS").map_or_else(target_dir, PathBuf::from).join(name);
     assert!(
         path.is_file(),
         "{} is missing. Tests on real processes need the binaries: `cargo build --release --workspace` first (`make test` does it)",

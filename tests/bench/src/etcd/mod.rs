@@ -1,4 +1,4 @@
-//! etcd: three nodes of Debian's package with its defaults, fsync on.
+//! etcd: three nodes with their defaults, fsync on.
 //!
 //! What is measured:
 //!
@@ -50,14 +50,14 @@ pub struct Cluster {
 
 impl Cluster {
     /// Starts three nodes with their data below `dir` and waits until all know the same leader.
-    pub async fn start(dir: &Path) -> Result<Self> {
+    pub async fn start(program: &Path, dir: &Path) -> Result<Self> {
         let mut ports = PortBlock::take();
         let addrs: Vec<_> = (0..NODES).map(|_| (ports.give(), ports.give())).collect();
         let initial: Vec<String> =
             addrs.iter().enumerate().map(|(at, (_, peer))| format!("n{at}=http://{peer}")).collect();
         let mut nodes = Vec::new();
         for (at, (listen, peer)) in addrs.iter().enumerate() {
-            let mut etcd = command(Path::new("etcd"), None, "ETCD_");
+            let mut etcd = command(program, None, "ETCD_");
             etcd.args(["--name", &format!("n{at}")])
                 .arg("--data-dir")
                 .arg(dir.join(format!("etcd-{at}")))

@@ -1,4 +1,4 @@
-//! `bench failover`: how long clients wait for a connect after `kill -9` of the leader.
+//! `bench client-failover`: how long clients wait for a connect after `kill -9` of the leader.
 //!
 //! Two clients ask at the moment of the kill: a plain one, which goes from controller to controller until it gets an answer,
 //! and `holdfast-client`. Afterwards the killed controller is started again and catches up, so that each kill meets three
