@@ -9,6 +9,7 @@
     reason = "a test may panic, and what it prints is read by people"
 )]
 
+mod abuse;
 mod access;
 mod api;
 mod backup;
