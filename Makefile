@@ -11,7 +11,7 @@ export HOLDFAST_COMMIT
 .DEFAULT_GOAL := help
 .PHONY: verify fix tidy doc deny release next-format fixtures test-upgrade torture sensitivity
 .PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-proxy soak soak-elections clean
-.PHONY: prerequisites prerequisites-test prerequisites-bench build-bench lint-bench failover prerequisites-failover
+.PHONY: prerequisites prerequisites-test prerequisites-bench build-bench lint-bench fuzz failover prerequisites-failover
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -87,8 +87,15 @@ test-upgrade: next-format build ## the part of `make test` that replaces every c
 	$(CARGO) build --release --workspace --all-targets
 	$(CARGO) test --release --workspace --test integration -- upgrade::
 
-soak: build ## the long tests: a million keys, minutes of writes, thousands of power losses
+soak: build ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
 	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only --no-capture
+	$(MAKE) fuzz FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600)
+
+# Cargo keeps what a wrapper has compiled apart from the other builds, and shares all dependencies with them.
+fuzz: prerequisites ## feed every decoder with inputs that coverage guides, for FUZZ_SECONDS=30 each; TARGETS="apply journal"
+	RUSTC_WORKSPACE_WRAPPER=$(CURDIR)/tests/fuzz/instrument \
+		$(CARGO) build --release --workspace --features holdfast-fuzz/libfuzzer --example fuzz
+	tests/fuzz/run.sh target/release/examples/fuzz $(or $(FUZZ_SECONDS),30) $(TARGETS)
 
 # Needs root. Everything that it makes ends with it. SEED= makes the faults of an earlier run again.
 torture: prerequisites-test build ## break a cluster on hosts of its own for MINUTES=60 and judge what clients saw

@@ -70,3 +70,13 @@ mod token;
 mod turns;
 mod waiting;
 mod wakeups;
+
+/// What reads input from the network, for the fuzzer in `tests/fuzz`. No interface for others.
+#[doc(hidden)]
+pub mod fuzzed {
+    pub use crate::http::args::parse_object;
+    pub use crate::session::frames::{Frame, read as read_frame};
+    pub use crate::session::registration::check as check_drone_handshake;
+    pub use crate::socket::handshake::read as read_handshake;
+    pub use crate::token::{read as read_token, seal_position, unseal_position};
+}

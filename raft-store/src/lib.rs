@@ -100,6 +100,20 @@ pub mod restore {
     pub use crate::data_dir::restore::{INDEX_JUMP, RestoreError, RestoreOptions, Restored, restore};
 }
 
+/// What reads bytes from peers and disks, for the fuzzer in `tests/fuzz`. No interface for others.
+#[doc(hidden)]
+pub mod fuzzed {
+    pub use crate::membership::naming::{Founding, Start};
+    pub use crate::raft::encoding::*;
+    pub use crate::rocksdb::sst_check::{check_table, listed};
+    pub use crate::rocksdb::wal_check::{Found, examine, masked_crc};
+    pub use crate::snapshot::messages::{SnapshotBegin, SnapshotHeader, SnapshotReply};
+    pub use crate::snapshot::receive::read_header;
+    pub use crate::transport::certificates::told;
+    pub use crate::transport::hello::{KnownSender, judge};
+    pub use crate::transport::wire::*;
+}
+
 /// What a replica decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {

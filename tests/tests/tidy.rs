@@ -60,6 +60,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-model", &["agent", "api", "core", "types"]),
     ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "planted", "raft-store"]),
     ("holdfast-tests", &["agent", "api", "client", "core", "drone", "raft-store"]),
+    ("holdfast-fuzz", &["agent", "api", "backup", "controller", "core", "guard", "raft-store"]),
     ("holdfast-bench", &["api", "client", "tests"]),
 ];
 /// Libraries that only these crates may use.

@@ -226,7 +226,7 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
 }
 
 /// Parses a JSON object; the error names the field.
-fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
+pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     // serde would accept an array in place of an object, and read the fields in their order.
     if body.trim_ascii_start().starts_with(b"[") {
         return Err(Failure::new(ApiErrorKind::InvalidRequest, "body: an object is expected, not an array"));

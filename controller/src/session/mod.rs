@@ -28,9 +28,9 @@ mod actions;
 mod backend_list;
 mod drone;
 mod drone_notices;
-mod frames;
+pub mod frames;
 mod logs;
-mod registration;
+pub mod registration;
 mod renewals;
 mod reports;
 #[expect(clippy::module_inception, reason = "the folder holds the parts of a session")]

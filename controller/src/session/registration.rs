@@ -41,7 +41,7 @@ pub struct Origin {
     pub address: String,
 }
 
-fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
+pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
     check_drone_name("name", &handshake.name)?;
     check_version(&handshake.version)?;
     for (field, value) in [("incarnation", &handshake.incarnation), ("data_id", &handshake.data_id)] {

@@ -163,7 +163,7 @@ pub fn is_running(inspected: &Answer) -> bool {
 }
 
 /// Reads an answer; none while it is incomplete. `ended` says that no more comes.
-fn parse(bytes: &[u8], ended: bool) -> Result<Option<Answer>, String> {
+pub fn parse(bytes: &[u8], ended: bool) -> Result<Option<Answer>, String> {
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut head = httparse::Response::new(&mut headers);
     let head_bytes = match head.parse(bytes).map_err(|e| e.to_string())? {

@@ -51,6 +51,8 @@ mod watchdog;
 pub use clock::{BootTimer, boot_ms};
 pub use control_group::ControlGroup;
 pub use drone_link::{OUTCOME, SOCKET, socket_path};
+#[doc(hidden)]
+pub use engine::parse as parse_engine_answer;
 pub use isolation::probe;
 pub use process::main;
 pub use timeline::{Step as TimelineStep, Timeline};

@@ -57,7 +57,7 @@ fn varint(bytes: &mut &[u8]) -> Option<u64> {
 }
 
 /// Name, offset and size of each block that a metaindex lists.
-fn listed(block: &[u8]) -> Option<Vec<(String, u64, u64)>> {
+pub fn listed(block: &[u8]) -> Option<Vec<(String, u64, u64)>> {
     let restarts = word(block, block.len().checked_sub(4)?)? & !RESTARTS_FLAGS;
     let rows_end = block.len().checked_sub(4 + 4 * restarts as usize)?;
     let (mut rows, mut found, mut key) = (block.get(..rows_end)?, Vec::new(), Vec::<u8>::new());

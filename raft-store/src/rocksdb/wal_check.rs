@@ -53,7 +53,7 @@ impl From<Damage> for io::Error {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Found {
+pub enum Found {
     Whole,
     /// The last write begins here and is not all there.
     Torn(usize),
@@ -68,7 +68,7 @@ pub enum Wal {
     Unsynced,
 }
 
-fn masked_crc(mut crc: u32, bytes: &[u8]) -> u32 {
+pub fn masked_crc(mut crc: u32, bytes: &[u8]) -> u32 {
     crc = crc32c::crc32c_append(crc, bytes);
     crc.rotate_right(15).wrapping_add(0xa282_ead8)
 }
@@ -92,7 +92,7 @@ fn next(at: usize) -> usize {
     if left < HEADER { at + left } else { at }
 }
 
-fn examine(content: &[u8]) -> Result<Found, String> {
+pub fn examine(content: &[u8]) -> Result<Found, String> {
     let mut at = 0;
     // Where the record began whose end has not come yet.
     let mut open: Option<usize> = None;

@@ -163,8 +163,12 @@ impl SnapshotReceiver {
 
 /// Receives the description of a snapshot.
 pub async fn receive_header(frames: &mut Frames) -> io::Result<(SnapshotHeader, SnapshotMeta)> {
-    let header = next_frame(frames, &CancellationToken::new()).await?;
-    let header: SnapshotHeader = decode(&header).map_err(io::Error::other)?;
+    read_header(&next_frame(frames, &CancellationToken::new()).await?)
+}
+
+/// Decodes a header, and refuses one whose files must not be written.
+pub fn read_header(frame: &[u8]) -> io::Result<(SnapshotHeader, SnapshotMeta)> {
+    let header: SnapshotHeader = decode(frame).map_err(io::Error::other)?;
     let meta = SnapshotMeta::try_from(header.meta.clone()).map_err(io::Error::other)?;
     if header.files.len() > SNAPSHOT_FILES_MAX {
         return Err(io::Error::other(format!("a snapshot of {} files", header.files.len())));

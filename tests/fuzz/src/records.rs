@@ -1,0 +1,49 @@
+//! Keys and values of the state, and what a replica stores for itself.
+
+use crate::fixtures::pinned;
+use crate::round_trip::binary;
+use crate::{Seeds, peers};
+use holdfast_core::codec::encode;
+use holdfast_core::kv::{format_level, keys};
+use holdfast_core::records::*;
+use holdfast_raft_store::DiskIdentity;
+use holdfast_raft_store::fuzzed::{WireLogId, WireStoredMembership, WireVote};
+use holdfast_raft_store::simulated::{Naming, Starts, StoredMembership};
+
+pub fn run(input: &[u8]) -> bool {
+    let _ = (
+        keys::split_pair(input),
+        keys::split_timed(input),
+        keys::split_action(input),
+        keys::split_token(input),
+    );
+    let _ = (keys::split_drone(input), keys::split_drone_backend(input), keys::split_member(input));
+    let _ = format_level(Some(input));
+    binary::<ClusterRecord>(input).map(|cluster| cluster.lease.check()).is_some()
+        | binary::<BackendRecord>(input).map(|backend| backend.state().status()).is_some()
+        | binary::<DroneRecord>(input).map(|drone| drone.heard_at_ms()).is_some()
+        | binary::<WireStoredMembership>(input).map(StoredMembership::try_from).is_some()
+        | binary::<ProgressRecord>(input).is_some()
+        | binary::<ChecksumsRecord>(input).is_some()
+        | binary::<ChecksumSplit>(input).is_some()
+        | binary::<MemberIdsRecord>(input).is_some()
+        | binary::<KeyRecord>(input).is_some()
+        | binary::<ActionRecord>(input).is_some()
+        | binary::<IdempotencyRecord>(input).is_some()
+        | binary::<RestoredRecord>(input).is_some()
+        | binary::<ProxiesRecord>(input).is_some()
+        | binary::<CertificateRecord>(input).is_some()
+        | binary::<LostDroneRecord>(input).is_some()
+        | binary::<AccessTokenRecord>(input).is_some()
+        | binary::<KeyEventRecord>(input).is_some()
+        | binary::<DiskIdentity>(input).is_some()
+        | binary::<Starts>(input).is_some()
+        | binary::<Naming>(input).is_some()
+        | binary::<WireLogId>(input).is_some()
+        | binary::<WireVote>(input).is_some()
+}
+
+pub fn seeds() -> Seeds {
+    [pinned("record"), vec![encode(&peers::VOTE), encode(&peers::naming()), encode(&peers::membership())]]
+        .concat()
+}
