@@ -36,7 +36,7 @@
 //! The feature `next-format` builds a program that has one change of each kind, for tests.
 
 use crate::kv::{StateError, damaged};
-use bincode::config::{Configuration, Limit, LittleEndian, Varint, standard};
+use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};
 use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 use std::cell::Cell;
@@ -68,6 +68,8 @@ const VERSION: u8 = 1;
 
 /// Most memory that decoding one value may allocate. Without it a damaged length could abort the process.
 pub const DECODED_BYTES_MAX: usize = 256 * 1024 * 1024;
+/// The same for [`decode_small`].
+const SMALL_BYTES_MAX: usize = 1024 * 1024;
 
 const CONFIG: Configuration<LittleEndian, Varint, Limit<DECODED_BYTES_MAX>> =
     standard().with_limit::<DECODED_BYTES_MAX>();
@@ -111,7 +113,11 @@ pub fn write_version(version: u8, layout: &impl Encode, to: &mut Vec<u8>) {
 
 /// Reads a layout, and says how many bytes follow.
 pub fn read_body<T: Decode<()>>(body: &[u8]) -> Result<(T, usize), StateError> {
-    match bincode::decode_from_slice(body, CONFIG) {
+    read_within(body, CONFIG)
+}
+
+fn read_within<T: Decode<()>>(body: &[u8], limit: impl Config) -> Result<(T, usize), StateError> {
+    match bincode::decode_from_slice(body, limit) {
         Ok((value, read)) => Ok((value, body.len() - read)),
         Err(DecodeError::UnexpectedVariant { type_name, found, .. }) => Err(StateError::Format(format!(
             "a record has variant {found} of {type_name}: it was written by a newer version of Holdfast, or is damaged"
@@ -159,7 +165,21 @@ pub fn encode<T: OneVersion>(value: &T) -> Vec<u8> {
 
 /// Fails if bytes are left over.
 pub fn decode<T: Format>(bytes: &[u8]) -> Result<T, StateError> {
-    match decode_first(bytes)? {
+    whole(decode_first(bytes)?)
+}
+
+/// As [`decode`], for a small message whose sender is not known yet. A length in it is allocated and zeroed before the bytes
+/// are found missing, so the usual limit would let a few bytes occupy a thread and much memory.
+pub fn decode_small<T: OneVersion>(bytes: &[u8]) -> Result<T, StateError> {
+    match bytes.split_first() {
+        Some((&VERSION, body)) => whole(read_within(body, standard().with_limit::<SMALL_BYTES_MAX>())?),
+        Some((version, _)) => Err(newer(*version)),
+        None => Err(damaged("a message is empty")),
+    }
+}
+
+fn whole<T>(read: (T, usize)) -> Result<T, StateError> {
+    match read {
         (value, 0) => Ok(value),
         (_, left) => Err(damaged(format!("{left} bytes too many in a record"))),
     }

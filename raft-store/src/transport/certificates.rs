@@ -8,7 +8,7 @@
 
 use super::wire::{Greeting, Refusal};
 use crate::membership::address::{MemberAddrs, host};
-use holdfast_core::codec::{decode, encode};
+use holdfast_core::codec::{decode_small, encode};
 use holdfast_tls::CertificateDer;
 
 /// Number of the greeting's extension with the addresses.
@@ -22,7 +22,7 @@ pub fn tell<T>(greeting: &mut Greeting<T>, addrs: &MemberAddrs) {
 /// The addresses in a greeting. An unreadable extension counts as absent.
 pub fn told<T>(greeting: &Greeting<T>) -> Option<MemberAddrs> {
     let (_, bytes) = greeting.extensions.iter().find(|(number, _)| *number == MEMBER_ADDRS)?;
-    decode(bytes).ok()
+    decode_small(bytes).ok()
 }
 
 /// Names of a member, one of which its certificate must have.

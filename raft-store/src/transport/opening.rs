@@ -15,7 +15,7 @@ use super::frames::{
 use super::wire::{Greeting, Opening, OpeningReply, Refusal};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use holdfast_core::codec::{decode, encode};
+use holdfast_core::codec::{decode_small, encode};
 use holdfast_tls::{PeerTls, Stream, explain};
 use std::collections::BTreeMap;
 use std::io;
@@ -69,7 +69,7 @@ pub async fn open(
         (None, Err(error)) => return Err(failed("greeting", &error)),
         (None, Ok(())) => return Err(OpenError::Network(format!("{addr} closed the connection"))),
     };
-    let answer = decode(&answer).map_err(|error| OpenError::Network(format!("{addr}: {error}")))?;
+    let answer = decode_small(&answer).map_err(|error| OpenError::Network(format!("{addr}: {error}")))?;
     Ok((frames, answer))
 }
 
@@ -144,7 +144,7 @@ impl Openings {
                      --peer-tls-key and --peer-ca, or none",
                 ))
             }
-            first => Ok((frames, decode(&first?).map_err(io::Error::other)?)),
+            first => Ok((frames, decode_small(&first?).map_err(io::Error::other)?)),
         }
     }
 

@@ -4,7 +4,7 @@ use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, log};
 use holdfast_api::LeaseConfig;
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode, read_body};
+use holdfast_core::codec::{FORMAT_LEVEL_FIRST, decode_small, encode, read_body};
 use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::fuzzed::*;
 use holdfast_raft_store::simulated::{Disk, Me, Naming, Starts};
@@ -36,8 +36,9 @@ pub fn naming() -> Naming {
 
 /// The first frame in each direction. Any process that reaches the port can send it.
 pub fn greeting(input: &[u8]) -> bool {
-    let reply = binary::<Greeting<OpeningReply>>(input).map(|reply| told(&reply));
-    let Some(greeting) = binary::<Greeting<Opening>>(input) else { return reply.is_some() };
+    let reply = decode_small::<Greeting<OpeningReply>>(input).map(|reply| told(&reply));
+    let Ok(greeting) = decode_small::<Greeting<Opening>>(input) else { return reply.is_ok() };
+    assert_eq!(binary(input).as_ref(), Some(&greeting));
     told(&greeting);
     match &greeting.content {
         Opening::Hello(hello) => {
