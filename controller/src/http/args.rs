@@ -29,6 +29,8 @@ use std::time::Duration;
 /// Most bytes of a body that is too long that are read and dropped, so that the client is still there to read the
 /// answer.
 const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// A longer body gets the room of the longest at once. A buffer that continued to double would take more than twice as much.
+const GROWING_BYTES_MAX: usize = 64 * 1024;
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of UTF-8 and of UTF-16.
@@ -219,6 +221,9 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
             break;
         }
         if seen_bytes <= BODY_BYTES_MAX {
+            if seen_bytes > GROWING_BYTES_MAX {
+                kept.reserve(BODY_BYTES_MAX - kept.len());
+            }
             kept.extend_from_slice(&chunk);
         }
     }
