@@ -12,6 +12,8 @@ use std::path::Path;
 pub const ANSWER_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// HTTP's status of what the engine does not know.
 pub const NOT_FOUND: u16 = 404;
+/// Most answers such as `100 Continue` before the final one. Each takes a frame of the stack.
+const INTERIM_ANSWERS_MAX: usize = 8;
 /// Most header fields of an answer.
 const HEADERS_MAX: usize = 64;
 /// Largest part of an answer's body that is quoted as the engine's message, in bytes.
@@ -164,6 +166,14 @@ pub fn is_running(inspected: &Answer) -> bool {
 
 /// Reads an answer; none while it is incomplete. `ended` says that no more comes.
 pub fn parse(bytes: &[u8], ended: bool) -> Result<Option<Answer>, String> {
+    parse_after(bytes, ended, 0)
+}
+
+/// Reads what follows `interim` answers with a status below 200.
+fn parse_after(bytes: &[u8], ended: bool, interim: usize) -> Result<Option<Answer>, String> {
+    if interim > INTERIM_ANSWERS_MAX {
+        return Err(format!("more than {INTERIM_ANSWERS_MAX} interim answers"));
+    }
     let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
     let mut head = httparse::Response::new(&mut headers);
     let head_bytes = match head.parse(bytes).map_err(|e| e.to_string())? {
@@ -174,7 +184,7 @@ pub fn parse(bytes: &[u8], ended: bool) -> Result<Option<Answer>, String> {
     let rest = bytes.get(head_bytes..).unwrap_or_default();
     if (100..200).contains(&status) {
         // Something before the answer itself.
-        return parse(rest, ended);
+        return parse_after(rest, ended, interim + 1);
     }
     let header = |name: &str| {
         head.headers
@@ -244,6 +254,11 @@ mod tests {
         assert_eq!(parse(EMPTY, false).unwrap(), Some(Answer { status: 204, body: Vec::new() }));
         assert_eq!(parse(TO_THE_END, false).unwrap(), None);
         assert_eq!(parse(TO_THE_END, true).unwrap().unwrap().message(), "broken (500)");
+    }
+
+    #[test]
+    fn endless_interim_answers_do_not_overflow_the_stack() {
+        assert!(parse(&b"HTTP/1.1 100 Continue\r\n\r\n".repeat(100_000), false).is_err());
     }
 
     #[test]
