@@ -18,6 +18,7 @@ mod clocks;
 mod compose;
 mod console;
 mod damage;
+mod decoders;
 mod disks;
 mod examples;
 mod failover;

@@ -347,8 +347,9 @@ impl Append {
     }
 
     pub fn into_request(self) -> Result<AppendEntriesRequest<TypeConfig>, StateError> {
-        let first = self.prev.map_or(0, |prev| prev.index + 1);
-        if !self.entries.iter().map(|(index, _)| *index).eq(first..first + self.entries.len() as u64) {
+        let first = self.prev.map_or(Some(0), |prev| prev.index.checked_add(1));
+        let indexes = first.and_then(|first| Some(first..first.checked_add(self.entries.len() as u64)?));
+        if !indexes.is_some_and(|indexes| indexes.eq(self.entries.iter().map(|(index, _)| *index))) {
             return Err(StateError::Damaged("an append has entries that do not follow each other".into()));
         }
         Ok(AppendEntriesRequest {
