@@ -9,6 +9,7 @@
     reason = "a test may panic, and what it prints is read by people"
 )]
 
+mod abuse;
 mod access;
 mod api;
 mod backup;
@@ -17,6 +18,7 @@ mod clocks;
 mod compose;
 mod console;
 mod damage;
+mod decoders;
 mod disks;
 mod examples;
 mod failover;
