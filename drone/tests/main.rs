@@ -28,6 +28,7 @@ mod isolation;
 mod newer;
 mod output;
 mod readiness;
+mod resource_limits;
 mod skew;
 mod start_errors;
 mod stderr;

@@ -88,6 +88,7 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
             env: std::collections::BTreeMap::new(),
             cwd: None,
             user: None,
+            resource_limits: None,
         }),
         key: KeyConfig::default(),
         token: 1,

@@ -4,12 +4,23 @@ use crate::limits::{EXEC_STRING_BYTES_MAX, USER_BYTES_MAX};
 use holdfast_types::FieldError;
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::Value;
 use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
 
 const FIELD: &str = "spawn_config.executable";
 const COMMAND: &str = "spawn_config.executable.command";
 const ENV: &str = "spawn_config.executable.env";
+const LIMITS: &str = "spawn_config.executable.resource_limits";
+/// Values of `memory_limit_bytes`. With less, hardly any program starts.
+const MEMORY_LIMIT_BYTES: RangeInclusive<u64> = 1 << 20..=1 << 50;
+/// Values of `cpu_percent`: up to a thousand CPUs.
+const CPU_PERCENT: RangeInclusive<u64> = 1..=100_000;
+/// Values of `processes_max`. Linux has no more process ids.
+const PROCESSES_MAX: RangeInclusive<u64> = 1..=1 << 22;
+/// A process with one of these is refused: its caller would rely on a limit that nothing enforces.
+const LIMITS_OF_CONTAINERS: [&str; 4] =
+    ["cpu_period", "cpu_period_percent", "cpu_time_limit", "disk_limit_bytes"];
 
 /// What a drone runs.
 #[derive(Debug, Clone, PartialEq)]
@@ -20,7 +31,7 @@ pub enum Executable {
     Docker(DockerExecutable),
 }
 
-/// `{command, env, cwd, user}`.
+/// `{command, env, cwd, user, resource_limits}`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ProcessExecutable {
     /// Program and arguments; at least the program.
@@ -34,6 +45,20 @@ pub struct ProcessExecutable {
     /// `USER` or `USER:GROUP` to run as, names or numbers of the drone's machine; the drone's user if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// What all of its processes may use together.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resource_limits: Option<ProcessLimits>,
+}
+
+/// Limits of a process backend. A drone that cannot enforce them does not start it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProcessLimits {
+    /// Memory and swap together. Above it the kernel kills the largest process.
+    pub memory_limit_bytes: Option<u64>,
+    /// Percent of one CPU; 200 are two CPUs.
+    pub cpu_percent: Option<u64>,
+    /// Processes and threads. Above it no further one can be started.
+    pub processes_max: Option<u64>,
 }
 
 /// Plane's `DockerExecutorConfig`.
@@ -71,11 +96,7 @@ impl Executable {
             ));
         };
         if object.contains_key("command") {
-            // Ignored, they would not be kept.
-            if object.get("resource_limits").is_some_and(|limits| !limits.is_null() && *limits != json!({})) {
-                let problem = "are not enforced for processes yet: leave them out, or run a container";
-                return Err(FieldError::new("spawn_config.executable.resource_limits", problem));
-            }
+            check_limits(&value["resource_limits"])?;
             let process: ProcessExecutable = serde_json::from_value(value.clone())
                 .map_err(|e| FieldError::new(FIELD, format!("is not a process: {e}")))?;
             process.check()?;
@@ -135,6 +156,31 @@ impl ProcessExecutable {
     }
 }
 
+/// Checks the JSON of [`ProcessLimits`], so that the error names the limit.
+fn check_limits(limits: &Value) -> Result<(), FieldError> {
+    if !limits.is_object() && !limits.is_null() {
+        return Err(FieldError::new(LIMITS, "must be an object"));
+    }
+    if let Some(name) = LIMITS_OF_CONTAINERS.iter().find(|name| !limits[name].is_null()) {
+        let problem = format!(
+            "has {name}, which is for containers; a process takes memory_limit_bytes, cpu_percent and processes_max"
+        );
+        return Err(FieldError::new(LIMITS, problem));
+    }
+    for (name, allowed) in [
+        ("memory_limit_bytes", MEMORY_LIMIT_BYTES),
+        ("cpu_percent", CPU_PERCENT),
+        ("processes_max", PROCESSES_MAX),
+    ] {
+        let given = &limits[name];
+        if !given.is_null() && !given.as_u64().is_some_and(|limit| allowed.contains(&limit)) {
+            let problem = format!("must have a {name} of {allowed:?}, got {:.64}", given.to_string());
+            return Err(FieldError::new(LIMITS, problem));
+        }
+    }
+    Ok(())
+}
+
 /// Refuses a variable with which every exec would fail.
 fn check_variables(env: &BTreeMap<String, String>) -> Result<(), FieldError> {
     // With the sign between them.
@@ -154,6 +200,28 @@ fn check_variables(env: &BTreeMap<String, String>) -> Result<(), FieldError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_limit_that_no_process_can_have_is_named() {
+        let parse = |limits: Value| Executable::parse(&json!({"command": ["a"], "resource_limits": limits}));
+        for limits in [json!(null), json!({}), json!({"cpu_percent": 250, "cpu_period": null, "new": 1})] {
+            parse(limits).unwrap();
+        }
+        assert_eq!(parse(json!([1, 1, 1])).unwrap_err().field, LIMITS);
+        for (name, value) in [
+            ("memory_limit_bytes", json!(512)),
+            ("memory_limit_bytes", json!("1G")),
+            ("cpu_percent", json!(0)),
+            ("cpu_percent", json!(1.5)),
+            ("processes_max", json!(-1)),
+            ("processes_max", json!(u64::MAX)),
+            ("cpu_period_percent", json!(50)),
+        ] {
+            let refused = parse(json!({name: value})).unwrap_err();
+            assert!(refused.field == LIMITS && refused.to_string().contains(name), "{refused}");
+        }
+    }
 
     /// Linux would refuse the exec each time (`MAX_ARG_STRLEN`).
     #[test]
@@ -162,12 +230,6 @@ mod tests {
         let field = |executable| Executable::parse(&executable).map_err(|error| error.field).err();
         assert_eq!(field(json!({"command": ["a", fits]})), None);
         assert_eq!(field(json!({"command": ["a", long]})), Some(COMMAND));
-        let limits = "spawn_config.executable.resource_limits";
-        assert_eq!(
-            field(json!({"command": ["a"], "resource_limits": {"memory_limit_bytes": 1}})),
-            Some(limits)
-        );
-        assert_eq!(field(json!({"command": ["a"], "resource_limits": {}})), None);
         for program in ["command", "image"] {
             let executable = |value: &str| {
                 let program_value = if program == "command" { json!(["a"]) } else { json!("a") };

@@ -2,7 +2,7 @@
 
 mod cluster;
 
-pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable};
+pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable, ProcessLimits};
 use crate::limits::{DRAIN_DEADLINE_MS_MAX, USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
 pub use crate::run_options::{ReadyCheck, RunOptions};
 use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};

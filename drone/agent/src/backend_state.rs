@@ -75,6 +75,8 @@ pub enum Observation {
     SoftDeadline,
     /// Its guard is killing it: grace is over, or the hard deadline has come.
     Killing,
+    /// The kernel has killed a process of it for lack of memory; with its limit in bytes.
+    OutOfMemory(u64),
     /// Its main process has ended.
     Exited {
         /// 128 + the signal if one ended it, as shells have it.
@@ -123,6 +125,7 @@ impl Observation {
             Report::Started { .. } => Some(Self::Started),
             Report::NotStarted { late: true, .. } => Some(Self::StartedTooLate),
             Report::NotStarted { late: false, problem } => Some(Self::Failed(problem.clone())),
+            Report::OutOfMemory { limit_bytes } => Some(Self::OutOfMemory(*limit_bytes)),
             Report::Ready => Some(Self::Ready),
             Report::SoftDeadline => Some(Self::SoftDeadline),
             Report::Killing => Some(Self::Killing),
@@ -216,6 +219,9 @@ impl Lifecycle {
             Observation::Killing => {
                 let reason = self.end.map_or(TerminationReason::KeyExpired, |end| end.reason);
                 return self.end(TerminationKind::Hard, reason);
+            }
+            Observation::OutOfMemory(limit_bytes) => {
+                self.problem = Some(format!("it ran out of memory; memory_limit_bytes is {limit_bytes}"));
             }
             Observation::Lost => self.failure = Some(TerminationReason::Lost),
             // No change of state.

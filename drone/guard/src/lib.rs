@@ -43,6 +43,7 @@ pub mod output;
 mod pid_namespace;
 mod process;
 pub mod processes;
+mod resource_limits;
 mod start_error;
 mod timeline;
 mod user;
@@ -53,6 +54,7 @@ pub use control_group::ControlGroup;
 pub use drone_link::{OUTCOME, SOCKET, socket_path};
 pub use isolation::probe;
 pub use process::main;
+pub use resource_limits::{ResourceLimits, remove_groups};
 pub use timeline::{Step as TimelineStep, Timeline};
 pub use watchdog::WATCHDOG_NAME;
 
@@ -123,6 +125,9 @@ pub struct Arm {
     /// Its limit of open files, if not the guard's.
     #[serde(default)]
     pub open_files: Option<OpenFiles>,
+    /// What the command and all that it starts may use.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub limits: Option<ResourceLimits>,
     /// The container to start in place of the command, which is empty then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerTarget>,
@@ -274,6 +279,11 @@ pub enum Report {
     SoftDeadline,
     /// Everything is being killed.
     Killing,
+    /// The main process has failed after the kernel killed it, or another one, for lack of memory. Comes before `Exited`.
+    OutOfMemory {
+        /// The backend's limit.
+        limit_bytes: u64,
+    },
     /// The main process has ended.
     Exited {
         /// Its exit code; none if a signal ended it.

@@ -8,6 +8,7 @@ use crate::drone_link::{Input, report};
 use crate::isolation::{Isolation, change_dir, show_own_processes};
 use crate::output::{Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, log_line, term_all};
+use crate::resource_limits::remove_groups;
 use crate::start_error;
 use crate::timeline::{Step, Timeline};
 use crate::user::Credentials;
@@ -20,6 +21,7 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, setsid};
 use std::ffi::CString;
+use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
@@ -175,6 +177,9 @@ impl Guard {
                 if let Some(output) = output {
                     output.finish();
                 }
+                if let Some(limits) = &self.arm.limits {
+                    remove_groups(&limits.group);
+                }
                 report(&Report::Gone);
                 return Ok(());
             }
@@ -209,10 +214,7 @@ impl Guard {
             Container::Namespace(_) => None,
             Container::Group { .. } | Container::Tree { .. } => Some(Pid::this()),
         };
-        let group = match &self.container {
-            Container::Group { group, .. } => Some(group.entrance().map_err(NotStarted::from_io)?),
-            Container::Namespace(_) | Container::Tree { .. } => None,
-        };
+        let groups = self.groups().map_err(NotStarted::from_io)?;
         let mut command = self.command(output).map_err(NotStarted::from_io)?;
         let work = self.arm.work();
         let isolation = match (&self.arm.hide, &work) {
@@ -238,7 +240,7 @@ impl Guard {
         // SAFETY: only async-signal-safe calls between fork and exec.
         unsafe {
             command.pre_exec(move || {
-                if let Some(group) = &group {
+                for group in &groups {
                     start_error::Step::ControlGroup.mark(control_group::enter(group))?;
                 }
                 setsid()?;
@@ -274,6 +276,17 @@ impl Guard {
         })?;
         // `child` is reaped by number, with everything else; dropping it does nothing.
         i32::try_from(child.id()).map(Pid::from_raw).map_err(|e| NotStarted::from_io(io::Error::other(e)))
+    }
+
+    /// The control groups that the backend enters before its exec.
+    fn groups(&self) -> io::Result<Vec<File>> {
+        match (&self.container, &self.arm.limits) {
+            // A process is in one group of version 2, so it would leave the one that holds it.
+            (Container::Group { .. }, Some(_)) => Err(io::Error::other("limits need a PID namespace here")),
+            (Container::Group { group, .. }, None) => Ok(vec![group.entrance()?]),
+            (_, Some(limits)) => limits.make_groups(),
+            (_, None) => Ok(Vec::new()),
+        }
     }
 
     fn command(&mut self, output: Option<io::PipeWriter>) -> io::Result<Command> {
@@ -316,6 +329,13 @@ impl Guard {
                 let at_deadline = boot_ms() >= self.timeline.hard_at();
                 if signal == Some(Signal::SIGKILL as i32) && !self.killing && at_deadline {
                     report(&Report::Killing);
+                }
+                if code != Some(0)
+                    && let Some(limits) = &self.arm.limits
+                    && let Some(limit_bytes) = limits.memory_bytes
+                    && limits.ran_out_of_memory()
+                {
+                    report(&Report::OutOfMemory { limit_bytes });
                 }
                 report(&Report::Exited { code, signal });
                 // What it has started does not outlive it, unless it was asked to end: then all of it has the grace.

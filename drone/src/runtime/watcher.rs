@@ -155,6 +155,7 @@ impl Watcher<'_> {
                 info!(backend, code, signal, "the main process has ended");
                 said.exited = true;
             }
+            Report::OutOfMemory { limit_bytes } => warn!(backend, limit_bytes, "it ran out of memory"),
             Report::Gone => said.gone = true,
             Report::Contained { .. }
             | Report::Grouped { .. }

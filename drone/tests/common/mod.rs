@@ -530,6 +530,7 @@ pub fn arm(dir: &std::path::Path, update: holdfast_guard::Update) -> holdfast_gu
         containment: holdfast_guard::Containment::OfDrone,
         hide: None,
         open_files: None,
+        limits: None,
         container: None,
         update,
     }

@@ -157,7 +157,10 @@ impl Decisions {
             // If this process was stopped, it may hear of it from the guard first.
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,
-            Report::Contained { .. } | Report::Grouped { .. } | Report::Ready => {}
+            Report::Contained { .. }
+            | Report::Grouped { .. }
+            | Report::OutOfMemory { .. }
+            | Report::Ready => {}
         }
         None
     }

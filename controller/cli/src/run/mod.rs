@@ -85,6 +85,7 @@ impl RunArgs {
             containment: if self.unguarded { Containment::Wanted } else { Containment::Required },
             hide: None,
             open_files: None,
+            limits: None,
             container: None,
             update: decisions.first(),
         }

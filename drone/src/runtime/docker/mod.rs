@@ -367,6 +367,7 @@ impl DockerRuntime {
             containment: Containment::OfDrone,
             hide: None,
             open_files: None,
+            limits: None,
             container: Some(target),
             update: desired.update(self.clock),
         };

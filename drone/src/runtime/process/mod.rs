@@ -14,9 +14,10 @@ use held::HeldProcesses;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_guard::open_files::OpenFiles;
-use holdfast_guard::{Arm, Containment};
+use holdfast_guard::{Arm, Containment, ResourceLimits, remove_groups};
 use std::collections::BTreeMap;
 use std::fs::File;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::PathBuf;
 use tokio::sync::{mpsc, watch};
@@ -75,6 +76,12 @@ impl ProcessRuntime {
         self
     }
 
+    /// Name of a backend's control groups. Drones of several clusters may share a machine, so its id is not enough.
+    fn group(&self, backend: &str) -> String {
+        let place = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.dirs.mark(backend));
+        format!("holdfast-{backend}-{place:016x}")
+    }
+
     fn start_guard(
         &self,
         spec: &BackendSpec,
@@ -104,6 +111,12 @@ impl ProcessRuntime {
             containment: Containment::OfDrone,
             hide: self.hidden.clone(),
             open_files: self.open_files,
+            limits: process.resource_limits.map(|limits| ResourceLimits {
+                group: self.group(&spec.id),
+                memory_bytes: limits.memory_limit_bytes,
+                cpu_percent: limits.cpu_percent,
+                processes: limits.processes_max,
+            }),
             container: None,
             update: desired.update(self.clock),
         };
@@ -173,7 +186,9 @@ impl ProcessRuntime {
             return Left::Nothing;
         }
         tell(observations, Observation::Failed(GUARD_DIED.to_owned())).await;
-        held.end(is_adopted).await
+        let left = held.end(is_adopted).await;
+        remove_groups(&self.group(backend));
+        left
     }
 }
 
@@ -196,7 +211,11 @@ impl Runtime for ProcessRuntime {
         // Where backends cannot have mounts of their own they may have no PID namespaces either, so what has changed its
         // environment is not found.
         let left = if self.finds_all { Left::Nothing } else { Left::Unknown };
-        Box::pin(end_left(self.dirs.clone(), id).map(move |()| left))
+        let group = self.group(&id);
+        Box::pin(end_left(self.dirs.clone(), id).map(move |()| {
+            remove_groups(&group);
+            left
+        }))
     }
 
     fn run(
