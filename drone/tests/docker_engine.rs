@@ -2,6 +2,7 @@
 
 use crate::common::*;
 use crate::docker_support::engine::Engine;
+use crate::docker_support::proxy::Mode;
 use crate::docker_support::*;
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
@@ -76,4 +77,59 @@ async fn a_container_whose_engine_is_dead_is_ended_at_its_deadline() {
     vanished(backend).await;
     // For the sake of what it has mounted.
     engine.run();
+}
+
+/// Gives the engine an image without files that was made in that year.
+fn load_image(ground: &Ground, name: &str, year: u32) {
+    let dir = tempfile::tempdir().unwrap();
+    let config = json!({"created": format!("{year}-01-01T00:00:00Z"), "os": "linux", "config": {"Cmd": [name]},
+        "rootfs": {"type": "layers", "diff_ids": []}});
+    let manifest = json!([{"Config": "config.json", "RepoTags": [name], "Layers": []}]);
+    std::fs::write(dir.path().join("config.json"), config.to_string()).unwrap();
+    std::fs::write(dir.path().join("manifest.json"), manifest.to_string()).unwrap();
+    let mut tar = std::process::Command::new("tar");
+    tar.current_dir(&dir).args(["-cf", "image.tar", "config.json", "manifest.json"]);
+    assert!(tar.status().unwrap().success());
+    ground.docker(&["load", "--input", dir.path().join("image.tar").to_str().unwrap()]);
+}
+
+/// On an engine of its own, since all of its images are concerned.
+#[tokio::test]
+async fn engine_flags_take_effect_and_a_slow_prune_delays_no_sweep() {
+    let Some(engine) = Engine::start() else { return };
+    let Some(ground) = Ground::on(&engine.socket()) else { return };
+    for (name, year) in [("unused:old", 2020), ("used:old", 2020), ("unused:new", 2200)] {
+        load_image(&ground, name, year);
+    }
+    ground.docker(&["create", "used:old"]);
+    let proxy = ground.proxy();
+    proxy.set(Mode::HoldPrunes);
+    let mut fake = Fake::start(lease(60_000, 70_000, 80_000)).await;
+    let flags = [
+        "--prune-after=1h",
+        "--docker-runtime=io.containerd.runc.v2",
+        "--log-driver=local",
+        "--log-opt=max-file=7",
+    ];
+    let _drone = ground.drone_with(&fake, &proxy.path, &flags);
+    let mut conn = fake.conn().await;
+    ready(&mut conn, "ba-flags", ground.executable(json!({}), json!({}))).await;
+    let host = &ground.inspect("ba-flags")["HostConfig"];
+    assert_eq!(host["Runtime"], "io.containerd.runc.v2");
+    assert_eq!(
+        (&host["LogConfig"]["Type"], &host["LogConfig"]["Config"]["max-file"]),
+        (&json!("local"), &json!("7"))
+    );
+    let (kind, reason) = (TerminationKind::Hard, TerminationReason::External);
+    conn.act("end", "ba-flags", Action::Terminate { kind, reason });
+
+    let cluster = format!("--label=io.holdfast.cluster={}", ground.cluster);
+    let labels = [&cluster, "--label=io.holdfast.drone=dr-test", "--label=io.holdfast.backend=ba-stray"];
+    ground.docker(&[&["create"][..], &labels, &[&ground.image]].concat());
+    until("the next sweep", || ground.log().contains("it has no guard")).await;
+
+    proxy.set(Mode::Open);
+    until("images are pruned", || ground.log().contains("removed unused images")).await;
+    let exists = |image: &str| ground.docker_can(&["image", "inspect", image]);
+    assert_eq!(["unused:old", "used:old", "unused:new"].map(exists), [false, true, true]);
 }

@@ -176,11 +176,17 @@ impl Ground {
 
     /// A drone that sees the engine at another socket.
     pub fn drone_at(&self, fake: &Fake, socket: &Path) -> Drone {
+        self.drone_with(fake, socket, &[])
+    }
+
+    /// The same with further flags.
+    pub fn drone_with(&self, fake: &Fake, socket: &Path, flags: &[&str]) -> Drone {
         let data_dir = self.dir.path().join("data");
         let log = std::fs::OpenOptions::new().create(true).append(true).open(self.log_path()).unwrap();
         let process = Command::new(env!("CARGO_BIN_EXE_holdfast-drone"))
             .args(["--name", "dr-test", "--cluster", &self.cluster, "--controller", &fake.url])
             .args(["--runtime", "docker"])
+            .args(flags)
             .arg("--docker-socket")
             .arg(socket)
             .arg("--mount-base")

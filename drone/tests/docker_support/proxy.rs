@@ -17,6 +17,8 @@ pub enum Mode {
     HoldStartAnswers,
     /// Requests to start, and everything after them, do not arrive until it is open again.
     HoldStarts,
+    /// Requests to remove unused images do not arrive until it is open again.
+    HoldPrunes,
     /// Every connection is cut.
     Cut,
 }
@@ -80,6 +82,7 @@ async fn connection(
             let passes = |mode: &Mode| match mode {
                 Mode::Hang => false,
                 Mode::HoldStarts => !is_start,
+                Mode::HoldPrunes => !String::from_utf8_lossy(&bytes).contains("/images/prune"),
                 _ => true,
             };
             there_mode.wait_for(passes).await.ok()?;

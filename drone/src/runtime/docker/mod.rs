@@ -58,7 +58,6 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::Instant;
 use tracing::warn;
 
 /// Name of the file without which a container cannot be started, in the backend's directory.
@@ -168,18 +167,24 @@ impl DockerRuntime {
     /// Reaches the engine, for as long as that takes, and from then on ends what runs without a guard, every so often.
     async fn look_after_engine(self) {
         self.engine.reach().await;
-        let mut prune_images_at = Instant::now();
+        if let Some(age) = self.config.prune_after {
+            // It can take minutes, for which no container without a guard may continue.
+            tokio::spawn(self.clone().prune_images(age));
+        }
         loop {
             let checked = self.engine.check().await;
             self.family.reap();
             if let Err(e) = prune::sweep(&self).await {
                 warn!("containers without a guard may be left: {e}");
             }
-            if let Some(age) = self.config.prune_after.filter(|_| Instant::now() >= prune_images_at) {
-                prune_images_at = Instant::now() + prune::IMAGES_INTERVAL;
-                prune::images(&self.engine, age).await;
-            }
             tokio::time::sleep(if checked { prune::INTERVAL } else { REACH_INTERVAL }).await;
+        }
+    }
+
+    async fn prune_images(self, age: Duration) {
+        loop {
+            prune::images(&self.engine, age).await;
+            tokio::time::sleep(prune::IMAGES_INTERVAL).await;
         }
     }
 

@@ -98,7 +98,7 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
 
 /// Removes the engine's images that no container uses and that are older than this.
 pub(super) async fn images(engine: &Engine, age: Duration) {
-    let Some(docker) = engine.client() else { return };
+    let docker = engine.reached().await;
     let filter = |value: String| vec![value];
     let filters = HashMap::from([
         ("dangling", filter("false".to_owned())),
