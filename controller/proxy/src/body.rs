@@ -7,8 +7,10 @@ use crate::listener::InFlight;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep};
 
 /// Why the body of a request has no end.
@@ -29,11 +31,18 @@ pub(crate) struct RequestBody {
     silence_max: Duration,
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
+    /// Notified when the backend takes a part.
+    progress: Option<Arc<Notify>>,
 }
 
 impl RequestBody {
     pub(crate) fn new(incoming: Option<Incoming>, silence_max: Duration) -> Self {
-        Self { incoming, silence_max, timer: None, is_waiting: false }
+        Self { incoming, silence_max, timer: None, is_waiting: false, progress: None }
+    }
+
+    /// Returns what is notified of each part that is passed on; `None` if there is no body.
+    pub(crate) fn watch_progress(&mut self) -> Option<Arc<Notify>> {
+        (!self.is_end_stream()).then(|| self.progress.get_or_insert_default().clone())
     }
 
     /// Completes when the client has been silent for too long.
@@ -62,6 +71,9 @@ impl Body for RequestBody {
             return Poll::Ready(Some(Err(BodyError::TooSlow(self.silence_max))));
         };
         self.is_waiting = false;
+        if let Some(progress) = &self.progress {
+            progress.notify_one();
+        }
         Poll::Ready(match frame {
             Some(Ok(frame)) if frame.is_data() => Some(Ok(frame)),
             Some(Err(error)) => Some(Err(error.into())),

@@ -7,15 +7,18 @@ use crate::backend::{Backend, Connection};
 use crate::body::{BodyError, RequestBody};
 use crate::limits::Limits;
 use crate::response::Own;
+use futures::future::OptionFuture;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
 use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use std::error::Error as _;
+use std::pin::pin;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
 
 /// Largest head of a response, and most bytes of a body that are read ahead of the client.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
@@ -67,7 +70,7 @@ pub(crate) async fn forward(
     let is_repeatable = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     while !has_body && let Some(mut connection) = backend.take_connection(is_repeatable) {
         let copy = is_repeatable.then(|| copy(&request, limits));
-        match answer(connection.try_send_request(request), limits).await? {
+        match answer(connection.try_send_request(request), None, limits).await? {
             Ok(response) => return Ok((response, Some(connection))),
             Err(mut error) => {
                 // The backend has closed the connection at this moment.
@@ -80,15 +83,29 @@ pub(crate) async fn forward(
             }
         }
     }
+    let progress = request.body_mut().watch_progress();
     let (mut connection, request) = connect(backend, request, limits).await?;
-    match answer(connection.try_send_request(request), limits).await? {
+    match answer(connection.try_send_request(request), progress.as_deref(), limits).await? {
         Ok(response) => Ok((response, Some(connection).filter(|_| !has_body))),
         Err(error) => Err(error.into_error().into()),
     }
 }
 
-async fn answer<T>(response: impl Future<Output = T>, limits: &Limits) -> Result<T, ForwardError> {
-    timeout(limits.response, response).await.map_err(|_| ForwardError::ResponseTimedOut(limits.response))
+/// Waits for the head of the response. The backend's time begins again with each part of the request's body that it takes.
+async fn answer<T>(
+    response: impl Future<Output = T>,
+    progress: Option<&Notify>,
+    limits: &Limits,
+) -> Result<T, ForwardError> {
+    let mut response = pin!(response);
+    loop {
+        tokio::select! {
+            biased;
+            response = &mut response => return Ok(response),
+            Some(()) = OptionFuture::from(progress.map(Notify::notified)) => {}
+            () = sleep(limits.response) => return Err(ForwardError::ResponseTimedOut(limits.response)),
+        }
+    }
 }
 
 /// The same request, which has no body.

@@ -19,7 +19,7 @@ pub struct Limits {
     pub hold_navigation: Duration,
     /// How long a connection to a backend may take.
     pub connect: Duration,
-    /// How long a backend may take for the head of a response. Browsers wait as long.
+    /// How long a backend may take for the head of a response, from the last part of the request. Browsers wait as long.
     pub response: Duration,
     /// How long requests and upgraded connections may continue when the proxy is stopped.
     pub stop: Duration,

@@ -73,21 +73,24 @@ pub(crate) fn check_service_worker(parts: &Parts) -> Result<(), Refusal> {
     Ok(())
 }
 
-/// Whether `..` leads above the beginning of the path, also if its dots are encoded.
+/// Whether `..` leads above the beginning of the path, also if its dots are encoded. Backends differ in whether they decode
+/// before they split the path, and in whether a backslash separates, so each reading is checked.
 fn leads_above_root(path: &str) -> bool {
-    let mut depth = 0_i64;
-    for segment in path.split('/').filter(|segment| !segment.is_empty()) {
-        let plain = segment.replace("%2e", ".").replace("%2E", ".");
-        depth += match plain.as_str() {
-            "." => 0,
-            ".." => -1,
-            _ => 1,
-        };
-        if depth < 0 {
-            return true;
-        }
+    if !path.contains('%') && !path.contains("..") {
+        return false;
     }
-    false
+    let as_sent = path.to_ascii_lowercase().replace("%2e", ".");
+    let decoded = as_sent.replace("%2f", "/").replace("%5c", "\\");
+    [as_sent, decoded].iter().any(|path| climbs_out(path.split('/')) || climbs_out(path.split(['/', '\\'])))
+}
+
+fn climbs_out<'a>(mut segments: impl Iterator<Item = &'a str>) -> bool {
+    let depth = segments.try_fold(0_usize, |depth, segment| match segment {
+        "" | "." => Some(depth),
+        ".." => depth.checked_sub(1),
+        _ => Some(depth + 1),
+    });
+    depth.is_none()
 }
 
 /// The host that the request is for: `:authority`, the authority of an absolute target, or `Host`. If there are two they must
@@ -155,9 +158,17 @@ pub(crate) fn upgrade(parts: &Parts) -> Option<HeaderValue> {
 /// Whether a backend could take the name for one that only the proxy may set.
 fn is_reserved(name: &HeaderName) -> bool {
     /// How such names begin, without `-`.
-    const RESERVED: [&[u8]; 5] = [b"xverified", b"xforwarded", b"xrequestid", b"xrealip", b"forwarded"];
+    const RESERVED: [&[u8]; 7] = [
+        b"xverified",
+        b"xforwarded",
+        b"xrequestid",
+        b"xrealip",
+        b"forwarded",
+        b"contentlength",
+        b"transferencoding",
+    ];
     let name = name.as_str().as_bytes();
-    if !matches!(name.first(), Some(b'x' | b'f')) {
+    if !matches!(name.first(), Some(b'x' | b'f' | b'c' | b't')) {
         return false;
     }
     let letters = || name.iter().copied().filter(u8::is_ascii_alphanumeric);

@@ -53,6 +53,33 @@ async fn a_second_request_cannot_be_smuggled_in_a_first() {
     }
 }
 
+/// A backend that reads `_` as `-` would take the next request on its connection, which is another user's, for the body.
+#[tokio::test]
+async fn no_other_spelling_tells_the_backend_of_a_body() {
+    let (_controller, _backend, proxy) = to_echo().await;
+    let headers = "content_length: 500\r\nTransfer_Encoding: chunked\r\ncontent-language: en\r\n";
+    let seen = get(proxy.address(), "/t/", headers).await.body;
+    assert!(seen.contains("content-language") && !seen.contains('_'), "{seen}");
+}
+
+#[tokio::test]
+async fn the_time_of_an_upload_does_not_count_against_the_backend() {
+    const PARTS: u32 = 40;
+    let (controller, backend) = (Controller::start().await, echo().await);
+    let response = Duration::from_secs(3);
+    let proxy = start_with(&[&controller], Limits { response, ..limits() }, &[]).await;
+    controller.set_route("t", route(backend.address));
+    still_serves(&proxy).await;
+    let mut client = connect(proxy.address()).await;
+    let head = get_text("/t/", &format!("content-length: {PARTS}\r\n")).replace("GET", "PUT");
+    client.write_all(head.as_bytes()).await.unwrap();
+    for _ in 0..PARTS {
+        tokio::time::sleep(response / (PARTS - 5)).await;
+        client.write_all(b"x").await.unwrap();
+    }
+    assert_eq!(read_answer(&mut client).await.status, 200);
+}
+
 /// Many simple servers leave a body that they do not expect, and read it as the next request.
 #[tokio::test]
 async fn a_body_that_the_backend_does_not_read_is_no_request() {
@@ -101,6 +128,12 @@ async fn strange_targets_and_hosts_are_refused_or_passed_as_they_are() {
         ("http://user@c.example:81/t/a", 400, ""),
         ("/t/../other", 400, ""),
         ("/t/%2e%2e/other", 400, ""),
+        ("/t/..%2Fother", 400, ""),
+        ("/t/a/%2e%2e%2f%2E%2E%2Fother", 400, ""),
+        ("/t/..%5cother", 400, ""),
+        ("/t/..\\other", 400, ""),
+        ("/t/a%2Fb/../../other", 400, ""),
+        ("/t/a%5Cb/..%2F..%2Fother", 400, ""),
         ("//t/a", 400, ""),
         ("*", 400, ""),
         ("t/a", 400, ""),
