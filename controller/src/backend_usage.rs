@@ -4,65 +4,64 @@ use holdfast_api::http::BackendMetrics;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::names::check_name;
 use serde_json::Value;
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+/// By the session that sent them, and by backend.
+type Figures = HashMap<String, HashMap<String, BackendMetrics>>;
 
 /// The last figures of each backend. Clones share them.
 #[derive(Debug, Clone, Default)]
-pub struct BackendUsage(Arc<Mutex<HashMap<String, BackendMetrics>>>);
+pub struct BackendUsage(Arc<Mutex<Figures>>);
 
 impl BackendUsage {
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, BackendMetrics>> {
+    fn lock(&self) -> MutexGuard<'_, Figures> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn of(&self, backend: &str) -> Option<BackendMetrics> {
-        self.lock().get(backend).cloned()
+    /// `session` is that of the backend's drone: what other drones say of it does not count.
+    pub fn of(&self, session: &str, backend: &str) -> Option<BackendMetrics> {
+        self.lock().get(session)?.get(backend).cloned()
     }
 
     /// The part of one session, whose figures are forgotten with it.
-    pub fn enter(&self) -> SessionUsage {
-        SessionUsage { all: self.clone(), own: HashSet::new() }
+    pub fn enter(&self, session: &str) -> SessionUsage {
+        SessionUsage { all: self.clone(), session: session.to_owned() }
     }
 }
 
 #[derive(Debug)]
 pub struct SessionUsage {
     all: BackendUsage,
-    /// The backends that this session has named; at most [`BACKENDS_LISTED_MAX`].
-    own: HashSet<String>,
+    session: String,
 }
 
 impl SessionUsage {
-    /// Keeps a drone's message, unless it is not understood.
-    pub fn record(&mut self, metrics: Value) {
+    /// Keeps a drone's message, unless it is not understood; for at most [`BACKENDS_LISTED_MAX`] backends.
+    pub fn record(&self, metrics: Value) {
         let Ok(metrics) = serde_json::from_value::<BackendMetrics>(metrics) else { return };
         let id = &metrics.backend_id;
         if check_name("backend_id", id).is_err() {
             return;
         }
-        if !self.own.contains(id) {
-            if self.own.len() >= BACKENDS_LISTED_MAX {
-                return;
-            }
-            self.own.insert(id.clone());
+        let mut all = self.all.lock();
+        let own = all.entry(self.session.clone()).or_default();
+        if own.len() < BACKENDS_LISTED_MAX || own.contains_key(id) {
+            own.insert(id.clone(), metrics);
         }
-        self.all.lock().insert(id.clone(), metrics);
     }
 
     /// The backend has ended.
-    pub fn forget(&mut self, backend: &str) {
-        if self.own.remove(backend) {
-            self.all.lock().remove(backend);
+    pub fn forget(&self, backend: &str) {
+        if let Some(own) = self.all.lock().get_mut(&self.session) {
+            own.remove(backend);
         }
     }
 }
 
 impl Drop for SessionUsage {
     fn drop(&mut self) {
-        if !self.own.is_empty() {
-            self.all.lock().retain(|id, _| !self.own.contains(id));
-        }
+        self.all.lock().remove(&self.session);
     }
 }
 
@@ -74,7 +73,7 @@ mod tests {
     #[test]
     fn the_last_figures_are_kept_until_the_backend_or_the_session_ends() {
         let usage = BackendUsage::default();
-        let mut session = usage.enter();
+        let session = usage.enter("s");
         let figures =
             |id: &str, bytes: u64| json!({"backend_id": id, "mem_used": bytes, "cpu_used": 5, "new": 1});
         for (id, bytes) in [("a", 1), ("a", 2), ("b", 3)] {
@@ -82,10 +81,10 @@ mod tests {
         }
         session.record(json!({"mem_used": "x"}));
         session.record(figures(&"x".repeat(100_000), 4));
-        assert_eq!(usage.lock().len(), 2, "ids are bounded");
-        assert_eq!(usage.of("a").map(|metrics| metrics.mem_used), Some(2));
+        assert_eq!(usage.lock()["s"].len(), 2, "ids are bounded");
+        assert_eq!(usage.of("s", "a").map(|metrics| metrics.mem_used), Some(2));
         session.forget("a");
-        assert_eq!((usage.of("a"), usage.of("b").is_some()), (None, true));
+        assert_eq!((usage.of("s", "a"), usage.of("s", "b").is_some()), (None, true));
         drop(session);
         assert!(usage.lock().is_empty());
     }

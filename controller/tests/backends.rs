@@ -55,7 +55,9 @@ async fn output_and_use_come_through_the_session_of_the_drone() {
     let [server, other] = servers.as_slice() else { unreachable!() };
     let mut drone = Drone::connect(server, "dr-a", Some("one"), "").await;
     server.wait_for_drone("dr-a").await;
-    let (backend, _) = start(server, &mut drone, "k").await;
+    let (backend, token) = start(server, &mut drone, "k").await;
+    let ready = json!({"status": "ready", "address": "127.0.0.1:4000"});
+    drone.report(1, &backend, ready.clone(), token).await;
     drone.send(&json!({"BackendMetrics": {"backend_id": backend, "mem_used": 5, "cpu_used": 7}})).await;
     let path = format!("/ctrl/b/{backend}/logs?tail=2&follow=true");
     for server in [server, other] {
@@ -72,8 +74,17 @@ async fn output_and_use_come_through_the_session_of_the_drone() {
         drone.send(&json!({"Logs": {"id": asked["id"], "lines": ["three"], "last": true}})).await;
         assert_eq!(reader.await.unwrap(), "one\ntwo\nthree\n");
     }
-    let (_, page) = server.get("/ctrl/backends").await;
-    assert_eq!(page["backends"][0]["metrics"]["mem_used"], 5, "{page}");
+    // What another drone says of it does not count. The answer to its report shows that its figures were read.
+    let mut liar = Drone::connect(server, "dr-b", Some("two"), "").await;
+    liar.send(&json!({"BackendMetrics": {"backend_id": backend, "mem_used": 999}})).await;
+    liar.report(1, &backend, ready, token).await;
+    let used = async |server: &Server, query: &str| {
+        server.get(&format!("/ctrl/backends{query}")).await.1["backends"][0]["metrics"]["mem_used"].take()
+    };
+    assert_eq!(used(server, "").await, 5);
+    // It answers without the figures if the first controller is slow.
+    let passed_on = async { while used(other, &format!("?prefix={backend}")).await != 5 {} };
+    tokio::time::timeout(std::time::Duration::from_secs(30), passed_on).await.unwrap();
 
     // A reader that goes is ended at the drone, too.
     let gone = server.clone();

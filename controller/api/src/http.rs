@@ -420,7 +420,8 @@ pub struct BackendInfo {
     /// Why it was not started, or did not get ready; for people.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// What it uses, as its drone said last; only from the controller that the drone is connected to.
+    /// What it uses, as its drone said last. From the controller that the drone is connected to, and from any other if
+    /// `prefix` is its whole id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<BackendMetrics>,
 }

@@ -6,7 +6,7 @@ use crate::format::{clean, duration, key, time};
 use crate::output::{Column, Out, fields};
 use crate::{listing, logs};
 use holdfast_client::api::TerminationKind;
-use holdfast_client::api::http::BackendInfo;
+use holdfast_client::api::http::{BackendInfo, BackendMetrics};
 use holdfast_client::{BackendFilter, Client};
 use nix::sys::signal::Signal;
 use serde::Serialize;
@@ -87,9 +87,15 @@ fn shown(backend: &BackendInfo) -> String {
             "memory",
             backend.metrics.as_ref().map(|of| format!("{} MiB", of.mem_used >> 20)).unwrap_or_default(),
         ),
+        ("cpu", backend.metrics.as_ref().and_then(cpu_share).unwrap_or_default()),
         ("signal", backend.signal.map(signal).unwrap_or_default()),
         ("message", clean(backend.message.as_deref().unwrap_or_default())),
     ])
+}
+
+fn cpu_share(metrics: &BackendMetrics) -> Option<String> {
+    let per_mille = metrics.cpu_used.saturating_mul(1_000).checked_div(metrics.sys_cpu)?;
+    Some(format!("{}.{} % of its machine", per_mille / 10, per_mille % 10))
 }
 
 /// How a process has ended, if it was seen.
@@ -105,4 +111,16 @@ fn signal(number: i32) -> String {
 /// The name that a value has in JSON.
 pub(crate) fn word(value: &impl Serialize) -> String {
     serde_json::to_value(value).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cpu_time_is_shown_as_a_share_of_the_machine() {
+        let share =
+            |sys_cpu| cpu_share(&BackendMetrics { cpu_used: 5, sys_cpu, ..BackendMetrics::default() });
+        assert_eq!((share(40).as_deref(), share(0)), (Some("12.5 % of its machine"), None));
+    }
 }

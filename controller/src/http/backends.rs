@@ -3,22 +3,28 @@
 use super::answers::{Replayable, scan, update};
 use super::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor, shortened};
 use super::caller::Caller;
-use crate::app::App;
+use super::passed_on::{pass_on, was_passed_on};
+use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
+use axum::http::{HeaderMap, Uri};
+use axum::response::{IntoResponse, Response};
 use holdfast_api::http::{BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, RevokeRequest};
 use holdfast_api::limits::{LIST_LIMIT_MAX, USER_BYTES_MAX};
 use holdfast_api::names::{check_name, check_name_or_empty, check_text};
 use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
 use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::BackendRecord;
+use holdfast_core::records::{BackendRecord, DroneRecord};
 use holdfast_core::view::View;
+use std::time::Duration;
 
 /// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page of the backends of one namespace.
 const PAGES_READ_MAX: usize = 10;
+/// How long the controller with a drone's session may take. After that a backend is shown without its use.
+const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 /// Backends with their ids, and the id after which the next page begins, if there is one.
 type Rows = (Vec<(String, BackendRecord)>, Option<String>);
 
@@ -128,7 +134,9 @@ pub async fn list(
     State(app): State<App>,
     caller: Caller,
     query: QueryArgs,
-) -> Result<Json<BackendPage>, Failure> {
+    uri: Uri,
+    headers: HeaderMap,
+) -> Result<Response, Failure> {
     let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
     check_name_or_empty("prefix", &prefix)?;
     let (limit, cursor) = (query.limit()?, query.cursor()?);
@@ -150,16 +158,32 @@ pub async fn list(
             (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
         }
     };
-    Ok(Json(BackendPage {
-        backends: rows
-            .into_iter()
-            .map(|(id, backend)| {
-                let metrics = app.usage.of(&id);
-                info(id, backend, metrics)
-            })
-            .collect(),
-        next_cursor: next.as_deref().map(encode_cursor),
-    }))
+    // Only the controller with the drone's session knows what a backend uses. It is asked for one that is named in full.
+    if let [(id, backend)] = rows.as_slice()
+        && query.text("prefix")? == Some(id)
+        && query.consistency()? == Consistency::Linearizable
+        && !was_passed_on(&headers)
+        && let Some(drone) = running_on(&app, backend)?
+        && drone.session.controller != app.store.id()
+        && let Some(answer) = pass_on(&app, drone.session.controller, &uri, &headers, USAGE_TIMEOUT).await
+        && answer.status().is_success()
+    {
+        return Ok(answer);
+    }
+    let with_usage = move |(id, backend): (String, BackendRecord)| {
+        let metrics = running_on(&app, &backend)?.and_then(|drone| app.usage.of(&drone.session.id, &id));
+        Ok(info(id, backend, metrics))
+    };
+    let backends = scan(move || rows.into_iter().map(with_usage).collect()).await?;
+    Ok(Json(BackendPage { backends, next_cursor: next.as_deref().map(encode_cursor) }).into_response())
+}
+
+/// The drone of a backend that is ready, or about to be.
+fn running_on(app: &App, backend: &BackendRecord) -> Result<Option<DroneRecord>, StateError> {
+    match backend.state().address() {
+        Some(_) => app.store.local().view.drone(backend.drone.id),
+        None => Ok(None),
+    }
 }
 
 /// POST `/ctrl/b/{backend}/soft-terminate` and `/hard-terminate`.

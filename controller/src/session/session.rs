@@ -85,7 +85,7 @@ impl Session {
         list: BackendList,
     ) -> Self {
         Self {
-            usage: drone.app.usage.enter(),
+            usage: drone.app.usage.enter(&drone.session),
             drone,
             live,
             subscription,
