@@ -125,7 +125,12 @@ async fn no_foreign_page_can_use_ctrl() {
         ("GET", "/ctrl/dns-socket"),
         ("OPTIONS", "/ctrl/connect"),
     ] {
-        for headers in [[("origin", foreign)], [("origin", "null")], [("host", rebound.as_str())]] {
+        for headers in [
+            [("origin", foreign)],
+            [("origin", "null")],
+            [("sec-fetch-site", "same-site")],
+            [("host", rebound.as_str())],
+        ] {
             assert_eq!(ask(method, path, &headers).await, 403, "{method} {path} {headers:?}");
         }
     }

@@ -14,7 +14,7 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
 
 /// A page in Chromium, controlled by its DevTools protocol.
-struct Page {
+pub(crate) struct Page {
     browser: Child,
     socket: WebSocketStream<MaybeTlsStream<TcpStream>>,
     /// Number of the last request.
@@ -47,12 +47,13 @@ fn is_complaint(message: &Value) -> bool {
 
 impl Page {
     /// `None` without Chromium, which `make prerequisites-test` installs where Debian's packages are.
-    async fn open(cluster: &Cluster, url: &str) -> Option<Self> {
+    pub(crate) async fn open(cluster: &Cluster, url: &str) -> Option<Self> {
         let profile = tempfile::Builder::new().prefix("chromium-").tempdir_in(target_tmp()).unwrap();
         let browser = command(Path::new("chromium"), None)
             .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"])
             .args(["--remote-debugging-port=0", "--no-first-run", "--disable-background-networking"])
             .arg(format!("--user-data-dir={}", profile.path().display()))
+            .args(["--host-resolver-rules=MAP *.example 127.0.0.1", "--no-proxy-server"])
             .arg("about:blank")
             .stdout(Stdio::null())
             .stderr(Stdio::null())
@@ -81,7 +82,7 @@ impl Page {
         Some(page)
     }
 
-    async fn ask(&mut self, method: &str, params: Value) -> Value {
+    pub(crate) async fn ask(&mut self, method: &str, params: Value) -> Value {
         self.request += 1;
         let request = json!({"id": self.request, "method": method, "params": params});
         self.socket.send(Message::text(request.to_string())).await.unwrap();
@@ -103,7 +104,7 @@ impl Page {
         self.ask("Runtime.evaluate", params).await["result"]["value"].take()
     }
 
-    async fn wait_text(&mut self, text: &str) {
+    pub(crate) async fn wait_text(&mut self, text: &str) {
         wait_until(&format!("the page shows {text:?}"), LONG, async || {
             let shown = self.run("document.body.innerText").await;
             if shown.as_str().is_some_and(|shown| shown.contains(text)) { Ok(()) } else { Err(shown) }

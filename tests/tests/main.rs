@@ -23,6 +23,7 @@ mod failover;
 mod faults;
 mod forming;
 mod harness;
+mod hostile_page;
 mod hosts;
 mod input;
 mod keys;

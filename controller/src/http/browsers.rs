@@ -1,11 +1,12 @@
 //! Keeps web pages away from `/ctrl`.
 //!
-//! A browser sends the requests of any page to any address that it reaches, `127.0.0.1` included. Three things tell them from
+//! A browser sends the requests of any page to any address that it reaches, `127.0.0.1` included. Four things tell them from
 //! those of a program:
 //!
 //! | a page | sends |
 //! | --- | --- |
 //! | of another origin | that `Origin`, with every request that can change something and with every socket |
+//! | of another origin that loads a URL as an image, a script or a frame | no `Origin`, but `Sec-Fetch-Site` |
 //! | whose own name was made to lead here (DNS rebinding) | that name as `Host` |
 //! | that submits a form, or did not ask whether it may send JSON | another content type than `application/json` |
 
@@ -15,10 +16,13 @@ use crate::error::Failure;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
-use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use holdfast_api::ApiErrorKind;
 use reqwest::Url;
 use std::net::IpAddr;
+
+/// Says how the page that has caused a request is related to its URL. Browsers send it to loopback and by HTTPS.
+pub const FETCH_SITE: HeaderName = HeaderName::from_static("sec-fetch-site");
 
 /// The origins under which a controller is known: its `--advertise-url`, and those of `--allowed-origin`.
 #[derive(Debug, Clone)]
@@ -32,6 +36,11 @@ impl OwnOrigins {
 
     /// Refuses the requests of pages of other origins. Programs send no `Origin`.
     pub fn check_origin(&self, headers: &HeaderMap) -> Result<(), Failure> {
+        let is_foreign =
+            headers.get(FETCH_SITE).is_some_and(|site| site == "cross-site" || site == "same-site");
+        if is_foreign && !headers.contains_key(ORIGIN) {
+            return Err(forbidden("pages of other origins may not embed /ctrl, or link to it".to_owned()));
+        }
         let is_own = |origin: &HeaderValue| {
             let page = origin.to_str().ok().and_then(|origin| Url::parse(origin).ok());
             page.is_some_and(|page| self.0.iter().any(|own| own.origin() == page.origin()))

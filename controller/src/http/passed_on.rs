@@ -1,5 +1,6 @@
 //! Requests that only another controller can answer are passed on to it, in the caller's name.
 
+use super::browsers::FETCH_SITE;
 use crate::app::App;
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
@@ -25,7 +26,8 @@ fn passed_on(headers: &HeaderMap) -> HeaderMap {
     let mut headers = headers.clone();
     remove_connection_headers(&mut headers);
     // The page was checked here, by the name of this controller.
-    for of_this_request in [header::HOST, header::ORIGIN, header::CONTENT_LENGTH, header::EXPECT] {
+    for of_this_request in [header::HOST, header::ORIGIN, FETCH_SITE, header::CONTENT_LENGTH, header::EXPECT]
+    {
         headers.remove(of_this_request);
     }
     headers.insert(PASSED_ON, HeaderValue::from_static("true"));
@@ -71,8 +73,13 @@ mod tests {
 
     #[test]
     fn all_that_says_who_asks_is_passed_on_and_never_without_tls() {
-        let headers =
-            [("cookie", "a=b"), ("authorization", "Bearer x"), ("host", "h"), ("origin", "https://h")];
+        let headers = [
+            ("cookie", "a=b"),
+            ("authorization", "Bearer x"),
+            ("host", "h"),
+            ("origin", "https://h"),
+            ("sec-fetch-site", "same-site"),
+        ];
         let headers = headers
             .into_iter()
             .map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value)));
