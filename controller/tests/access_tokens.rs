@@ -1,11 +1,13 @@
 //! `--auth tokens`: who may use what.
 
 use crate::common::{ADMIN, CLUSTER, Client, Server, TOKENS, process, wait_until};
+use holdfast_api::AccessRole;
 use holdfast_controller::config::Access;
 use reqwest::{Method, StatusCode};
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Creates an access token, and returns its secret.
 async fn create(server: &Server, token: Value) -> String {
@@ -30,6 +32,12 @@ fn documented() -> BTreeMap<(Method, String), BTreeSet<String>> {
         Some(((method.parse().ok()?, path.to_owned()), roles.map(str::to_owned).collect()))
     });
     endpoints.filter(|((_, path), _)| path.starts_with("/ctrl")).collect()
+}
+
+/// A documented path with values for its parameters.
+fn filled(path: &str, backend: &str) -> String {
+    let path = path.replace("{cluster}", CLUSTER).replace("{drone}", "dr-none");
+    path.replace("{id}", "99").replace("{backend}", backend)
 }
 
 #[test]
@@ -57,8 +65,10 @@ async fn each_endpoint_is_for_its_documented_roles_alone() {
     let documented = documented();
     assert!(documented.len() > 20);
     for ((method, path), roles) in &documented {
-        let path = path.replace("{cluster}", CLUSTER).replace("{drone}", "dr-none").replace("{id}", "99");
-        let path = path.replace("{backend}", "ba-none");
+        let path = filled(path, "ba-none");
+        let opens =
+            async |secret: &str| Client::open_with_token(&server, &path, secret, None).await.is_some();
+        let is_socket = path.ends_with("-socket");
         // No handler changes anything for it.
         let body = json!({"to": 99});
         let body = (*method != Method::GET).then_some(&body);
@@ -67,11 +77,13 @@ async fn each_endpoint_is_for_its_documented_roles_alone() {
             let is_allowed = status != StatusCode::FORBIDDEN && status != StatusCode::UNAUTHORIZED;
             assert_eq!(is_allowed, roles.contains(role), "{role}: {method} {path}: {status} {answer}");
             assert!(is_allowed || answer["code"] == "Forbidden", "{answer}");
+            assert!(!is_socket || opens(secret).await == is_allowed, "{role}: {path}");
         }
         for wrong in ["", "hf-wrong", &revoked, &expired, CLUSTER] {
             let (status, answer) = server.ask(wrong, method.as_str(), &path, body).await;
             assert_eq!(status, StatusCode::UNAUTHORIZED, "{method} {path}: {answer}");
             assert_eq!(answer["code"], "Unauthorized");
+            assert!(!is_socket || !opens(wrong).await, "{path}");
         }
     }
     // There is nothing that a token is needed for, but only its holders learn that.
@@ -115,19 +127,29 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
 
     let backend = |answer: &Value| answer["backend_id"].as_str().unwrap().to_owned();
     let terminate = |answer: &Value| format!("/ctrl/b/{}/hard-terminate", backend(answer));
-    for (method, path, body) in [
-        ("POST", "/ctrl/connect".to_owned(), Some(connect("other"))),
-        ("POST", "/ctrl/connect".to_owned(), Some(connect(""))),
-        ("POST", terminate(&foreign), None),
-        ("GET", "/ctrl/keys?namespace=other".to_owned(), None),
-        ("GET", "/ctrl/keys?namespace=".to_owned(), None),
-        ("GET", "/ctrl/key?name=k&namespace=other".to_owned(), None),
-        ("GET", "/ctrl/drones".to_owned(), None),
-        ("GET", format!("/ctrl/c/{CLUSTER}/state"), None),
-    ] {
-        let (status, answer) = ask(&own, method, &path, body.as_ref()).await;
-        assert_eq!((status, &answer["code"]), (StatusCode::FORBIDDEN, &json!("Forbidden")), "{path}");
+    let lock = json!({"name": "k", "namespace": "other", "holder": "h", "token": foreign["fencing_token"]});
+    // A new endpoint fails here until it refuses another namespace, or is known to show nothing of one.
+    for ((method, path), roles) in documented() {
+        let (query, body) = match path.as_str() {
+            _ if roles.len() == AccessRole::ALL.len() => continue,
+            "/ctrl/backends" => continue,
+            "/ctrl/connect" => ("", connect("other")),
+            "/ctrl/keys" | "/ctrl/keys/watch" => ("?namespace=other", Value::Null),
+            "/ctrl/key" => ("?name=k&namespace=other", Value::Null),
+            _ => ("", lock.clone()),
+        };
+        let path = filled(&path, &backend(&foreign)) + query;
+        let (status, answer) =
+            ask(&own, method.as_str(), &path, (method == Method::POST).then_some(&body)).await;
+        assert_eq!(
+            (status, &answer["code"]),
+            (StatusCode::FORBIDDEN, &json!("Forbidden")),
+            "{method} {path}"
+        );
     }
+    // The empty namespace is another one too.
+    assert_eq!(ask(&own, "POST", "/ctrl/connect", Some(&connect(""))).await.0, StatusCode::FORBIDDEN);
+    assert_eq!(ask(&own, "GET", "/ctrl/keys?namespace=", None).await.0, StatusCode::FORBIDDEN);
     let (_, keys) = ask(&own, "GET", "/ctrl/keys", None).await;
     let namespaces: Vec<_> = keys["keys"].as_array().unwrap().iter().map(|key| &key["namespace"]).collect();
     assert_eq!(namespaces, ["own", "own"]);
@@ -340,4 +362,29 @@ async fn a_controller_without_a_leader_shows_only_the_members() {
     let (status, _) = servers[0].ask(ADMIN, "GET", "/ctrl/cluster?consistency=local", None).await;
     assert_eq!(status, StatusCode::OK);
     servers[0].stop().await;
+}
+
+/// A thief could keep a request open, and make a new token with it once the stolen one is revoked.
+#[tokio::test]
+async fn a_request_whose_body_comes_after_the_revocation_is_refused() {
+    let server = Server::start_with_tokens().await;
+    let stolen = create(&server, json!({"name": "stolen", "role": "admin"})).await;
+    let body = json!({"name": "again", "role": "admin"}).to_string();
+    let head = format!(
+        "POST /ctrl/tokens HTTP/1.1\r\nhost: h\r\nauthorization: Bearer {stolen}\r\nexpect: 100-continue\r\n\
+         connection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n",
+        body.len()
+    );
+    let mut stream = tokio::net::TcpStream::connect(server.addr).await.unwrap();
+    stream.write_all(head.as_bytes()).await.unwrap();
+    let mut allowed = [0; 25];
+    stream.read_exact(&mut allowed).await.unwrap();
+    assert_eq!(&allowed, b"HTTP/1.1 100 Continue\r\n\r\n");
+    revoke(&server, "stolen").await;
+    stream.write_all(body.as_bytes()).await.unwrap();
+    let mut answer = String::new();
+    stream.read_to_string(&mut answer).await.unwrap();
+    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    assert_eq!(server.store.local().view.access_tokens().unwrap().len(), 1);
+    server.stop().await;
 }

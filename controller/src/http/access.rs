@@ -60,7 +60,7 @@ enum Rule {
         service: reqwest::Client,
         url: reqwest::Url,
     },
-    Tokens(KnownTokens),
+    Tokens(Arc<KnownTokens>),
     /// No replica runs here, so no access token is known. All that can be done is to form a cluster, with the token of this file.
     Bootstrap(Option<PathBuf>),
 }
@@ -73,7 +73,7 @@ pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app
         (Access::Forward(url), _) => {
             Rule::Forward { service: service(settings.controllers_tls.as_ref()), url: url.clone() }
         }
-        (Access::Tokens { .. }, Some(app)) => Rule::Tokens(KnownTokens::new(app.store.clone())),
+        (Access::Tokens { .. }, Some(app)) => Rule::Tokens(Arc::new(KnownTokens::new(app.store.clone()))),
         (Access::Tokens { bootstrap_file: file }, None) => Rule::Bootstrap(file.clone()),
     };
     let guard = Guard {
@@ -116,6 +116,9 @@ async fn authorised(State(guard): State<Arc<Guard>>, request: Request, next: Nex
         }
     };
     parts.extensions.insert(caller.clone());
+    if let Rule::Tokens(known) = &guard.rule {
+        parts.extensions.insert(known.clone());
+    }
     let role = caller.token().map(|token| token.grant.role);
     let request = Request::from_parts(parts, body);
     let response = if endpoint.is_some_and(|endpoint| endpoint.users == Users::Admins) {

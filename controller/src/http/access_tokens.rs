@@ -1,16 +1,17 @@
 //! Checks access tokens.
 
-use super::caller::AccessToken;
+use super::caller::{AccessToken, Caller};
 use super::endpoints::Users;
 use crate::access_secrets::{self, SECRET_BYTES_MAX};
 use crate::error::Failure;
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
+use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, ApiErrorKind};
 use holdfast_core::records::{AccessTokenRecord, FIRST_ACCESS_TOKEN};
 use holdfast_raft_store::{ReadError, Store};
 use std::path::Path;
-use std::sync::PoisonError;
+use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -134,6 +135,19 @@ impl KnownTokens {
             );
             Failure::new(ApiErrorKind::NoLeader, message)
         })
+    }
+}
+
+/// Refuses a request whose token was revoked, or has expired, after its head was checked: its sender chooses when the body ends.
+pub fn check_again(request: &Parts) -> Result<(), Failure> {
+    let known = request.extensions.get::<Arc<KnownTokens>>();
+    match known.zip(request.extensions.get().and_then(Caller::token)) {
+        Some((known, token)) if known.look_up(&token.digest)?.is_none() => {
+            let message =
+                "the access token was revoked or has expired while the body was sent; nothing was done";
+            Err(Failure::new(ApiErrorKind::Unauthorized, message))
+        }
+        _ => Ok(()),
     }
 }
 

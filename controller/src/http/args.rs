@@ -166,6 +166,7 @@ impl<S: Send + Sync> FromRequest<S> for Write {
             // It is read once.
             let _ = read.set(body.clone());
         }
+        super::access_tokens::check_again(&parts)?;
         let idempotency = key.map(|key| {
             let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
             // A recorded answer is for the namespace only in which the request was allowed.
