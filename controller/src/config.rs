@@ -290,6 +290,25 @@ pub struct Settings {
     pub connects_per_client: usize,
 }
 
+impl Settings {
+    /// What gets past `--auth` with these settings, for the log.
+    pub fn exposures(&self) -> Vec<&'static str> {
+        let is_exposed = |addr: SocketAddr| !addr.ip().to_canonical().is_loopback();
+        let mut found = Vec::new();
+        if is_exposed(self.store.peer_listen) && self.tls.peers.is_none() {
+            found.push(
+                "everyone who reaches --peer-listen can change the cluster, whatever --auth is: give --peer-tls-cert, \
+                 --peer-tls-key and --peer-ca, or let only controllers reach it",
+            );
+        }
+        if is_exposed(self.listen) && self.access != Access::Open && self.advertise_url.starts_with("http://")
+        {
+            found.push("access tokens cross the network unencrypted: give --tls-cert and --tls-key");
+        }
+        found
+    }
+}
+
 impl Flags {
     /// Reads them from the command line, the environment, and the settings file.
     pub fn read(
@@ -538,5 +557,16 @@ mod tests {
             assert!(error.contains(message), "{args:?}: {error}");
         }
         assert!(read(&COMPLETE[..3], &[]).unwrap_err().contains("--peer-listen"));
+    }
+
+    #[test]
+    fn a_listener_beyond_loopback_without_tls_is_warned_of() {
+        let exposures = |listen: &str, peers: &str| {
+            let args = ["c", "--data-dir=d", "--auth=tokens", "--listen", listen, "--peer-listen", peers];
+            Flags::read(args, |_| None).unwrap().settle().unwrap().exposures().concat()
+        };
+        assert_eq!(exposures("127.0.0.1:1", "[::1]:2"), "");
+        assert!(exposures("127.0.0.1:1", "0.0.0.0:2").contains("--peer-ca"));
+        assert!(exposures("10.0.0.1:1", "[::1]:2").starts_with("access tokens"));
     }
 }
