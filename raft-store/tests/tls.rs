@@ -4,10 +4,11 @@ use crate::common;
 use crate::common::replicas::{Cluster, DEADLINE, register};
 use holdfast_authority::{Authority, Issued};
 use holdfast_core::command::Proposal;
+use holdfast_raft_store::MemberChange;
 use holdfast_tls::{PeerFiles, PeerTls};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::time::{Duration, SystemTime};
+use std::time::{Duration, Instant, SystemTime};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 
@@ -58,6 +59,17 @@ impl Secure {
         PeerTls::load(files(self.cluster.dir.path(), name, &self.ca, issued)).unwrap()
     }
 
+    /// Removes a member. That is refused until the leader has heard from all others.
+    async fn remove(&self, id: u64) {
+        let end = Instant::now() + DEADLINE;
+        while let Err(error) =
+            self.cluster.store(1).change_members(MemberChange::Remove { id }, DEADLINE).await
+        {
+            assert!(Instant::now() < end, "{error}");
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    }
+
     /// Waits until member `by` says this of member `of`; "" stands for nothing.
     async fn says(&self, by: u64, of: u64, said: &str) {
         let problem = || {
@@ -75,11 +87,17 @@ impl Secure {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_without_its_own_certificate_is_refused_and_both_say_why() {
-    let mut secure = Secure::plan(3);
+    let mut secure = Secure::plan(4);
     secure.cluster.form().await;
+    // Member 4 leaves a certificate that was valid in this cluster.
+    secure.cluster.stop(4).await;
+    secure.remove(4).await;
+    let removed = secure.cluster.certificates[&4].clone();
     // A member that has received nothing yet knows no other one.
     let index = secure.cluster.store(secure.cluster.leader().await).status().last_log;
-    secure.cluster.store(3).wait_applied(index.max(1), DEADLINE).await.unwrap();
+    for store in secure.cluster.stores.values() {
+        store.wait_applied(index, DEADLINE).await.unwrap();
+    }
     let past = SystemTime::now() - HOUR;
     let (foreign, foreign_ca) = Authority::create(SystemTime::now() + HOUR).unwrap();
     let right = secure.cluster.certificates[&3].clone();
@@ -94,6 +112,11 @@ async fn a_member_without_its_own_certificate_is_refused_and_both_say_why() {
             Some(swapped),
             "is issued for [127.0.7.2], and not for 127.0.7.3",
             "is issued for [127.0.7.2], and not for",
+        ),
+        (
+            Some(removed),
+            "is issued for [127.0.7.4], and not for 127.0.7.3",
+            "is issued for [127.0.7.4], and not for",
         ),
         (Some(expired), "its certificate has expired", "refuses our certificate: it has expired"),
         (Some(foreign), "issued by none of the CAs", "refuses our certificate: it does not trust the CA"),

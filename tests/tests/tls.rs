@@ -1,7 +1,7 @@
 //! Real processes that connect by TLS alone.
 
 use holdfast_api::BackendStatus;
-use holdfast_tests::harness::{Cluster, LONG, binary, command, target_tmp, wait_until};
+use holdfast_tests::harness::{Certificates, Cluster, LONG, binary, command, target_tmp, wait_until};
 use nix::sys::signal::Signal;
 use std::process::Stdio;
 use std::sync::Arc;
@@ -106,6 +106,36 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
     assert!(proxy_log.contains("connected"), "{proxy_log}");
     for log in [&proxy_log, &cluster.drones[0].log(), &*said, &*text] {
         assert!(!log.contains(TOKEN), "a token was written down");
+    }
+}
+
+#[tokio::test]
+async fn with_a_client_ca_only_its_certificates_reach_ctrl_and_all_reach_pub() {
+    let mut cluster = Cluster::builder().controllers(1).drones(0).tls().start().await;
+    let (own, public) = (cluster.certificates.clone().unwrap(), cluster.free_addr());
+    let of_clients = Certificates::make(cluster.dir().join("clients"));
+    cluster.controllers[0].kill9();
+    cluster.controllers[0].set_flag("--client-ca", of_clients.ca().to_str().unwrap());
+    cluster.controllers[0].set_flag("--pub-listen", &public.to_string());
+    cluster.restart_controller(0);
+    let health = format!("https://{public}/pub/health");
+    wait_until("/pub is served", LONG, async || {
+        cluster.http.raw.get(&health).send().await?.error_for_status()
+    })
+    .await;
+    for (shown, exit_code, timeout) in [(Some(&of_clients), 0, "30s"), (Some(&own), 3, "1s"), (None, 3, "1s")]
+    {
+        let mut list = command(&binary("holdfast"), None);
+        list.args(["keys", "list", "--timeout", timeout, "--controller", &cluster.url(0), "--ca"])
+            .arg(own.ca());
+        if let Some(shown) = shown {
+            let file = |name| shown.ca().with_file_name(name);
+            let both = ["127.0.0.1.pem", "127.0.0.1-key.pem"].map(|name| std::fs::read(file(name)).unwrap());
+            std::fs::write(file("client.pem"), both.concat()).unwrap();
+            list.arg("--client-cert").arg(file("client.pem"));
+        }
+        let listed = list.output().unwrap();
+        assert_eq!(listed.status.code(), Some(exit_code), "{shown:?}: {listed:?}");
     }
 }
 
