@@ -2,8 +2,9 @@
 
 use crate::tls::{Child, cluster_ready};
 use holdfast_api::{AccessRole, ApiErrorKind, KeyConfig};
-use holdfast_tests::harness::{Cluster, LONG, binary, command, target_tmp, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, NO_EXPIRY, binary, command, target_tmp, wait_until};
 use reqwest::header::HOST;
+use serde_json::json;
 use std::process::Stdio;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -74,4 +75,66 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
     for secret in [&of_proxy, &of_shop, cluster.token.as_ref().unwrap()] {
         assert!(!logs.contains(secret.as_str()), "a token was written down");
     }
+}
+
+/// Each kind of secret passes through controller, drone and proxy while these log all that they can.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_secret_is_in_logs_metrics_listings_errors_or_arguments() {
+    let builder = Cluster::builder().controllers(1).tokens().lease(NO_EXPIRY);
+    let mut cluster =
+        builder.controller_flag("--log", "trace").drone_env("HOLDFAST_LOG", "trace").start().await;
+    let of_proxy = cluster.create_token("proxies", AccessRole::Proxy, None).await;
+    let (mut proxy, address) = cluster.start_proxy();
+    proxy.kill9();
+    proxy.set_env("HOLDFAST_TOKEN", &of_proxy);
+    proxy.set_flag("--log", "trace");
+    proxy.start();
+    wait_until("the proxy is ready", LONG, async || {
+        cluster_ready(&cluster, address).await.then_some(()).ok_or("not yet")
+    })
+    .await;
+
+    let (variable, auth, wrong) = ("secret-variable", "secret-auth", "secret-with-a-slip");
+    let mut secrets = vec![of_proxy, cluster.token.clone().unwrap()];
+    secrets.extend([variable, auth, wrong].map(str::to_owned));
+    for (key, is_static) in [("issued", false), ("static", true)] {
+        let mut request = cluster.backend().request(key);
+        request.auth.insert("session".to_owned(), json!(auth));
+        let spawn = request.spawn_config.as_mut().unwrap();
+        spawn.executable["env"]["PASSWORD"] = json!(variable);
+        spawn.use_static_token = is_static;
+        let connected = cluster.client().connect(&request).await.unwrap();
+        let page = reqwest::Client::new().get(format!("http://{address}/{}/", connected.token));
+        page.header(HOST, &cluster.name).send().await.unwrap().error_for_status().unwrap();
+        secrets.extend(connected.secret_token.into_iter().chain([connected.token]));
+    }
+
+    let refused = cluster.client_with(Some(wrong)).cluster_info().await.unwrap_err();
+    let mut shown = vec![format!("{refused} {refused:?}")];
+    for path in
+        ["metrics", "ctrl/keys", "ctrl/backends", "ctrl/drones", "ctrl/tokens", "ctrl/cluster", "ctrl/access"]
+    {
+        let answer = cluster.http.get(&format!("{}/{path}", cluster.url(0))).await;
+        assert!(answer.status.is_success(), "{answer:?}");
+        shown.push(answer.text);
+    }
+    for process in [&cluster.controllers[0], &cluster.drones[0], &proxy] {
+        assert!(process.log().contains("TRACE"), "{}", process.label);
+        shown.push(process.log());
+        shown.extend(arguments_below(&process.pid().unwrap().to_string()));
+    }
+    for secret in &secrets {
+        let line = shown.iter().flat_map(|text| text.lines()).find(|line| line.contains(secret));
+        assert_eq!(line, None, "{secret}");
+    }
+    assert!(!cluster.controllers[0].log().contains("--join is"), "it was not asked to join");
+}
+
+/// The command lines of a process and of its descendants.
+fn arguments_below(pid: &str) -> Vec<String> {
+    let read =
+        |pid: &str, file: &str| std::fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+    let all = std::fs::read_dir("/proc").unwrap().flatten().flat_map(|entry| entry.file_name().into_string());
+    let children = all.filter(|child| read(child, "status").contains(&format!("\nPPid:\t{pid}\n")));
+    children.flat_map(|child| arguments_below(&child)).chain([read(pid, "cmdline")]).collect()
 }

@@ -35,8 +35,10 @@ use tracing_subscriber::fmt::MakeWriter;
 const BUFFER_BYTES_MAX: usize = 1024 * 1024;
 /// Longest time that a process waits for its last lines to be written.
 const FLUSH_MAX: Duration = Duration::from_secs(1);
-/// This module of the WebSocket library logs whole requests, and access tokens with them. Nothing else in it is of interest.
-const NEVER_LOGGED: &str = "tungstenite::handshake::client=off";
+/// The libraries for WebSockets and for Docker log whole messages, which hold tokens, passwords and backends' variables.
+const NEVER_LOGGED: [&str; 2] = ["tungstenite", "bollard"];
+/// Audit lines are logged at any level, unless the filter names their target.
+const AUDIT: &str = "holdfast::audit=info";
 /// How long the writer thread rests after each write. To wake it costs more than to write a line, so lines that come in quick
 /// succession are written together.
 const REST: Duration = Duration::from_millis(5);
@@ -198,12 +200,11 @@ impl fmt::Display for Filter {
 
 impl Filter {
     fn directives(&self) -> EnvFilter {
-        let filter = EnvFilter::new(&self.0);
-        match NEVER_LOGGED.parse() {
-            Ok(never) => filter.add_directive(never),
-            // A test sees to it that it is one.
-            Err(_) => EnvFilter::default(),
-        }
+        let is_allowed = |given: &&str| !NEVER_LOGGED.iter().any(|never| given.trim().starts_with(never));
+        let given: Vec<&str> = self.0.split(',').filter(is_allowed).collect();
+        let never = NEVER_LOGGED.map(|never| format!("{never}=off"));
+        // Of two directives for one target the later one counts.
+        EnvFilter::new(format!("{AUDIT},{},{}", given.join(","), never.join(",")))
     }
 }
 
@@ -278,13 +279,24 @@ extern "C" fn flush_at_exit() {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tracing::{Level, enabled};
+
+    fn with_filter(filter: &str, is_logged: impl FnOnce() -> bool) -> bool {
+        let log = tracing_subscriber::fmt().with_env_filter(filter.parse::<Filter>().unwrap().directives());
+        tracing::subscriber::with_default(log.finish(), is_logged)
+    }
 
     #[test]
-    fn no_filter_lets_requests_with_tokens_be_logged() {
-        for filter in ["trace", "tungstenite=trace,tungstenite::handshake::client=trace"] {
-            let shown = filter.parse::<Filter>().unwrap().directives().to_string();
-            assert!(shown.contains(NEVER_LOGGED), "{shown}");
-            assert!(!shown.contains("client=trace"), "{shown}");
+    fn no_filter_logs_secrets_and_no_level_hides_the_audit() {
+        let secrets = || {
+            enabled!(target: "tungstenite::handshake::client", Level::TRACE)
+                || enabled!(target: "tungstenite::protocol", Level::TRACE)
+                || enabled!(target: "bollard::docker", Level::DEBUG)
+        };
+        for filter in ["debug", "trace", "bollard::docker=trace,tungstenite::handshake::client=trace"] {
+            assert!(!with_filter(filter, secrets), "{filter}");
         }
+        let audit = || enabled!(target: "holdfast::audit", Level::INFO);
+        assert!(with_filter("warn", audit) && !with_filter("info,holdfast::audit=off", audit));
     }
 }
