@@ -56,7 +56,6 @@ pub fn public_router(app: App) -> Router {
 
 fn facing_the_internet() -> Router<App> {
     Router::new()
-        .route("/", get(console::page))
         .route("/pub/health", get(cluster::health))
         .route("/pub/b/{backend}/status", get(backends::status))
         .route("/pub/b/{backend}/status-stream", get(sse::status_stream))
@@ -64,7 +63,10 @@ fn facing_the_internet() -> Router<App> {
 
 /// Paths that need no permission.
 fn public() -> Router<App> {
-    facing_the_internet().route("/ctrl/ready", get(ready::ready)).route("/metrics", get(metrics::metrics))
+    facing_the_internet()
+        .route("/", get(console::page))
+        .route("/ctrl/ready", get(ready::ready))
+        .route("/metrics", get(metrics::metrics))
 }
 
 /// Paths for operators, for services that connect users, and for drones, proxies and DNS servers.
