@@ -138,7 +138,11 @@ fn read_table(file: &Path) -> Result<Table, String> {
     if text.len() as u64 > FILE_BYTES_MAX {
         return Err(format!("must be at most {FILE_BYTES_MAX} bytes"));
     }
-    text.parse().map_err(|error: toml::de::Error| error.to_string())
+    text.parse().map_err(|error: toml::de::Error| {
+        // The error's own text quotes the line, which may hold an access token.
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        format!("line {}: {}", 1 + before.filter(|byte| *byte == b'\n').count(), error.message())
+    })
 }
 
 /// Makes what the environment and `file` say the defaults of `command`'s flags, and does the same for its subcommands.
@@ -339,10 +343,11 @@ mod tests {
             ("list = 1", "list must be a table"),
             ("pause = 1.5", "pause must be a text, a number"),
             ("pause", "expected"),
+            ("\ntoken = hf-secret", "line 2: string values must be quoted"),
             ("pause = \"20ms\"", "pause must be 50..=2000 ms, got 20 ms"),
         ] {
             let error = parse(&["--data-dir=d"], &[], file).unwrap_err();
-            assert!(error.contains(message), "{file}: {error}");
+            assert!(error.contains(message) && !error.contains("hf-secret"), "{file}: {error}");
         }
     }
 
