@@ -58,6 +58,13 @@ pub struct Socket {
 }
 
 impl Socket {
+    /// The next byte, which stays to be read; 0 at the end of the connection.
+    pub async fn peek(&self) -> io::Result<u8> {
+        let mut byte = 0;
+        self.stream.peek(std::slice::from_mut(&mut byte)).await?;
+        Ok(byte)
+    }
+
     /// A socket that reads no more than `early` allows.
     pub fn new(stream: TcpStream, early: Arc<EarlyBytes>, place: OwnedSemaphorePermit) -> Self {
         Self { stream, early, _place: place }

@@ -294,7 +294,7 @@ async fn secure(
     let Some(tls) = tls else { return Some(Stream::Plain(socket)) };
     let until = connection.deadline()?;
     let accepted = tokio::select! {
-        accepted = tls.accept(socket) => accepted,
+        accepted = crate::tls::accept(tls, socket) => accepted,
         () = connection.evicted.notified() => return None,
         () = tokio::time::sleep_until(until) => return None,
         () = stopping.cancelled() => return None,

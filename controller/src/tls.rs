@@ -1,12 +1,17 @@
-//! The flags for TLS: of the HTTP API, and between controllers.
+//! The flags for TLS, of the HTTP API and between controllers, and how a connection to the API begins.
 
+use crate::client_socket::Socket;
+use crate::ids;
 use clap::Args;
-use holdfast_api::FieldError;
-use holdfast_tls::{PeerFiles, PeerTls, Reload, ServerFiles, ServerTls, TlsError};
+use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::{ApiError, ApiErrorKind, FieldError};
+use holdfast_tls::{PeerFiles, PeerTls, Reload, ServerFiles, ServerTls, Stream, TlsError};
 use std::collections::BTreeMap;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::SystemTime;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// What clients of the API can agree on.
 const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
@@ -111,6 +116,22 @@ impl TlsFlags {
 fn missing(given: &[(&'static str, bool)], with: &str) -> FieldError {
     let missing = given.iter().find(|(_, is_given)| !is_given).map_or("tls-cert", |(flag, _)| flag);
     FieldError::new(missing, format!("must be given together with {with}"))
+}
+
+/// The handshake with a client of the API. One that begins with a method of HTTP is refused in HTTP, so that it can say why.
+pub(crate) async fn accept(tls: &ServerTls, mut socket: Socket) -> io::Result<Stream<Socket>> {
+    if !socket.peek().await?.is_ascii_uppercase() {
+        return tls.accept(socket).await;
+    }
+    // By this error clients try the next controller, as they must while TLS is switched on for one after another.
+    let message = "this controller accepts only TLS: its URL begins with https://".to_owned();
+    let body =
+        serde_json::to_string(&ApiError { id: ids::error_id(), kind: ApiErrorKind::NoLeader, message })?;
+    let head = "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: application/json";
+    socket.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    // If the request stayed unread, the system would reset the connection, and the answer could be lost.
+    tokio::io::copy(&mut socket.take(BODY_BYTES_MAX as u64), &mut tokio::io::sink()).await?;
+    Err(io::Error::other("it connects without TLS"))
 }
 
 #[cfg(test)]

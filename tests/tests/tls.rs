@@ -123,6 +123,8 @@ async fn with_a_client_ca_only_its_certificates_reach_ctrl_and_all_reach_pub() {
         cluster.http.raw.get(&health).send().await?.error_for_status()
     })
     .await;
+    let plain = cluster.http.get(&cluster.url(0).replace("https", "http")).await;
+    assert!(plain.status == 503 && plain.text.contains("https://"), "{plain:?}");
     for (shown, exit_code, timeout) in [(Some(&of_clients), 0, "30s"), (Some(&own), 3, "1s"), (None, 3, "1s")]
     {
         let mut list = command(&binary("holdfast"), None);
