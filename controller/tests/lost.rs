@@ -68,9 +68,9 @@ async fn a_repeated_declaration_frees_the_remaining_keys() {
         let server = &server;
         async move { server.request("POST", &path("dr-a"), &[("idempotency-key", key)], Some(&Value::Null)).await }
     };
-    declare("of another incarnation").await;
+    declare("of-another-incarnation").await;
     // It belongs to the request, whatever its key.
-    let record = server.store.local().view.idempotency("of another incarnation").unwrap().unwrap();
+    let record = server.store.local().view.idempotency("of-another-incarnation").unwrap().unwrap();
     let idempotency = Idempotency { key: "a".to_owned(), body_digest: record.body_digest };
 
     let _two = Drone::connect(&server, "dr-a", Some("two"), "").await;

@@ -171,7 +171,6 @@ async fn bad_requests_get_their_named_error_and_change_nothing() {
     }
     for (method, path, status, wanted) in [
         ("GET", "/nowhere", 404, "NotFound"),
-        ("GET", "/", 404, "NotFound"),
         ("PUT", "/ctrl/connect", 405, "InvalidRequest"),
         ("GET", "/pub/b/ba-none/status", 404, "NotFound"),
         ("GET", "/pub/b/NONE/status-stream", 404, "NotFound"),

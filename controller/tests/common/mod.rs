@@ -257,7 +257,9 @@ impl Server {
         let header = [("authorization", bearer.as_str())];
         let headers = if token.is_empty() { &[][..] } else { &header };
         let answer = self.answer(method, path, headers, body).await;
-        (answer.status(), answer.json().await.unwrap_or_default())
+        // A watch has no end.
+        let is_json = answer.headers().get("content-type").is_some_and(|kind| kind == "application/json");
+        (answer.status(), if is_json { answer.json().await.unwrap() } else { Value::Null })
     }
 
     /// As [`Drone::connect`], with an access token.
