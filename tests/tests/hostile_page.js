@@ -17,8 +17,8 @@ async (base, cluster, backend) => {
     text: () => post("/ctrl/connect", connect("text")),
     untyped: () => post("/ctrl/connect", new Blob([connect("untyped")])),
     form: () => {
-      const frame = add("iframe", { name: "answer" });
-      const form = add("form", { action: `${base}/ctrl/connect`, method: "POST", enctype: "text/plain", target: "answer" });
+      const frame = add("iframe", { name: base });
+      const form = add("form", { action: `${base}/ctrl/connect`, method: "POST", enctype: "text/plain", target: base });
       // A form sends NAME=VALUE, which is JSON here.
       const [name, value] = connect("a=form").split("=");
       add("input", { name, value }, form);
