@@ -40,7 +40,8 @@ async fn the_python_example_continues_after_the_leaders_death() {
 #[tokio::test]
 async fn the_javascript_clients_own_tests_pass() {
     let mut tests = Command::new("node");
-    tests.args(["--test", &format!("{CLIENTS}/js/tests/")]);
+    // Since version 22, Node takes no folder as an argument.
+    tests.arg("--test").current_dir(format!("{CLIENTS}/js"));
     assert_succeeds(tests).await;
 }
 

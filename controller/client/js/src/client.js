@@ -127,6 +127,8 @@ export class Client {
     );
     try {
       signal?.throwIfAborted();
+      // An answer can take longer than the lease that it grants.
+      if (!lease.held) throw lease.signal.reason;
       const result = await work(lease);
       if (!lease.held) throw lease.signal.reason;
       return result;
@@ -159,7 +161,8 @@ export class Client {
         }
         return new Lease(this.#transport, key, token, deadlines);
       } catch (error) {
-        if (!(error instanceof Refused) || error.code !== "KeyHeld" || bootMs() >= giveUpAtMs) throw error;
+        // NotHolder: the key was acquired, and had expired when the answer came.
+        if (!(error instanceof Refused) || !["KeyHeld", "NotHolder"].includes(error.code) || bootMs() >= giveUpAtMs) throw error;
       }
       await pause(backoffMs(5, Math.random()), signal);
     }

@@ -106,7 +106,7 @@ export class Client {
 export interface Lease {
   /** Fencing token: larger than that of every earlier holder. */
   readonly token: number;
-  /** Aborted when the key is lost. Pass it to everything that relies on the key. */
+  /** Aborted when the key is lost, and before it is released. Pass it to everything that relies on the key. */
   readonly signal: AbortSignal;
   /** Whether the key is still held. It looks at the clock, so it is right even after the event loop was blocked. */
   readonly held: boolean;

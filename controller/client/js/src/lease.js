@@ -50,19 +50,20 @@ export class Lease {
   }
 
   get held() {
-    if (this.#released.signal.aborted) return false;
     if (bootMs() >= this.#deadlines.softAtMs) this.#lose("it could not be renewed in time");
     return !this.signal.aborted;
   }
 
   get leftMs() {
-    return Math.max(0, this.#deadlines.hardAtMs - bootMs());
+    return this.#released.signal.aborted ? 0 : Math.max(0, this.#deadlines.hardAtMs - bootMs());
   }
 
   /** Frees the key if that succeeds within some seconds. If not, it is free when it expires. */
   async close() {
     const wasHeld = this.held;
     this.#released.abort();
+    // Work may still be in flight, as when one part of a `Promise.all` has failed.
+    this.#lose("it was released");
     if (!wasHeld) return;
     try {
       await this.#transport.run(this.#call("release"), RELEASE_MS_MAX);

@@ -164,7 +164,8 @@ async function readAll(response) {
 function refusal({ statusCode, headers }, text, url) {
   let error;
   try {
-    error = parse(text, { kind: "string", message: "string" }, url);
+    // A 401 has no `kind`, and the errors of Plane have no `code`.
+    error = parse(text, { id: "string", message: "string" }, url);
   } catch (garbled) {
     // With these codes a proxy in between has lost the controller.
     return new Failure([502, 503, 504].includes(statusCode) ? Outcome.UNKNOWN : Outcome.GARBLED, garbled);

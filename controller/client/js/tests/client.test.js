@@ -108,7 +108,7 @@ test("a key is renewed and released", async (t) => {
 });
 
 test("the loss is signalled in time while a renewal hangs", async (t) => {
-  const { url } = await fakeController(t, ({ path }) => (path.endsWith("renew") ? undefined : lease(9, 400)));
+  const { url } = await fakeController(t, ({ path }) => (path.endsWith("renew") ? undefined : lease(9, 2_000)));
   const work = async ({ signal, leftMs }) => {
     assert.ok(leftMs > 0);
     if (!signal.aborted) await once(signal, "abort");
@@ -149,4 +149,34 @@ test("a wait is continued until its end", async (t) => {
     new Client(busy.url).hold("k", () => {}),
     { code: "KeyHeld" },
   );
+});
+
+test("no work begins under a lease that is over already", async (t) => {
+  const { url } = await fakeController(t, () => lease(9, 0));
+  await assert.rejects(
+    new Client(url).hold("k", () => assert.fail("it is not held")),
+    LeaseLost,
+  );
+});
+
+test("a wait is continued if the key expired before its answer came", async (t) => {
+  const replies = [lease(8, 0), refused(409, "NotHolder"), lease(9, 60_000), [200, { updated: true }]];
+  const { url } = await fakeController(t, () => replies.shift());
+  assert.equal(await new Client(url).hold("k", ({ token }) => token, { waitMs: Infinity }), 9);
+});
+
+test("work that is still in flight is aborted before the key is released", async (t) => {
+  let held, atRelease;
+  const { url } = await fakeController(t, ({ path }) => {
+    if (!path.endsWith("release")) return lease(9, 60_000);
+    atRelease = [held.signal.aborted, held.leftMs];
+    return [200, { updated: true }];
+  });
+  await new Client(url).hold("k", (given) => void (held = given));
+  assert.deepEqual(atRelease, [true, 0]);
+});
+
+test("a wrong access token is a refusal, although its answer has no kind", async (t) => {
+  const { url } = await fakeController(t, () => [401, { id: "e", code: "Unauthorized", message: "unknown" }]);
+  await assert.rejects(new Client(url).keys(), { code: "Unauthorized" });
 });

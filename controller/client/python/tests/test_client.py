@@ -119,7 +119,7 @@ class LeaseTest(unittest.TestCase):
         def answer(request: Request) -> Reply:
             if request.path.endswith("renew"):
                 over.wait()
-            return lease_of(9, 400)
+            return lease_of(9, 2_000)
 
         with FakeController(answer) as fake:
             with self.assertRaises(holdfast.LeaseLost):
@@ -151,11 +151,28 @@ class LeaseTest(unittest.TestCase):
             with self.assertRaisesRegex(holdfast.Refused, "KeyHeld"):
                 holdfast.Client(fake.url).hold("k")
 
+    def test_a_released_key_is_not_held(self) -> None:
+        replies = [lease_of(9, 60_000), (200, {"updated": True})]
+        with FakeController(lambda _: replies.pop(0)) as fake, holdfast.Client(fake.url).hold("k") as lease:
+            self.assertTrue(lease.release())
+            self.assertEqual((lease.held, lease.left_s), (False, 0))
+            self.assertRaisesRegex(holdfast.LeaseLost, "released", lease.check)
+
+    def test_no_work_begins_under_a_lease_that_is_over_already(self) -> None:
+        with FakeController(lambda _: lease_of(9, 0)) as fake, self.assertRaises(holdfast.LeaseLost):
+            with holdfast.Client(fake.url).hold("k"):
+                self.fail("it is not held")
+
+    def test_a_wait_is_continued_if_the_key_expired_before_its_answer_came(self) -> None:
+        replies = [lease_of(8, 0), refused(409, "NotHolder"), lease_of(9, 60_000), (200, {"updated": True})]
+        with FakeController(lambda _: replies.pop(0)) as fake, holdfast.Client(fake.url).hold("k", wait_s=None) as lease:
+            self.assertEqual(lease.token, 9)
+
 
 class AsyncTest(unittest.IsolatedAsyncioTestCase):
     async def test_the_body_is_cancelled_when_the_key_is_lost(self) -> None:
         def answer(request: Request) -> Reply:
-            return refused(409, "NotHolder") if request.path.endswith("renew") else lease_of(9, 400)
+            return refused(409, "NotHolder") if request.path.endswith("renew") else lease_of(9, 2_000)
 
         with FakeController(answer) as fake:
             client = holdfast.aio.Client(fake.url)
@@ -194,6 +211,17 @@ class AsyncTest(unittest.IsolatedAsyncioTestCase):
             with self.assertRaises(asyncio.CancelledError):
                 await task
             self.assertTrue(await asyncio.to_thread(released.wait, 30))
+
+    async def test_a_result_is_undone_if_its_task_is_cancelled_before_it_wakes(self) -> None:
+        """Otherwise a key would be renewed forever, without any work."""
+        loop, undone = asyncio.get_running_loop(), threading.Event()
+        future = loop.create_future()
+        # This callback is older than the one that wakes the task.
+        future.add_done_callback(lambda _: task.cancel())
+        with mock.patch.object(loop, "create_future", lambda: future), self.assertRaises(asyncio.CancelledError):
+            task = loop.create_task(holdfast.aio._in_thread(lambda: 1, mock.Mock(), lambda _: undone.set()))
+            await task
+        self.assertTrue(undone.wait(30))
 
     async def test_a_stream_ends_with_its_loop(self) -> None:
         def answer(request: Request) -> Reply:

@@ -46,11 +46,12 @@ class Holding:
 
     def __init__(self, deadlines: Deadlines) -> None:
         self.deadlines = deadlines
+        self.is_released = False
         self._lost: Lost | None = None
 
     def lost(self, now_s: float) -> Lost | None:
         """Why the key is lost; none while it is held."""
-        if self._lost is None and now_s >= self.deadlines.soft_at_s:
+        if self._lost is None and not self.is_released and now_s >= self.deadlines.soft_at_s:
             self._lost = Lost.DEADLINE
         return self._lost
 
@@ -61,8 +62,14 @@ class Holding:
 
     def refused(self) -> None:
         """Records that another may hold the key."""
-        self._lost = Lost.NOT_HOLDER
+        if not self.is_released:
+            self._lost = Lost.NOT_HOLDER
+
+    def released(self, now_s: float) -> None:
+        """Records that the program gives the key up. If it was not lost until now, it never is."""
+        self.lost(now_s)
+        self.is_released = True
 
     def left_s(self, now_s: float) -> float:
         """How long until no work that relies on the key may run."""
-        return 0.0 if self._lost is Lost.NOT_HOLDER else max(0.0, self.deadlines.hard_at_s - now_s)
+        return 0.0 if self.is_released or self._lost is Lost.NOT_HOLDER else max(0.0, self.deadlines.hard_at_s - now_s)

@@ -49,7 +49,7 @@ class Lease:
     @property
     def held(self) -> bool:
         """Whether the key is still held. Once it is not, it never is again."""
-        return self.why_lost is None
+        return self.why_lost is None and not self._holding.is_released
 
     @property
     def why_lost(self) -> Lost | None:
@@ -90,15 +90,15 @@ class Lease:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, _: BaseException | None, __: TracebackType | None) -> None:
-        was_held = self.held
         self.close()
-        if not was_held and kind is None:
+        if self.why_lost is not None and kind is None:
             raise self.loss()
 
     def close(self) -> None:
         """Frees the key if that succeeds within some seconds. If not, it is free when it expires."""
+        was_held = self.held
         self._stop()
-        if not self.held:
+        if not was_held:
             return
         try:
             self._send_release(RELEASE_S_MAX)
@@ -108,6 +108,7 @@ class Lease:
     def _stop(self) -> None:
         self._released.cancel()
         with self._changed:
+            self._holding.released(boot_s())
             self._changed.notify_all()
 
     def _send_release(self, deadline_s: float) -> bool:
@@ -137,7 +138,7 @@ class Lease:
                 if asked_at_s < deadlines.renew_at_s:
                     self._released.sleep(min(SLEEP_S_MAX, deadlines.renew_at_s - asked_at_s))
                     continue
-                left_s = deadlines.soft_at_s - asked_at_s
+                left_s = max(0.0, deadlines.soft_at_s - asked_at_s)
                 try:
                     # A third of the time for one controller leaves enough for the others.
                     call = Call("POST", ("ctrl", "key", "renew"), body=self._body, attempt_s=min(6.0, left_s / 3))

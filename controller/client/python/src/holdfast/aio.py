@@ -52,6 +52,9 @@ async def _in_thread(work: Callable[[], T], cancel: Cancellation, undo: Callable
         return await future
     except asyncio.CancelledError:
         cancel.cancel()
+        if not future.cancelled() and future.exception() is None:
+            # The task was cancelled between the result and its own wake-up.
+            settle(future.result(), None)
         raise
 
 
@@ -186,6 +189,8 @@ class Client:
 
                 lease.call_when_lost(lost)
                 try:
+                    # The event loop may have been busy since the key was acquired.
+                    lease.check()
                     yield Lease(lease)
                 finally:
                     is_open = False

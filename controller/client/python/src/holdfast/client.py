@@ -198,27 +198,30 @@ class Client:
         while True:
             left_s = WAIT_S_MAX if give_up_at_s is None else max(0.0, give_up_at_s - boot_s())
             turn_s = min(left_s, WAIT_S_MAX)
-            # The deadlines count from here, however often this request is repeated.
-            asked_at_s = boot_s()
-            headers = {"idempotency-key": uuid.uuid4().hex}
-            body["wait_ms"] = round(turn_s * 1000)
             try:
-                call = Call("POST", ("ctrl", "key", "acquire"), {}, body, headers, turn_s + ANSWER_S)
-                token, deadlines = self._run(call, turn_s).read(
-                    lambda answer: (int(answer["token"]), Deadlines.of(asked_at_s, answer))
-                )
-                break
+                return self._acquire(body, turn_s)
             except Refused as error:
-                if error.code != "KeyHeld" or (give_up_at_s is not None and boot_s() >= give_up_at_s):
+                # NotHolder: the key was acquired, and had expired when the answer came.
+                if error.code not in ("KeyHeld", "NotHolder") or (give_up_at_s is not None and boot_s() >= give_up_at_s):
                     raise
                 self._cancel.sleep(backoff_s(5, random.random()))
-        held = {"name": name, "namespace": namespace}
+
+    def _acquire(self, request: dict[str, Any], wait_s: float) -> Lease:
+        # The deadlines count from here, however often this request is repeated.
+        asked_at_s = boot_s()
+        body, headers = {**request, "wait_ms": round(wait_s * 1000)}, {"idempotency-key": uuid.uuid4().hex}
+        call = Call("POST", ("ctrl", "key", "acquire"), {}, body, headers, wait_s + ANSWER_S)
+        token, deadlines = self._run(call, wait_s).read(lambda answer: (int(answer["token"]), Deadlines.of(asked_at_s, answer)))
+        held = {"name": request["name"], "namespace": request["namespace"]}
         if boot_s() >= deadlines.renew_at_s:
             # The answer took long. The controllers know whether the key is still held.
             asked_at_s = boot_s()
             call = Call("POST", ("ctrl", "key", "renew"), body={**held, "token": token})
             deadlines = self._run(call).read(lambda answer: Deadlines.of(asked_at_s, answer))
-        return Lease(self._transport, held, token, deadlines)
+        lease = Lease(self._transport, held, token, deadlines)
+        # That answer too can take longer than the lease that it grants.
+        lease.check()
+        return lease
 
     def cancelled_by(self, cancel: Cancellation) -> Self:
         """Returns a client whose requests and streams end when `cancel` says so."""
