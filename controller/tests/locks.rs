@@ -54,8 +54,18 @@ async fn a_repeated_acquisition_gets_its_own_lock_and_no_added_time() {
 /// The program did not get the first answer. A refusal would make it give up a key that no one else gets until it expires.
 #[tokio::test]
 async fn a_repeated_acquisition_gets_its_own_lock_while_others_wait() {
+    repeat_while_another_waits(0).await;
+}
+
+/// In the queue it would wait behind those that wait for its own key, until they give up or the key expires.
+#[tokio::test]
+async fn a_repeated_acquisition_does_not_queue_for_its_own_lock() {
+    repeat_while_another_waits(120_000).await;
+}
+
+async fn repeat_while_another_waits(wait_ms: u64) {
     let server = Server::start().await;
-    let body = json!({"name": "job", "holder": "cron"});
+    let body = json!({"name": "job", "holder": "cron", "wait_ms": wait_ms});
     let send = || server.request("POST", "/ctrl/key/acquire", &[("idempotency-key", "a")], Some(&body));
     let first = send().await;
     let other = tokio::spawn({
@@ -69,8 +79,12 @@ async fn a_repeated_acquisition_gets_its_own_lock_while_others_wait() {
     {
         tokio::task::yield_now().await;
     }
-    assert_eq!(send().await, first);
-    let (status, refused) = post(&server, "acquire", body.clone()).await;
+    let (status, again) = send().await;
+    assert_eq!(
+        (status, &again["token"], &again["hard_in_ms"]),
+        (StatusCode::OK, &first.1["token"], &json!(80_000))
+    );
+    let (status, refused) = post(&server, "acquire", json!({"name": "job", "holder": "cron"})).await;
     assert_eq!((status, &refused["code"]), (StatusCode::CONFLICT, &json!("KeyHeld")), "{refused}");
 
     // Once the key has another holder, the recorded answer is not true any more.

@@ -4,7 +4,7 @@ use super::answers::{Replayable, update};
 use super::args::{Clients, Write};
 use super::caller::Caller;
 use super::keys::check_key;
-use crate::app::App;
+use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::metrics::HolderKind;
 use crate::wakeups::Topic;
@@ -63,7 +63,13 @@ async fn wait_for_lock(
     let received = Instant::now();
     let (namespace, name) = (&lock.key.namespace, &lock.key.name);
     let _place = if deadline > received { Some(app.open.waiting_connects.take()?) } else { None };
-    let turn = app.turns.wait(namespace, name, deadline).await;
+    let turn = tokio::select! {
+        // The place in the queue is taken first, and a request that has its turn at once reads nothing.
+        biased;
+        turn = app.turns.wait(namespace, name, deadline) => turn,
+        // Those ahead of it would wait for the key that its own program holds.
+        true = has_recorded_answer(app, idempotency.as_ref()) => None,
+    };
     // The program of a repeated request may hold the key already, or its first attempt may have the turn. Only an entry tells
     // (invariant 8).
     if turn.is_none() && idempotency.is_none() {
@@ -77,8 +83,7 @@ async fn wait_for_lock(
         let answer = app.propose(Command::Lock(lock.clone()), idempotency.clone()).await?;
         match answer.outcome {
             Outcome::Locked { token, lease } => {
-                let waited = if answer.replayed { Duration::ZERO } else { asked - received };
-                let body = Json(granted(token, &lease, waited));
+                let body = Json(granted(token, &lease, asked - received, answer.replayed));
                 if !answer.replayed {
                     app.metrics.acquired(HolderKind::Program);
                 }
@@ -100,12 +105,20 @@ async fn wait_for_lock(
     }
 }
 
+/// Whether an earlier attempt of a request has acquired the key. False if that can't be found out.
+async fn has_recorded_answer(app: &App, idempotency: Option<&Idempotency>) -> bool {
+    let Some(Idempotency { key, .. }) = idempotency else { return false };
+    let Ok(point) = app.read(Consistency::Linearizable).await else { return false };
+    matches!(point.view.idempotency(key), Ok(Some(record)) if record.expires_at_ms > point.now_ms)
+}
+
 /// The deadlines of a program whose request waited here for so long before the key was acquired.
 ///
 /// The program counts from when it sent the request. Without the wait, a long one would use up the lease before it begins. The
 /// two clocks may be 5 % off in opposite directions, so a tenth is left out. A recorded answer tells of an acquisition that may
 /// be older than the request that asks for it again: then nothing is added.
-fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
+fn granted(token: u64, lease: &LeaseConfig, waited: Duration, replayed: bool) -> LockLease {
+    let waited = if replayed { Duration::ZERO } else { waited };
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;
     LockLease {
         token,
@@ -125,7 +138,7 @@ fn held(caller: &Caller, write: &Write) -> Result<LockToken, Failure> {
 /// POST `/ctrl/key/renew`. An `Idempotency-Key` has no effect: a recorded answer would tell of an older renewal.
 pub async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
     match app.propose(Command::RenewLock(held(&caller, &write)?), None).await?.outcome {
-        Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO))),
+        Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO, false))),
         other => Err(Failure::unexpected(&other)),
     }
 }
@@ -139,6 +152,9 @@ pub async fn release(
     let command = Command::Unlock(held(&caller, &write)?);
     update(&app, command, Write { idempotency: None, ..write }).await
 }
+
+#[cfg(test)]
+mod exclusion_test;
 
 #[cfg(test)]
 mod tests {
@@ -173,7 +189,7 @@ mod tests {
             let lease = LeaseConfig::default().with_expiry(ttl_ms).unwrap();
             // The controller receives the request after `sent_ms`, and asks for the key after the wait.
             let measured = Duration::from_millis((waited_ms as f64 * controller) as u64);
-            let granted = granted(7, &lease, measured);
+            let granted = granted(7, &lease, measured, false);
             let acquired_ms = (sent_ms + waited_ms + answered_ms) as f64;
             let ended_ms = granted.hard_in_ms as f64 / program + lease.kill_ms() as f64;
             let expired_ms = acquired_ms + lease.expiry_ms as f64 / leader;
