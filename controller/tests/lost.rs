@@ -120,3 +120,16 @@ async fn a_lost_drone_of_planes_can_come_back_when_it_is_allowed() {
     assert_eq!(connect(&server).await["spawned"], true);
     server.stop().await;
 }
+
+/// An undo that was encoded twice must not be taken for a request without a body, which frees the drone's keys.
+#[tokio::test]
+async fn a_body_that_is_no_object_declares_no_drone_lost() {
+    let server = Server::start().await;
+    let _drone = Drone::connect(&server, "dr-a", Some("i1"), "").await;
+    for path in [&format!("/ctrl/c/{CLUSTER}/d/dr-a/lost"), "/ctrl/cluster/transfer-leader"] {
+        for body in [json!(r#"{"undo": true}"#), json!([{"undo": true}]), json!(2)] {
+            assert_eq!(server.post(path, &body).await.0, 400, "{path} {body}");
+        }
+    }
+    server.stop().await;
+}

@@ -183,7 +183,12 @@ impl Write {
         parse_object(&self.body)
     }
 
-    /// As [`Self::json`], for requests that need no body. One that is not an object is ignored, as Plane does.
+    /// As [`Self::json`], for requests whose body may be absent or `null`.
+    pub fn optional_json<T: DeserializeOwned + Default>(&self) -> Result<T, Failure> {
+        if matches!(self.body.trim_ascii(), b"" | b"null") { Ok(T::default()) } else { self.json() }
+    }
+
+    /// As [`Self::json`], for requests that have no body in Plane. One that is not an object is ignored, as Plane does.
     pub fn json_or_default<T: DeserializeOwned + Default>(&self) -> Result<T, Failure> {
         if self.body.trim_ascii_start().starts_with(b"{") {
             return self.json();

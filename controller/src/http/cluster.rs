@@ -147,7 +147,7 @@ pub async fn raise_format_level(State(app): State<App>, write: Write) -> Result<
 
 /// POST `/ctrl/cluster/transfer-leader`, body `{to?: id}`: another member takes over from this one, which must lead.
 pub async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
-    let TransferLeader { to } = write.json_or_default()?;
+    let TransferLeader { to } = write.optional_json()?;
     let status = app.store.status();
     if !status.is_leader {
         return Err(not_the_leader(&status));

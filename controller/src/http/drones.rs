@@ -205,7 +205,7 @@ pub async fn lost(
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
     write: Write,
 ) -> Result<Replayable<Json<DrainResult>>, Failure> {
-    let request: LostRequest = write.json_or_default()?;
+    let request: LostRequest = write.optional_json()?;
     check_drone(&cluster, &drone)?;
     let (undo, names) = (request.undo, (cluster.clone(), drone.clone()));
     let done = if undo {
