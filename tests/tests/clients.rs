@@ -52,6 +52,26 @@ async fn the_javascript_example_continues_after_the_leaders_death() {
     assert_continues_after_the_leaders_death(example).await;
 }
 
+#[tokio::test]
+async fn the_programs_in_the_readmes_run_as_they_are() {
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
+    let clients =
+        [("python", python(), &["-c"][..]), ("js", Command::new("node"), &["--input-type=module", "-e"])];
+    for (language, mut command, flags) in clients {
+        let page = std::fs::read_to_string(format!("{CLIENTS}/{language}/README.md")).unwrap();
+        let program = page.split("```").find_map(|block| block.strip_prefix(language)).unwrap();
+        // In place of `npm install`.
+        let program = program.replace("holdfast-client", "./controller/client/js/src/index.js");
+        command.args(flags).arg(program).current_dir(format!("{CLIENTS}/../.."));
+        command.env("HOLDFAST_CONTROLLER", cluster.url(0)).kill_on_drop(true);
+        let output = timeout(LONG, command.output()).await.unwrap().unwrap();
+        assert!(
+            output.status.success() && output.stdout.ends_with(b"nightly acquired\nnightly released\n"),
+            "{output:?}"
+        );
+    }
+}
+
 /// What the next line says after `word`.
 async fn next_line(lines: &mut Lines<BufReader<ChildStdout>>, word: &str) -> String {
     let line = timeout(LONG, lines.next_line()).await.unwrap().unwrap();

@@ -25,6 +25,8 @@ const WORDS: &[(&str, &str)] = &[
     ("is told", "is notified"),
     ("does not do", "is not usable"),
 ];
+/// `make test` runs the doctests of this folder alone.
+const WITH_DOCTESTS: &str = "controller/client/src/";
 /// These files list the words.
 const ABOUT_WORDS: &[&str] = &["docs/style.md", "tests/tests/tidy.rs"];
 
@@ -144,7 +146,8 @@ fn faults_of(path: &str, text: &str) -> Vec<String> {
             && let Some(language) = comment.strip_prefix("```")
         {
             in_code_block = !in_code_block;
-            if in_code_block && matches!(language, "" | "rust" | "no_run") {
+            if in_code_block && matches!(language, "" | "rust" | "no_run") && !path.starts_with(WITH_DOCTESTS)
+            {
                 add(
                     at,
                     "no test runs code in comments: make it an example (tests/tests/examples.rs)".to_owned(),

@@ -31,7 +31,7 @@ async fn elected(client: &Client, worker: &str) -> Result<Lease, ClientError> {
     };
     loop {
         match Lease::acquire(client, &request).await {
-            Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {}
+            Err(error) if matches!(error.kind(), Some(ApiErrorKind::KeyHeld | ApiErrorKind::NotHolder)) => {}
             elected => return elected,
         }
     }

@@ -221,15 +221,19 @@ impl Client {
     ///
     /// The deadlines in the answer count from the moment when this function was called, however often the request was repeated.
     /// If the answer comes after its first deadline, the key may have expired meanwhile. Then it is renewed, or the call fails as
-    /// `NotHolder`.
+    /// `NotHolder`. It is also renewed if the options have an `Idempotency-Key`: the answer may be that to an earlier call.
     pub async fn acquire_lock(&self, request: &AcquireLock) -> Result<LockLease, ClientError> {
         let called_ms = boot_ms();
         let mut asked_ms = called_ms;
         let mut lease = self.ask_for_lock(request).await?;
-        while boot_ms().saturating_sub(asked_ms) >= lease.renew_in_ms {
+        if self.options.idempotency_key.is_some() || boot_ms().saturating_sub(asked_ms) >= lease.renew_in_ms {
             let (name, namespace) = (request.name.clone(), request.namespace.clone());
             asked_ms = boot_ms();
             lease = self.renew_lock(&HeldLock { name, namespace, token: lease.token }).await?;
+        }
+        if boot_ms().saturating_sub(asked_ms) >= lease.soft_in_ms {
+            let detail = "the key was acquired, but the answers took longer than its lease".to_owned();
+            return Err(ClientError::OutcomeUnknown { detail });
         }
         let from_call = |in_ms: u64| in_ms.saturating_add(asked_ms.saturating_sub(called_ms));
         Ok(LockLease {

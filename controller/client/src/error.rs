@@ -3,6 +3,26 @@
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 
 /// Why a request did not succeed.
+///
+/// ```
+/// use holdfast_client::Client;
+/// use holdfast_client::api::ApiErrorKind;
+///
+/// # use holdfast_fake_controller as fake;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # let controller = fake::Fake::start(|_, _| fake::refusal(ApiErrorKind::NotFound)).await;
+/// # let url = controller.url.clone();
+/// let client = Client::new(vec![url])?;
+/// let token = match client.key("nightly", "").await {
+///     Ok(key) => Some(key.token),
+///     Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
+///     Err(error) => return Err(error.into()),
+/// };
+/// assert_eq!(token, None, "the key is free");
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 pub enum ClientError {
     /// The service refused the request. Repeating it helps only after something has changed. The number is the HTTP status.

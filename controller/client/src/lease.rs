@@ -12,6 +12,8 @@ use tokio::task::JoinHandle;
 
 /// Pause after a renewal that was refused or could not be sent.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
+/// A renewal waits for one controller for at most this part of the remaining time, which leaves enough for the others.
+const ATTEMPTS_MIN: u64 = 3;
 /// Longest sleep without a look at the clock: timers stand still while the machine is suspended, and the lease does not.
 const SLEEP_MAX_MS: u64 = 1_000;
 
@@ -78,7 +80,32 @@ pub enum LeaseState {
 /// No other program gets the key before the lease is lost and its deadline is over, unless this program is stopped or its machine
 /// is asleep: then it cannot notice the deadline. So hand [`Self::token`] to whatever the work writes to, and let that refuse
 /// tokens smaller than the largest it has seen.
-/// The example `lock` shows its use.
+///
+/// ```
+/// use holdfast_client::api::lock::AcquireLock;
+/// use holdfast_client::{Client, Lease};
+///
+/// # use holdfast_fake_controller as fake;
+/// # #[tokio::main(flavor = "current_thread")]
+/// # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// # async fn work(token: u64) { assert_eq!(token, 7) }
+/// # let controller = fake::Fake::start(|number, _| match number {
+/// #     0 => fake::json(r#"{"token":7,"renew_in_ms":30000,"soft_in_ms":40000,"hard_in_ms":50000}"#),
+/// #     _ => fake::json(r#"{"updated":true}"#),
+/// # }).await;
+/// # let url = controller.url.clone();
+/// let client = Client::new(vec![url])?;
+/// let request = AcquireLock { name: "nightly".into(), holder: "worker 1".into(), ..AcquireLock::default() };
+/// let lease = Lease::acquire(&client, &request).await?;
+/// tokio::select! {
+///     () = work(lease.token()) => {}
+///     // This drops the work.
+///     why = lease.lost() => return Err(format!("the key was lost: {why:?}").into()),
+/// }
+/// assert!(lease.release().await?);
+/// # Ok(())
+/// # }
+/// ```
 #[derive(Debug)]
 pub struct Lease {
     client: Client,
@@ -163,29 +190,37 @@ impl Drop for Lease {
 async fn renew(client: Client, held: HeldLock, state: watch::Sender<LeaseState>) {
     loop {
         let LeaseState::Held(deadlines) = *state.borrow() else { return };
-        sleep_until(deadlines.renew_at_ms).await;
+        let renewed = tokio::select! {
+            biased;
+            () = sleep_until(deadlines.soft_at_ms) => Err(Lost::Deadline),
+            renewed = renew_once(&client, &held, deadlines) => renewed,
+        };
+        // The clock is read under the lock that readers take, so a lease that one of them saw as lost stays lost.
+        state.send_modify(|state| {
+            *state = match renewed {
+                Ok(renewed) if boot_ms() < deadlines.soft_at_ms => LeaseState::Held(renewed),
+                Ok(_) => LeaseState::Lost(Lost::Deadline, deadlines),
+                Err(why) => LeaseState::Lost(why, deadlines),
+            };
+        });
+    }
+}
+
+/// Asks for the next deadlines when they are due, until the answer is definite.
+async fn renew_once(client: &Client, held: &HeldLock, deadlines: Deadlines) -> Result<Deadlines, Lost> {
+    sleep_until(deadlines.renew_at_ms).await;
+    loop {
         let asked_ms = boot_ms();
         let left_ms = deadlines.soft_at_ms.saturating_sub(asked_ms);
-        if left_ms == 0 {
-            state.send_replace(LeaseState::Lost(Lost::Deadline, deadlines));
-            return;
-        }
-        let options =
-            RequestOptions { deadline_ms: left_ms, all_unreachable_ms: left_ms, ..client.options().clone() };
-        match client.with_options(options).renew_lock(&held).await {
-            // An answer after the deadline changes nothing: the program may have been told that the lease is lost.
-            Ok(lease) => {
-                let in_time = boot_ms() < deadlines.soft_at_ms;
-                let renewed = LeaseState::Held(Deadlines::new(asked_ms, &lease));
-                state.send_replace(if in_time {
-                    renewed
-                } else {
-                    LeaseState::Lost(Lost::Deadline, deadlines)
-                });
-            }
-            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => {
-                state.send_replace(LeaseState::Lost(Lost::NotHolder, deadlines));
-            }
+        let options = RequestOptions {
+            deadline_ms: left_ms,
+            all_unreachable_ms: left_ms,
+            attempt_ms: client.options().attempt_ms.min(left_ms.div_ceil(ATTEMPTS_MIN)),
+            ..client.options().clone()
+        };
+        match client.with_options(options).renew_lock(held).await {
+            Ok(lease) => return Ok(Deadlines::new(asked_ms, &lease)),
+            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => return Err(Lost::NotHolder),
             Err(error) => {
                 tracing::warn!(key = held.name, %error, left_ms, "a lease was not renewed");
                 tokio::time::sleep(RETRY_PAUSE).await;

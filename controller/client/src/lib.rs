@@ -6,11 +6,32 @@
 //!
 //! Any live controller is enough: the client finds the leader, and retries what is safe to retry.
 //!
-//! A program that works only while it holds a key:
-#![warn(missing_docs)]
-#![doc = concat!("```no_run\n", include_str!("../examples/lock.rs"), "```")]
-//! A program that connects to the backend of a key:
-#![doc = concat!("```no_run\n", include_str!("../examples/connect.rs"), "```")]
+//! ```
+//! use holdfast_client::Client;
+//! use holdfast_client::api::KeyConfig;
+//! use holdfast_client::api::http::{ConnectRequest, SpawnConfig};
+//!
+//! # use holdfast_fake_controller as fake;
+//! # #[tokio::main(flavor = "current_thread")]
+//! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! # let controller = fake::Fake::start(|_, _| fake::json(fake::CONNECTED)).await;
+//! # let url = controller.url.clone();
+//! let client = Client::new(vec![url])?;
+//! let request = ConnectRequest {
+//!     key: Some(KeyConfig { name: "notes".into(), ..KeyConfig::default() }),
+//!     // Not used if the key is held.
+//!     spawn_config: Some(SpawnConfig { executable: serde_json::json!({"image": "editor"}), ..SpawnConfig::default() }),
+//!     ..ConnectRequest::default()
+//! };
+//! let backend = client.connect(&request).await?;
+//! println!("{} is at {}", backend.backend_id, backend.url);
+//! # assert_eq!(backend.fencing_token, 7);
+//! # Ok(())
+//! # }
+//! ```
+//!
+//! [`Lease`], [`KeyWatch`] and [`ClientError`] have examples too, and the folder `examples` has whole programs.
+//!
 //! # How it works
 //!
 //! ```text

@@ -4,25 +4,28 @@
 
 use holdfast_client::api::ApiErrorKind;
 use holdfast_client::api::lock::AcquireLock;
-use holdfast_client::{Client, Lease, Lost, RequestOptions};
-use holdfast_fake_controller::{Fake, json, refusal};
+use holdfast_client::{Client, Lease, LeaseState, Lost, RequestOptions};
+use holdfast_fake_controller::{Fake, json, led_by, refusal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
+use tokio::net::TcpListener;
 
-const LEASE: &str = r#"{"token":7,"renew_in_ms":100,"soft_in_ms":600,"hard_in_ms":900}"#;
+const LEASE: &str = r#"{"token":7,"renew_in_ms":1000,"soft_in_ms":4000,"hard_in_ms":4500}"#;
+
+fn job() -> AcquireLock {
+    AcquireLock { name: "job".to_owned(), holder: "test".to_owned(), ..AcquireLock::default() }
+}
 
 async fn acquired(controller: &Fake) -> Lease {
-    let client = Client::new(vec![controller.url.clone()]).unwrap();
-    let request = AcquireLock { name: "job".to_owned(), holder: "test".to_owned(), ..AcquireLock::default() };
-    Lease::acquire(&client, &request).await.unwrap()
+    Lease::acquire(&Client::new(vec![controller.url.clone()]).unwrap(), &job()).await.unwrap()
 }
 
 #[tokio::test]
 async fn a_lease_is_renewed_until_its_token_is_refused() {
     let asked = Arc::new(AtomicUsize::new(0));
     let controller = Fake::start(move |_, _| match asked.fetch_add(1, Ordering::Relaxed) {
-        ..12 => json(LEASE),
+        ..5 => json(LEASE),
         _ => refusal(ApiErrorKind::NotHolder),
     })
     .await;
@@ -31,7 +34,7 @@ async fn a_lease_is_renewed_until_its_token_is_refused() {
     assert!(lease.is_held() && lease.token() == 7);
     assert_eq!(lease.lost().await, Lost::NotHolder);
     // Longer than a lease that is not renewed.
-    assert!(began.elapsed().as_millis() > 900 && !lease.is_held() && lease.left().is_zero());
+    assert!(began.elapsed().as_millis() > 4500 && !lease.is_held() && lease.left().is_zero());
 }
 
 /// The time for which a key may be waited for comes on top of the deadline for attempts.
@@ -88,4 +91,38 @@ async fn a_lease_that_cannot_be_renewed_is_lost_before_its_deadline() {
     assert!(!lease.is_held());
     // It stays lost.
     assert_eq!(lease.lost().await, Lost::Deadline);
+}
+
+/// The leader accepts connections and says nothing, like a stopped process. An ordinary attempt is longer than this lease.
+#[tokio::test]
+async fn a_silent_leader_does_not_use_up_the_time_for_a_renewal() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let leader = format!("http://{}", silent.local_addr().unwrap());
+    let controller = Fake::start(move |_, _| led_by(json(LEASE), &leader)).await;
+    let lease = acquired(&controller).await;
+    let mut states = lease.states();
+    let _asked = silent.accept().await.unwrap();
+    states.changed().await.unwrap();
+    assert!(matches!(*states.borrow(), LeaseState::Held(_)));
+}
+
+/// A recorded answer counts from the first call with that `Idempotency-Key`, which may have been most of a lease ago.
+#[tokio::test]
+async fn a_lock_under_the_callers_idempotency_key_counts_from_a_renewal() {
+    let controller = Fake::start(|_, _| json(LEASE)).await;
+    let options = RequestOptions { idempotency_key: Some("mine".to_owned()), ..RequestOptions::default() };
+    let client = Client::new(vec![controller.url.clone()]).unwrap().with_options(options);
+    client.acquire_lock(&job()).await.unwrap();
+    assert_eq!(controller.lines(), ["POST /ctrl/key/acquire", "POST /ctrl/key/renew"]);
+}
+
+#[tokio::test]
+async fn an_acquisition_ends_if_every_answer_is_later_than_its_lease() {
+    let controller = Fake::start(|number, _| match number {
+        ..10 => json(r#"{"token":7,"renew_in_ms":0,"soft_in_ms":0,"hard_in_ms":1}"#),
+        _ => refusal(ApiErrorKind::Other),
+    })
+    .await;
+    let error = Client::new(vec![controller.url.clone()]).unwrap().acquire_lock(&job()).await.unwrap_err();
+    assert!(error.to_string().contains("longer than its lease"), "{error}");
 }
