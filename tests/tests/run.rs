@@ -99,11 +99,20 @@ enum Fault {
     RunStopped,
     GuardKilled,
     GuardStopped,
+    /// Its connections are reset.
     CutOff,
+    /// What it sends is lost without a sign.
+    Silenced,
 }
 
-const FAULTS: [Fault; 5] =
-    [Fault::RunKilled, Fault::RunStopped, Fault::GuardKilled, Fault::GuardStopped, Fault::CutOff];
+const FAULTS: [Fault; 6] = [
+    Fault::RunKilled,
+    Fault::RunStopped,
+    Fault::GuardKilled,
+    Fault::GuardStopped,
+    Fault::CutOff,
+    Fault::Silenced,
+];
 
 /// Each fault has a key of its own, with one who holds it and one who waits. Every command has a child that ignores SIGTERM and
 /// has left its session.
@@ -111,12 +120,16 @@ const FAULTS: [Fault; 5] =
 async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
     let mut cluster = Cluster::builder().drones(0).lease(LEASE).start().await;
     let checker = Checker::start(&cluster);
-    let links = cluster.proxies().await;
+    let (links, silent_links) = (cluster.proxies().await, cluster.proxies().await);
     let direct = cluster.urls();
     let mut pairs = Vec::new();
     for fault in FAULTS {
         let key = format!("{fault:?}").to_lowercase();
-        let urls = if fault == Fault::CutOff { links.urls() } else { direct.clone() };
+        let urls = match fault {
+            Fault::CutOff => links.urls(),
+            Fault::Silenced => silent_links.urls(),
+            _ => direct.clone(),
+        };
         let first = Run::start(&cluster, &checker, &urls, &key, "first");
         first.started(&cluster).await;
         pairs.push((fault, first, Run::start(&cluster, &checker, &direct, &key, "second")));
@@ -132,6 +145,7 @@ async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
             Fault::GuardKilled => kill(first.guard(), Signal::SIGKILL).unwrap(),
             Fault::GuardStopped => kill(first.guard(), Signal::SIGSTOP).unwrap(),
             Fault::CutOff => links.cut(),
+            Fault::Silenced => silent_links.silence(),
         }
     }
     for ((fault, _, second), began) in pairs.iter().zip(began) {
@@ -180,6 +194,28 @@ async fn the_death_of_the_leader_ends_no_command_and_no_wait() {
     kill(second.pid(), Signal::SIGTERM).unwrap();
     second.ended().await;
     checker.finish(&cluster);
+}
+
+/// Each command leaves a child that ignores SIGTERM, which must be gone before the next command starts.
+#[tokio::test]
+async fn many_who_wait_for_one_key_run_one_at_a_time_and_in_order() {
+    const RUNS: usize = 12;
+    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
+    let checker = Checker::start(&cluster);
+    let mut runs = Vec::new();
+    for number in 0..RUNS {
+        runs.push(Run::start(&cluster, &checker, &cluster.urls(), "k", &number.to_string()));
+        runs[0].started(&cluster).await;
+        waiting(&cluster, 0, number).await;
+    }
+    for (number, run) in runs.iter_mut().enumerate() {
+        run.started(&cluster).await;
+        let (process, signal) =
+            if number % 2 == 0 { (run.pid(), Signal::SIGTERM) } else { (run.guard(), Signal::SIGKILL) };
+        kill(process, signal).unwrap();
+        run.ended().await;
+    }
+    println!("{}", checker.finish(&cluster));
 }
 
 #[tokio::test]

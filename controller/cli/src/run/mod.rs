@@ -152,6 +152,8 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
     loop {
         match Lease::acquire(&client, &request).await {
             Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {}
+            // It was acquired, and had expired when the answer came.
+            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => {}
             // If it was acquired all the same, it expires.
             Err(ClientError::OutcomeUnknown { .. }) => {}
             acquired => return acquired,
