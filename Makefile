@@ -20,10 +20,11 @@ demo: build ## build, then watch a key survive the death of the leader; ends by 
 	@deploy/demo.sh
 
 # With all targets, so that what the tests start is built with the same features as the tests, and once. That comes after
-# `next-format`, and puts the present controller back. There are no doctests, which `make tidy` checks: each would be linked with
-# RocksDB alone.
+# `next-format`, and puts the present controller back. Only the client library has doctests, which `make tidy` checks: others
+# would be linked with RocksDB. They are chosen by name, since `-p` would compile its dependencies again with other features.
 test: prerequisites-test lint next-format ## formatting, clippy, build, all tests
 	$(CARGO) build --release --workspace --all-targets
+	$(CARGO) test --release --workspace --doc -- controller/client/
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
 		set -x; $(CARGO) nextest run --release --workspace; \
 	else \
@@ -76,6 +77,14 @@ tidy: ## check style, links and arrows between crates in a second
 
 doc: prerequisites ## the crates' own documentation, into target/doc; no warnings allowed
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --release --workspace --no-deps --document-private-items
+
+.PHONY: reference test-openapi
+reference: prerequisites ## write docs/http.md from the OpenAPI document
+	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --lib -- the_http_reference
+
+test-openapi: build ## compare a disposable cluster with its OpenAPI document, by schemathesis; EXAMPLES=50, SEED=
+	@deploy/prerequisites.sh openapi
+	tests/openapi/run.sh --max-examples $(or $(EXAMPLES),50) $(if $(SEED),--seed $(SEED))
 
 deny: ## licences, sources and known vulnerabilities of all dependencies (deny.toml)
 	@$(CARGO) deny --version >/dev/null 2>&1 || { echo "cargo-deny is missing. Install it: cargo install --locked cargo-deny" >&2; exit 1; }

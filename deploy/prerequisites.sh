@@ -4,6 +4,7 @@
 #
 #   deploy/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   deploy/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
+#   deploy/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   deploy/prerequisites.sh bench    also etcd, PostgreSQL and nginx, to compare Holdfast with
 #
 # Services that it installs are neither started nor enabled, although Debian's packages would do both.
@@ -30,9 +31,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | bench) ;;
+    build | test | openapi | bench) ;;
     *)
-        echo "usage: deploy/prerequisites.sh [build|test|bench]" >&2
+        echo "usage: deploy/prerequisites.sh [build|test|openapi|bench]" >&2
         exit 2
         ;;
 esac
@@ -52,6 +53,10 @@ if [ "$mode" = test ]; then
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }
     # Ubuntu has it only as a snap, which containers can't run. Without it, the test of the console says that it was left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
+fi
+if [ "$mode" = openapi ]; then
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+    has_admin_program ip || missing+=(iproute2)
 fi
 if [ "$mode" = bench ]; then
     command -v etcd >/dev/null || { missing+=(etcd-server) && services+=(etcd.service); }

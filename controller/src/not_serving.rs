@@ -22,7 +22,7 @@ pub fn router(
     };
     Router::new()
         .route("/", get(console::page))
-        .route("/pub/health", get(async || r#"{"status":"ok"}"#))
+        .route("/pub/health", get(async || axum::Json(serde_json::json!({"status": "ok"}))))
         .route("/metrics", get(metrics))
         .fallback(async move || not_ready(&reason()))
 }

@@ -1,25 +1,31 @@
 //! Bodies of `/ctrl/tokens`.
 
 use crate::limits::ACCESS_TOKEN_NAME_BYTES_MAX;
+use crate::schemas;
 use holdfast_types::names::check_text;
 use holdfast_types::{AccessGrant, AccessRole, FieldError};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// POST `/ctrl/tokens`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CreateAccessToken {
     /// Unique; for people and for the audit log.
+    #[schema(value_type = schemas::AccessTokenName)]
     pub name: String,
     /// What its holder may do.
     pub role: AccessRole,
     /// The drone that it is for; with the role `drone` only, and always then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::DroneName>)]
     pub drone: Option<String>,
     /// The only namespace whose keys it is for; with the role `connect` only.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::Namespace>)]
     pub namespace: Option<String>,
     /// For how long it is valid, in milliseconds of cluster time; forever if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1)]
     pub expires_in_ms: Option<u64>,
 }
 
@@ -43,7 +49,7 @@ impl CreateAccessToken {
 }
 
 /// An access token, without its secret.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AccessTokenInfo {
     /// Its name.
     pub name: String,
@@ -57,8 +63,8 @@ pub struct AccessTokenInfo {
     pub expires_in_ms: Option<u64>,
 }
 
-/// Answer to [`CreateAccessToken`].
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+/// A new access token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CreatedAccessToken {
     /// What its holder sends as `Authorization: Bearer`. It is shown only here.
     pub secret: String,
@@ -68,7 +74,7 @@ pub struct CreatedAccessToken {
 }
 
 /// One page of a listing.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct AccessTokenPage {
     /// The rows.
     pub tokens: Vec<AccessTokenInfo>,
@@ -78,7 +84,7 @@ pub struct AccessTokenPage {
 }
 
 /// GET `/ctrl/access`: what the caller may do.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AccessInfo {
     /// What the controller checks: `tokens`, `forward` or `none`.
     pub auth: String,
@@ -87,5 +93,6 @@ pub struct AccessInfo {
     pub name: Option<String>,
     /// What its holder may do; absent if the controller checks none.
     #[serde(flatten)]
+    #[schema(value_type = schemas::CallerGrant)]
     pub grant: Option<AccessGrant>,
 }

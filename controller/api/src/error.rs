@@ -1,9 +1,10 @@
 //! The answer to a refused request.
 
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// Why a request was refused, for programs: `code` in JSON.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub enum ApiErrorKind {
     /// 409: the key is held with another tag, or its backend is ending and did not release it in time.
     KeyHeld,
@@ -102,14 +103,21 @@ pub struct ApiError {
     pub message: String,
 }
 
-#[derive(Serialize, Deserialize)]
-struct ErrorJson {
+/// Why a request was refused.
+#[derive(Debug, Serialize, Deserialize, ToSchema)]
+#[schema(as = ApiError)]
+pub struct ErrorJson {
+    /// Random. The controller's log has the same id.
     id: String,
+    /// The nearest reason that Plane's clients know; absent with the status 401.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = ApiErrorKind)]
     kind: Option<ApiErrorKind>,
-    /// Plane's controllers have none.
+    /// Ours: the exact reason, for programs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = ApiErrorKind, required = true)]
     code: Option<ApiErrorKind>,
+    /// The reason, for people.
     message: String,
 }
 

@@ -1,11 +1,13 @@
 //! What a backend runs: a process, or a container in Plane's form.
 
 use crate::limits::{EXEC_STRING_BYTES_MAX, USER_BYTES_MAX};
+use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
+use utoipa::ToSchema;
 
 const FIELD: &str = "spawn_config.executable";
 const COMMAND: &str = "spawn_config.executable.command";
@@ -21,40 +23,49 @@ pub enum Executable {
 }
 
 /// `{command, env, cwd, user}`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ProcessExecutable {
     /// Program and arguments; at least the program.
+    #[schema(value_type = Vec<schemas::Argument>, min_items = 1)]
     pub command: Vec<String>,
     /// Added to the environment; what Holdfast sets wins.
     #[serde(default)]
+    #[schema(value_type = schemas::Environment)]
     pub env: BTreeMap<String, String>,
     /// Working directory; the backend's own directory if absent.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::Argument>)]
     pub cwd: Option<String>,
     /// `USER` or `USER:GROUP` to run as, names or numbers of the drone's machine; the drone's user if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
 }
 
 /// Plane's `DockerExecutorConfig`.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DockerExecutable {
     /// Image reference.
+    #[schema(min_length = 1)]
     pub image: String,
     /// `IfNotPresent` (default), `Always` or `Never`.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::PullPolicy>)]
     pub pull_policy: Option<String>,
     /// `{username, password}`.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::RegistryCredentials>)]
     pub credentials: Option<Value>,
     /// Added to the environment; what Holdfast sets wins.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
     /// CPU, memory and disk limits.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::ContainerLimits>)]
     pub resource_limits: Value,
     /// `true` or a path under the drone's mount base.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::Mount>)]
     pub mount: Option<Value>,
     /// Docker network.
     #[serde(default)]

@@ -5,6 +5,7 @@ mod cluster;
 pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable};
 use crate::limits::{DRAIN_DEADLINE_MS_MAX, USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
 pub use crate::run_options::{ReadyCheck, RunOptions};
+use crate::schemas;
 use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};
 use holdfast_types::offer::check_labels;
 use holdfast_types::{
@@ -13,6 +14,7 @@ use holdfast_types::{
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use std::net::SocketAddr;
+use utoipa::ToSchema;
 
 pub use cluster::{
     Checksum, ChecksumAgreement, ClusterInfo, FormatLevel, InitCluster, InitResult, LeaderChange,
@@ -29,7 +31,7 @@ pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
 pub const REPLAYED_HEADER: &str = "x-holdfast-replayed";
 
 /// POST `/ctrl/connect`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct ConnectRequest {
     /// The key; a random one if absent.
     #[serde(default)]
@@ -39,13 +41,16 @@ pub struct ConnectRequest {
     pub spawn_config: Option<SpawnConfig>,
     /// Named in the connection token.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
     /// Passed along with the connection.
     #[serde(default)]
+    #[schema(value_type = schemas::UserData)]
     pub auth: Map<String, Value>,
     /// Ours: how long to wait for a key whose backend is going away, or for drones that are just connecting, in milliseconds.
-    /// More than [`WAIT_MS_MAX`] counts as that: see [`Self::capped_wait_ms`].
+    /// By default 30 s; more than two minutes count as two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
 }
 
@@ -68,41 +73,51 @@ impl ConnectRequest {
 }
 
 /// How to start a backend.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct SpawnConfig {
     /// A backend id of the caller's choice, never used before.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::BackendId>)]
     pub id: Option<String>,
     /// The controller's default cluster if absent.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::ClusterName>)]
     pub cluster: Option<String>,
     /// The drone pool.
     #[serde(default)]
+    #[schema(value_type = schemas::Pool)]
     pub pool: String,
-    /// [`Executable`], kept as JSON so that newer drones may know more forms than this controller.
+    /// What to run. It is kept as JSON, so that newer drones may know more forms than this controller.
+    #[schema(value_type = schemas::Executable)]
     pub executable: Value,
     /// Ended this long after it was scheduled, in seconds of cluster time; 0: at once.
     #[serde(default)]
+    #[schema(minimum = 0)]
     pub lifetime_limit_seconds: Option<i32>,
     /// Ended after this long without a connection, in seconds; 0: as soon as it has none.
     #[serde(default)]
+    #[schema(minimum = 0)]
     pub max_idle_seconds: Option<i32>,
     /// One token for all connections, passed to the backend too.
     #[serde(default)]
     pub use_static_token: bool,
     /// Subdomain of the URL.
     #[serde(default)]
+    #[schema(value_type = Option<schemas::Subdomain>)]
     pub subdomain: Option<String>,
     /// Ours: only drones with these labels.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = schemas::Labels)]
     pub labels: Labels,
-    /// Ours: see [`RunOptions`].
+    /// Ours: time between SIGTERM and SIGKILL of an end that was asked for; by default 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub grace_seconds: Option<u32>,
-    /// Ours: see [`RunOptions`].
+    /// Ours: a backend that is not ready within this time after its start is ended; by default 300.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::ReadySeconds>)]
     pub ready_timeout_seconds: Option<u32>,
-    /// Ours: see [`RunOptions`].
+    /// Ours: when it is ready; by default when `HEAD /` gets any HTTP answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
 }
@@ -143,8 +158,8 @@ impl SpawnConfig {
     }
 }
 
-/// Answer to [`ConnectRequest`].
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+/// The backend of a key, and how to reach it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ConnectResponse {
     /// The backend.
     pub backend_id: String,
@@ -166,17 +181,20 @@ pub struct ConnectResponse {
     pub drone: Option<String>,
     /// Ours: the key, with a generated name if the request had none.
     #[serde(default)]
+    #[schema(required = true)]
     pub key: KeyConfig,
     /// Ours: the fencing token of the acquisition.
     #[serde(default)]
+    #[schema(required = true)]
     pub fencing_token: u64,
     /// Ours: the address of a ready backend.
     #[serde(default)]
+    #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
 }
 
 /// `/pub/b/{backend}/status` and each event of the status stream.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BackendStatusMessage {
     /// Status.
     pub status: BackendStatus,
@@ -203,7 +221,7 @@ pub struct BackendStatusMessage {
 }
 
 /// GET `/ctrl/status`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct StatusResponse {
     /// `ok`.
     pub status: String,
@@ -214,7 +232,7 @@ pub struct StatusResponse {
 }
 
 /// GET `/ctrl/c/{cluster}/state`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ClusterState {
     /// Its drones.
     pub drones: Vec<DroneState>,
@@ -222,8 +240,8 @@ pub struct ClusterState {
     pub proxies: Vec<NodeState>,
 }
 
-/// One drone of [`ClusterState`]; ages in whole seconds.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// A drone in Plane's form; ages in whole seconds.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DroneState {
     /// Heard of recently enough to be scheduled to.
     pub ready: bool,
@@ -241,7 +259,7 @@ pub struct DroneState {
 }
 
 /// Plane's description of a node.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct NodeState {
     /// `{"Drone": "dr-a"}` or `{"Proxy": "px-a"}`.
     pub name: NodeName,
@@ -256,7 +274,7 @@ pub struct NodeState {
 }
 
 /// Plane's tagged node name.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub enum NodeName {
     /// A drone.
     Drone(String),
@@ -266,11 +284,12 @@ pub enum NodeName {
 
 /// POST `/ctrl/c/{cluster}/d/{drone}/drain`. All of it is ours: without a body the drone takes no new backends, and
 /// those it has stay.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DrainRequest {
     /// After how long the remaining backends are asked to end, in milliseconds of cluster time. Without it, an earlier
     /// deadline stands.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::DrainMs>)]
     pub deadline_ms: Option<u64>,
     /// Let the drone take backends again, and forget its deadline.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -295,7 +314,7 @@ impl DrainRequest {
 }
 
 /// POST `/ctrl/c/{cluster}/d/{drone}/lost`. The body may be absent.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LostRequest {
     /// The incarnation that is dead, as `/ctrl/drones` shows it; the present one if absent. A request that names it is safe
     /// to repeat: it never reaches a drone that was started since.
@@ -307,7 +326,7 @@ pub struct LostRequest {
 }
 
 /// Answer to POST `/ctrl/c/{cluster}/d/{drone}/drain`, and to others that say whether anything changed.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DrainResult {
     /// Whether anything changed.
     pub updated: bool,
@@ -317,26 +336,30 @@ pub struct DrainResult {
 }
 
 /// POST `/ctrl/b/revoke`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct RevokeRequest {
     /// The backend.
+    #[schema(value_type = schemas::BackendId)]
     pub backend_id: String,
     /// User whose tokens are revoked.
+    #[schema(value_type = schemas::User)]
     pub user: String,
 }
 
 /// A key's name without its tag: body of `/ctrl/key/prevent-renewal` and the like.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct KeyName {
     /// Name.
+    #[schema(value_type = schemas::Name)]
     pub name: String,
     /// Namespace.
     #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
 }
 
 /// A held key.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct KeyInfo {
     /// Name.
     pub name: String,
@@ -370,7 +393,7 @@ pub struct KeyInfo {
 }
 
 /// One page of a listing.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct KeyPage {
     /// The rows.
     pub keys: Vec<KeyInfo>,
@@ -384,7 +407,7 @@ pub struct KeyPage {
 }
 
 /// A backend, as `/ctrl/backends` lists it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct BackendInfo {
     /// Id.
     pub id: String,
@@ -398,6 +421,7 @@ pub struct BackendInfo {
     pub status: BackendStatus,
     /// Where it answers, while waiting or ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
     /// Fencing token of its acquisition.
     pub fencing_token: u64,
@@ -426,7 +450,7 @@ pub struct BackendInfo {
 }
 
 /// What a backend uses, as Plane's drones say it. Memory in bytes; CPU in nanoseconds since the message before.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct BackendMetrics {
     /// The backend.
@@ -450,7 +474,7 @@ pub struct BackendMetrics {
 }
 
 /// One page of a listing.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct BackendPage {
     /// The rows.
     pub backends: Vec<BackendInfo>,
@@ -460,7 +484,7 @@ pub struct BackendPage {
 }
 
 /// A drone, as `/ctrl/drones` lists it.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DroneInfo {
     /// Never reused.
     pub id: i32,
@@ -503,7 +527,7 @@ pub struct DroneInfo {
 }
 
 /// One page of a listing.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DronePage {
     /// The rows.
     pub drones: Vec<DroneInfo>,

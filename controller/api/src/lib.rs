@@ -25,6 +25,7 @@ pub mod lock;
 pub mod message;
 pub mod proxy;
 mod run_options;
+pub mod schemas;
 pub mod watch;
 
 pub use error::{ApiError, ApiErrorKind};

@@ -5,30 +5,37 @@
 //! network can only make them early.
 
 use crate::limits::{HOLDER_BYTES_MAX, WAIT_MS_MAX};
+use crate::schemas;
 use holdfast_types::{FieldError, KeyConfig, names::check_text};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// POST `/ctrl/key/acquire`. A held key is never acquired, not even by the program that holds it. Only a repetition under the
 /// same `Idempotency-Key` gets the same answer, and `NotHolder` once the key was released or has expired.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AcquireLock {
     /// Name of the key.
+    #[schema(value_type = schemas::Name)]
     pub name: String,
     /// Its namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
     /// Its tag.
     #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(value_type = schemas::Tag)]
     pub tag: String,
     /// What the program calls itself. It is shown, and nothing is decided by it.
+    #[schema(value_type = schemas::Holder)]
     pub holder: String,
     /// How long the key is held after each renewal, in milliseconds of cluster time. By default, and at most, the cluster's
     /// expiry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// How long to wait while another holds the key, in milliseconds; by default not at all. More than [`WAIT_MS_MAX`] counts as
-    /// that.
+    /// How long to wait while another holds the key, in milliseconds; by default not at all. A longer wait than two
+    /// minutes takes several requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
 }
 
@@ -52,19 +59,21 @@ impl AcquireLock {
 }
 
 /// POST `/ctrl/key/renew` and `/ctrl/key/release`. Each request is decided by the token, and never answered from a record.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HeldLock {
     /// Name of the key.
+    #[schema(value_type = schemas::Name)]
     pub name: String,
     /// Its namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
     /// The fencing token under which it is held.
     pub token: u64,
 }
 
 /// A program holds the key. All times count from the moment when it first sent the request.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LockLease {
     /// Fencing token: larger than that of every earlier holder.
     pub token: u64,

@@ -1,11 +1,13 @@
 //! How a drone watches and ends a backend: what `spawn_config` says beside the executable.
 
 use crate::limits::{GRACE_SECONDS_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX};
+use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// Where the executable that a drone gets has these options. They travel in it, since it is kept as JSON that only drones read.
 const KEY: &str = "run_options";
@@ -29,10 +31,11 @@ pub struct RunOptions {
 }
 
 /// When a backend is ready.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadyCheck {
     /// When `GET` of this path is answered with a status from 200 to 399.
+    #[schema(value_type = schemas::ReadyPath)]
     Http(String),
     /// When it accepts connections.
     Tcp,

@@ -3,10 +3,12 @@
 //! The type of an event is its [`KeyEventKind`], its data is a [`KeyEvent`], and its id the position after which a watch
 //! continues. An id without data tells how far the watch has come without an event.
 
+use crate::schemas;
 use holdfast_types::FieldError;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use utoipa::ToSchema;
 
 /// A position in the history of keys, written `INDEX.SUB`: a log index, and the number of an event within that entry. One entry
 /// can free many keys.
@@ -68,7 +70,7 @@ impl From<KeyPosition> for String {
 }
 
 /// What has happened to a key.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyEventKind {
     /// It has a new holder.
@@ -94,12 +96,13 @@ impl KeyEventKind {
 }
 
 /// An event of a watch.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeyEvent {
     /// What has happened.
     pub kind: KeyEventKind,
     /// A watch from this position gives the events after this one. A renewal has none: it is not kept.
     #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::Position>)]
     pub id: Option<KeyPosition>,
     /// Name of the key.
     pub name: String,

@@ -59,7 +59,7 @@ pub struct Endpoint {
     pub method: Method,
     pub path: &'static str,
     pub users: Users,
-    parameters: Parameters,
+    pub parameters: Parameters,
 }
 
 /// A router and the list that it is made of.

@@ -24,9 +24,9 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 /// Lines if the request names no number.
-const TAIL_DEFAULT: usize = 100;
+pub const TAIL_DEFAULT: usize = 100;
 /// Most lines that can be asked for. A drone looks for them in the last MiB.
-const TAIL_MAX: usize = 10_000;
+pub const TAIL_MAX: usize = 10_000;
 /// How long the drone, or the controller with its session, may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Messages of a drone that wait for a slow reader: 16 KiB of output each.

@@ -20,6 +20,7 @@ mod locks;
 mod logs;
 pub mod members;
 pub mod metrics;
+mod openapi;
 mod passed_on;
 pub mod ready;
 mod snapshot;
@@ -36,7 +37,7 @@ use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::middleware::{Next, from_fn_with_state};
 use axum::response::Response;
-use axum::routing::get;
+use axum::routing::{MethodRouter, get};
 use endpoints::{ANY, Endpoints, NONE, Users};
 use holdfast_api::TerminationKind::{Hard, Soft};
 use holdfast_api::http::{LEADER_HEADER, MEMBERS_HEADER};
@@ -45,26 +46,33 @@ use holdfast_api::{AccessGrant, AccessRole};
 /// All paths on one listener.
 pub fn router(app: App) -> Router {
     let (control, endpoints) = control().into_parts();
-    let paths = complete(public().merge(control), app.clone());
+    let open = routed(facing_the_internet()).merge(routed(for_operators()));
+    let paths = complete(open.merge(control), app.clone());
     access::guard(paths, endpoints, &app.settings, Some(&app))
 }
 
 /// The paths of `/pub` alone, for `--pub-listen`. Its answers name no leader, whose URL is not for the internet.
 pub fn public_router(app: App) -> Router {
-    access::open(with_refusals(facing_the_internet()).with_state(app))
+    access::open(with_refusals(routed(facing_the_internet())).with_state(app))
 }
 
-fn facing_the_internet() -> Router<App> {
-    Router::new()
-        .route("/", get(console::page))
-        .route("/pub/health", get(cluster::health))
-        .route("/pub/b/{backend}/status", get(backends::status))
-        .route("/pub/b/{backend}/status-stream", get(sse::status_stream))
+/// Paths that need no permission. They are lists, so that a test can compare them with the OpenAPI document.
+type OpenPaths = Vec<(&'static str, MethodRouter<App>)>;
+
+fn routed(paths: OpenPaths) -> Router<App> {
+    paths.into_iter().fold(Router::new(), |router, (path, handler)| router.route(path, handler))
 }
 
-/// Paths that need no permission.
-fn public() -> Router<App> {
-    facing_the_internet().route("/ctrl/ready", get(ready::ready)).route("/metrics", get(metrics::metrics))
+fn facing_the_internet() -> OpenPaths {
+    vec![
+        ("/pub/health", get(cluster::health)),
+        ("/pub/b/{backend}/status", get(backends::status)),
+        ("/pub/b/{backend}/status-stream", get(sse::status_stream)),
+    ]
+}
+
+fn for_operators() -> OpenPaths {
+    vec![("/", get(console::page)), ("/ctrl/ready", get(ready::ready)), ("/metrics", get(metrics::metrics))]
 }
 
 /// Paths for operators, for services that connect users, and for drones, proxies and DNS servers.
@@ -77,6 +85,7 @@ fn control() -> Endpoints<App> {
     let set_renewal = |allow| move |app, write| keys::set_renewal(app, write, allow);
     Endpoints::new()
         .add(GET, "/ctrl/status", All, ANY, cluster::status)
+        .add(GET, "/ctrl/openapi.json", All, NONE, openapi::openapi)
         .add(GET, "/ctrl/cluster", All, Some(&["consistency", "from"]), cluster::cluster)
         .add(GET, "/ctrl/cluster/leaders", All, NONE, cluster::leaders)
         .add(POST, "/ctrl/cluster/init", Admins, NONE, members::init)

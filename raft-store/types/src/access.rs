@@ -6,8 +6,9 @@ use crate::names::{check_drone_name, check_text};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::str::FromStr;
+use utoipa::ToSchema;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum AccessRole {
     /// Everything.
@@ -48,7 +49,7 @@ impl FromStr for AccessRole {
     }
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, ToSchema)]
 pub struct AccessGrant {
     pub role: AccessRole,
     /// The only drone that may use the token. Only the role `drone` has it, and always.

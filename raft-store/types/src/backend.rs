@@ -3,10 +3,11 @@
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::net::SocketAddr;
+use utoipa::ToSchema;
 
 /// The statuses come in this order. A backend can skip some, but never returns to an earlier one.
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode, ToSchema,
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum BackendStatus {
@@ -63,7 +64,7 @@ impl std::fmt::Display for BackendStatus {
 }
 
 #[derive(
-    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode,
+    Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, Encode, Decode, ToSchema,
 )]
 #[serde(rename_all = "lowercase")]
 pub enum TerminationKind {
@@ -73,7 +74,7 @@ pub enum TerminationKind {
     Hard,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum TerminationReason {
     /// Its lifetime was over, it was idle for too long, or its drone was drained.

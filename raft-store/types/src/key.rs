@@ -1,21 +1,38 @@
 use crate::field_error::FieldError;
 use crate::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX};
 use crate::names::check_text;
+use crate::schemas;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// A key as requests name it. `(namespace, name)` is unique in the whole store.
 #[derive(
-    Debug, Clone, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize, Encode, Decode,
+    Debug,
+    Clone,
+    Default,
+    PartialEq,
+    Eq,
+    Hash,
+    PartialOrd,
+    Ord,
+    Serialize,
+    Deserialize,
+    Encode,
+    Decode,
+    ToSchema,
 )]
 pub struct KeyConfig {
     /// Passed to the backend.
+    #[schema(value_type = schemas::Name)]
     pub name: String,
     /// Not passed to the backend.
     #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
     /// A connect with another tag than the holder's is refused.
     #[serde(default)]
+    #[schema(value_type = schemas::Tag)]
     pub tag: String,
 }
 

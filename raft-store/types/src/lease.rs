@@ -5,6 +5,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
+use utoipa::ToSchema;
 
 /// By how much the rate of a clock may be off (ρ).
 pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
@@ -16,7 +17,7 @@ pub const RENEW_MS_MIN: u64 = 100;
 
 /// Lease durations, which are replicated configuration of a cluster. They count from the acquisition or the last renewal: the
 /// first three on the drone's clock, the last in cluster time.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct LeaseConfig {
     /// When the drone should renew.
     pub renew_ms: u64,

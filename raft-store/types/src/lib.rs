@@ -14,6 +14,7 @@ pub mod lease;
 pub mod limits;
 pub mod names;
 pub mod offer;
+pub mod schemas;
 
 pub use access::{AccessGrant, AccessRole};
 pub use backend::{BackendState, BackendStatus, ListedBackend, TerminationKind, TerminationReason};

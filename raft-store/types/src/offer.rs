@@ -3,18 +3,21 @@
 use crate::field_error::FieldError;
 use crate::limits::{LABEL_BYTES_MAX, LABELS_MAX};
 use crate::names::check_text;
+use crate::schemas;
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
+use utoipa::ToSchema;
 
 /// Names with values, of the operator's choice.
 pub type Labels = BTreeMap<String, String>;
 
 /// What a drone says of itself when it registers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct Offer {
-    /// At most [`LABELS_MAX`].
+    /// A backend can ask for drones with certain labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    #[schema(value_type = schemas::Labels)]
     pub labels: Labels,
     /// It takes no more backends at a time.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -3,9 +3,10 @@
 use holdfast_types::FieldError;
 use holdfast_types::lease::LeaseConfig;
 use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
 
 /// GET `/ctrl/cluster`.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ClusterInfo {
     /// Random, made when the cluster was formed; absent before.
     pub cluster_id: Option<String>,
@@ -30,7 +31,7 @@ pub struct ClusterInfo {
 }
 
 /// A replica.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct MemberInfo {
     /// Member id.
     pub id: u64,
@@ -64,7 +65,7 @@ pub struct MemberInfo {
 }
 
 /// GET `/ctrl/cluster/leaders`: the changes of leader that the answering controller has seen.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderChanges {
     /// For how long it has watched, in milliseconds: since it was started.
     pub observed_ms: u64,
@@ -73,7 +74,7 @@ pub struct LeaderChanges {
 }
 
 /// A member that began to lead.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderChange {
     /// Member id.
     pub leader: u64,
@@ -86,7 +87,7 @@ pub struct LeaderChange {
 }
 
 /// POST `/ctrl/cluster/init`, to a waiting controller.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InitCluster {
     /// Peer addresses of the members, `HOST:PORT`; their ids will be 1..n in this order.
     pub members: Vec<String>,
@@ -96,7 +97,7 @@ pub struct InitCluster {
 }
 
 /// The cluster that an init formed.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InitResult {
     /// The cluster's id.
     pub cluster_id: String,
@@ -105,7 +106,7 @@ pub struct InitResult {
 }
 
 /// A member of a new cluster.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NewMember {
     /// Member id.
     pub id: u64,
@@ -114,7 +115,7 @@ pub struct NewMember {
 }
 
 /// POST `/ctrl/cluster/members`.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SetMember {
     /// The member whose address changes; absent to add the process that waits at the address, which gets the next id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -124,7 +125,7 @@ pub struct SetMember {
 }
 
 /// The result of a change of the membership.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberChangeResult {
     /// Member id.
     pub id: u64,
@@ -135,14 +136,14 @@ pub struct MemberChangeResult {
 }
 
 /// POST `/ctrl/cluster/format-level`: raises it.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FormatLevel {
     /// The new format level.
     pub level: u32,
 }
 
 /// POST `/ctrl/cluster/transfer-leader`. The body may be absent.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TransferLeader {
     /// Member id of the new leader. If absent, the most suitable member leads.
     #[serde(default)]
@@ -151,11 +152,12 @@ pub struct TransferLeader {
 
 /// State checksum, comparable between replicas at the same index. Also the body of POST `/ctrl/cluster/checksum`, with
 /// which an operator chooses the right one.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Checksum {
     /// Log index at which it was taken.
     pub index: u64,
     /// Its value, sixteen hexadecimal digits: JSON numbers are exact only up to 2^53.
+    #[schema(pattern = "^0*[0-9A-Fa-f]{1,16}$")]
     pub value: String,
 }
 
@@ -178,7 +180,7 @@ impl Checksum {
 }
 
 /// How the replicas' checksums compare, as the answering replica sees it.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChecksumAgreement {
     /// `waiting` (too few are known), `agrees` (a majority has this replica's), `undecided` (they differ, and too few
     /// are known), `split` (they differ and no majority agrees: no key is acquired until an operator decides) or
@@ -195,7 +197,7 @@ pub struct ChecksumAgreement {
 }
 
 /// The checksum of one member.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberChecksum {
     /// Member id.
     pub member: u64,

@@ -1,0 +1,64 @@
+//! GET `/ctrl/openapi.json`: the description of the HTTP API in OpenAPI 3.1.
+//!
+//! Schemas are derived from the types of `holdfast-api`, and roles are taken from the router's list of endpoints. The rest is in
+//! [`operations`]. `docs/http.md` is made from the document, and `make test-openapi` compares a live cluster with it.
+
+mod operation;
+mod operations;
+
+use axum::Json;
+use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::schemas::ErrorJson;
+use operation::{COMMON_REFUSALS, refusal};
+use std::sync::LazyLock;
+use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
+use utoipa::openapi::{Components, Info, OpenApi, Paths, Tag};
+
+/// Name of the security scheme.
+const ACCESS_TOKEN: &str = "accessToken";
+
+pub async fn openapi() -> Json<&'static OpenApi> {
+    static DOCUMENT: LazyLock<OpenApi> = LazyLock::new(document);
+    Json(&DOCUMENT)
+}
+
+fn introduction() -> String {
+    format!(
+        "Holdfast keeps at most one running backend per key. Every controller serves every path.\n\n\
+         - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored.\n\
+         - The bounds on the length of strings count bytes of UTF-8.\n\
+         - Times are milliseconds of cluster time, unless a field says otherwise.\n\
+         - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` of one of the roles that its operation names.\n\
+         - Answers name the leader's URL in `x-holdfast-leader`. Requests to the leader save a hop.\n\
+         - An unknown path is answered with 404, and a method that a path does not have with 405.\n\
+         - \"Ours\" marks what Holdfast adds to a type of Plane's API."
+    )
+}
+
+fn document() -> OpenApi {
+    let mut components = Components::new();
+    components.add_security_scheme(ACCESS_TOKEN, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
+    components.schemas.extend(operation::schemas_of::<ErrorJson>());
+    for (status, name, about) in COMMON_REFUSALS {
+        components.responses.insert(name.to_owned(), refusal(status, about).into());
+    }
+    let (mut paths, mut tags, roles) = (Paths::new(), Vec::new(), super::endpoint_roles());
+    for (tag, operations) in operations::all() {
+        tags.push(Tag::new(tag));
+        for operation in operations {
+            let own =
+                roles.iter().find(|(method, path, _)| (method, *path) == (&operation.method, operation.path));
+            operation.add_to(&mut paths, &mut components, tag, own.map(|(.., roles)| roles.as_slice()));
+        }
+    }
+    let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
+    document.info.description = Some(introduction());
+    document.components = Some(components);
+    document.tags = Some(tags);
+    document
+}
+
+#[cfg(test)]
+mod reference;
+#[cfg(test)]
+mod tests;

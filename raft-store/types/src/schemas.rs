@@ -1,0 +1,70 @@
+//! JSON schemas of strings and numbers that have bounds, for the OpenAPI document. They are made of the constants that the checks
+//! use, which the attributes of `utoipa` can't name. A field refers to one by `#[schema(value_type = …)]`.
+
+use crate::limits::{
+    CLUSTER_BYTES_MAX, KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, KEY_TAG_BYTES_MAX, LABEL_BYTES_MAX,
+    LABELS_MAX, NAME_BYTES_MAX,
+};
+use utoipa::openapi::{ObjectBuilder, Type};
+
+/// Declares types without values, each of which gives a name to a schema. The comment becomes its description.
+#[macro_export]
+macro_rules! named_schemas {
+    ($(#[doc = $about:literal] $name:ident = $schema:expr;)*) => {$(
+        #[doc = $about]
+        #[derive(Debug)]
+        pub enum $name {}
+
+        impl utoipa::PartialSchema for $name {
+            fn schema() -> utoipa::openapi::RefOr<utoipa::openapi::Schema> {
+                $schema.description(Some($about.trim())).into()
+            }
+        }
+
+        impl utoipa::ToSchema for $name {}
+    )*};
+}
+
+/// What [`crate::names::check_text`] allows.
+pub const NO_CONTROL_CHARACTERS: &str = r"^[^\x00-\x1f\x7f-\x9f]*$";
+
+pub fn of_type(kind: Type) -> ObjectBuilder {
+    ObjectBuilder::new().schema_type(kind)
+}
+
+/// A schema counts characters and the checks count bytes, so beyond ASCII it allows more than they do.
+pub fn matching(pattern: &str, bytes_max: usize) -> ObjectBuilder {
+    of_type(Type::String).pattern(Some(pattern)).max_length(Some(bytes_max))
+}
+
+pub fn text(bytes_max: usize) -> ObjectBuilder {
+    matching(NO_CONTROL_CHARACTERS, bytes_max)
+}
+
+pub fn integer(min: u64, max: u64) -> ObjectBuilder {
+    of_type(Type::Integer).minimum(Some(min)).maximum(Some(max))
+}
+
+pub fn words(all: &[&str]) -> ObjectBuilder {
+    of_type(Type::String).enum_values(Some(all.iter().copied()))
+}
+
+named_schemas! {
+    /// The name of a key, unique in its namespace.
+    Name = text(KEY_NAME_BYTES_MAX).min_length(Some(1));
+    /// A namespace of keys. The empty one is the default.
+    Namespace = text(KEY_NAMESPACE_BYTES_MAX);
+    /// What the holder of a key has attached to it.
+    Tag = text(KEY_TAG_BYTES_MAX);
+    /// The id of a backend.
+    BackendId = matching("^[a-z0-9-]+$", NAME_BYTES_MAX);
+    /// The name of a drone, unique in its cluster.
+    DroneName = matching("^dr[a-z0-9-]*$", NAME_BYTES_MAX);
+    /// `HOST` or `HOST:PORT` of the proxies in front of a group of drones.
+    ClusterName = matching(r"^([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]+)?$", CLUSTER_BYTES_MAX);
+    /// Names with values, of the operator's choice.
+    Labels = of_type(Type::Object)
+        .property_names(Some(text(LABEL_BYTES_MAX).min_length(Some(1)).build()))
+        .additional_properties(Some(text(LABEL_BYTES_MAX)))
+        .max_properties(Some(LABELS_MAX));
+}
