@@ -7,7 +7,7 @@ from collections import defaultdict
 
 import schemathesis
 from schemathesis.core.failures import AcceptedNegativeData, ServerError
-from schemathesis.openapi.checks import RejectedPositiveData
+from schemathesis.openapi.checks import EnsureResourceAvailability, RejectedPositiveData
 
 WAIT_MS_MAX = 20
 
@@ -17,6 +17,22 @@ BEYOND_SCHEMAS = [
     r"is \d+ bytes, at most \d+ are allowed",
     # Only the cursors of earlier answers are valid.
     r"^cursor ",
+    # For JSON Schema 1.0 is an integer. For serde, and so for Plane too, it is not.
+    r"invalid type: floating point",
+    # These depend on the state of the cluster.
+    r"^Idempotency-Key was used for another request",
+    r"^name is that of another access token",
+    r"^ttl_ms (must be at most|is too short)",
+    r"does not lead|which is not a voter|^peer_addr is that of member",
+    r"^the events after \S+ are not known",
+    # These relate two fields.
+    r"^(drone|namespace) (can only be given with the role|is missing: each drone)",
+    r"^deadline_ms can't be given together with undo",
+    # The patterns leave out the grammar of hosts and the range of the numbers in a text.
+    r"(cluster|peer_addr) must be HOST",
+    r"^from must be INDEX or INDEX.SUB, got .*\d{10}",
+    # The program and its user share their schemas with arguments and with the users of tokens, which may be empty.
+    r"executable.(command must begin with the name|user must not be empty)",
 ]
 
 statuses = defaultdict(set)
@@ -30,8 +46,8 @@ def before_call(context, case, kwargs):
         body["wait_ms"] = WAIT_MS_MAX
     if operation == "connect" and body.get("wait_ms") is None:
         body["wait_ms"] = WAIT_MS_MAX
-    if operation == "renewKey" and body.get("name") == "known" and type(body.get("token")) is int and 0 <= body["token"] < 2**63:
-        body["token"] = int(os.environ["KNOWN_TOKEN"])
+    if operation == "renewKey" and case.meta.generation.mode.is_positive and body.get("token") == 0:
+        body.update(name="known", namespace="", token=int(os.environ["KNOWN_TOKEN"]))
     if operation == "removeMember" and re.fullmatch("(%2B)?0*[123]", str(case.path_parameters["id"])):
         case.path_parameters["id"] = 4
     if operation == "revokeAccessToken" and case.query.get("name") == "bootstrap":
@@ -64,4 +80,23 @@ def is_accepted(failure, case, response):
         return True
     if isinstance(failure, RejectedPositiveData):
         return any(re.search(rule, response.json()["message"]) for rule in BEYOND_SCHEMAS)
+    if isinstance(failure, EnsureResourceAvailability):
+        # `before_call` has replaced the id.
+        return case.operation.label == "DELETE /ctrl/cluster/members/{id}"
+    if isinstance(failure, AcceptedNegativeData):
+        return is_tolerated(case)
     return False
+
+
+def is_tolerated(case):
+    """Whether a request breaks its schema in a way that the controller allows on purpose."""
+    if not isinstance(case.body, dict):
+        # Plane ignores the body of a drain. A flag without a value is true, and an empty Last-Event-ID is none.
+        may_be_empty = [case.query.get("follow"), case.query.get("renewals"), case.headers.get("Last-Event-ID")]
+        return case.path.endswith("/drain") or "" in may_be_empty
+    # OpenAPI has no format for unsigned integers, so the document says int64.
+    if any(type(value) is int and 2**63 <= value < 2**64 for value in case.body.values()):
+        return True
+    # As in Plane, the drone checks these fields of a container. The controller passes them on.
+    executable = (case.body.get("spawn_config") or {}).get("executable", {})
+    return "image" in executable and bool(executable.keys() & {"pull_policy", "credentials", "resource_limits", "mount"})

@@ -25,7 +25,7 @@ named_schemas! {
     /// A pool of drones. The empty one is the default.
     Pool = text(POOL_BYTES_MAX);
     /// One label of a host name.
-    Subdomain = matching("^[A-Za-z0-9]([A-Za-z0-9-]*[A-Za-z0-9])?$", SUBDOMAIN_BYTES_MAX);
+    Subdomain = matching("^[A-Za-z0-9]+(-+[A-Za-z0-9]+)*$", SUBDOMAIN_BYTES_MAX);
     /// A path that is answered with a status from 200 to 399 once the backend is ready.
     ReadyPath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
     /// An argument of a program, a path, or the value of an environment variable.

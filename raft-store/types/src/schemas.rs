@@ -28,6 +28,9 @@ macro_rules! named_schemas {
 /// What [`crate::names::check_text`] allows.
 pub const NO_CONTROL_CHARACTERS: &str = r"^[^\x00-\x1f\x7f-\x9f]*$";
 
+/// The checks also refuse numbers above 65535.
+const PORT: &str = "0*[1-9][0-9]{0,4}";
+
 pub fn of_type(kind: Type) -> ObjectBuilder {
     ObjectBuilder::new().schema_type(kind)
 }
@@ -61,7 +64,9 @@ named_schemas! {
     /// The name of a drone, unique in its cluster.
     DroneName = matching("^dr[a-z0-9-]*$", NAME_BYTES_MAX);
     /// `HOST` or `HOST:PORT` of the proxies in front of a group of drones.
-    ClusterName = matching(r"^([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]+)?$", CLUSTER_BYTES_MAX);
+    ClusterName = matching(&format!(r"^([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:{PORT})?$"), CLUSTER_BYTES_MAX);
+    /// `HOST:PORT` at which other controllers reach a member, with an IPv6 address in brackets.
+    PeerAddress = of_type(Type::String).pattern(Some(format!("^.+:{PORT}$")));
     /// Names with values, of the operator's choice.
     Labels = of_type(Type::Object)
         .property_names(Some(text(LABEL_BYTES_MAX).min_length(Some(1)).build()))

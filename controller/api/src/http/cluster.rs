@@ -1,5 +1,6 @@
 //! Bodies of `/ctrl/cluster` and what is below it.
 
+use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::lease::LeaseConfig;
 use serde::{Deserialize, Serialize};
@@ -90,6 +91,7 @@ pub struct LeaderChange {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InitCluster {
     /// Peer addresses of the members, `HOST:PORT`; their ids will be 1..n in this order.
+    #[schema(value_type = Vec<schemas::PeerAddress>, min_items = 1)]
     pub members: Vec<String>,
     /// Lease durations; the defaults if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -121,6 +123,7 @@ pub struct SetMember {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
     /// Where its peers reach it, `HOST:PORT`.
+    #[schema(value_type = schemas::PeerAddress)]
     pub peer_addr: String,
 }
 

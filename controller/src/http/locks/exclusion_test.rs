@@ -1,5 +1,5 @@
 //! Programs hold one key on the real state machine, with the deadlines of [`granted`], in random schedules: requests are
-//! repeated, wait and arrive late, all holders have the same name, clocks are up to 5 % off, leaders change, backups are restored.
+//! repeated, wait and arrive late, holders have equal names, clocks are up to 5 % off, leaders change, backups are restored.
 //!
 //! After each step the worst future is tried on a copy: with the fastest leader, and also after a restore at this moment, no
 //! other program gets the key while one may still work by any answer that it was sent.
