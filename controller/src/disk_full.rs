@@ -26,6 +26,7 @@ const CHECK_EVERY: Duration = Duration::from_millis(250);
 /// Waits until there is space, and returns true; or until `stop` resolves, and returns false.
 pub async fn wait(settings: &Settings, reason: &str, stop: impl Future<Output = ()>) -> bool {
     tracing::error!(%reason, dir = %settings.store.data_dir.display(), "waiting for disk space");
+    holdfast_logging::notify_started("waiting for disk space");
     let (dir, reserve) = (settings.store.data_dir.clone(), settings.store.disk_reserve_bytes);
     let space = async {
         let mut has_leftovers = true;

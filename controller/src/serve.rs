@@ -6,6 +6,7 @@ use crate::http;
 use crate::listener::{self, Limits};
 use crate::waiting;
 use futures::future::OptionFuture;
+use holdfast_logging::notify_started;
 use holdfast_raft_store::disk::is_out_of_space;
 use holdfast_raft_store::{OpenError, Opened, Store};
 use std::future::Future;
@@ -86,6 +87,8 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
             let waiting_listener =
                 listener.try_clone().and_then(TcpListener::from_std).map_err(cannot_listen)?;
             tracing::info!(%listen, url = %settings.advertise_url, "listening");
+            // The operator's next command needs this controller, so `systemctl start` must not wait for a cluster.
+            notify_started("waiting for \"holdfast cluster init\" or \"holdfast cluster add\"");
             let is_member = waiting::wait(&waiting, &settings, waiting_listener, &mut stop).await;
             waiting.close().await;
             if !is_member {
@@ -96,6 +99,7 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
         }
     };
     tracing::info!(id = store.id(), %listen, url = %settings.advertise_url, "serving");
+    notify_started(&format!("member {} at {}", store.id(), settings.advertise_url));
     let served = serve_on(listener, store.clone(), settings, stop).await;
     store.stop().await;
     served

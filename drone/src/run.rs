@@ -210,6 +210,8 @@ async fn run_on(
     let stop = CancellationToken::new();
     let mut session = tokio::spawn(session.run(stop.clone()));
     let signals = tokio::spawn(pass_on_signals(inputs)?);
+    // Without waiting for a controller: systemd would stop a drone that starts too slowly, and that ends its backends.
+    holdfast_logging::notify_started("running");
     let result = tokio::select! {
         result = event_loop.run(waiting) => result,
         // It ends only at the drone's end, or by a panic. The next drone adopts the backends.

@@ -12,9 +12,11 @@
 //! [`allow_thread`] only after its last fork; until then its lines wait in the buffer.
 
 mod format;
+mod systemd;
 mod text;
 
 pub use format::Format;
+pub use systemd::notify_started;
 pub use text::{clean, clean_json};
 
 use std::backtrace::{Backtrace, BacktraceStatus};

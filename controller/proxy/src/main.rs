@@ -53,6 +53,7 @@ async fn run(config: Config, limits: Limits) -> Result<(), String> {
     let listen = |kind| signal(kind).map_err(|error: io::Error| format!("cannot receive signals: {error}"));
     let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
     let server = Server::start(config, limits).await.map_err(|error| error.to_string())?;
+    holdfast_logging::notify_started("listening");
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
