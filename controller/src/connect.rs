@@ -16,7 +16,7 @@ use crate::error::Failure;
 use crate::schedule::DroneList;
 use crate::wakeups::{Subscription, Topic};
 use crate::{ids, token};
-use holdfast_api::http::{ConnectRequest, ConnectResponse, SpawnConfig};
+use holdfast_api::http::{ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
 use holdfast_core::command::{Acquire, Command, Idempotency, Spawn};
@@ -61,7 +61,11 @@ struct PlannedSpawn {
 }
 
 impl Plan {
-    fn new(request: ConnectRequest, default_cluster: Option<&str>) -> Result<Self, Failure> {
+    fn new(
+        request: ConnectRequest,
+        default_cluster: Option<&str>,
+        request_id: Option<&str>,
+    ) -> Result<Self, Failure> {
         request.check()?;
         let wait = Duration::from_millis(request.capped_wait_ms());
         let auth_bytes = serde_json::to_string(&request.auth).map_or(usize::MAX, |text| text.len());
@@ -79,7 +83,8 @@ impl Plan {
                         "spawn_config.cluster is missing, and this controller has no --default-cluster",
                     )
                 })?;
-            let executable_json = executable_json(&config.run_options().with(config.executable.clone()))?;
+            let options = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
+            let executable_json = executable_json(&options.with(config.executable.clone()))?;
             Ok::<_, Failure>(PlannedSpawn { config, cluster, executable_json })
         });
         let key_is_generated = request.key.is_none();
@@ -212,8 +217,9 @@ pub async fn connect(
     request: ConnectRequest,
     generated_namespace: &str,
     idempotency: Option<Idempotency>,
+    request_id: Option<&str>,
 ) -> Result<Connected, Failure> {
-    let mut plan = Plan::new(request, app.settings.default_cluster.as_deref())?;
+    let mut plan = Plan::new(request, app.settings.default_cluster.as_deref(), request_id)?;
     if plan.key_is_generated {
         generated_namespace.clone_into(&mut plan.key.namespace);
     }

@@ -25,6 +25,8 @@ pub const LEADER_HEADER: &str = "x-holdfast-leader";
 pub const MEMBERS_HEADER: &str = "x-holdfast-members";
 /// Request header that makes any request safe to repeat.
 pub const IDEMPOTENCY_HEADER: &str = "idempotency-key";
+/// Header by which a caller names its request in the logs of controllers and drones. The response repeats it.
+pub const REQUEST_ID_HEADER: &str = "x-request-id";
 /// Response header, `true` when the answer is the recorded one of an earlier request with the same `Idempotency-Key`.
 pub const REPLAYED_HEADER: &str = "x-holdfast-replayed";
 
@@ -114,6 +116,7 @@ impl SpawnConfig {
             grace_seconds: self.grace_seconds,
             ready_timeout_seconds: self.ready_timeout_seconds,
             ready: self.ready.clone(),
+            request_id: None,
         }
     }
 

@@ -24,6 +24,7 @@ pub mod limits;
 pub mod lock;
 pub mod message;
 pub mod proxy;
+pub mod request_id;
 mod run_options;
 pub mod watch;
 

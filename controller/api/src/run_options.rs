@@ -26,6 +26,9 @@ pub struct RunOptions {
     /// When it is ready; if absent, when `HEAD /` gets any HTTP answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
+    /// The id that the caller gave the connect, for logs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
 }
 
 /// When a backend is ready.
@@ -66,6 +69,11 @@ impl RunOptions {
         serde_json::from_value(options.clone()).map_err(|e| {
             FieldError::new("spawn_config", format!("has options that this drone does not know: {e}"))
         })
+    }
+
+    /// The request id that came with an executable, without a look at the other options.
+    pub fn request_id_of(executable: &Value) -> Option<&str> {
+        executable.get(KEY)?.get("request_id")?.as_str()
     }
 
     /// The executable with these options, for a drone.

@@ -10,7 +10,7 @@ use clap::{Args, Parser, Subcommand};
 use holdfast_client::api::address::check_host_port;
 use holdfast_client::api::names::check_cluster;
 use holdfast_client::api::watch::KeyPosition;
-use holdfast_client::api::{ControllerUrl, FieldError, LeaseConfig};
+use holdfast_client::api::{ControllerUrl, FieldError, LeaseConfig, request_id};
 use holdfast_logging::{Filter, Format};
 use holdfast_settings::{ControllerAccess, checked, duration_ms, number};
 use serde_json::{Map, Value};
@@ -72,6 +72,10 @@ pub(crate) struct Cli {
         value_parser = duration_ms("timeout", ANY_MS)
     )]
     pub(crate) timeout_ms: u64,
+
+    /// Name the requests of this command in the logs of controllers and drones
+    #[arg(long, global = true, help_heading = GLOBAL, value_name = "ID", value_parser = checked("request-id", request_id::check))]
+    pub(crate) request_id: Option<String>,
 
     /// What to log on standard error, such as info or holdfast_client=debug
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILTER", default_value = "off")]

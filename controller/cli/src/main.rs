@@ -76,6 +76,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
     let options = RequestOptions {
         deadline_ms: cli.timeout_ms,
         all_unreachable_ms: ALL_UNREACHABLE_MS.min(cli.timeout_ms),
+        request_id: cli.request_id,
         ..RequestOptions::default()
     };
     let client = || {

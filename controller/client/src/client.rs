@@ -490,6 +490,7 @@ impl Client {
             last_event_id: None,
             changes_state: false,
             idempotency_key: None,
+            request_id: self.options.request_id.clone(),
             attempt_ms: self.options.attempt_ms,
             stream: false,
         }

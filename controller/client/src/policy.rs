@@ -31,6 +31,8 @@ pub struct RequestOptions {
     pub retry_no_drone: bool,
     /// Sent as `Idempotency-Key`. The service refuses another request with the same key.
     pub idempotency_key: Option<String>,
+    /// Names the requests in the logs of controllers and drones: see [`holdfast_api::request_id`].
+    pub request_id: Option<String>,
 }
 
 impl Default for RequestOptions {
@@ -41,6 +43,7 @@ impl Default for RequestOptions {
             attempt_ms: ATTEMPT_MS_DEFAULT,
             retry_no_drone: false,
             idempotency_key: None,
+            request_id: None,
         }
     }
 }

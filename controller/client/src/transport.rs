@@ -4,7 +4,7 @@ use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
 use crate::targets::Targets;
 use bytes::{Bytes, BytesMut};
-use holdfast_api::http::{ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER};
+use holdfast_api::http::{ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REQUEST_ID_HEADER};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl};
 use holdfast_tls::ClientTls;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -47,6 +47,7 @@ pub(crate) struct Call {
     /// Whether the request changes anything.
     pub(crate) changes_state: bool,
     pub(crate) idempotency_key: Option<String>,
+    pub(crate) request_id: Option<String>,
     /// Time-out of one attempt, in milliseconds: for the whole answer, or for the headers of a stream.
     pub(crate) attempt_ms: u64,
     /// Whether to return the body as a stream.
@@ -296,6 +297,9 @@ impl Transport {
         }
         if let Some(key) = &call.idempotency_key {
             request = request.header(IDEMPOTENCY_HEADER, key);
+        }
+        if let Some(id) = &call.request_id {
+            request = request.header(REQUEST_ID_HEADER, id);
         }
         if let Some(id) = &call.last_event_id {
             request = request.header("last-event-id", id);

@@ -48,12 +48,12 @@ fn a_held_key_is_found_waited_for_or_refused() {
 #[test]
 fn a_missing_key_is_generated_and_a_missing_cluster_is_the_default() {
     let spawn = json!({"spawn_config": {"executable": {"command": ["x"]}}});
-    let plan = Plan::new(request(spawn.clone()), Some("c:1")).unwrap();
+    let plan = Plan::new(request(spawn.clone()), Some("c:1"), None).unwrap();
     assert!(plan.key.name.starts_with("lk-") && plan.key_is_generated);
     assert_eq!(plan.spawn.as_ref().unwrap().cluster, "c:1");
-    let failure = Plan::new(request(spawn), None).unwrap_err();
+    let failure = Plan::new(request(spawn), None, None).unwrap_err();
     assert_eq!(failure.kind, ApiErrorKind::NoClusterProvided);
-    assert!(Plan::new(request(json!({"key": {"name": "k"}})), None).unwrap().spawn.is_none());
+    assert!(Plan::new(request(json!({"key": {"name": "k"}})), None, None).unwrap().spawn.is_none());
 }
 
 fn spawning(executable: Value) -> Value {
@@ -77,7 +77,7 @@ fn the_largest_spawn_reaches_the_drone() {
         let quotes = |count| "\"".repeat(count);
         value["key"] = json!({"name": quotes(KEY_NAME_BYTES_MAX), "namespace": quotes(KEY_NAMESPACE_BYTES_MAX),
                               "tag": quotes(KEY_TAG_BYTES_MAX)});
-        let plan = Plan::new(request(value), Some("c:1")).unwrap();
+        let plan = Plan::new(request(value), Some("c:1"), None).unwrap();
         let spawn = plan.spawn.unwrap();
         let deadlines =
             Deadlines { renew_at: i64::MIN, soft_terminate_at: i64::MIN, hard_terminate_at: i64::MIN };
@@ -101,7 +101,7 @@ fn the_largest_spawn_reaches_the_drone() {
 
 #[test]
 fn a_longer_wait_is_capped() {
-    let wait = |value| Plan::new(request(value), None).unwrap().wait;
+    let wait = |value| Plan::new(request(value), None, None).unwrap().wait;
     assert_eq!(wait(json!({"wait_ms": u64::MAX})), Duration::from_millis(WAIT_MS_MAX));
     assert_eq!(wait(json!({"wait_ms": 7})), Duration::from_millis(7));
     assert_eq!(wait(json!({})), Duration::from_millis(WAIT_MS_DEFAULT));
@@ -122,7 +122,7 @@ fn bad_fields_are_named() {
         (spawning(nested(EXECUTABLE_DEPTH_MAX)), "spawn_config.executable"),
         (json!({"spawn_config": {"executable": {}}}), "spawn_config.executable"),
     ] {
-        let failure = Plan::new(request(value), Some("c:1")).unwrap_err();
+        let failure = Plan::new(request(value), Some("c:1"), None).unwrap_err();
         assert_eq!(failure.kind, ApiErrorKind::InvalidRequest);
         assert!(failure.message.starts_with(named), "{}", failure.message);
     }
@@ -150,7 +150,7 @@ fn only_a_ready_backend_has_an_address_in_the_answer() {
 
 #[test]
 fn each_connect_gets_a_token_and_a_secret_of_its_own_unless_it_is_static() {
-    let plan = Plan::new(request(json!({"key": {"name": "k"}, "user": "ann"})), None).unwrap();
+    let plan = Plan::new(request(json!({"key": {"name": "k"}, "user": "ann"})), None, None).unwrap();
     let found = holder("", BackendState::Loading);
     let issue = |holder: &Holder| issue_token(&plan, &[1; 32], holder, false, (5, 9)).unwrap();
     let ((one, secret), (other, other_secret)) = (issue(&found), issue(&found));

@@ -151,7 +151,8 @@ impl Audited {
             address: from.map(|ConnectInfo(from)| from.ip().to_canonical().to_string()),
             what: format!("{} {}", request.method, request.uri),
             outcome: "unknown: the connection ended before the answer".to_owned(),
-            request_id: ids::request(),
+            request_id: holdfast_api::request_id::of(&request.headers)
+                .map_or_else(ids::request, str::to_owned),
             body: ReadBody::default(),
         }
     }

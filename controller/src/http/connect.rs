@@ -3,6 +3,7 @@
 use super::answers::Replayable;
 use super::args::{Clients, Write};
 use super::caller::Caller;
+use super::request_log::RequestId;
 use crate::app::App;
 use crate::error::Failure;
 use crate::metrics::HolderKind;
@@ -15,6 +16,7 @@ pub async fn connect(
     State(app): State<App>,
     caller: Caller,
     Clients(clients): Clients,
+    RequestId(request_id): RequestId,
     write: Write,
 ) -> Result<Replayable<Json<ConnectResponse>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
@@ -24,7 +26,8 @@ pub async fn connect(
     }
     // A key without a name of its own is made in the caller's namespace.
     let namespace = caller.namespace().unwrap_or_default();
-    let connecting = crate::connect::connect(&app, request, namespace, write.idempotency);
+    let connecting =
+        crate::connect::connect(&app, request, namespace, write.idempotency, request_id.as_deref());
     let began = Instant::now();
     let connected = tokio::select! {
         connected = connecting => {
@@ -37,6 +40,10 @@ pub async fn connect(
     };
     if connected.response.spawned && !connected.replayed {
         app.metrics.acquired(HolderKind::Backend);
+    }
+    if let Some(request_id) = &request_id {
+        let ConnectResponse { backend_id: backend, spawned, .. } = &connected.response;
+        tracing::info!(target: "holdfast::request", request_id, backend, spawned, "connected");
     }
     Ok(Replayable { body: Json(connected.response), replayed: connected.replayed })
 }

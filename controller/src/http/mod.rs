@@ -22,6 +22,7 @@ pub mod members;
 pub mod metrics;
 mod passed_on;
 pub mod ready;
+mod request_log;
 mod snapshot;
 mod sockets;
 mod sse;
@@ -34,7 +35,7 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
-use axum::middleware::{Next, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::get;
 use endpoints::{ANY, Endpoints, NONE, Users};
@@ -45,6 +46,7 @@ use holdfast_api::{AccessGrant, AccessRole};
 /// All paths on one listener.
 pub fn router(app: App) -> Router {
     let (control, endpoints) = control().into_parts();
+    let control = control.route_layer(from_fn(request_log::log_named));
     let paths = complete(public().merge(control), app.clone());
     access::guard(paths, endpoints, &app.settings, Some(&app))
 }

@@ -7,6 +7,7 @@
 use super::drone::Drone;
 use crate::socket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
+use holdfast_api::http::RunOptions;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_core::limits::ACTIONS_PER_READ_MAX;
@@ -112,7 +113,15 @@ fn room(drone: &Drone) -> usize {
 fn send(due: Vec<DueAction>, drone: &mut Drone) -> Result<(), End> {
     for action in due {
         match message(drone.id, action) {
-            Ok(message) => drone.send(&MessageToDrone::Action(message))?,
+            Ok(message) => {
+                if let Action::Spawn { executable, .. } = &message.action
+                    && let Some(request_id) = RunOptions::request_id_of(executable)
+                {
+                    let backend = &message.backend_id;
+                    tracing::info!(target: "holdfast::request", request_id, backend, "sending the spawn");
+                }
+                drone.send(&MessageToDrone::Action(message))?;
+            }
             Err(error) => tracing::error!(%error, "an executable in the state is not JSON"),
         }
     }

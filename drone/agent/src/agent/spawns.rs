@@ -104,7 +104,8 @@ impl Agent {
         let (executable, options) = match parsed {
             Ok(parsed) => parsed,
             Err((reason, problem)) => {
-                warn!(backend = id, "not started: {problem}");
+                let request_id = RunOptions::request_id_of(&executable);
+                warn!(backend = id, request_id, "not started: {problem}");
                 self.refuse(id, key.token, (reason, &problem), false, now);
                 return;
             }
@@ -221,7 +222,8 @@ impl Agent {
     }
 
     fn start(&mut self, id: &str, spawn: Box<Spawn>, address: SocketAddr) {
-        info!(backend = id, key = spawn.key.name, token = spawn.token, %address, "starting");
+        let request_id = spawn.options.request_id.as_deref();
+        info!(backend = id, key = spawn.key.name, token = spawn.token, %address, request_id, "starting");
         let deadlines = spawn.deadlines;
         let desired = Desired {
             deadlines,

@@ -1,0 +1,39 @@
+//! Logs the requests that their callers have named by `x-request-id`.
+//!
+//! Other requests are not logged: there can be more than ten thousand a second.
+
+use super::args::shortened;
+use axum::extract::{FromRequestParts, Request};
+use axum::http::HeaderValue;
+use axum::http::request::Parts;
+use axum::middleware::Next;
+use axum::response::Response;
+use holdfast_api::http::REQUEST_ID_HEADER;
+use holdfast_api::{ApiErrorKind, request_id};
+use std::convert::Infallible;
+
+/// Must stand behind the access check, so that strangers can't fill the log.
+pub async fn log_named(request: Request, next: Next) -> Response {
+    let Some(request_id) = request_id::of(request.headers()).map(str::to_owned) else {
+        return next.run(request).await;
+    };
+    let what = format!("{} {}", request.method(), shortened(request.uri().path()));
+    let mut response = next.run(request).await;
+    let code = response.extensions().get::<ApiErrorKind>().map(tracing::field::debug);
+    tracing::info!(target: "holdfast::request", request_id, what, status = response.status().as_u16(), code, "answered");
+    if let Ok(id) = HeaderValue::try_from(request_id) {
+        response.headers_mut().insert(REQUEST_ID_HEADER, id);
+    }
+    response
+}
+
+/// The id that the caller gave its request, if any.
+pub struct RequestId(pub Option<String>);
+
+impl<S: Sync> FromRequestParts<S> for RequestId {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        Ok(Self(request_id::of(&parts.headers).map(str::to_owned)))
+    }
+}
