@@ -29,7 +29,7 @@ export class Client {
     this.#deadlineMs = deadlineMs;
   }
 
-  async connect(key, spawnConfig, { namespace = "", tag = "", user, auth = {}, waitMs = 30_000, signal } = {}) {
+  async connect(key, spawnConfig, { namespace = "", tag = "", user, auth = {}, waitMs = 30_000, requestId, signal } = {}) {
     const turnMs = Math.min(waitMs, WAIT_MS_MAX);
     const hasKey = key !== undefined;
     const body = {
@@ -41,6 +41,7 @@ export class Client {
     };
     // Without a key, a repetition would start another backend.
     const headers = hasKey ? {} : { "idempotency-key": randomUUID() };
+    if (requestId !== undefined) headers["x-request-id"] = requestId;
     const call = { method: "POST", path: ["ctrl", "connect"], body, headers, attemptMs: turnMs + ANSWER_MS };
     return parse(await this.#run(call, signal, turnMs), { backend_id: "string", key: "object" }, "a controller");
   }

@@ -20,6 +20,8 @@ export interface Cancellable {
 }
 
 export interface ConnectOptions extends Cancellable {
+  /** Names this connect in the logs of controllers and drones. */
+  requestId?: string;
   namespace?: string;
   tag?: string;
   /** Named in the connection token. */

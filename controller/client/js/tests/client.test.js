@@ -24,10 +24,11 @@ function event(position, fields = {}) {
 test("another controller answers, and a repetition has the same key", async (t) => {
   const first = await fakeController(t, () => refused(504, "OutcomeUnknown"));
   const second = await fakeController(t, () => [200, { ...CONNECTION, key: { name: "lk-1" } }]);
-  const connection = await new Client([first.url, second.url], { token: "secret" }).connect();
+  const connection = await new Client([first.url, second.url], { token: "secret" }).connect(undefined, undefined, { requestId: "r-1" });
   assert.equal(connection.key.name, "lk-1");
   const [one, two] = [first, second].map((fake) => fake.requests[0].headers);
   assert.equal(one["idempotency-key"], two["idempotency-key"]);
+  assert.equal(two["x-request-id"], "r-1");
   assert.equal(two.authorization, "Bearer secret");
 });
 

@@ -33,10 +33,11 @@ class RequestsTest(unittest.TestCase):
             FakeController(lambda _: refused(504, "OutcomeUnknown")) as first,
             FakeController(lambda _: (200, {**answer, "key": {"name": "lk-1"}, "unheard": 1})) as second,
         ):
-            connection = holdfast.Client([first.url, second.url], token="secret").connect()
+            connection = holdfast.Client([first.url, second.url], token="secret").connect(request_id="r-1")
             self.assertEqual((connection.key.name, connection.fencing_token), ("lk-1", 3))
             sent = [fake.requests[0].headers for fake in (first, second)]
             self.assertEqual(sent[0]["idempotency-key"], sent[1]["idempotency-key"])
+            self.assertEqual(sent[1]["x-request-id"], "r-1")
             self.assertEqual(sent[1]["authorization"], "Bearer secret")
 
     def test_errors_tell_what_happened(self) -> None:

@@ -114,10 +114,13 @@ class Client:
         user: str | None = None,
         auth: Mapping[str, Any] | None = None,
         wait_s: float = 30.0,
+        request_id: str | None = None,
     ) -> Connection:
         """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says."""
         return await self._call(
-            lambda client: client.connect(key, spawn_config, namespace=namespace, tag=tag, user=user, auth=auth, wait_s=wait_s)
+            lambda client: client.connect(
+                key, spawn_config, namespace=namespace, tag=tag, user=user, auth=auth, wait_s=wait_s, request_id=request_id
+            )
         )
 
     async def connect_ready(self, key: str | None = None, spawn_config: SpawnConfig | None = None, **options: Any) -> Connection:

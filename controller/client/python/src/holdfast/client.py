@@ -65,13 +65,14 @@ class Client:
         user: str | None = None,
         auth: Mapping[str, Any] | None = None,
         wait_s: float = 30.0,
+        request_id: str | None = None,
     ) -> Connection:
         """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says.
 
         Without a key a new one with a random name is made. `wait_s` is how long to wait for a key whose backend is ending.
         """
         body: dict[str, Any] = {"auth": auth or {}, "wait_ms": round(wait_s * 1000)}
-        headers = {}
+        headers = {} if request_id is None else {"x-request-id": request_id}
         if key is None:
             # A repetition would start another backend.
             headers["idempotency-key"] = uuid.uuid4().hex
