@@ -16,7 +16,7 @@ const REQUEST_MS: u64 = 12_000;
 
 /// Never returns: the caller drops it when this controller is a member. Without `--join` it does nothing.
 pub async fn ask_until_admitted(settings: &Settings) {
-    let Some(tls) = &settings.controllers_tls else {
+    let Some(tls) = settings.controllers_tls.as_ref().filter(|_| !settings.join.is_empty()) else {
         return std::future::pending().await;
     };
     let client = match Client::with_tls(&settings.join, tls) {
