@@ -138,7 +138,6 @@ async fn ask_members(client: &Client, info: &mut ClusterInfo) -> Vec<bool> {
         async move { client.cluster_info_at(&url?).await.ok() }
     }))
     .await;
-    let leader_applied = leader_of(info).and_then(|leader| leader.applied);
     let mut answers = Vec::with_capacity(views.len());
     for (member, view) in info.members.iter_mut().zip(views) {
         answers.push(view.is_some());
@@ -146,6 +145,10 @@ async fn ask_members(client: &Client, info: &mut ClusterInfo) -> Vec<bool> {
         if member.applied.is_none() {
             member.applied = own.and_then(|own| own.applied);
         }
+    }
+    // Only now: a follower does not know how far the leader is.
+    let leader_applied = leader_of(info).and_then(|leader| leader.applied);
+    for member in &mut info.members {
         if member.lag.is_none() {
             member.lag = leader_applied.zip(member.applied).map(|(leader, own)| leader.saturating_sub(own));
         }
