@@ -368,6 +368,8 @@ pub(crate) enum ClusterCommand {
         #[arg(long)]
         watch: bool,
     },
+    /// Wait up to --timeout until each controller of --controller can serve: for scripts and health checks
+    Ready,
     /// List the controllers
     Members,
     /// Form a new cluster of controllers that wait for it

@@ -4,6 +4,7 @@ use crate::args::ClusterCommand;
 use crate::cluster_status::{self, leader_of};
 use crate::error::CliError;
 use crate::output::{Column, Out, table};
+use crate::progress;
 use holdfast_client::api::http::{
     Checksum, ClusterInfo, DrainResult, InitCluster, MemberChangeResult, SetMember,
 };
@@ -25,6 +26,7 @@ pub(crate) async fn run(
 ) -> Result<(), CliError> {
     match command {
         ClusterCommand::Status { watch } => cluster_status::run(client, urls, watch, out).await,
+        ClusterCommand::Ready => ready(client, urls, out).await,
         ClusterCommand::Members => cluster_status::members(client, urls, out).await,
         ClusterCommand::Init { members, lease } => {
             init(client, urls, &InitCluster { members, lease }, out).await
@@ -92,7 +94,9 @@ async fn init(
                     .map(|member| format!("{} at {}", member.id, member.peer_addr))
                     .collect();
                 let (id, members) = (&formed.cluster_id, members.join(", "));
-                let text = if becomes_ready(client, url.as_str()).await {
+                // Until the first leader is elected, only the disk of this controller holds the members.
+                let ready = becomes_ready(client, url, Instant::now() + FIRST_LEADER_MAX).await;
+                let text = if matches!(ready, Ok(true)) {
                     format!("cluster {id} is formed: {members}")
                 } else {
                     format!(
@@ -110,16 +114,25 @@ async fn init(
         .map_or_else(|| CliError::Usage("--controller must name a controller".to_owned()), Into::into))
 }
 
-/// Waits for the first leader. Until then only the disk of the controller at `url` holds the members.
-async fn becomes_ready(client: &Client, url: &str) -> bool {
-    let until = Instant::now() + FIRST_LEADER_MAX;
-    while Instant::now() < until {
-        if matches!(client.ready_at(url).await, Ok(true)) {
-            return true;
+/// Asks at least once, and returns the last answer.
+async fn becomes_ready(client: &Client, url: &ControllerUrl, until: Instant) -> Result<bool, ClientError> {
+    loop {
+        let ready = client.ready_at(url.as_str()).await;
+        if matches!(ready, Ok(true)) || Instant::now() >= until {
+            return ready;
         }
         tokio::time::sleep(WAIT_POLL).await;
     }
-    false
+}
+
+async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(), CliError> {
+    let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
+    for url in urls {
+        if !becomes_ready(client, url, until).await? {
+            return Err(CliError::Failed(format!("{url} is not ready; `holdfast cluster status` shows why")));
+        }
+    }
+    out.result(&serde_json::json!({ "ready": true }), "ready")
 }
 
 /// Repeats a request while another change of the membership is in progress.
@@ -142,15 +155,9 @@ async fn add(client: &Client, peer_addr: String, wait_ms: Option<u64>, out: &Out
     let change = SetMember { id: None, peer_addr };
     let mut done = when_free(client, || client.set_member(&change)).await?;
     let id = done.id;
-    let until = wait_ms.map(|ms| Instant::now() + Duration::from_millis(ms));
-    while done.role == "learner" && until.is_some_and(|until| Instant::now() < until) {
-        tokio::time::sleep(WAIT_POLL).await;
-        let info = client.cluster_info().await?;
-        if let Some(member) = info.members.iter().find(|member| member.id == id)
-            && matches!(member.role.as_str(), "follower" | "leader")
-        {
-            done.role = "voter".to_owned();
-        }
+    if let Some(wait_ms) = wait_ms.filter(|_| done.role == "learner") {
+        wait_for_vote(client, id, Instant::now() + Duration::from_millis(wait_ms)).await?;
+        done.role = "voter".to_owned();
     }
     let text = match (done.role.as_str(), done.updated) {
         ("voter", _) => format!("member {id} votes"),
@@ -158,6 +165,27 @@ async fn add(client: &Client, peer_addr: String, wait_ms: Option<u64>, out: &Out
         (_, false) => format!("member {id} was added before; it votes when it has caught up"),
     };
     out.result(&done, &text)
+}
+
+/// Fails at `until`: a script that continued might remove another member next.
+async fn wait_for_vote(client: &Client, id: u64, until: Instant) -> Result<(), CliError> {
+    let bar = progress::entries(&format!("member {id} catches up"));
+    loop {
+        let info = client.cluster_info().await?;
+        let member = info.members.iter().find(|member| member.id == id);
+        if member.is_some_and(|member| matches!(member.role.as_str(), "follower" | "leader")) {
+            return Ok(());
+        }
+        if Instant::now() >= until {
+            return Err(CliError::Failed(format!(
+                "member {id} is added, but does not vote yet; `holdfast cluster status` shows why. Repeat this \
+                 command to wait longer"
+            )));
+        }
+        bar.set_length(info.members.iter().filter_map(|member| member.last_log).max().unwrap_or(1));
+        bar.set_position(member.and_then(|member| member.last_log).unwrap_or(0));
+        tokio::time::sleep(WAIT_POLL).await;
+    }
 }
 
 async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Result<(), CliError> {

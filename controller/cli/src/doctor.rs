@@ -115,6 +115,9 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
 fn controller(url: &str, answer: &Result<ClusterInfo, ClientError>, took: Duration) -> Finding {
     match answer {
         Ok(_) => finding("controller", Grade::Ok, format!("{url} answers in {}", millis(took.as_micros()))),
+        Err(ClientError::Refused(error, _)) => {
+            finding("controller", Grade::Warn, format!("{url} is reached, but refuses: {error}"))
+        }
         Err(error) => finding(
             "controller",
             Grade::Warn,

@@ -93,6 +93,15 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::KeyUnheldNoSpawnConfig => "To start a backend, add an --image or -- COMMAND.",
         ApiErrorKind::NoClusterProvided => "Give the cluster with --cluster HOST:PORT.",
         ApiErrorKind::KeyNotExpired => "`holdfast keys prevent-renewal` lets it expire.",
+        ApiErrorKind::Unauthorized => "Give an access token by --token-file or HOLDFAST_TOKEN.",
+        ApiErrorKind::BackendIdUsed => "Choose another --id, or leave it out.",
+        ApiErrorKind::BackendFailing => {
+            "`holdfast backends list` and `holdfast backends logs` show what went wrong."
+        }
+        ApiErrorKind::ChangeInProgress | ApiErrorKind::ChangeUnsafe => {
+            "`holdfast cluster status` shows the members."
+        }
+        ApiErrorKind::Overloaded => "Nothing was done. Try again in a moment.",
         _ => return None,
     })
 }

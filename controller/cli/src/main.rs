@@ -25,6 +25,8 @@ mod cluster_status;
 mod connect;
 mod dev;
 mod doctor;
+#[cfg(test)]
+mod documented;
 mod drones;
 mod error;
 mod format;
@@ -33,6 +35,8 @@ mod listing;
 mod lock;
 mod logs;
 mod output;
+mod progress;
+mod retention;
 mod run;
 mod snapshot;
 mod tokens;

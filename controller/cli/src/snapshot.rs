@@ -7,19 +7,25 @@ use crate::dev::beside_this;
 use crate::error::CliError;
 use crate::format::{duration, time};
 use crate::output::{Out, fields};
+use crate::{progress, retention};
 use clap::{Args, Subcommand};
 use holdfast_backup::{Summary, inspect};
 use holdfast_client::Client;
 use holdfast_client::api::address::check_host_port;
-use holdfast_settings::checked;
+use holdfast_settings::{checked, number};
 use serde_json::json;
 use std::fs::File;
 use std::io::{BufReader, Write};
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use tempfile::NamedTempFile;
+use tokio::signal::unix::{SignalKind, signal};
 
 /// Size of one read from a backup, in bytes.
 const READ_BYTES: usize = 1 << 20;
+/// Values of `--keep`.
+const KEEP: RangeInclusive<usize> = 1..=100_000;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -27,6 +33,9 @@ pub(crate) enum SnapshotCommand {
     Save {
         /// File to write; an older one is replaced when the new one is complete and checked
         file: PathBuf,
+        /// FILE is a directory: name the backup by its time, then delete the oldest such files until this many are left
+        #[arg(long, value_name = "BACKUPS", value_parser = number("keep", KEEP))]
+        keep: Option<usize>,
     },
     /// Check a backup from end to end, and show what it holds
     Inspect {
@@ -75,12 +84,7 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     match command {
-        SnapshotCommand::Save { file } => {
-            let summary = save(&client()?, &file).await?;
-            let (bytes, keys, index) = (summary.bytes, summary.keys_held, summary.index);
-            let text = format!("{}: {bytes} bytes, {keys} keys, index {index}", file.display());
-            out.result(&json!({ "file": file, "backup": summary }), &text)
-        }
+        SnapshotCommand::Save { file, keep } => save(&client()?, &file, keep, out).await,
         SnapshotCommand::Inspect { file } => {
             let summary = check(&file)?;
             out.result(&summary, &shown(&summary))
@@ -89,33 +93,65 @@ pub(crate) async fn run(
     }
 }
 
-/// Writes a temporary file beside `file`, checks it, and then renames it.
-async fn save(client: &Client, file: &Path) -> Result<Summary, CliError> {
-    let failed = |error| CliError::io(format!("writing {}", file.display()), error);
-    let dir = match file.parent() {
-        Some(dir) if dir != Path::new("") => dir.to_owned(),
-        _ => PathBuf::from("."),
+/// Writes a temporary file, checks it, and then renames it. Old backups are deleted only when the new one is durable.
+async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) -> Result<(), CliError> {
+    let dir = match target.parent() {
+        _ if keep.is_some() => target,
+        Some(dir) if dir != Path::new("") => dir,
+        _ => Path::new("."),
     };
+    let listen = |kind| signal(kind).map_err(|error| CliError::io("listening for signals", error));
+    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
+    let interrupted = || Err(CliError::Failed("interrupted: no backup was saved".to_owned()));
+    let failed = |error| CliError::io(format!("writing {}", target.display()), error);
     // Removed when it is dropped without being renamed.
     let mut partial =
-        tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(&dir).map_err(failed)?;
+        tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
+    let summary = tokio::select! {
+        summary = download(client, &mut partial, failed) => summary?,
+        _ = terminate.recv() => return interrupted(),
+        _ = interrupt.recv() => return interrupted(),
+    };
+    let name = retention::name(summary.made_at);
+    let file = if keep.is_some() { dir.join(&name) } else { target.to_owned() };
+    partial.persist(&file).map_err(|error| failed(error.error))?;
+    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
+    if let Some(keep) = keep {
+        let deleted = retention::prune(dir, &name, keep).map_err(|error| {
+            CliError::io(format!("{} is saved; deleting older ones", file.display()), error)
+        })?;
+        for name in deleted {
+            out.note(&format!("deleted {name}"));
+        }
+    }
+    let (bytes, keys, index) = (summary.bytes, summary.keys_held, summary.index);
+    let text = format!("{}: {bytes} bytes, {keys} keys, index {index}", file.display());
+    out.result(&json!({ "file": file, "backup": summary }), &text)
+}
+
+async fn download(
+    client: &Client,
+    partial: &mut NamedTempFile,
+    failed: impl Fn(std::io::Error) -> CliError,
+) -> Result<Summary, CliError> {
+    let bar = progress::bytes("saving", None);
     let mut stream = client.snapshot().await?;
     while let Some(bytes) = stream.next().await? {
-        partial.write_all(&bytes).map_err(failed)?;
+        partial.write_all(&bytes).map_err(&failed)?;
+        bar.inc(bytes.len() as u64);
     }
     partial.as_file().sync_all().map_err(failed)?;
-    let summary = check(partial.path()).map_err(|error| {
+    drop(bar);
+    check(partial.path()).map_err(|error| {
         CliError::Failed(format!("the backup from {} is damaged, try again: {error}", stream.url()))
-    })?;
-    partial.persist(file).map_err(|error| failed(error.error))?;
-    File::open(&dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
-    Ok(summary)
+    })
 }
 
 fn check(file: &Path) -> Result<Summary, CliError> {
     let source =
         File::open(file).map_err(|error| CliError::io(format!("reading {}", file.display()), error))?;
-    inspect(BufReader::with_capacity(READ_BYTES, source))
+    let bar = progress::bytes("checking", source.metadata().ok().map(|about| about.len()));
+    inspect(BufReader::with_capacity(READ_BYTES, bar.wrap_read(source)))
         .map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))
 }
 
@@ -162,10 +198,12 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
         command.arg("--json");
     }
     command.stdin(Stdio::null()).stderr(Stdio::piped()).stdout(Stdio::piped());
+    let bar = progress::spinner("restoring");
     let output = command
         .output()
         .await
         .map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
+    drop(bar);
     if output.status.success() {
         return out.bytes(&output.stdout);
     }

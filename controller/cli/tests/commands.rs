@@ -13,7 +13,7 @@ use tokio::time::timeout;
 /// No step of a test takes longer, unless it hangs.
 const STEP_MAX: Duration = Duration::from_secs(20);
 
-fn command(url: &str, args: &[&str]) -> Command {
+pub fn command(url: &str, args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast"));
     for (name, _) in std::env::vars().filter(|(name, _)| name.starts_with("HOLDFAST_")) {
         command.env_remove(name);

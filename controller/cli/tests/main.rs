@@ -14,4 +14,5 @@ mod dev;
 mod lost;
 mod printed;
 mod tokens;
+mod waiting;
 mod watch;

@@ -61,6 +61,7 @@ impl Summary<'_> {
         }
         let end = if self.temporary { " (removed at the end)" } else { "" };
         lines.push(String::new());
+        lines.extend(plan.controllers.first().map(|first| format!("  the console is at {}/", first.url)));
         lines.push(format!("  data and logs in {}{end}", self.dir.display()));
         lines.push(String::new());
         lines.push("Try, in another terminal:".to_owned());

@@ -1,0 +1,35 @@
+//! Progress bars. They are drawn on stderr only if it is a terminal, and vanish when they are dropped.
+
+use indicatif::{ProgressBar, ProgressFinish, ProgressStyle};
+use std::time::Duration;
+
+/// How often a bar is drawn while nothing changes.
+const TICK: Duration = Duration::from_millis(100);
+
+/// For bytes, of which the total may be unknown.
+pub(crate) fn bytes(doing: &str, total: Option<u64>) -> ProgressBar {
+    match total {
+        Some(total) => start(doing, total, "{msg} {bar:30} {bytes} of {total_bytes}, {eta} left"),
+        None => start(doing, 0, "{msg} {spinner} {bytes}, {bytes_per_sec}"),
+    }
+}
+
+/// For log entries. The caller sets their total, which grows.
+pub(crate) fn entries(doing: &str) -> ProgressBar {
+    start(doing, 1, "{msg} {bar:30} entry {human_pos} of {human_len}, {elapsed}")
+}
+
+/// For work that does not report how far it is.
+pub(crate) fn spinner(doing: &str) -> ProgressBar {
+    start(doing, 0, "{msg} {spinner} {elapsed}")
+}
+
+fn start(doing: &str, total: u64, template: &str) -> ProgressBar {
+    let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
+    let bar = ProgressBar::new(total).with_style(style).with_finish(ProgressFinish::AndClear);
+    bar.set_message(doing.to_owned());
+    if !bar.is_hidden() {
+        bar.enable_steady_tick(TICK);
+    }
+    bar
+}

@@ -1,0 +1,59 @@
+//! Commands that wait, and how they end when the wait is in vain.
+
+use crate::commands::{command, run, stderr};
+use axum::body::Body;
+use axum::response::Response;
+use holdfast_client::api::ApiErrorKind;
+use holdfast_fake_controller::{Fake, json, refusal};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
+#[tokio::test]
+async fn add_with_wait_fails_if_the_member_does_not_vote_in_time() {
+    let controller = Fake::start(|number, _| match number {
+        0 => json(r#"{"id":4,"role":"learner","updated":true}"#),
+        _ => json(
+            r#"{"cluster_id":"c","leader":1,"term":2,"cluster_time":1,"checksum":{"index":1,"value":"2"},
+                "format_level":1,"members":[{"id":4,"peer_addr":"d:1","role":"learner"}]}"#,
+        ),
+    })
+    .await;
+    let added = run(&controller.url, &["cluster", "add", "d:1", "--wait", "--wait-timeout", "1ms"]).await;
+    assert_eq!(added.status.code(), Some(1));
+    assert!(stderr(&added).contains("does not vote yet"), "{added:?}");
+}
+
+#[tokio::test]
+async fn ready_waits_for_each_controller() {
+    let late =
+        Fake::start(|number, _| if number < 2 { refusal(ApiErrorKind::NoLeader) } else { json("{}") }).await;
+    let once = ["cluster", "ready", "--timeout", "0s"];
+    assert_eq!(run(&late.url, &once).await.status.code(), Some(1));
+    assert_eq!(run(&late.url, &["cluster", "ready"]).await.status.code(), Some(0));
+    let dead = Fake::breaking("").await;
+    let with_a_dead_one = format!("{},{}", late.url, dead.url);
+    assert_eq!(run(&with_a_dead_one, &once).await.status.code(), Some(3));
+}
+
+#[tokio::test]
+async fn a_save_that_is_interrupted_leaves_no_file_and_deletes_none() {
+    let (asked, mut was_asked) = tokio::sync::mpsc::unbounded_channel();
+    let controller = Fake::start(move |_, _| {
+        asked.send(()).unwrap();
+        Response::new(Body::from_stream(futures::stream::pending::<std::io::Result<String>>()))
+    })
+    .await;
+    let dir = tempfile::tempdir().unwrap();
+    let older = dir.path().join("holdfast-20260101T000000Z.backup");
+    std::fs::write(&older, "").unwrap();
+    let mut save =
+        command(&controller.url, &["snapshot", "save", "--keep", "1"]).arg(dir.path()).spawn().unwrap();
+    tokio::select! {
+        _ = was_asked.recv() => {}
+        ended = save.wait() => panic!("it asked for no backup: {ended:?}"),
+    }
+    kill(Pid::from_raw(save.id().unwrap().cast_signed()), Signal::SIGTERM).unwrap();
+    assert_eq!(save.wait().await.unwrap().code(), Some(1));
+    let left: Vec<_> = std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()).collect();
+    assert_eq!(left, [older]);
+}
