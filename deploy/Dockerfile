@@ -2,7 +2,11 @@
 # pulled: deploy/image.sh lays out ./rootfs from this machine and builds this.
 FROM scratch
 COPY rootfs/ /
-ENV PATH=/usr/local/bin:/bin
-# Holdfast writes nowhere else.
+# Holdfast writes nowhere else, so the root can be read-only. A new volume gets this owner.
+COPY --chown=65532:65532 var-lib/ /var/lib/
 WORKDIR /var/lib/holdfast
-CMD ["/usr/local/bin/holdfast", "--help"]
+ENV PATH=/usr/local/bin:/bin
+# A number, so that Kubernetes can tell that it is not root. Only a drone needs root.
+USER 65532:65532
+HEALTHCHECK --interval=10s --timeout=5s --start-period=60s CMD ["holdfast-health"]
+CMD ["holdfast", "--help"]

@@ -87,6 +87,8 @@ init_done() {
     check "the init service ended well" "$(docker inspect -f '{{.State.ExitCode}}' "$(container init)")" 0
 }
 
+is_healthy() { [ "$(docker inspect -f '{{.State.Health.Status}}' "$(container "$1")")" = healthy ]; }
+
 cluster_id() { holdfast cluster status --json | json_field cluster_id; }
 
 # other_leader ID: there is a leader, and it is not ID.
@@ -205,6 +207,13 @@ docker start "$(container "controller-$killed")" >/dev/null
 wait_until "$READY_TIMEOUT_S" serves "$killed" || fail "controller $killed, started again, does not serve after $READY_TIMEOUT_S s"
 ok "controller $killed, started again, serves"
 
+for service in controller-$((killed % CONTROLLERS + 1)) dr-a proxy; do
+    wait_until "$READY_TIMEOUT_S" is_healthy "$service" || fail "the health check of $service fails"
+done
+ok "the health checks of a controller, a drone and the proxy succeed"
+check "a controller is not root and has a read-only root" \
+    "$(docker inspect -f '{{.Config.User}} {{.HostConfig.ReadonlyRootfs}}' "$(container controller-1)")" "65532:65532 true"
+
 say "4. Cut the leader's container off from the network"
 cut=$(leader)
 cut_container=$(container "controller-$cut")
@@ -217,7 +226,10 @@ if isolated=$(docker exec "$cut_container" /bin/busybox timeout "$ISOLATED_TIMEO
     --controller http://127.0.0.1:7101 connect --key isolated --json -- /bin/sh -c "$BACKEND" 2>&1); then
     fail "controller $cut, cut off, acknowledged an acquisition: $isolated"
 fi
-ok "controller $cut, cut off, acknowledges nothing"
+if docker exec -e HOLDFAST_ADVERTISE_URL= "$cut_container" holdfast-health >/dev/null 2>&1; then
+    fail "controller $cut, cut off, passes its health check"
+fi
+ok "controller $cut, cut off, acknowledges nothing and fails its health check"
 past_expiry "$since"
 same_holders "a whole lease later"
 docker network connect --ip "$HOLDFAST_NET_PREFIX.1$cut" "${project}_holdfast" "$cut_container"

@@ -1,8 +1,4 @@
-# TLS for the cluster of compose.yaml:
-#
-#   holdfast certs --dir deploy/certs 10.77.0.11 10.77.0.12 10.77.0.13
-#   HOLDFAST_SCHEME=https docker-compose -f deploy/compose.yaml -f deploy/compose-tls.yaml up -d
-#   holdfast --ca deploy/certs/ca.pem --controller https://10.77.0.11:7101 cluster status
+# TLS for the cluster of compose.yaml. docs/containers.md says how to use it.
 
 x-client: &client
   environment:

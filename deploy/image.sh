@@ -9,7 +9,7 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.."
 readonly IMAGE=${1:-holdfast:dev}
 readonly BINARIES=(holdfast holdfast-controller holdfast-drone holdfast-proxy)
 # What backend commands may call by name in the container; `busybox NAME` reaches the rest.
-readonly APPLETS=(sh cat cp date echo env expr false head httpd id kill ls mkdir mv nc ps rm seq sleep tail test true wget)
+readonly APPLETS=(sh cat cp date echo env expr false head httpd id kill ls mkdir mv nc ps rm seq sleep tail test tr true wget)
 
 die() {
     echo "image: $*" >&2
@@ -36,10 +36,12 @@ if ! busybox=$(command -v busybox) || ldd "$busybox" >/dev/null 2>&1; then
     busybox=$(command -v busybox) || die "busybox is missing although busybox-static is installed"
 fi
 
+# The files must be readable for the user of the container.
+umask 022
 context=$(mktemp -d "${TMPDIR:-/tmp}/holdfast-image.XXXXXXXX")
 trap 'rm -rf "$context"' EXIT
 root=$context/rootfs
-mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp,usr/local/bin,var/lib/holdfast}
+mkdir -p "$root"/{bin,dev,etc,proc,sys,tmp,usr/local/bin,var/lib} "$context/var-lib/holdfast"
 chmod 1777 "$root/tmp"
 
 install -m 0755 "$busybox" "$root/bin/busybox"
@@ -59,8 +61,9 @@ for binary in "${BINARIES[@]}"; do
     done < <(grep -oE '/[^ ]+' <<<"$libraries")
 done
 
-printf 'root:x:0:0:root:/var/lib/holdfast:/bin/sh\n' >"$root/etc/passwd"
-printf 'root:x:0:\n' >"$root/etc/group"
+install -m 0755 deploy/container/holdfast-* "$root/usr/local/bin/"
+printf '%s:/var/lib/holdfast:/bin/sh\n' root:x:0:0: holdfast:x:65532:65532: >"$root/etc/passwd"
+printf 'root:x:0:\nholdfast:x:65532:\n' >"$root/etc/group"
 
 cp deploy/Dockerfile "$context/Dockerfile"
 docker build --quiet -t "$IMAGE" "$context" >/dev/null

@@ -5,6 +5,8 @@
 #   deploy/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   deploy/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
 #   deploy/prerequisites.sh bench    also etcd, PostgreSQL and nginx, to compare Holdfast with
+#   deploy/prerequisites.sh deb      also what a Debian package is built with
+#   deploy/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
 #
 # Services that it installs are neither started nor enabled, although Debian's packages would do both.
 set -euo pipefail
@@ -30,9 +32,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | bench) ;;
+    build | test | deb | deploy | bench) ;;
     *)
-        echo "usage: deploy/prerequisites.sh [build|test|bench]" >&2
+        echo "usage: deploy/prerequisites.sh [build|test|deb|deploy|bench]" >&2
         exit 2
         ;;
 esac
@@ -44,6 +46,7 @@ command -v make >/dev/null || missing+=(make)
 command -v clang >/dev/null || missing+=(clang)
 has_libclang || missing+=(libclang-dev)
 if [ "$mode" = test ]; then
+    command -v script >/dev/null || missing+=(bsdutils)
     command -v faketime >/dev/null || missing+=(faketime)
     has_admin_program ip || missing+=(iproute2)
     has_admin_program iptables || missing+=(iptables)
@@ -60,6 +63,16 @@ if [ "$mode" = bench ]; then
     has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }
     command -v wrk >/dev/null || missing+=(wrk)
     command -v python3 >/dev/null || missing+=(python3)
+fi
+if [ "$mode" = deb ]; then
+    command -v dpkg-shlibdeps >/dev/null || missing+=(dpkg-dev)
+fi
+if [ "$mode" = deploy ]; then
+    has_admin_program debootstrap || missing+=(debootstrap)
+    command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
+    command -v curl >/dev/null || missing+=(curl)
+    command -v jq >/dev/null || missing+=(jq)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 
 if ! command -v cargo >/dev/null; then

@@ -5,6 +5,7 @@
 #   target/release-files/holdfast-VERSION-PLATFORM.tar.gz     the same
 #   target/release-files/holdfast-VERSION-PLATFORM-debug.tar.gz   debug information for gdb and perf
 #   target/release-files/holdfast-VERSION-image.tar.gz        the container image, if there is a container engine
+#   target/release-files/holdfast_VERSION_ARCHITECTURE.deb    the Debian package
 #   target/release-files/SHA256SUMS                           of the archives
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
@@ -44,12 +45,15 @@ for archived in "$name" "$name-debug"; do
 done
 rm -rf "$debug"
 
+deploy/deb.sh
+cp target/holdfast.deb "$files/holdfast_${version}_$(dpkg --print-architecture).deb"
+
 if docker version >/dev/null 2>&1; then
     deploy/image.sh "holdfast:$version"
     docker save "holdfast:$version" | gzip -n >"$files/holdfast-$version-image.tar.gz"
 else
     echo "release: no container engine answers here, so there is no image" >&2
 fi
-(cd "$files" && sha256sum -- *.tar.gz >SHA256SUMS)
+(cd "$files" && sha256sum -- *.tar.gz *.deb >SHA256SUMS)
 echo "release: $files"
 ls -l "$files"

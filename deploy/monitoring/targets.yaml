@@ -2,6 +2,6 @@
 - labels: {job: holdfast-controller}
   targets: ["10.0.0.1:7101", "10.0.0.2:7101", "10.0.0.3:7101"]
 - labels: {job: holdfast-drone}
-  targets: ["10.0.0.5:7180", "10.0.0.6:7180"]
+  targets: ["10.0.0.5:7180"]
 - labels: {job: holdfast-proxy}
-  targets: ["10.0.0.4:7190"]
+  targets: ["10.0.0.5:7190"]

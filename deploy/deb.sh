@@ -1,0 +1,23 @@
+#!/usr/bin/env bash
+# Builds target/holdfast.deb from the programs in target/release. controller/cli/Cargo.toml lists its files. Arguments go to
+# cargo-deb.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.."
+
+deploy/prerequisites.sh deb
+PATH=$PATH:$PWD/target/tools/bin
+# Unoptimised: it runs for seconds, and would take minutes to optimise.
+command -v cargo-deb >/dev/null || cargo install --debug --locked --root target/tools cargo-deb@3.8.0
+readonly FILES=target/package-files
+rm -rf "$FILES"
+mkdir -p "$FILES"/{bin,man}
+for program in holdfast{,-controller,-drone,-proxy}; do
+    # The symbols stay, for backtraces.
+    strip --strip-debug -o "$FILES/bin/$program" "target/release/$program"
+done
+for shell in bash fish zsh; do
+    target/release/holdfast completions "$shell" >"$FILES/$shell"
+done
+target/release/holdfast man-pages "$FILES/man"
+gzip -9n "$FILES"/man/*
+cargo deb --package holdfast-cli --no-build --no-strip --output target/holdfast.deb "$@"
