@@ -1,153 +1,156 @@
 //! The console of the controllers, in a real browser.
 
-use futures::{SinkExt, StreamExt};
-use holdfast_tests::harness::{Cluster, LONG, command, target_tmp, wait_until};
-use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
-use serde_json::{Value, json};
-use std::os::unix::process::CommandExt;
-use std::path::Path;
-use std::process::{Child, Stdio};
-use tempfile::TempDir;
-use tokio::net::TcpStream;
-use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
+mod page;
 
-/// A page in Chromium, controlled by its DevTools protocol.
-struct Page {
-    browser: Child,
-    socket: WebSocketStream<MaybeTlsStream<TcpStream>>,
-    /// Number of the last request.
-    request: u64,
-    /// What the page has thrown or reported, and what its content security policy has refused.
-    complaints: Vec<Value>,
-    _profile: TempDir,
-}
+use futures::StreamExt;
+use holdfast_api::AccessRole;
+use holdfast_tests::harness::{Cluster, LONG, wait_until};
+use page::Page;
+use serde_json::json;
 
-impl Drop for Page {
-    fn drop(&mut self) {
-        // Its renderers too. Both fail only if it has ended.
-        let _ = killpg(Pid::from_raw(self.browser.id().cast_signed()), Signal::SIGKILL);
-        let _ = self.browser.wait();
-    }
-}
-
-fn is_complaint(message: &Value) -> bool {
-    match message["method"].as_str() {
-        Some("Runtime.exceptionThrown") => true,
-        Some("Runtime.consoleAPICalled") => message["params"]["type"] == "error",
-        // A request to a controller that does not answer is reported under `network`.
-        Some("Log.entryAdded") => {
-            let entry = &message["params"]["entry"];
-            entry["level"] == "error" && entry["source"] != "network"
-        }
-        _ => false,
-    }
-}
-
-impl Page {
-    /// `None` without Chromium, which `make prerequisites-test` installs where Debian's packages are.
-    async fn open(cluster: &Cluster, url: &str) -> Option<Self> {
-        let profile = tempfile::Builder::new().prefix("chromium-").tempdir_in(target_tmp()).unwrap();
-        let browser = command(Path::new("chromium"), None)
-            .args(["--headless=new", "--no-sandbox", "--disable-gpu", "--disable-dev-shm-usage"])
-            .args(["--remote-debugging-port=0", "--no-first-run", "--disable-background-networking"])
-            .arg(format!("--user-data-dir={}", profile.path().display()))
-            .arg("about:blank")
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0)
-            .spawn();
-        let browser = match browser {
-            Err(error) if error.kind() == std::io::ErrorKind::NotFound => return None,
-            browser => browser.unwrap(),
-        };
-        let address = wait_until("Chromium has a page", LONG, async || {
-            let port = std::fs::read_to_string(profile.path().join("DevToolsActivePort"));
-            let port = port.map_err(|error| error.to_string())?;
-            let list = format!("http://127.0.0.1:{}/json/list", port.lines().next().unwrap_or_default());
-            let answer = cluster.http.raw.get(list).send().await.map_err(|error| error.to_string())?;
-            let targets: Value = answer.json().await.map_err(|error| error.to_string())?;
-            let page = targets.as_array().and_then(|all| all.iter().find(|target| target["type"] == "page"));
-            let address = page.and_then(|page| page["webSocketDebuggerUrl"].as_str());
-            address.map(str::to_owned).ok_or_else(|| targets.to_string())
-        })
-        .await;
-        let (socket, _) = connect_async(address).await.unwrap();
-        let mut page = Self { browser, socket, request: 0, complaints: Vec::new(), _profile: profile };
-        page.ask("Runtime.enable", json!({})).await;
-        page.ask("Log.enable", json!({})).await;
-        page.ask("Page.navigate", json!({"url": url})).await;
-        Some(page)
-    }
-
-    async fn ask(&mut self, method: &str, params: Value) -> Value {
-        self.request += 1;
-        let request = json!({"id": self.request, "method": method, "params": params});
-        self.socket.send(Message::text(request.to_string())).await.unwrap();
-        loop {
-            let message = self.socket.next().await.unwrap().unwrap();
-            let mut message: Value = serde_json::from_str(message.to_text().unwrap()).unwrap();
-            if message["id"] == self.request {
-                return message["result"].take();
-            }
-            if is_complaint(&message) {
-                self.complaints.push(message);
-            }
-        }
-    }
-
-    /// Runs a script in the page. Its value, or null if there is none.
-    async fn run(&mut self, script: &str) -> Value {
-        let params = json!({"expression": script, "returnByValue": true});
-        self.ask("Runtime.evaluate", params).await["result"]["value"].take()
-    }
-
-    async fn wait_text(&mut self, text: &str) {
-        wait_until(&format!("the page shows {text:?}"), LONG, async || {
-            let shown = self.run("document.body.innerText").await;
-            if shown.as_str().is_some_and(|shown| shown.contains(text)) { Ok(()) } else { Err(shown) }
-        })
-        .await;
-    }
-
-    /// Clicks on the last button of that name: the one of the topmost dialog.
-    async fn click(&mut self, name: &str) {
-        let last = format!(
-            "[...document.querySelectorAll('button')].findLast((one) => one.textContent === '{name}')"
-        );
-        let script = format!("{last}?.dispatchEvent(new MouseEvent('click', {{cancelable: true}}))");
-        wait_until(&format!("the page has a button {name:?}"), LONG, async || {
-            if self.run(&script).await == true { Ok(()) } else { Err("it has none") }
-        })
-        .await;
-    }
-}
+/// No key expires while a slow browser is at work.
+const LEASE: &str = "renew=300s,soft=400s,hard=500s,expiry=600s";
+/// Width of a small phone, in CSS pixels.
+const PHONE_WIDTH: u32 = 360;
 
 #[tokio::test]
 async fn the_console_of_a_follower_survives_a_change_of_leader() {
-    let mut cluster = Cluster::builder().start().await;
+    let mut cluster = Cluster::builder().lease(LEASE).start().await;
     let held = cluster.connect_ready("room").await;
-    let old = cluster.leader().await;
-    let url = cluster.url((old + 1) % 3);
-    let Some(mut page) = Page::open(&cluster, &url).await else {
-        eprintln!("NOT TESTED: the console, because there is no Chromium");
-        return;
-    };
+    let Some(mut page) = Page::open(&cluster, &cluster.url(1)).await else { return };
     page.wait_text("Healthy").await;
+    // Only now: the start of a browser can cause an election on a busy machine.
+    cluster.make_leader(0).await;
 
-    cluster.controllers[old].kill9();
-    let new = cluster.leader_other_than(old).await;
-    page.wait_text(&format!("Member {} has led for", cluster.id(new))).await;
-    page.wait_text(&format!("Member {} does not answer the leader", cluster.id(old))).await;
+    cluster.controllers[0].kill9();
+    page.wait("/Member [23] has led for/.test(document.body.innerText)").await;
+    page.wait_text("Member 1 does not answer the leader").await;
 
-    page.run("location.hash = '#/keys'").await;
-    page.wait_text(&held.backend_id).await;
-    page.run(&format!("location.hash = '#/backends/{}'", held.backend_id)).await;
+    page.choose("Keys").await;
+    page.choose(&held.backend_id).await;
     page.wait_text("It has been ready for").await;
-    page.click("End…").await;
-    page.click("End backend").await;
+    page.choose("End…").await;
+    page.choose("End backend").await;
     cluster.wait_free("room").await;
     page.wait_text("a client or an operator asked for it").await;
+    assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
+}
+
+async fn sign_in(page: &mut Page, secret: &str) {
+    page.wait("document.activeElement.name === 'secret'").await;
+    page.write(secret).await;
+    page.press("Enter").await;
+}
+
+async fn close_dialogs(page: &mut Page) {
+    page.wait("!document.querySelector('dialog.question')").await;
+    page.press("Escape").await;
+    page.wait("!document.querySelector('dialog') && location.hash.split('/').length === 2").await;
+}
+
+/// The name of the key is HTML, which must be shown as text.
+#[tokio::test]
+async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
+    const KEY: &str = "<img src=x onerror=alert(1)>";
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).tokens().start().await;
+    let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
+    sign_in(&mut page, "wrong").await;
+    page.wait("document.querySelector('.problem').textContent !== ''").await;
+    page.assert_controls_are_named().await;
+    sign_in(&mut page, cluster.token.as_ref().unwrap()).await;
+
+    page.choose("Keys").await;
+    page.choose("Connect…").await;
+    page.assert_controls_are_named().await;
+    for text in [KEY, "sh\n-c\necho answer $((6 * 7)); exec sleep 600"] {
+        page.press("Tab").await;
+        page.write(text).await;
+    }
+    cluster.wait_drone(0).await;
+    page.choose("Connect").await;
+    page.wait_text("A backend was started").await;
+    page.press("Enter").await;
+    // The output is a stream, which needs the access token too.
+    page.wait_text("answer 42").await;
+
+    page.choose(KEY).await;
+    page.choose("Prevent renewal…").await;
+    // An Enter too many cancels.
+    page.press("Enter").await;
+    page.wait("!document.querySelector('dialog.question')").await;
+    assert!(cluster.key(KEY).await.unwrap().allow_renew);
+    page.choose("Prevent renewal…").await;
+    page.choose("Prevent renewal").await;
+    page.wait_text("its renewal is prevented").await;
+    assert!(!cluster.key(KEY).await.unwrap().allow_renew);
+    close_dialogs(&mut page).await;
+
+    page.visit("drones", "dr-0").await;
+    page.choose("dr-0").await;
+    page.choose("Drain…").await;
+    page.choose("Drain drone").await;
+    page.wait_text("Take backends again…").await;
+    close_dialogs(&mut page).await;
+
+    page.choose("Sign out").await;
+    sign_in(&mut page, &cluster.create_token("alice", AccessRole::Read, None).await).await;
+    page.choose("dr-0").await;
+    page.wait_text("has the role read, which may not").await;
+    close_dialogs(&mut page).await;
+
+    fits_a_phone_in_light_and_dark(&mut page).await;
+    assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
+    page.run("document.body.setAttribute('onclick', 'window.injected = true'); document.body.click()").await;
+    assert_eq!(page.run("'injected' in window").await, false, "the content security policy lets scripts in");
+}
+
+async fn fits_a_phone_in_light_and_dark(page: &mut Page) {
+    let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
+    page.ask("Emulation.setDeviceMetricsOverride", phone).await;
+    for (view, text) in [
+        ("overview", "Members"),
+        ("keys", "of 1 key"),
+        ("backends", "of 1 backend"),
+        ("drones", "of 1 drone"),
+    ] {
+        page.visit(view, text).await;
+        page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;
+        page.assert_controls_are_named().await;
+    }
+    for (scheme, text_is) in [("dark", "> 200"), ("light", "< 55")] {
+        let media = json!({"features": [{"name": "prefers-color-scheme", "value": scheme}]});
+        page.ask("Emulation.setEmulatedMedia", media).await;
+        page.wait(&format!("getComputedStyle(document.body).color.match(/\\d+/)[0] {text_is}")).await;
+    }
+}
+
+/// The work of a redraw is bounded by the rows in the document. Its time is printed, not asserted.
+#[tokio::test]
+async fn of_ten_thousand_keys_all_are_searched_and_one_page_is_drawn() {
+    let cluster = Cluster::builder().controllers(1).drones(0).lease(LEASE).start().await;
+    let (http, url) = (&cluster.http, &format!("{}/ctrl/key/acquire", cluster.url(0)));
+    let acquire = |number| async move {
+        let name = format!("room-{number:05}");
+        let body = json!({"name": name, "holder": "test"});
+        wait_until("the key is acquired", LONG, async || {
+            let answer = http.post_with(url, &body, &[("idempotency-key", &name)]).await;
+            if answer.status.is_success() { Ok(()) } else { Err(answer) }
+        })
+        .await;
+    };
+    futures::stream::iter(0..10_000).for_each_concurrent(64, acquire).await;
+    let Some(mut page) = Page::open(&cluster, &format!("{}/#/keys", cluster.url(0))).await else { return };
+    page.wait(r"/^1–100 of 10\D?000 keys$/m.test(document.body.innerText)").await;
+    assert_eq!(page.run("document.querySelectorAll('tbody tr').length").await, 100);
+    let redraws = "Array.from({length: 21}, () => {
+        const began = performance.now();
+        document.querySelector('input').dispatchEvent(new Event('input'));
+        document.body.offsetHeight;
+        return performance.now() - began;
+    }).sort((a, b) => a - b)[10].toFixed(1)";
+    println!("median of a redraw with its layout, in ms: {}", page.run(redraws).await.as_str().unwrap());
+    page.press("/").await;
+    page.write("room-09999").await;
+    page.wait_text("1–1 of 1 key").await;
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
 }

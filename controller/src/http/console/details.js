@@ -237,7 +237,7 @@ class BackendDetails {
       ["Drone", { href: droneLink(backend.cluster, backend.drone), text: backend.drone }],
       ["Address", backend.address],
       ["Fencing token", backend.fencing_token],
-      ["Memory", metrics && backend.status !== "terminated" && `${bytes(metrics.mem_used)} of ${bytes(metrics.mem_limit)}`],
+      ["Memory", metrics && !isEnded(backend) ? `${bytes(metrics.mem_used)} of ${bytes(metrics.mem_limit)}` : ""],
       ["Scheduled", `${ago(data.clusterTime() - backend.created_at)}, at ${clockTime(data.clusterTime() - backend.created_at)}`],
     ]);
     this.actions.set(
