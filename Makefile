@@ -41,6 +41,24 @@ build: prerequisites ## the four programs, in target/release
 release: build ## programs, manual pages, image and checksums of this version, into target/release-files
 	@deploy/release.sh
 
+.PHONY: deb image test-deploy
+
+deb: build ## the Debian package, target/holdfast.deb
+	@deploy/deb.sh
+
+image: build ## the container image holdfast:dev
+	@deploy/image.sh
+
+# Needs root, Docker, and the ports of `holdfast dev`.
+test-deploy: prerequisites-test deb image ## run the commands of the operators' documents on the package, the image and the manifests
+	@deploy/prerequisites.sh deploy
+	tests/deploy/machines.sh
+	tests/deploy/quickstart.sh
+	python3 -m venv target/tools/python
+	target/tools/python/bin/pip install --quiet kubernetes-validate==1.37.0
+	target/tools/python/bin/kubernetes-validate --strict deploy/kubernetes/*.yaml
+	target/tools/python/bin/python tests/deploy/pods.py
+
 # A controller of the next format level, for the test of an upgrade, and the tests of that level. All dependencies are shared
 # with the other programs, RocksDB too. Our own crates are not optimised here, which would take minutes. Cargo gives the
 # controller its usual name, so it is copied, and the next build puts the right one back.

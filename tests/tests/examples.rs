@@ -11,7 +11,7 @@ use tokio::process::Command;
 const LEASE: &str = "renew=500ms,soft=3s,hard=3500ms,expiry=5s";
 
 /// A command that talks to the cluster, with our programs in its path.
-fn for_cluster(cluster: &Cluster, program: &Path) -> std::process::Command {
+pub fn for_cluster(cluster: &Cluster, program: &Path) -> std::process::Command {
     let own = binary("holdfast").parent().unwrap().display().to_string();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut command = command(program, None);
@@ -131,15 +131,39 @@ async fn the_job_of_the_once_a_day_example_runs_once_and_again_if_it_fails() {
     assert_eq!(fs::read_to_string(&runs).unwrap(), "run\n");
 }
 
-/// The blocks marked as `sh`, one after the other in one shell.
+/// The blocks of a document that are marked as `sh`.
+fn blocks(page: &str) -> impl Iterator<Item = &str> {
+    page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next())
+}
+
+/// Runs commands in one shell at the root of the repository. All must succeed. Returns their output.
+async fn succeed(cluster: &Cluster, script: &str) -> String {
+    let mut shell = for_cluster(cluster, Path::new("/bin/sh"));
+    shell.args(["-euxc", script]).current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
+    let output = Command::from(shell).output().await.unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
 #[tokio::test]
 async fn the_commands_of_locks_md_succeed() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
-    let page = include_str!("../../docs/locks.md");
-    let blocks = page.split("```sh\n").skip(1).filter_map(|rest| rest.split("```").next());
-    let mut shell = for_cluster(&cluster, Path::new("/bin/sh"));
-    shell.args(["-euxc", &blocks.collect::<String>()]);
-    let output = Command::from(shell).output().await.unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
-    assert!(output.status.success() && said.contains("nightly has token "), "{output:?}");
+    let said = succeed(&cluster, &blocks(include_str!("../../docs/locks.md")).collect::<String>()).await;
+    assert!(said.contains("nightly has token "), "{said}");
+}
+
+#[tokio::test]
+async fn the_first_session_of_the_readme_goes_as_it_says() {
+    let mut cluster = Cluster::builder().start().await;
+    let leader = cluster.leader().await;
+    let pid = cluster.controllers[leader].pid().unwrap().to_string();
+    // The first block builds, and runs this test.
+    let session: String = blocks(include_str!("../../README.md")).skip(1).collect();
+    // On a busy machine a heartbeat may be late.
+    let script = format!("export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n{}", session.replace("PID", &pid));
+    let said = succeed(&cluster, &script).await;
+    cluster.controllers[leader].wait(LONG).await;
+    let backends = said.lines().filter_map(|line| line.strip_prefix("backend ")?.split_whitespace().next());
+    let is_first: Vec<bool> = backends.map(|backend| backend == "ba-first").collect();
+    assert_eq!(is_first, [true, true, true, false], "{said}");
 }

@@ -29,6 +29,7 @@ mod keys;
 mod limits;
 mod members;
 mod monitoring;
+mod operating;
 mod plane;
 mod power_loss;
 mod proxy;

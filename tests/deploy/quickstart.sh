@@ -1,0 +1,71 @@
+#!/usr/bin/env bash
+# Runs docs/quickstart.md, and the Compose commands of docs/containers.md, on this machine. Needs root, the image holdfast:dev,
+# and the ports and addresses that those pages name.
+set -euo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+. deploy/lib.sh
+. tests/deploy/documents.sh
+unset "${!HOLDFAST_@}"
+
+readonly WAIT_S=120
+[ ! -e deploy/certs ] || fail "deploy/certs exists, and this test would delete it"
+! curl -s http://127.0.0.1:7101/pub/health || fail "a cluster runs on the ports of holdfast dev"
+command -v docker-compose >/dev/null || docker-compose() { docker compose "$@"; }
+
+work=$(mktemp -d)
+export COMPOSE_PROJECT_NAME=holdfast-documents-$$ PROMETHEUS_IMAGE=holdfast-prometheus:$$
+cleanup() {
+    [ $? -eq 0 ] || cat "$work/said" >&3
+    jobs -p | xargs -r kill || true
+    wait
+    docker-compose -f deploy/compose.yaml --profile monitoring down --volumes --timeout 2 &>/dev/null
+    docker ps -aq --filter ancestor=holdfast-hello | xargs -r docker rm -f >/dev/null
+    docker image rm -f holdfast-hello "$PROMETHEUS_IMAGE" &>/dev/null
+    rm -rf "$work" deploy/certs target/dr-docker
+}
+exec 3>&2
+trap cleanup EXIT
+
+# follow PAGE HEADING [BLOCK]: runs a block in this shell, which keeps its variables and jobs.
+follow() {
+    say "$1.md: $2"
+    block "$@" >"$work/block"
+    rm -f "$work/said"
+    . "$work/block" >"$work/said" 2>&1
+    sed 's/^/    /' "$work/said"
+}
+
+follow quickstart Quickstart
+follow quickstart Processes
+said 'room-1 has token \d+'
+follow quickstart Processes 2
+said '"spawned": false'
+follow quickstart Containers
+follow quickstart Containers 2
+said 'a container holds room-2'
+follow quickstart "Locks without drones"
+said '(?s)begins.*ends.*begins.*ends'
+follow quickstart Stop
+all_were_run quickstart
+
+# This machine's Prometheus stands in for the official image, so that no registry is needed.
+mkdir -p "$work/image/data/prometheus"
+cp "$(command -v prometheus)" "$work/image/"
+cat >"$work/image/Dockerfile" <<'END'
+FROM holdfast:dev
+COPY prometheus /bin/
+COPY --chown=65532 data/ /
+HEALTHCHECK NONE
+ENTRYPOINT ["prometheus"]
+END
+docker build --quiet --tag "$PROMETHEUS_IMAGE" "$work/image" >/dev/null
+
+is_scraped() { sleep 1 && [[ $(curl -s 'http://10.77.0.41:9090/api/v1/query?query=sum(up)') == *'"6"'* ]]; }
+are_healthy() { sleep 1 && [ "$(docker ps -q --filter "name=$COMPOSE_PROJECT_NAME" --filter health=healthy | wc -l)" -eq 6 ]; }
+
+follow containers Compose
+wait_until "$WAIT_S" is_scraped || fail "Prometheus does not scrape six programs"
+follow containers Compose 2
+follow containers Compose 3
+wait_until "$WAIT_S" are_healthy || fail "not all six containers are healthy with TLS"
+say "All checks hold."
