@@ -142,6 +142,8 @@ follow 4 install "2. Start the controllers" 2
 follow 1 operations "Add a member"
 follow 4 operations "Remove a member"
 lose_disk 3
+eventually 1 "the lost disk is reported, also if its controller is asked first" \
+    'holdfast --controller 10.0.0.3:7101,10.0.0.1:7101 cluster status | grep "lost disk"'
 follow 1 operations "A lost disk"
 ip -n m2 address add 10.0.0.22/24 dev eth0
 on 2 'echo HOLDFAST_PEER_LISTEN=10.0.0.22:7201 >>/etc/holdfast/controller-1.env; systemctl restart holdfast-controller@1'
@@ -171,6 +173,12 @@ follow 1 migration "Start above the old fencing tokens" 2
 eventually 1 "the old drone starts a backend, with a token above Plane's" \
     'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +2[0-9]{12}"'
 follow 1 drones "Drain a drone"
+on 5 'systemctl stop holdfast-drone'
+on 1 'echo export HOLDFAST_DRONES_LOST_YES=true >>.profile'
+follow 1 drones "A machine that is dead"
+on 1 'holdfast tokens revoke dr-a; holdfast tokens revoke proxies'
+follow 1 access "The first tokens" 3
+follow 1 access "The first tokens" 4
 
 for m in 5 1; do on "$m" 'apt-get purge -y holdfast >/dev/null'; done
 check "the removal of the package stops its programs" "$(on 5 'cat /proc/*/comm' | grep holdfast)" ""
