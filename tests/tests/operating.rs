@@ -8,16 +8,17 @@ use std::path::Path;
 use tokio::net::UnixDatagram;
 use tokio::process::Command;
 
-async fn wait_line(process: &Process, parts: &[&str]) {
-    wait_until(&format!("{} logs {parts:?}", process.label), LONG, async || {
-        let log = process.log();
+/// Waits until one of the processes has logged a line with all these parts.
+async fn wait_line(processes: &[Process], parts: &[&str]) {
+    wait_until(&format!("{parts:?} is logged"), LONG, async || {
+        let log: String = processes.iter().map(Process::log).collect();
         if log.lines().any(|line| parts.iter().all(|part| line.contains(part))) { Ok(()) } else { Err(log) }
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_request_id_is_logged_by_follower_leader_and_drone() {
+async fn a_request_id_is_logged_on_its_way_to_the_drone() {
     let cluster = Cluster::builder().no_elections().start().await;
     let leader = cluster.leader().await;
     let follower = (leader + 1) % 3;
@@ -25,15 +26,16 @@ async fn a_request_id_is_logged_by_follower_leader_and_drone() {
     connect.args(["--controller", &cluster.url(follower), "--request-id", "order-7"]);
     connect.args(["connect", "--wait-for-drone", "--key", "k", "--id", "ba-7", "--", "true"]);
     assert!(connect.status().await.unwrap().success());
-    wait_line(&cluster.controllers[follower], &["order-7", "POST /ctrl/connect"]).await;
-    wait_line(&cluster.controllers[leader], &["order-7", "ba-7"]).await;
-    wait_line(&cluster.drones[0], &["order-7", "ba-7", "starting"]).await;
+    wait_line(&cluster.controllers[follower..=follower], &["order-7", "POST /ctrl/connect"]).await;
+    // The drone may not have moved its session to the leader yet.
+    wait_line(&cluster.controllers, &["order-7", "ba-7", "sending the spawn"]).await;
+    wait_line(&cluster.drones, &["order-7", "ba-7", "starting"]).await;
 
     let (url, free) = (format!("{}/ctrl/connect", cluster.url(follower)), json!({"key": {"name": "free"}}));
     let answer = cluster.http.post_with(&url, &free, &[("x-request-id", "order-8")]).await;
     answer.refused(ApiErrorKind::KeyUnheldNoSpawnConfig);
     assert_eq!(answer.headers["x-request-id"], "order-8");
-    wait_line(&cluster.controllers[follower], &["order-8", "KeyUnheldNoSpawnConfig"]).await;
+    wait_line(&cluster.controllers[follower..=follower], &["order-8", "KeyUnheldNoSpawnConfig"]).await;
 }
 
 /// Starts the program again as systemd does, and returns its first notification.
