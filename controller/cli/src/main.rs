@@ -25,6 +25,8 @@ mod cluster_status;
 mod connect;
 mod dev;
 mod doctor;
+#[cfg(test)]
+mod documented;
 mod drones;
 mod error;
 mod format;
@@ -33,6 +35,8 @@ mod listing;
 mod lock;
 mod logs;
 mod output;
+mod progress;
+mod retention;
 mod run;
 mod snapshot;
 mod tokens;
@@ -76,6 +80,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
     let options = RequestOptions {
         deadline_ms: cli.timeout_ms,
         all_unreachable_ms: ALL_UNREACHABLE_MS.min(cli.timeout_ms),
+        request_id: cli.request_id,
         ..RequestOptions::default()
     };
     let client = || {
