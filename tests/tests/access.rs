@@ -26,7 +26,11 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
     let shop = cluster.client_with(Some(&of_shop));
     let request = |namespace: &str| {
         let (name, namespace) = ("cart".to_owned(), namespace.to_owned());
-        cluster.backend().request_for(KeyConfig { name, namespace, ..KeyConfig::default() })
+        cluster.backend().env("OUTPUT", "hello").request_for(KeyConfig {
+            name,
+            namespace,
+            ..KeyConfig::default()
+        })
     };
     let (of_its_own, of_another) = (request("shop"), request("office"));
     let connected = shop.connect(&of_its_own).await.unwrap();
@@ -60,7 +64,7 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
         let url = format!("{}/ctrl/b/{}/logs", cluster.url(index), connected.backend_id);
         wait_until(&format!("{url} has output"), LONG, async || {
             let answer = cluster.http.get(&url).await;
-            if answer.status.is_success() { Ok(()) } else { Err(answer) }
+            if answer.text.contains("hello") { Ok(()) } else { Err(answer) }
         })
         .await;
         let metrics = cluster.http.get(&format!("{}/metrics", cluster.url(index))).await.text;

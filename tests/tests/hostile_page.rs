@@ -1,6 +1,6 @@
 //! A page in a real browser attacks a controller on loopback that has no authentication.
 
-use crate::console::Page;
+use crate::console::page::Page;
 use holdfast_tests::harness::{Cluster, LONG, NO_EXPIRY};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};

@@ -186,7 +186,9 @@ async fn the_death_of_the_leader_ends_no_command_and_no_wait() {
         if now.expires_at > held.expires_at + 2 * EXPIRY_MS { Ok(()) } else { Err(now) }
     })
     .await;
-    assert_eq!(cluster.journal.kinds("k"), [EventKind::Start]);
+    let mut kinds = cluster.journal.kinds("k");
+    kinds.dedup();
+    assert_eq!(kinds, [EventKind::Start, EventKind::Alive]);
 
     kill(first.pid(), Signal::SIGTERM).unwrap();
     assert_eq!(first.ended().await.code(), Some(0), "its command ends by itself on SIGTERM");

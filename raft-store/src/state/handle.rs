@@ -422,7 +422,7 @@ mod tests {
                 assert_eq!((rows.len(), dated.index()), (index.into(), index.into()));
                 // An empty range too.
                 dated.scan(Table::Keys, b"b", Some(b"a"), 10).unwrap();
-                assert_eq!(dated.index(), index.into());
+                assert_eq!(dated.index(), u64::from(index));
             }
         }
     }

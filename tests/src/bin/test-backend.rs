@@ -6,6 +6,7 @@
 //! | `HOST`, `PORT`, `SESSION_BACKEND_…` | set by the drone |
 //! | `JOURNAL` | file of the journal |
 //! | `LOCKDIR`, `LOCK_NAME` | directory and name of the file that it locks while it runs |
+//! | `OUTPUT` | a line that it writes to standard output at its start |
 //! | `START_DELAY_MS` | time before it listens |
 //! | `IGNORE_TERM=1` | SIGTERM does not end it |
 //! | `TERM_DELAY_MS` | time between SIGTERM and its end |
@@ -160,6 +161,9 @@ fn main() {
     let mut term = SigSet::empty();
     term.add(Signal::SIGTERM);
     term.thread_block().expect("blocking SIGTERM");
+    if let Ok(line) = std::env::var("OUTPUT") {
+        writeln!(std::io::stdout(), "{line}").expect("standard output");
+    }
 
     let journal = OpenOptions::new().create(true).append(true).open(env("JOURNAL")).expect("the journal");
     let instance =
