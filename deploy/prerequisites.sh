@@ -4,7 +4,11 @@
 #
 #   deploy/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   deploy/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
+#   deploy/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   deploy/prerequisites.sh bench    also etcd, PostgreSQL and nginx, to compare Holdfast with
+#   deploy/prerequisites.sh failover also networks, etcd, and pip to download another version of it
+#   deploy/prerequisites.sh deb      also what a Debian package is built with
+#   deploy/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
 #
 # Services that it installs are neither started nor enabled, although Debian's packages would do both.
 set -euo pipefail
@@ -30,9 +34,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | bench) ;;
+    build | test | deb | deploy | openapi | bench | failover) ;;
     *)
-        echo "usage: deploy/prerequisites.sh [build|test|bench]" >&2
+        echo "usage: deploy/prerequisites.sh [build|test|deb|deploy|openapi|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -44,6 +48,7 @@ command -v make >/dev/null || missing+=(make)
 command -v clang >/dev/null || missing+=(clang)
 has_libclang || missing+=(libclang-dev)
 if [ "$mode" = test ]; then
+    command -v script >/dev/null || missing+=(bsdutils)
     command -v faketime >/dev/null || missing+=(faketime)
     has_admin_program ip || missing+=(iproute2)
     has_admin_program iptables || missing+=(iptables)
@@ -53,13 +58,31 @@ if [ "$mode" = test ]; then
     # Ubuntu has it only as a snap, which containers can't run. Without it, the test of the console says that it was left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
 fi
-if [ "$mode" = bench ]; then
+if [ "$mode" = openapi ]; then
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+    has_admin_program ip || missing+=(iproute2)
+fi
+if [ "$mode" = bench ] || [ "$mode" = failover ]; then
+    has_admin_program ip || missing+=(iproute2)
+    python3 -m pip --version >/dev/null 2>&1 || missing+=(python3-pip)
     command -v etcd >/dev/null || { missing+=(etcd-server) && services+=(etcd.service); }
+fi
+if [ "$mode" = bench ]; then
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \
         || { missing+=(postgresql) && services+=(postgresql.service); }
     has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }
     command -v wrk >/dev/null || missing+=(wrk)
     command -v python3 >/dev/null || missing+=(python3)
+fi
+if [ "$mode" = deb ]; then
+    command -v dpkg-shlibdeps >/dev/null || missing+=(dpkg-dev)
+fi
+if [ "$mode" = deploy ]; then
+    has_admin_program debootstrap || missing+=(debootstrap)
+    command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
+    command -v curl >/dev/null || missing+=(curl)
+    command -v jq >/dev/null || missing+=(jq)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 
 if ! command -v cargo >/dev/null; then

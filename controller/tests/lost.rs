@@ -68,9 +68,9 @@ async fn a_repeated_declaration_frees_the_remaining_keys() {
         let server = &server;
         async move { server.request("POST", &path("dr-a"), &[("idempotency-key", key)], Some(&Value::Null)).await }
     };
-    declare("of another incarnation").await;
+    declare("of-another-incarnation").await;
     // It belongs to the request, whatever its key.
-    let record = server.store.local().view.idempotency("of another incarnation").unwrap().unwrap();
+    let record = server.store.local().view.idempotency("of-another-incarnation").unwrap().unwrap();
     let idempotency = Idempotency { key: "a".to_owned(), body_digest: record.body_digest };
 
     let _two = Drone::connect(&server, "dr-a", Some("two"), "").await;
@@ -118,5 +118,18 @@ async fn a_lost_drone_of_planes_can_come_back_when_it_is_allowed() {
     let _again = Drone::connect(&server, "dr-p", None, "").await;
     server.wait_for_drone("dr-p").await;
     assert_eq!(connect(&server).await["spawned"], true);
+    server.stop().await;
+}
+
+/// An undo that was encoded twice must not be taken for a request without a body, which frees the drone's keys.
+#[tokio::test]
+async fn a_body_that_is_no_object_declares_no_drone_lost() {
+    let server = Server::start().await;
+    let _drone = Drone::connect(&server, "dr-a", Some("i1"), "").await;
+    for path in [&format!("/ctrl/c/{CLUSTER}/d/dr-a/lost"), "/ctrl/cluster/transfer-leader"] {
+        for body in [json!(r#"{"undo": true}"#), json!([{"undo": true}]), json!(2)] {
+            assert_eq!(server.post(path, &body).await.0, 400, "{path} {body}");
+        }
+    }
     server.stop().await;
 }

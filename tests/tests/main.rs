@@ -9,6 +9,7 @@
     reason = "a test may panic, and what it prints is read by people"
 )]
 
+mod abuse;
 mod access;
 mod api;
 mod backup;
@@ -17,18 +18,21 @@ mod clocks;
 mod compose;
 mod console;
 mod damage;
+mod decoders;
 mod disks;
 mod examples;
 mod failover;
 mod faults;
 mod forming;
 mod harness;
+mod hostile_page;
 mod hosts;
 mod input;
 mod keys;
 mod limits;
 mod members;
 mod monitoring;
+mod operating;
 mod plane;
 mod power_loss;
 mod proxy;

@@ -1,11 +1,13 @@
 //! How a drone watches and ends a backend: what `spawn_config` says beside the executable.
 
 use crate::limits::{GRACE_SECONDS_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX};
+use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
+use utoipa::ToSchema;
 
 /// Where the executable that a drone gets has these options. They travel in it, since it is kept as JSON that only drones read.
 const KEY: &str = "run_options";
@@ -26,13 +28,17 @@ pub struct RunOptions {
     /// When it is ready; if absent, when `HEAD /` gets any HTTP answer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
+    /// The id that the caller gave the connect, for logs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub request_id: Option<String>,
 }
 
 /// When a backend is ready.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadyCheck {
     /// When `GET` of this path is answered with a status from 200 to 399.
+    #[schema(value_type = schemas::ReadyPath)]
     Http(String),
     /// When it accepts connections.
     Tcp,
@@ -66,6 +72,11 @@ impl RunOptions {
         serde_json::from_value(options.clone()).map_err(|e| {
             FieldError::new("spawn_config", format!("has options that this drone does not know: {e}"))
         })
+    }
+
+    /// The request id that came with an executable, without a look at the other options.
+    pub fn request_id_of(executable: &Value) -> Option<&str> {
+        executable.get(KEY)?.get("request_id")?.as_str()
     }
 
     /// The executable with these options, for a drone.

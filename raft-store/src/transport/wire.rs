@@ -347,8 +347,9 @@ impl Append {
     }
 
     pub fn into_request(self) -> Result<AppendEntriesRequest<TypeConfig>, StateError> {
-        let first = self.prev.map_or(0, |prev| prev.index + 1);
-        if !self.entries.iter().map(|(index, _)| *index).eq(first..first + self.entries.len() as u64) {
+        let first = self.prev.map_or(Some(0), |prev| prev.index.checked_add(1));
+        let indexes = first.and_then(|first| Some(first..first.checked_add(self.entries.len() as u64)?));
+        if !indexes.is_some_and(|indexes| indexes.eq(self.entries.iter().map(|(index, _)| *index))) {
             return Err(StateError::Damaged("an append has entries that do not follow each other".into()));
         }
         Ok(AppendEntriesRequest {
@@ -462,7 +463,7 @@ mod tests {
         let openings = [
             "0105302e312e300103010200016301fe050000000000000000000000000000010101fd000000000001000002fe0500000000000000000000000000000208687474703a2f2f610101fb2c01020102",
             "0105302e312e30010301020101fb2c01020102",
-            "0105302e312e300103010202fe05000000000000000000000000000003016302010203613a3103623a3101fb3075fb409cfb50c3fb60eafc80ee360001000001fb2c01020102",
+            "0105302e312e300103010202fe05000000000000000000000000000003016302010203613a3103623a3101fb3075fb409cfb50c3fb60eafc80ee3600fc0000010001000001fb2c01020102",
         ];
         let [hello, identify, bind] = openings.map(check::<Greeting<Opening>>);
         assert_eq!(hello.extensions, [(300, vec![1, 2])]);
@@ -475,7 +476,7 @@ mod tests {
             "0105302e312e300103010200fe050000000000000000000000000000030101fd000000000001000008687474703a2f2f6201fb2c01020102",
             "0105302e312e30010301020100fe0500000000000000000000000000000301fb2c01020102",
             "0105302e312e300103010201060377687901fb2c01020102",
-            "0105302e312e300103010202fe0500000000000000000000000000000301016302010203613a3103623a3101fb3075fb409cfb50c3fb60eafc80ee360001000001fb2c01020102",
+            "0105302e312e300103010202fe0500000000000000000000000000000301016302010203613a3103623a3101fb3075fb409cfb50c3fb60eafc80ee3600fc0000010001000001fb2c01020102",
         ];
         let [welcome, waiting, refused, identified] =
             replies.map(|hex| check::<Greeting<OpeningReply>>(hex).content);

@@ -52,6 +52,9 @@ async def _in_thread(work: Callable[[], T], cancel: Cancellation, undo: Callable
         return await future
     except asyncio.CancelledError:
         cancel.cancel()
+        if not future.cancelled() and future.exception() is None:
+            # The task was cancelled between the result and its own wake-up.
+            settle(future.result(), None)
         raise
 
 
@@ -114,10 +117,13 @@ class Client:
         user: str | None = None,
         auth: Mapping[str, Any] | None = None,
         wait_s: float = 30.0,
+        request_id: str | None = None,
     ) -> Connection:
         """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says."""
         return await self._call(
-            lambda client: client.connect(key, spawn_config, namespace=namespace, tag=tag, user=user, auth=auth, wait_s=wait_s)
+            lambda client: client.connect(
+                key, spawn_config, namespace=namespace, tag=tag, user=user, auth=auth, wait_s=wait_s, request_id=request_id
+            )
         )
 
     async def connect_ready(self, key: str | None = None, spawn_config: SpawnConfig | None = None, **options: Any) -> Connection:
@@ -186,6 +192,8 @@ class Client:
 
                 lease.call_when_lost(lost)
                 try:
+                    # The event loop may have been busy since the key was acquired.
+                    lease.check()
                     yield Lease(lease)
                 finally:
                     is_open = False
