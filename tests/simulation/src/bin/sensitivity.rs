@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// The random runs of the state machine alone.
 const STATE_MACHINE: &str = "`the_invariants_hold_whatever_happens`";
-/// Bugs that the simulation reaches seldom or never, each with a test that was seen to find it.
+/// Bugs that the simulation reaches seldom or never, each with the test that covers it.
 const FOUND_ELSEWHERE: &[(Bug, &str)] = &[
     (Bug::RenewalRevivesKeys, STATE_MACHINE),
     (Bug::SpawnToAnotherDisk, STATE_MACHINE),
