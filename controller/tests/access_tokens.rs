@@ -369,9 +369,26 @@ async fn a_controller_without_a_leader_shows_only_the_members() {
 async fn a_request_whose_body_comes_after_the_revocation_is_refused() {
     let server = Server::start_with_tokens().await;
     let stolen = create(&server, json!({"name": "stolen", "role": "admin"})).await;
+    let answer = create_slowly(&server, &stolen, revoke(&server, "stolen")).await;
+    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
+    assert_eq!(server.store.local().view.access_tokens().unwrap().len(), 1);
+    server.stop().await;
+}
+
+/// It may not have heard of a revocation.
+#[tokio::test]
+async fn a_controller_asks_the_leader_again_after_an_administrators_body() {
+    let servers = Server::start_cluster_with_tokens(2).await;
+    let answer = create_slowly(&servers[0], ADMIN, servers[1].stop()).await;
+    assert!(answer.contains("which access tokens were revoked"), "{answer}");
+    servers[0].stop().await;
+}
+
+/// Asks for a new administrator, and lets something happen between the check of the head and the body.
+async fn create_slowly(server: &Server, secret: &str, meanwhile: impl Future<Output = ()>) -> String {
     let body = json!({"name": "again", "role": "admin"}).to_string();
     let head = format!(
-        "POST /ctrl/tokens HTTP/1.1\r\nhost: h\r\nauthorization: Bearer {stolen}\r\nexpect: 100-continue\r\n\
+        "POST /ctrl/tokens HTTP/1.1\r\nhost: h\r\nauthorization: Bearer {secret}\r\nexpect: 100-continue\r\n\
          connection: close\r\ncontent-type: application/json\r\ncontent-length: {}\r\n\r\n",
         body.len()
     );
@@ -380,11 +397,9 @@ async fn a_request_whose_body_comes_after_the_revocation_is_refused() {
     let mut allowed = [0; 25];
     stream.read_exact(&mut allowed).await.unwrap();
     assert_eq!(&allowed, b"HTTP/1.1 100 Continue\r\n\r\n");
-    revoke(&server, "stolen").await;
+    meanwhile.await;
     stream.write_all(body.as_bytes()).await.unwrap();
     let mut answer = String::new();
     stream.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 401"), "{answer}");
-    assert_eq!(server.store.local().view.access_tokens().unwrap().len(), 1);
-    server.stop().await;
+    answer
 }

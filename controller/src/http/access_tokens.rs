@@ -139,16 +139,16 @@ impl KnownTokens {
 }
 
 /// Refuses a request whose token was revoked, or has expired, after its head was checked: its sender chooses when the body ends.
-pub fn check_again(request: &Parts) -> Result<(), Failure> {
+pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(), Failure> {
     let known = request.extensions.get::<Arc<KnownTokens>>();
-    match known.zip(request.extensions.get().and_then(Caller::token)) {
-        Some((known, token)) if known.look_up(&token.digest)?.is_none() => {
-            let message =
-                "the access token was revoked or has expired while the body was sent; nothing was done";
-            Err(Failure::new(ApiErrorKind::Unauthorized, message))
-        }
-        _ => Ok(()),
+    let token = request.extensions.get::<Caller>().and_then(Caller::token);
+    let (Some(known), Some(token)) = (known, token) else { return Ok(()) };
+    known.catch_up(if is_administrative { Duration::ZERO } else { TRUSTED_FOR }).await?;
+    if known.look_up(&token.digest)?.is_none() {
+        let message = "the access token was revoked or has expired while the body was sent; nothing was done";
+        return Err(Failure::new(ApiErrorKind::Unauthorized, message));
     }
+    Ok(())
 }
 
 /// Compares the secret of a request with that in the file of `--bootstrap-token-file`, which forms the cluster. It becomes the
