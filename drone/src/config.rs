@@ -97,6 +97,19 @@ pub struct Config {
         value_parser = BoolishValueParser::new()
     )]
     pub shared_user: bool,
+    /// Allow resource_limits of processes with control groups of version 2; such backends leave the drone's group, and with it
+    /// the restrictions of its unit
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        default_missing_value = "true",
+        default_value = "false",
+        hide_possible_values = true,
+        value_parser = BoolishValueParser::new()
+    )]
+    pub sibling_cgroups: bool,
     /// With --runtime docker: start even if only the engine can end containers, as it is without root or CAP_KILL
     #[arg(
         long,

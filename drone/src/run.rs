@@ -183,7 +183,8 @@ async fn run_on(
     let (inputs, waiting) = mpsc::channel(EVENTS_MAX);
     let backends: Arc<dyn Runtime> = match docker {
         None => {
-            let mut backends = ProcessRuntime::new(clock, data_dir.backends())?;
+            let mut backends =
+                ProcessRuntime::new(clock, data_dir.backends())?.with_sibling_cgroups(config.sibling_cgroups);
             if let Some(open_files) = backends_open_files {
                 backends = backends.with_open_files(open_files);
             }

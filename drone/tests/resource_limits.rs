@@ -84,7 +84,12 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
     let dir = tempfile::tempdir().unwrap();
     let drone = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
-    for (backend, kills_guard) in [("ba-busy", false), ("ba-busy-unguarded", true)] {
+    for (backend, kills_guard, is_kept) in [
+        ("ba-busy", false, false),
+        ("ba-busy-unguarded", true, false),
+        ("ba-kept", false, true),
+        ("ba-kept-unguarded", true, true),
+    ] {
         let limits = json!({"cpu_percent": 3, "memory_limit_bytes": 64 << 20, "processes_max": 8});
         spawn(&mut conn, backend, "cat /proc/self/cgroup; echo begun; while :; do :; done", limits).await;
         drone.wrote(backend, "begun").await;
@@ -104,6 +109,10 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
         .await;
         let [guard] = drone.guards()[..] else { panic!("{:?}", drone.guards()) };
         assert!(!read("cgroup.procs").lines().any(|pid| pid == guard.to_string()), "the guard is limited");
+        // A group with another one below it cannot be removed, and shows the limit under which the backend died.
+        for group in groups.iter().filter(|_| is_kept) {
+            std::fs::create_dir(group.join("keep")).unwrap();
+        }
         if kills_guard {
             kill(guard, Signal::SIGKILL).unwrap();
         } else {
@@ -111,6 +120,12 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
             conn.act("end", backend, Action::Terminate { kind, reason });
         }
         end(&mut conn).await;
+        let quota = ["cpu.max", "cpu.cfs_quota_us"].map(read).concat();
+        for group in groups.iter().filter(|_| is_kept) {
+            std::fs::remove_dir(group.join("keep")).unwrap();
+            std::fs::remove_dir(group).unwrap();
+        }
+        assert!(!is_kept || matches!(quota.trim(), "-1" | "max 100000"), "{quota}");
         assert!(!groups.iter().any(|group| group.exists()), "{groups:?}");
     }
 }

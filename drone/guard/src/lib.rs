@@ -56,7 +56,7 @@ pub use drone_link::{OUTCOME, SOCKET, socket_path};
 pub use engine::parse as parse_engine_answer;
 pub use isolation::probe;
 pub use process::main;
-pub use resource_limits::{ResourceLimits, remove_groups};
+pub use resource_limits::{ResourceLimits, lift_cpu_limit, remove_groups};
 pub use timeline::{Step as TimelineStep, Timeline};
 pub use watchdog::WATCHDOG_NAME;
 

@@ -8,7 +8,7 @@ use crate::drone_link::{Input, report};
 use crate::isolation::{Isolation, change_dir, show_own_processes};
 use crate::output::{Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, log_line, term_all};
-use crate::resource_limits::remove_groups;
+use crate::resource_limits::{lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::timeline::{Step, Timeline};
 use crate::user::Credentials;
@@ -310,6 +310,9 @@ impl Guard {
     fn kill(&mut self) {
         self.killing = true;
         kill_all(&self.container, self.backend);
+        if let Some(limits) = &self.arm.limits {
+            lift_cpu_limit(&limits.group);
+        }
     }
 
     /// Reaps what has ended; true when nothing is left.

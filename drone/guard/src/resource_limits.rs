@@ -24,6 +24,8 @@ const CPU_PERCENT_US: u64 = 1_000;
 pub struct ResourceLimits {
     /// Name of its groups, which no other backend of this machine has.
     pub group: String,
+    /// Whether the operator allows a group beside the drone's, for which the restrictions of the drone's do not count.
+    pub may_be_sibling: bool,
     /// Memory and swap together.
     pub memory_bytes: Option<u64>,
     /// Of one CPU.
@@ -153,11 +155,18 @@ fn write(file: &Path, text: &str) -> io::Result<()> {
 }
 
 impl ResourceLimits {
+    fn place(&self, hierarchy: &Hierarchy) -> io::Result<PathBuf> {
+        if matches!(hierarchy, Hierarchy::V2 { .. }) && !self.may_be_sibling {
+            return Err(io::Error::other("with control groups of version 2 it needs --sibling-cgroups"));
+        }
+        Ok(hierarchy.dir(&self.group))
+    }
+
     /// Makes the groups. The backend enters each by one of these files and [`crate::control_group::enter`].
     pub(crate) fn make_groups(&self) -> io::Result<Vec<File>> {
         let make = |controller, value| {
             let hierarchy = Hierarchy::find(controller)?;
-            let dir = hierarchy.dir(&self.group);
+            let dir = self.place(&hierarchy)?;
             fs::create_dir_all(&dir).map_err(at(&dir))?;
             hierarchy.enable(controller)?;
             hierarchy.limit(&dir, controller, value)?;
@@ -185,6 +194,17 @@ impl ResourceLimits {
     }
 }
 
+/// Lifts the CPU limit of a backend that is being killed, if it has one: a process needs CPU time to give back its memory and
+/// to close its files. After a failure that only takes longer.
+pub fn lift_cpu_limit(group: &str) {
+    let Ok(hierarchy) = Hierarchy::find(Controller::Cpu) else { return };
+    let (file, unlimited) = match hierarchy {
+        Hierarchy::V1 { .. } => ("cpu.cfs_quota_us", "-1"),
+        Hierarchy::V2 { .. } => ("cpu.max", "max"),
+    };
+    let _ = write(&hierarchy.dir(group).join(file), unlimited);
+}
+
 /// Removes the groups of a backend that has ended, if it has any. An empty group costs little, so a failure is ignored.
 pub fn remove_groups(group: &str) {
     let controllers = [Controller::Memory, Controller::Cpu, Controller::Pids];
@@ -196,6 +216,22 @@ pub fn remove_groups(group: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_backend_leaves_the_drones_group_unless_the_operator_allows_it() {
+        let below = Hierarchy::V1 { parent: PathBuf::new() };
+        let beside = Hierarchy::V2 { mount: PathBuf::new(), parent: PathBuf::new() };
+        for may_be_sibling in [false, true] {
+            let limits = ResourceLimits {
+                group: "b".to_owned(),
+                may_be_sibling,
+                memory_bytes: None,
+                cpu_percent: None,
+                processes: Some(1),
+            };
+            assert_eq!((limits.place(&below).is_ok(), limits.place(&beside).is_ok()), (true, may_be_sibling));
+        }
+    }
 
     #[test]
     fn groups_are_below_the_drones_in_version_1_and_beside_it_in_2() {

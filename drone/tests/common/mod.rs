@@ -396,6 +396,7 @@ impl Drone {
             .env("RUST_LOG", "holdfast_drone=debug,info")
             // For tests that run it, or are run, without root.
             .env("HOLDFAST_SHARED_USER", "true")
+            .env("HOLDFAST_SIBLING_CGROUPS", "true")
             .stdin(Stdio::null());
         command
     }

@@ -14,7 +14,7 @@ use held::HeldProcesses;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_guard::open_files::OpenFiles;
-use holdfast_guard::{Arm, Containment, ResourceLimits, remove_groups};
+use holdfast_guard::{Arm, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -39,6 +39,7 @@ pub struct ProcessRuntime {
     hidden: Option<PathBuf>,
     /// Whether earlier backends had PID namespaces, so that nothing of them can be overlooked.
     finds_all: bool,
+    sibling_cgroups: bool,
 }
 
 impl ProcessRuntime {
@@ -52,6 +53,7 @@ impl ProcessRuntime {
             open_files: None,
             hidden: None,
             finds_all: false,
+            sibling_cgroups: false,
         })
     }
 
@@ -67,6 +69,12 @@ impl ProcessRuntime {
     pub fn with_hidden(mut self, data_dir: PathBuf, is_possible: bool) -> Self {
         self.hidden = Some(data_dir);
         self.finds_all = is_possible;
+        self
+    }
+
+    /// Says whether a backend with limits may get a control group beside the drone's.
+    pub fn with_sibling_cgroups(mut self, are_allowed: bool) -> Self {
+        self.sibling_cgroups = are_allowed;
         self
     }
 
@@ -113,6 +121,7 @@ impl ProcessRuntime {
             open_files: self.open_files,
             limits: process.resource_limits.map(|limits| ResourceLimits {
                 group: self.group(&spec.id),
+                may_be_sibling: self.sibling_cgroups,
                 memory_bytes: limits.memory_limit_bytes,
                 cpu_percent: limits.cpu_percent,
                 processes: limits.processes_max,
@@ -186,6 +195,7 @@ impl ProcessRuntime {
             return Left::Nothing;
         }
         tell(observations, Observation::Failed(GUARD_DIED.to_owned())).await;
+        lift_cpu_limit(&self.group(backend));
         let left = held.end(is_adopted).await;
         remove_groups(&self.group(backend));
         left
@@ -212,6 +222,7 @@ impl Runtime for ProcessRuntime {
         // environment is not found.
         let left = if self.finds_all { Left::Nothing } else { Left::Unknown };
         let group = self.group(&id);
+        lift_cpu_limit(&group);
         Box::pin(end_left(self.dirs.clone(), id).map(move |()| {
             remove_groups(&group);
             left
