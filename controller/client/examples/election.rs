@@ -32,6 +32,7 @@ async fn elected(client: &Client, worker: &str) -> Result<Lease, ClientError> {
     loop {
         match Lease::acquire(client, &request).await {
             Err(error) if matches!(error.kind(), Some(ApiErrorKind::KeyHeld | ApiErrorKind::NotHolder)) => {}
+            Err(ClientError::OutcomeUnknown { .. }) => {}
             elected => return elected,
         }
     }

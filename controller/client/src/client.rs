@@ -32,6 +32,9 @@ use std::time::Duration;
 /// read and another 5 s for an entry in the log.
 const CONNECT_EXTRA_MS: u64 = 12_000;
 
+/// Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead.
+const CONFIRMATIONS_MAX: usize = 3;
+
 /// How long a backup may send nothing before it counts as broken.
 const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
@@ -226,12 +229,19 @@ impl Client {
         let called_ms = boot_ms();
         let mut asked_ms = called_ms;
         let mut lease = self.ask_for_lock(request).await?;
-        if self.options.idempotency_key.is_some() || boot_ms().saturating_sub(asked_ms) >= lease.renew_in_ms {
-            let (name, namespace) = (request.name.clone(), request.namespace.clone());
+        let held =
+            HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: lease.token };
+        for renewals in 0..CONFIRMATIONS_MAX {
+            let may_be_recorded = renewals == 0 && self.options.idempotency_key.is_some();
+            if !may_be_recorded && boot_ms().saturating_sub(asked_ms) < lease.renew_in_ms {
+                break;
+            }
             asked_ms = boot_ms();
-            lease = self.renew_lock(&HeldLock { name, namespace, token: lease.token }).await?;
+            lease = self.renew_lock(&held).await?;
         }
         if boot_ms().saturating_sub(asked_ms) >= lease.soft_in_ms {
+            // If this fails, the key expires.
+            let _ = self.release_lock(&held).await;
             let detail = "the key was acquired, but the answers took longer than its lease".to_owned();
             return Err(ClientError::OutcomeUnknown { detail });
         }

@@ -12,8 +12,10 @@ use tokio::task::JoinHandle;
 
 /// Pause after a renewal that was refused or could not be sent.
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// A renewal waits for one controller for at most this part of the remaining time, which leaves enough for the others.
-const ATTEMPTS_MIN: u64 = 3;
+/// A second request is sent once the first has had no answer for this part of the time for a renewal.
+const SECOND_AFTER_PART: u64 = 6;
+/// That one waits for one controller for at most this part of the remaining time, which leaves enough for the others.
+const ATTEMPT_PART: u64 = 3;
 /// Longest sleep without a look at the clock: timers stand still while the machine is suspended, and the lease does not.
 const SLEEP_MAX_MS: u64 = 1_000;
 
@@ -206,16 +208,36 @@ async fn renew(client: Client, held: HeldLock, state: watch::Sender<LeaseState>)
     }
 }
 
-/// Asks for the next deadlines when they are due, until the answer is definite.
+/// Asks for the next deadlines when they are due. The first request waits as long as the lease allows, since the whole
+/// cluster may be slow. A second one moves from controller to controller, since one of them may be silent.
 async fn renew_once(client: &Client, held: &HeldLock, deadlines: Deadlines) -> Result<Deadlines, Lost> {
     sleep_until(deadlines.renew_at_ms).await;
+    let attempt_ms_max = client.options().attempt_ms;
+    let pause_ms = attempt_ms_max.min(deadlines.soft_at_ms.saturating_sub(boot_ms()) / SECOND_AFTER_PART);
+    let second = async {
+        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+        ask(client, held, deadlines, move |left_ms| attempt_ms_max.min(left_ms.div_ceil(ATTEMPT_PART))).await
+    };
+    tokio::select! {
+        renewed = ask(client, held, deadlines, |left_ms| left_ms) => renewed,
+        renewed = second => renewed,
+    }
+}
+
+/// Repeats a renewal until the answer is definite. `attempt_ms` makes the time-out of an attempt from the remaining time.
+async fn ask(
+    client: &Client,
+    held: &HeldLock,
+    deadlines: Deadlines,
+    attempt_ms: impl Fn(u64) -> u64,
+) -> Result<Deadlines, Lost> {
     loop {
         let asked_ms = boot_ms();
         let left_ms = deadlines.soft_at_ms.saturating_sub(asked_ms);
         let options = RequestOptions {
             deadline_ms: left_ms,
             all_unreachable_ms: left_ms,
-            attempt_ms: client.options().attempt_ms.min(left_ms.div_ceil(ATTEMPTS_MIN)),
+            attempt_ms: attempt_ms(left_ms),
             ..client.options().clone()
         };
         match client.with_options(options).renew_lock(held).await {

@@ -8,7 +8,7 @@ use holdfast_client::{Client, Lease, LeaseState, Lost, RequestOptions};
 use holdfast_fake_controller::{Fake, json, led_by, refusal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 use tokio::net::TcpListener;
 
 const LEASE: &str = r#"{"token":7,"renew_in_ms":1000,"soft_in_ms":4000,"hard_in_ms":4500}"#;
@@ -125,4 +125,24 @@ async fn an_acquisition_ends_if_every_answer_is_later_than_its_lease() {
     .await;
     let error = Client::new(vec![controller.url.clone()]).unwrap().acquire_lock(&job()).await.unwrap_err();
     assert!(error.to_string().contains("longer than its lease"), "{error}");
+    let asked =
+        ["acquire", "renew", "renew", "renew", "release"].map(|verb| format!("POST /ctrl/key/{verb}"));
+    assert_eq!(controller.lines(), asked);
+}
+
+/// Each renewal takes more than a third of the time that there is for it.
+#[tokio::test]
+async fn a_slow_cluster_renews_a_lease() {
+    let controller = Fake::start(|number, _| {
+        let body = futures::stream::once(async move {
+            tokio::time::sleep(Duration::from_millis(if number == 0 { 0 } else { 1_100 })).await;
+            Ok::<_, std::io::Error>(LEASE)
+        });
+        axum::response::Response::new(axum::body::Body::from_stream(body))
+    })
+    .await;
+    let lease = acquired(&controller).await;
+    let mut states = lease.states();
+    states.changed().await.unwrap();
+    assert!(matches!(*states.borrow(), LeaseState::Held(_)));
 }

@@ -4,7 +4,7 @@ import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
 
 import { Controllers } from "./controllers.js";
-import { BackendEnded, BadAnswer, HistoryGone, Refused } from "./errors.js";
+import { BackendEnded, BadAnswer, HistoryGone, LeaseLost, Refused } from "./errors.js";
 import { Lease, bootMs, readLease } from "./lease.js";
 import { backoffMs } from "./retries.js";
 import { Parser } from "./sse.js";
@@ -16,6 +16,8 @@ const DEADLINE_MS_DEFAULT = 30_000;
 const WAIT_MS_MAX = 120_000;
 /** What a controller may need for an answer beyond the wait. */
 const ANSWER_MS = 12_000;
+/** Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead. */
+const CONFIRMATIONS_MAX = 3;
 /** In the order in which a backend goes through them. */
 const STATUSES = ["scheduled", "loading", "starting", "waiting", "ready", "terminating", "hard-terminating", "terminated"];
 
@@ -128,8 +130,6 @@ export class Client {
     );
     try {
       signal?.throwIfAborted();
-      // An answer can take longer than the lease that it grants.
-      if (!lease.held) throw lease.signal.reason;
       const result = await work(lease);
       if (!lease.held) throw lease.signal.reason;
       return result;
@@ -154,16 +154,21 @@ export class Client {
       };
       try {
         let { token, deadlines } = readLease(askedAtMs, await this.#run(call, signal, turnMs));
-        if (bootMs() >= deadlines.renewAtMs) {
+        for (let renewals = 0; renewals < CONFIRMATIONS_MAX && bootMs() >= deadlines.renewAtMs; renewals += 1) {
           // The answer took long. The controllers know whether the key is still held.
           const renewedAtMs = bootMs();
           const renewal = { method: "POST", path: ["ctrl", "key", "renew"], body: { ...key, token } };
           ({ deadlines } = readLease(renewedAtMs, await this.#run(renewal, signal)));
         }
-        return new Lease(this.#transport, key, token, deadlines);
+        const lease = new Lease(this.#transport, key, token, deadlines);
+        if (lease.held) return lease;
+        // If this fails, the key expires.
+        await this.#run({ method: "POST", path: ["ctrl", "key", "release"], body: { ...key, token } }, signal).catch(() => {});
+        throw lease.signal.reason;
       } catch (error) {
-        // NotHolder: the key was acquired, and had expired when the answer came.
-        if (!(error instanceof Refused) || !["KeyHeld", "NotHolder"].includes(error.code) || bootMs() >= giveUpAtMs) throw error;
+        // Except for KeyHeld, the key was acquired, and its lease was over when the answer came.
+        const mayWait = error instanceof LeaseLost || ["KeyHeld", "NotHolder"].includes(error?.code);
+        if (!mayWait || bootMs() >= giveUpAtMs) throw error;
       }
       await pause(backoffMs(5, Math.random()), signal);
     }

@@ -9,7 +9,9 @@ import { parse, pause } from "./transport.js";
 const CLOCK_STEP_MS = process.platform === "linux" ? 10 : 1_000;
 /** Longest sleep without a look at the clock: timers stand still while the machine is suspended, and leases do not. */
 const SLEEP_MS_MAX = 1_000;
-/** Longest time that one renewal waits for one controller. */
+/** A second request is sent once the first has had no answer for this part of the time for a renewal. */
+const SECOND_AFTER_PART = 1 / 6;
+/** Longest time that the second one waits for one controller. */
 const RENEWAL_ATTEMPT_MS_MAX = 6_000;
 /** Part of the remaining time after which an unanswered or refused renewal is sent again. */
 const RETRY_PART = 0.1;
@@ -44,9 +46,9 @@ export class Lease {
     this.#deadlines = deadlines;
     this.token = token;
     this.signal = this.#lost.signal;
-    // Both end by an exception when the key is released.
+    // All end by an exception when the key is released.
     this.#watch().catch(() => {});
-    this.#renew().catch(() => {});
+    for (const isSecond of [false, true]) this.#renew(isSecond).catch(() => {});
   }
 
   get held() {
@@ -87,23 +89,25 @@ export class Lease {
     }
   }
 
-  async #renew() {
+  /** The first request waits as long as the lease allows, for a slow cluster. The second passes over a silent controller. */
+  async #renew(isSecond) {
     const released = this.#released.signal;
     while (this.held) {
       const { renewAtMs, softAtMs } = this.#deadlines;
       const askedAtMs = bootMs();
-      if (askedAtMs < renewAtMs) {
-        await pause(Math.min(SLEEP_MS_MAX, renewAtMs - askedAtMs), released);
+      const dueAtMs = renewAtMs + (isSecond ? (softAtMs - renewAtMs) * SECOND_AFTER_PART : 0);
+      if (askedAtMs < dueAtMs) {
+        await pause(Math.min(SLEEP_MS_MAX, dueAtMs - askedAtMs), released);
         continue;
       }
       const leftMs = softAtMs - askedAtMs;
       try {
         // A third of the time for one controller leaves enough for the others.
-        const attemptMs = Math.ceil(Math.min(RENEWAL_ATTEMPT_MS_MAX, leftMs / 3));
+        const attemptMs = Math.ceil(isSecond ? Math.min(RENEWAL_ATTEMPT_MS_MAX, leftMs / 3) : leftMs);
         const answer = await this.#transport.run({ ...this.#call("renew"), attemptMs }, leftMs, released);
         const { deadlines } = readLease(askedAtMs, answer);
         // One that arrives too late changes nothing: the work may know already that the key is lost.
-        if (this.held) this.#deadlines = deadlines;
+        if (this.held && deadlines.softAtMs > this.#deadlines.softAtMs) this.#deadlines = deadlines;
       } catch (error) {
         if (error instanceof Refused && error.code === "NotHolder") {
           this.#deadlines = { renewAtMs: 0, softAtMs: 0, hardAtMs: 0 };

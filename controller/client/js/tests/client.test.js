@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { once } from "node:events";
 import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
 
 import { BackendEnded, BadAnswer, Client, HistoryGone, LeaseLost, OutcomeUnknown, Refused, Unreachable } from "holdfast-client";
 
@@ -104,7 +105,7 @@ test("a key is renewed and released", async (t) => {
     return token;
   });
   assert.equal(result, 9);
-  const last = requests.at(-1);
+  const last = requests.find(({ path }) => path.endsWith("release"));
   assert.deepEqual([last.path, last.body.token], ["/ctrl/key/release", 9]);
 });
 
@@ -180,4 +181,20 @@ test("work that is still in flight is aborted before the key is released", async
 test("a wrong access token is a refusal, although its answer has no kind", async (t) => {
   const { url } = await fakeController(t, () => [401, { id: "e", code: "Unauthorized", message: "unknown" }]);
   await assert.rejects(new Client(url).keys(), { code: "Unauthorized" });
+});
+
+test("a key whose answers are all too late is released, and the wait continues", async (t) => {
+  const done = [200, { updated: true }];
+  const replies = [...Array(4).fill(lease(8, 0)), done, lease(9, 60_000), done];
+  const { url, requests } = await fakeController(t, () => replies.shift());
+  assert.equal(await new Client(url).hold("k", ({ token }) => token, { waitMs: Infinity }), 9);
+  assert.equal(requests[4].path, "/ctrl/key/release");
+});
+
+test("a renewal may take more than a third of the time that there is for it", async (t) => {
+  const first = [200, { token: 9, renew_in_ms: 500, soft_in_ms: 3_500, hard_in_ms: 4_000 }];
+  const { url } = await fakeController(t, ({ path }) => (path.endsWith("renew") ? sleep(1_100, lease(9, 60_000)) : first));
+  await new Client(url).hold("k", async (held) => {
+    while (held.held && held.leftMs <= 4_000) await sleep(20);
+  });
 });

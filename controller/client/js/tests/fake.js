@@ -20,7 +20,7 @@ export async function fakeController(test, answer) {
       body: JSON.parse(text || "null"),
     };
     requests.push(request);
-    const reply = answer(request);
+    const reply = await answer(request);
     if (typeof reply === "string") response.write(reply, () => response.destroy());
     else if (reply) response.writeHead(reply[0]).end(JSON.stringify(reply[1]));
   });

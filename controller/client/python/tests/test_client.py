@@ -111,7 +111,7 @@ class LeaseTest(unittest.TestCase):
                 for _ in range(2):
                     self.assertTrue(renewed.acquire(timeout=30))
                 self.assertTrue(lease.held)
-            last = fake.requests[-1]
+            last = next(request for request in fake.requests if request.path.endswith("release"))
             self.assertEqual((last.path, last.body["token"]), ("/ctrl/key/release", 9))
 
     def test_the_loss_is_signalled_in_time_while_a_renewal_hangs(self) -> None:
@@ -156,7 +156,7 @@ class LeaseTest(unittest.TestCase):
         replies = [lease_of(9, 60_000), (200, {"updated": True})]
         with FakeController(lambda _: replies.pop(0)) as fake, holdfast.Client(fake.url).hold("k") as lease:
             self.assertTrue(lease.release())
-            self.assertEqual((lease.held, lease.left_s), (False, 0))
+            self.assertEqual((lease.held, lease.left_s, lease.lost.is_set()), (False, 0, True))
             self.assertRaisesRegex(holdfast.LeaseLost, "released", lease.check)
 
     def test_no_work_begins_under_a_lease_that_is_over_already(self) -> None:
@@ -168,6 +168,23 @@ class LeaseTest(unittest.TestCase):
         replies = [lease_of(8, 0), refused(409, "NotHolder"), lease_of(9, 60_000), (200, {"updated": True})]
         with FakeController(lambda _: replies.pop(0)) as fake, holdfast.Client(fake.url).hold("k", wait_s=None) as lease:
             self.assertEqual(lease.token, 9)
+
+    def test_a_key_whose_answers_are_all_too_late_is_released_and_the_wait_continues(self) -> None:
+        done: Reply = 200, {"updated": True}
+        replies = [lease_of(8, 0)] * 4 + [done, lease_of(9, 60_000), done]
+        with FakeController(lambda _: replies.pop(0)) as fake, holdfast.Client(fake.url).hold("k", wait_s=None) as lease:
+            self.assertEqual((lease.token, fake.requests[4].path), (9, "/ctrl/key/release"))
+
+    def test_a_renewal_may_take_more_than_a_third_of_the_time_that_there_is_for_it(self) -> None:
+        def answer(request: Request) -> Reply:
+            if not request.path.endswith("renew"):
+                return 200, {"token": 9, "renew_in_ms": 500, "soft_in_ms": 3_500, "hard_in_ms": 4_000, "updated": True}
+            time.sleep(1.1)
+            return lease_of(9, 60_000)
+
+        with FakeController(answer) as fake, holdfast.Client(fake.url).hold("k") as lease:
+            while lease.left_s <= 4:
+                self.assertFalse(lease.lost.wait(0.02))
 
 
 class AsyncTest(unittest.IsolatedAsyncioTestCase):

@@ -57,7 +57,7 @@ class Holding:
 
     def renewed(self, deadlines: Deadlines, now_s: float) -> None:
         """Records a renewal. One that arrives too late changes nothing: the program may know already that the key is lost."""
-        if self.lost(now_s) is None:
+        if self.lost(now_s) is None and deadlines.soft_at_s > self.deadlines.soft_at_s:
             self.deadlines = deadlines
 
     def refused(self) -> None:

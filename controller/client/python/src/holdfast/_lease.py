@@ -15,6 +15,8 @@ from .errors import Cancelled, HoldfastError, LeaseLost, Refused
 
 #: Longest sleep without a look at the clock, in seconds: timers stand still while the machine is suspended, and leases do not.
 SLEEP_S_MAX = 1.0
+#: A second request is sent once the first has had no answer for this part of the time for a renewal.
+SECOND_AFTER_PART = 1 / 6
 #: Part of the remaining time after which an unanswered or refused renewal is sent again.
 RETRY_PART = 0.1
 #: Longest time that the end of a `with` block waits until the key is released, in seconds.
@@ -24,7 +26,7 @@ _log = logging.getLogger("holdfast")
 
 
 class Lease:
-    """A key that this program holds. Two threads of its own renew it and watch its deadline, until it is released or lost.
+    """A key that this program holds. Threads of its own renew it and watch its deadline, until it is released or lost.
 
     No one else gets the key before `left_s` is over, unless this process is stopped for longer than that or its machine sleeps.
     So hand `token` to whatever the work writes to, and let that refuse tokens smaller than the largest it has seen.
@@ -35,7 +37,7 @@ class Lease:
     def __init__(self, transport: Transport, key: dict[str, str], token: int, deadlines: Deadlines) -> None:
         #: Fencing token: larger than that of every earlier holder.
         self.token = token
-        #: Set once the key is lost. Event and `held` agree, but only `held` looks at the clock.
+        #: Set once the key is lost or released. Event and `held` agree, but only `held` looks at the clock.
         self.lost = threading.Event()
         self._transport = transport
         self._body: dict[str, Any] = {**key, "token": token}
@@ -43,7 +45,7 @@ class Lease:
         self._changed = threading.Condition()
         self._released = Cancellation()
         self._on_lost: Callable[[], None] = lambda: None
-        for work in (self._renew, self._watch):
+        for work in (partial(self._renew, is_second=False), partial(self._renew, is_second=True), self._watch):
             threading.Thread(target=work, name=f"holdfast {key['name']}", daemon=True).start()
 
     @property
@@ -109,6 +111,7 @@ class Lease:
         self._released.cancel()
         with self._changed:
             self._holding.released(boot_s())
+            self.lost.set()
             self._changed.notify_all()
 
     def _send_release(self, deadline_s: float) -> bool:
@@ -130,18 +133,22 @@ class Lease:
         _log.warning("the key %r is lost: %s", self._body["name"], why.value)
         callback()
 
-    def _renew(self) -> None:
+    def _renew(self, is_second: bool) -> None:
+        """The first request waits as long as the lease allows, for a slow cluster. The second passes over a silent controller."""
         try:
             while self.held:
                 deadlines = self._holding.deadlines
                 asked_at_s = boot_s()
-                if asked_at_s < deadlines.renew_at_s:
-                    self._released.sleep(min(SLEEP_S_MAX, deadlines.renew_at_s - asked_at_s))
+                pause_s = (deadlines.soft_at_s - deadlines.renew_at_s) * SECOND_AFTER_PART if is_second else 0.0
+                due_at_s = deadlines.renew_at_s + pause_s
+                if asked_at_s < due_at_s:
+                    self._released.sleep(min(SLEEP_S_MAX, due_at_s - asked_at_s))
                     continue
                 left_s = max(0.0, deadlines.soft_at_s - asked_at_s)
                 try:
                     # A third of the time for one controller leaves enough for the others.
-                    call = Call("POST", ("ctrl", "key", "renew"), body=self._body, attempt_s=min(6.0, left_s / 3))
+                    attempt_s = min(6.0, left_s / 3) if is_second else left_s
+                    call = Call("POST", ("ctrl", "key", "renew"), body=self._body, attempt_s=attempt_s)
                     answer = self._transport.run(call, self._released, left_s)
                     renewed = answer.read(partial(Deadlines.of, asked_at_s))
                     with self._changed:

@@ -9,6 +9,7 @@ import socket
 import ssl
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Self
 
 from . import _sse
@@ -17,7 +18,7 @@ from ._deadlines import Deadlines, boot_s
 from ._lease import Lease
 from ._retries import backoff_s
 from ._transport import Answer, Call, Cancellation, Transport, converted
-from .errors import BackendEnded, BadAnswer, HistoryGone, Refused
+from .errors import BackendEnded, BadAnswer, HistoryGone, HoldfastError, LeaseLost, Refused
 from .types import STATUSES, Connection, HeldKey, KeyEvent, KeyList, SpawnConfig, Status
 
 #: How long a request is repeated by default, in seconds.
@@ -26,6 +27,8 @@ DEADLINE_S_DEFAULT = 30.0
 WAIT_S_MAX = 120.0
 #: What a controller may need for an answer beyond the wait, in seconds.
 ANSWER_S = 12.0
+#: Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead.
+CONFIRMATIONS_MAX = 3
 #: How long a stream may be silent, in seconds. The service sends something every 15 s.
 SILENCE_S = 30.0
 
@@ -201,9 +204,10 @@ class Client:
             turn_s = min(left_s, WAIT_S_MAX)
             try:
                 return self._acquire(body, turn_s)
-            except Refused as error:
-                # NotHolder: the key was acquired, and had expired when the answer came.
-                if error.code not in ("KeyHeld", "NotHolder") or (give_up_at_s is not None and boot_s() >= give_up_at_s):
+            except (LeaseLost, Refused) as error:
+                # Except for KeyHeld, the key was acquired, and its lease was over when the answer came.
+                may_wait = isinstance(error, LeaseLost) or error.code in ("KeyHeld", "NotHolder")
+                if not may_wait or (give_up_at_s is not None and boot_s() >= give_up_at_s):
                     raise
                 self._cancel.sleep(backoff_s(5, random.random()))
 
@@ -214,14 +218,19 @@ class Client:
         call = Call("POST", ("ctrl", "key", "acquire"), {}, body, headers, wait_s + ANSWER_S)
         token, deadlines = self._run(call, wait_s).read(lambda answer: (int(answer["token"]), Deadlines.of(asked_at_s, answer)))
         held = {"name": request["name"], "namespace": request["namespace"]}
-        if boot_s() >= deadlines.renew_at_s:
+        for _ in range(CONFIRMATIONS_MAX):
+            if boot_s() < deadlines.renew_at_s:
+                break
             # The answer took long. The controllers know whether the key is still held.
             asked_at_s = boot_s()
             call = Call("POST", ("ctrl", "key", "renew"), body={**held, "token": token})
             deadlines = self._run(call).read(lambda answer: Deadlines.of(asked_at_s, answer))
         lease = Lease(self._transport, held, token, deadlines)
-        # That answer too can take longer than the lease that it grants.
-        lease.check()
+        if not lease.held:
+            # If this fails, the key expires.
+            with suppress(HoldfastError):
+                lease.release()
+            raise lease.loss()
         return lease
 
     def cancelled_by(self, cancel: Cancellation) -> Self:
