@@ -164,3 +164,29 @@ async fn a_wrong_lock_request_names_the_field() {
     }
     tokio::time::timeout(Duration::from_secs(10), server.stop()).await.unwrap();
 }
+
+/// The first attempt still waits when its program repeats it, and another program is between the two.
+#[tokio::test]
+async fn a_repetition_leaves_the_queue_when_its_first_attempt_gets_the_key() {
+    let server = Server::start().await;
+    let (_, held) = post(&server, "acquire", json!({"name": "job", "holder": "first"})).await;
+    let mut attempts = Vec::new();
+    for program in ["a", "b", "a"] {
+        let asked = server.clone();
+        attempts.push(tokio::spawn(async move {
+            let body = json!({"name": "job", "holder": program, "wait_ms": 120_000});
+            asked.request("POST", "/ctrl/key/acquire", &[("idempotency-key", program)], Some(&body)).await
+        }));
+        let waiting = format!("{{kind=\"requests that wait for a key or a drone\"}} {}\n", attempts.len());
+        while !server.text("/metrics", &[]).await.contains(&waiting) {
+            tokio::task::yield_now().await;
+        }
+    }
+    post(&server, "release", json!({"name": "job", "token": held["token"]})).await;
+    let (status, repeated) = attempts.remove(2).await.unwrap();
+    let (_, first) = attempts.remove(0).await.unwrap();
+    assert_eq!((status, &repeated["token"]), (StatusCode::OK, &first["token"]));
+    post(&server, "release", json!({"name": "job", "token": first["token"]})).await;
+    assert_eq!(attempts.remove(0).await.unwrap().0, StatusCode::OK);
+    server.stop().await;
+}

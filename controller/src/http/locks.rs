@@ -4,7 +4,7 @@ use super::answers::{Replayable, update};
 use super::args::{Clients, Write};
 use super::caller::Caller;
 use super::keys::check_key;
-use crate::app::{App, Consistency};
+use crate::app::App;
 use crate::error::Failure;
 use crate::metrics::HolderKind;
 use crate::wakeups::Topic;
@@ -17,6 +17,10 @@ use holdfast_core::command::{Command, Idempotency, Lock, LockToken};
 use holdfast_core::outcome::{Outcome, Refusal};
 use std::time::Duration;
 use tokio::time::Instant;
+
+/// How often a request in the queue looks whether another attempt of it has acquired the key. Changes of the key don't wake it,
+/// so that they don't wake the whole queue.
+const RECORD_POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// POST `/ctrl/key/acquire`.
 pub async fn acquire(
@@ -68,7 +72,7 @@ async fn wait_for_lock(
         biased;
         turn = app.turns.wait(namespace, name, deadline) => turn,
         // Those ahead of it would wait for the key that its own program holds.
-        true = has_recorded_answer(app, idempotency.as_ref()) => None,
+        () = answer_recorded(app, idempotency.as_ref()) => None,
     };
     // The program of a repeated request may hold the key already, or its first attempt may have the turn. Only an entry tells
     // (invariant 8).
@@ -105,11 +109,17 @@ async fn wait_for_lock(
     }
 }
 
-/// Whether an earlier attempt of a request has acquired the key. False if that can't be found out.
-async fn has_recorded_answer(app: &App, idempotency: Option<&Idempotency>) -> bool {
-    let Some(Idempotency { key, .. }) = idempotency else { return false };
-    let Ok(point) = app.read(Consistency::Linearizable).await else { return false };
-    matches!(point.view.idempotency(key), Ok(Some(record)) if record.expires_at_ms > point.now_ms)
+/// Completes when this replica knows that another attempt of a request has acquired the key.
+async fn answer_recorded(app: &App, idempotency: Option<&Idempotency>) {
+    let Some(Idempotency { key, .. }) = idempotency else { return std::future::pending().await };
+    while !has_record(app, key) {
+        tokio::time::sleep(RECORD_POLL_EVERY).await;
+    }
+}
+
+fn has_record(app: &App, idempotency_key: &str) -> bool {
+    let local = app.store.local();
+    matches!(local.view.idempotency(idempotency_key), Ok(Some(record)) if record.expires_at_ms > local.now_ms)
 }
 
 /// The deadlines of a program whose request waited here for so long before the key was acquired.
