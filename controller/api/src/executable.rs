@@ -15,11 +15,11 @@ const COMMAND: &str = "spawn_config.executable.command";
 const ENV: &str = "spawn_config.executable.env";
 const LIMITS: &str = "spawn_config.executable.resource_limits";
 /// Values of `memory_limit_bytes`. With less, hardly any program starts.
-const MEMORY_LIMIT_BYTES: RangeInclusive<u64> = 1 << 20..=1 << 50;
+pub(crate) const MEMORY_LIMIT_BYTES: RangeInclusive<u64> = 1 << 20..=1 << 50;
 /// Values of `cpu_percent`: up to a thousand CPUs.
-const CPU_PERCENT: RangeInclusive<u64> = 1..=100_000;
+pub(crate) const CPU_PERCENT: RangeInclusive<u64> = 1..=100_000;
 /// Values of `processes_max`. Linux has no more process ids.
-const PROCESSES_MAX: RangeInclusive<u64> = 1..=1 << 22;
+pub(crate) const PROCESSES_MAX: RangeInclusive<u64> = 1..=1 << 22;
 /// A process with one of these is refused: its caller would rely on a limit that nothing enforces.
 const LIMITS_OF_CONTAINERS: [&str; 4] =
     ["cpu_period", "cpu_period_percent", "cpu_time_limit", "disk_limit_bytes"];
@@ -60,10 +60,13 @@ pub struct ProcessExecutable {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProcessLimits {
     /// Memory and swap together. Above it the kernel kills the largest process.
+    #[schema(value_type = Option<schemas::MemoryBytes>)]
     pub memory_limit_bytes: Option<u64>,
     /// Percent of one CPU; 200 are two CPUs.
+    #[schema(value_type = Option<schemas::CpuPercent>)]
     pub cpu_percent: Option<u64>,
     /// Processes and threads. Above it no further one can be started.
+    #[schema(value_type = Option<schemas::ProcessCount>)]
     pub processes_max: Option<u64>,
 }
 

@@ -1,7 +1,9 @@
 //! JSON schemas for the OpenAPI document that can't be derived from the type of a field: of values with bounds, and of what is
 //! kept as plain JSON.
 
-use crate::executable::{DockerExecutable, ProcessExecutable};
+use crate::executable::{
+    CPU_PERCENT, DockerExecutable, MEMORY_LIMIT_BYTES, PROCESSES_MAX, ProcessExecutable,
+};
 use crate::limits::{
     ACCESS_TOKEN_NAME_BYTES_MAX, DRAIN_DEADLINE_MS_MAX, EXEC_STRING_BYTES_MAX, GRACE_SECONDS_MAX,
     HOLDER_BYTES_MAX, POOL_BYTES_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX, SUBDOMAIN_BYTES_MAX,
@@ -46,6 +48,12 @@ named_schemas! {
     GraceSeconds = integer(0, GRACE_SECONDS_MAX.into());
     /// Seconds.
     ReadySeconds = integer(0, READY_TIMEOUT_SECONDS_MAX.into());
+    /// Bytes.
+    MemoryBytes = integer(*MEMORY_LIMIT_BYTES.start(), *MEMORY_LIMIT_BYTES.end());
+    /// Percent of one CPU.
+    CpuPercent = integer(*CPU_PERCENT.start(), *CPU_PERCENT.end());
+    /// Processes and threads.
+    ProcessCount = integer(*PROCESSES_MAX.start(), *PROCESSES_MAX.end());
     /// When the drone fetches an image.
     PullPolicy = words(&["IfNotPresent", "Always", "Never"]);
     /// `true` for a folder named after the key, or a path below the drone's mount base.
