@@ -109,3 +109,19 @@ async fn renewals_and_reports_survive_a_change_of_leader() {
         servers[at].stop().await;
     }
 }
+
+/// With a wrong address, the others could not reach their leader any more.
+#[tokio::test]
+async fn the_leader_is_moved_only_to_an_address_that_leads_to_it() {
+    let (server, stranger) = (Server::start().await, Server::start().await);
+    let address = |of: &Server| of.store.status().members[0].peer_addr.clone();
+    // Another spelling of the same port.
+    let own = address(&server).replace(':', ":0");
+    for (peer_addr, expected) in [("127.0.0.1:1".to_owned(), 400), (address(&stranger), 400), (own, 200)] {
+        let body = json!({"id": 1, "peer_addr": peer_addr});
+        let (status, answer) = server.post("/ctrl/cluster/members", &body).await;
+        assert_eq!(status.as_u16(), expected, "{body}: {answer}");
+    }
+    server.stop().await;
+    stranger.stop().await;
+}

@@ -23,7 +23,7 @@ BEYOND_SCHEMAS = [
     r"^Idempotency-Key was used for another request",
     r"^name is that of another access token",
     r"^ttl_ms (must be at most|is too short)",
-    r"does not lead|which is not a voter|^peer_addr is that of member",
+    r"does not lead|which is not a voter|^peer_addr is (that of member|not usable)",
     r"^the events after \S+ are not known",
     # These relate two fields.
     r"^(drone|namespace) (can only be given with the role|is missing: each drone)",
@@ -73,8 +73,9 @@ def filter_failure(context, failure, case, response):
 
 def is_accepted(failure, case, response):
     if isinstance(failure, ServerError):
-        # A random pool has no drones, and the requests hand the leadership over. No 500 is accepted.
-        return response.status_code == 503
+        # A random pool has no drones, and a drone that was declared lost has no output. A missing leader is a finding.
+        error = response.json()
+        return error["code"] in ("NoDroneAvailable", "BackendFailing") or error["message"].startswith("the output is on dr-known")
     if isinstance(failure, (RejectedPositiveData, AcceptedNegativeData)) and response.status_code == 426:
         # schemathesis opens no WebSockets.
         return True

@@ -156,9 +156,19 @@ impl Present<'_> {
         }
         // The recorded disk stays, so what answers at the new address must be this very member.
         let node = Member { peer_addr, identity: known.identity };
-        if id != self.replica.id()
-            && let Err(why) = dial(&self.replica.directory, id, &node, Mode::Rpc).await
-        {
+        if id == self.replica.id() {
+            // A member does not dial itself, but it can ask who answers there.
+            let Identified { identity, .. } =
+                ask(&node.peer_addr, self.replica.config.peer_tls.as_ref(), Opening::Identify)
+                    .await
+                    .map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;
+            if identity != node.identity {
+                return Err(MemberError::invalid(
+                    "peer_addr",
+                    format!("is not usable: it does not lead to member {id}"),
+                ));
+            }
+        } else if let Err(why) = dial(&self.replica.directory, id, &node, Mode::Rpc).await {
             return Err(MemberError::invalid("peer_addr", format!("is not usable: {why}")));
         }
         self.write(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await?;
