@@ -110,8 +110,9 @@ follow 1 install "5. Kill the leader"
 said requests=2
 first=$(notes)
 follow 1 install "6. Back up every hour"
-on 1 'touch /var/lib/holdfast/backups/holdfast-{1970..2020}0101T000000Z.backup'
-check "48 backups are kept" "$(on 1 'systemctl start holdfast-backup; ls /var/lib/holdfast/backups | wc -l')" 48
+on 1 'saved=$(ls /var/lib/holdfast/backups/* | tail -n 1); touch "${saved%-*}"{-{1970..2020},0-1970}0101T000000Z.backup'
+check "48 backups are kept, and that of another cluster" \
+    "$(on 1 'systemctl start holdfast-backup; ls /var/lib/holdfast/backups | wc -l')" 49
 check "the timer waits" "$(on 1 'systemctl is-active holdfast-backup.timer')" active
 for m in 2 4; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"; done
 
@@ -159,7 +160,6 @@ on 1 'mkdir /backups'
 follow 1 backup "Make a backup"
 lose_disk 3
 follow 1 backup "Without a majority"
-on 1 'mv /backups/{rescued,holdfast}.backup'
 follow 1 backup Restore
 follow 1 backup Restore 2
 on 1 'systemctl start holdfast-controller@1'

@@ -1,18 +1,27 @@
-//! `snapshot save --keep`: a directory of backups that are named by their time.
+//! `snapshot save --keep`: a directory of backups that are named by their cluster and time.
 
 use crate::format::time;
 use std::path::Path;
 use std::{fs, io};
 
-/// The form of a name, with 0 for each digit. Files with other names are never deleted.
-const FORM: &str = "holdfast-00000000T000000Z.backup";
+/// The end of a name, with 0 for each digit. Files with other names are never deleted.
+const TIME_FORM: &str = "00000000T000000Z.backup";
 
-/// The name of a backup that was made at this time, in milliseconds since the epoch. Names sort as times do.
-pub(crate) fn name(made_at_ms: u64) -> String {
-    format!("holdfast-{}.backup", time(made_at_ms).replace(['-', ':'], ""))
+/// The name of a backup that was made at this time, in milliseconds since the epoch. Names of one cluster sort as times do.
+pub(crate) fn name(cluster_id: &str, made_at_ms: u64) -> String {
+    // The id comes from the network, and must not lead to another directory.
+    let cluster: String = cluster_id.chars().filter(char::is_ascii_alphanumeric).collect();
+    format!("holdfast-{cluster}-{}.backup", time(made_at_ms).replace(['-', ':'], ""))
 }
 
-/// Deletes the oldest backups until `keep` are left, and returns their names.
+/// The part before the time, if this is the name of a backup.
+fn cluster_of(name: &str) -> Option<&str> {
+    let (cluster, end) = name.rsplit_once('-')?;
+    (end.replace(|c: char| c.is_ascii_digit(), "0") == TIME_FORM).then_some(cluster)
+}
+
+/// Deletes the oldest backups of the cluster of `saved` until `keep` are left, and returns their names. Those of other
+/// clusters stay: an empty cluster at the same addresses must not displace the last backups of a lost one.
 pub(crate) fn prune(dir: &Path, saved: &str, keep: usize) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
@@ -27,7 +36,8 @@ pub(crate) fn prune(dir: &Path, saved: &str, keep: usize) -> io::Result<Vec<Stri
 
 /// The backup that was just `saved` always stays, even if a wrong clock makes it look old.
 fn outdated(mut names: Vec<String>, saved: &str, keep: usize) -> Vec<String> {
-    names.retain(|name| name != saved && name.replace(|c: char| c.is_ascii_digit(), "0") == FORM);
+    let Some(cluster) = cluster_of(saved) else { return Vec::new() };
+    names.retain(|name| name != saved && cluster_of(name) == Some(cluster));
     names.sort_unstable();
     names.truncate((names.len() + 1).saturating_sub(keep));
     names
@@ -38,9 +48,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_go_but_never_the_new_one_or_a_file_of_another_name() {
-        let [first, second, third] = [1_000, 2_000, 1_800_000_000_000].map(name);
-        let names = || vec![third.clone(), "holdfast-1.backup".to_owned(), first.clone(), second.clone()];
+    fn the_oldest_go_but_never_the_new_one_or_those_of_another_cluster() {
+        let [first, second, third] = [1_000, 2_000, 1_800_000_000_000].map(|ms| name("c1", ms));
+        let names = || {
+            vec![
+                third.clone(),
+                "holdfast-c1-1.backup".to_owned(),
+                name("c0", 0),
+                first.clone(),
+                second.clone(),
+            ]
+        };
         assert!(outdated(names(), &third, 3).is_empty());
         assert_eq!(outdated(names(), &third, 2), [first.as_str()]);
         assert_eq!(outdated(names(), &first, 1), [second.as_str(), third.as_str()]);

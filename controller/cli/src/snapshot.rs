@@ -33,7 +33,7 @@ pub(crate) enum SnapshotCommand {
     Save {
         /// File to write; an older one is replaced when the new one is complete and checked
         file: PathBuf,
-        /// FILE is a directory: name the backup by its time, then delete the oldest such files until this many are left
+        /// FILE is a directory: name the backup by cluster and time, then delete this cluster's oldest until this many are left
         #[arg(long, value_name = "BACKUPS", value_parser = number("keep", KEEP))]
         keep: Option<usize>,
     },
@@ -112,7 +112,7 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
         _ = terminate.recv() => return interrupted(),
         _ = interrupt.recv() => return interrupted(),
     };
-    let name = retention::name(summary.made_at);
+    let name = retention::name(&summary.cluster_id, summary.made_at);
     let file = if keep.is_some() { dir.join(&name) } else { target.to_owned() };
     partial.persist(&file).map_err(|error| failed(error.error))?;
     File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed)?;
