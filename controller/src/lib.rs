@@ -43,6 +43,7 @@ mod join;
 mod leader_changes;
 mod listener;
 mod live_sessions;
+mod log_budget;
 mod metrics;
 mod not_serving;
 mod open_requests;

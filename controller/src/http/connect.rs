@@ -6,6 +6,7 @@ use super::caller::Caller;
 use super::request_log::RequestId;
 use crate::app::App;
 use crate::error::Failure;
+use crate::log_budget;
 use crate::metrics::HolderKind;
 use axum::Json;
 use axum::extract::State;
@@ -41,7 +42,9 @@ pub async fn connect(
     if connected.response.spawned && !connected.replayed {
         app.metrics.acquired(HolderKind::Backend);
     }
-    if let Some(request_id) = &request_id {
+    if let Some(request_id) = &request_id
+        && log_budget::take_line()
+    {
         let ConnectResponse { backend_id: backend, spawned, .. } = &connected.response;
         tracing::info!(target: "holdfast::request", request_id, backend, spawned, "connected");
     }

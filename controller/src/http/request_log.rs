@@ -3,6 +3,7 @@
 //! Other requests are not logged: there can be more than ten thousand a second.
 
 use super::args::shortened;
+use crate::log_budget;
 use axum::extract::{FromRequestParts, Request};
 use axum::http::HeaderValue;
 use axum::http::request::Parts;
@@ -20,7 +21,9 @@ pub async fn log_named(request: Request, next: Next) -> Response {
     let what = format!("{} {}", request.method(), shortened(request.uri().path()));
     let mut response = next.run(request).await;
     let code = response.extensions().get::<ApiErrorKind>().map(tracing::field::debug);
-    tracing::info!(target: "holdfast::request", request_id, what, status = response.status().as_u16(), code, "answered");
+    if log_budget::take_line() {
+        tracing::info!(target: "holdfast::request", request_id, what, status = response.status().as_u16(), code, "answered");
+    }
     if let Ok(id) = HeaderValue::try_from(request_id) {
         response.headers_mut().insert(REQUEST_ID_HEADER, id);
     }

@@ -5,6 +5,7 @@
 //! there are, new ones do not wait for them.
 
 use super::drone::Drone;
+use crate::log_budget;
 use crate::socket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
@@ -117,6 +118,7 @@ fn send(due: Vec<DueAction>, drone: &mut Drone) -> Result<(), End> {
             Ok(message) => {
                 if let Action::Spawn { executable, .. } = &message.action
                     && let Some(request_id) = RunOptions::request_id_of(executable)
+                    && log_budget::take_line()
                 {
                     let backend = &message.backend_id;
                     tracing::info!(target: "holdfast::request", request_id, backend, "sending the spawn");

@@ -1,0 +1,51 @@
+//! Bounds the log lines that callers can cause by naming their requests.
+//!
+//! journald drops all lines of a unit that writes more than 10,000 within 30 s, those of the audit log too.
+
+use std::sync::{Mutex, PoisonError};
+use std::time::{Duration, Instant};
+
+/// Most lines within one [`PERIOD`].
+const LINES_MAX: u32 = 50;
+const PERIOD: Duration = Duration::from_secs(1);
+
+/// One for the process, as its log is.
+static BUDGET: Mutex<Budget> = Mutex::new(Budget { began: None, lines: 0 });
+
+struct Budget {
+    began: Option<Instant>,
+    lines: u32,
+}
+
+impl Budget {
+    /// The number of this line within its period, from 1.
+    fn count(&mut self, now: Instant) -> u32 {
+        if self.began.is_none_or(|began| now.saturating_duration_since(began) >= PERIOD) {
+            *self = Self { began: Some(now), lines: 0 };
+        }
+        self.lines = self.lines.saturating_add(1);
+        self.lines
+    }
+}
+
+/// Whether one more line about a named request may be logged now.
+pub fn take_line() -> bool {
+    let number = BUDGET.lock().unwrap_or_else(PoisonError::into_inner).count(Instant::now());
+    if number == LINES_MAX + 1 {
+        tracing::info!(target: "holdfast::request", "too many requests have ids: the others of this second are not logged");
+    }
+    number <= LINES_MAX
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flood_gets_a_fixed_number_of_lines_in_each_period() {
+        let (mut budget, start) = (Budget { began: None, lines: 0 }, Instant::now());
+        let logged =
+            (0..3_000).filter(|ms| budget.count(start + Duration::from_millis(*ms)) <= LINES_MAX).count();
+        assert_eq!(logged, 3 * LINES_MAX as usize);
+    }
+}
