@@ -194,6 +194,7 @@ async fn run_on(
         }
         Some(docker) => {
             let owner = Owner { cluster: identity.cluster.clone(), drone: identity.name.clone() };
+            holdfast_logging::notify_started("waiting for the container engine");
             // No controller is connected to before it is done, so no backend is taken on.
             Arc::new(DockerRuntime::start(clock, data_dir.backends(), owner, docker).await?)
         }
