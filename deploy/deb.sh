@@ -20,4 +20,6 @@ for shell in bash fish zsh; do
 done
 target/release/holdfast man-pages "$FILES/man"
 gzip -9n "$FILES"/man/*
-cargo deb --package holdfast-cli --no-build --no-strip --output target/holdfast.deb "$@"
+# --quiet: it warns of each file that it does not build itself.
+cargo deb --quiet --package holdfast-cli --no-build --no-strip --output target/holdfast.deb "$@"
+echo "deb: built target/holdfast.deb"

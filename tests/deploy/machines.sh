@@ -176,9 +176,19 @@ follow 1 drones "Drain a drone"
 on 5 'systemctl stop holdfast-drone'
 on 1 'echo export HOLDFAST_DRONES_LOST_YES=true >>.profile'
 follow 1 drones "A machine that is dead"
-on 1 'holdfast tokens revoke dr-a; holdfast tokens revoke proxies'
-follow 1 access "The first tokens" 3
-follow 1 access "The first tokens" 4
+
+by_hand() { block access "A new cluster with TLS and tokens" "$1"; }
+say "access.md: another cluster, without the units"
+for m in 1 2 3; do on "$m" 'systemctl stop holdfast-controller@1; : >.profile'; done
+on 1 "rm -r certs; $(by_hand 1)" >/dev/null
+for m in 2 3; do cp -r "$work"/1/root/{certs,bootstrap-token} "$work/$m/root/"; done
+for m in 1 2 3; do
+    on "$m" "$(by_hand 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
+    eventually "$m" "controller $m listens" 'grep listening log'
+done
+on 1 "$(by_hand 3; by_hand 4; by_hand 5)"
+on 1 'kill "$(cat pid)"'
+eventually 1 "the unit runs again" 'systemctl start holdfast-controller@1'
 
 for m in 5 1; do on "$m" 'apt-get purge -y holdfast >/dev/null'; done
 check "the removal of the package stops its programs" "$(on 5 'cat /proc/*/comm' | grep holdfast)" ""
