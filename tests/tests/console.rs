@@ -51,7 +51,7 @@ async fn close_dialogs(page: &mut Page) {
 /// The name of the key is HTML, which must be shown as text.
 #[tokio::test]
 async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
-    const KEY: &str = "<img src=x onerror=alert(1)>";
+    const KEY: &str = "<img src=x onerror=alert(1)> and a name wider than a phone";
     let cluster = Cluster::builder().controllers(1).lease(LEASE).tokens().start().await;
     let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
     sign_in(&mut page, "wrong").await;
