@@ -28,7 +28,7 @@ test: prerequisites-test lint next-format ## formatting, clippy, build, all test
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
 		set -x; $(CARGO) nextest run --release --workspace; \
 	else \
-		set -x; $(CARGO) test --release --workspace --tests; \
+		set -x; $(CARGO) test --release --workspace --tests --no-fail-fast; \
 	fi
 
 # `--workspace` and `--examples` give every dependency the features that it has in `make test`, which would otherwise compile
