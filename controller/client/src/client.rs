@@ -240,8 +240,11 @@ impl Client {
             lease = self.renew_lock(&held).await?;
         }
         if boot_ms().saturating_sub(asked_ms) >= lease.soft_in_ms {
-            // If this fails, the key expires.
-            let _ = self.release_lock(&held).await;
+            // Under the caller's own key, an earlier call may have got the same token and be at work.
+            if self.options.idempotency_key.is_none() {
+                // If this fails, the key expires.
+                let _ = self.release_lock(&held).await;
+            }
             let detail = "the key was acquired, but the answers took longer than its lease".to_owned();
             return Err(ClientError::OutcomeUnknown { detail });
         }

@@ -128,6 +128,12 @@ async fn an_acquisition_ends_if_every_answer_is_later_than_its_lease() {
     let asked =
         ["acquire", "renew", "renew", "renew", "release"].map(|verb| format!("POST /ctrl/key/{verb}"));
     assert_eq!(controller.lines(), asked);
+
+    // An earlier call with the caller's key may be at work under that token.
+    let options = RequestOptions { idempotency_key: Some("mine".to_owned()), ..RequestOptions::default() };
+    let client = Client::new(vec![controller.url.clone()]).unwrap().with_options(options);
+    client.acquire_lock(&job()).await.unwrap_err();
+    assert_eq!(controller.lines()[asked.len()..], asked[..4]);
 }
 
 /// Each renewal takes more than a third of the time that there is for it.
