@@ -2,6 +2,7 @@
 
 use crate::api::{ChecksumStatus, MemberStatus, ReplicaStatus};
 use crate::in_flight::InFlightNow;
+use crate::membership::changes::settled_voters;
 use crate::membership::init::InitError;
 use crate::membership::naming::Naming;
 use crate::state::activity::Activity;
@@ -110,15 +111,10 @@ impl Store {
     /// Why this member can reach no majority and what to do, if the answers of its peers explain it. Call it after a
     /// read that no majority has confirmed: what this member knows of a leader may be out of date then.
     pub fn no_majority(&self) -> Option<String> {
-        let status = self.status();
-        let problems: Vec<(u64, Problem)> = status
-            .members
-            .iter()
-            .filter(|member| member.voter)
-            .filter_map(|member| Some((member.id, self.replica.directory.problem(member.id)?)))
-            .collect();
-        let voters = status.members.iter().filter(|member| member.voter).count();
-        why_no_majority(voters, &problems)
+        let voters: Vec<u64> = self.replica.metrics().membership_config.membership().voter_ids().collect();
+        let problems: Vec<(u64, Problem)> =
+            voters.iter().filter_map(|id| Some((*id, self.replica.directory.problem(*id)?))).collect();
+        why_no_majority(voters.len(), &problems)
     }
 
     /// For how long this replica has heard of no leader and led no majority. What it has not applied since may concern it.
@@ -179,6 +175,10 @@ impl Store {
         let id = replica.id();
         let is_leader = metrics.current_leader == Some(id);
         let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
+        let settled = settled_voters(
+            metrics.membership_config.membership(),
+            metrics.committed_membership_config.membership(),
+        );
         let problems: BTreeMap<u64, Problem> = metrics
             .membership_config
             .membership()
@@ -208,7 +208,7 @@ impl Store {
                 url: replica.directory.url_of(*member),
                 version: versions.as_ref().map(|versions| versions.program.clone()),
                 format_level_max: versions.map(|versions| versions.format_level_max),
-                voter: voters.contains(member),
+                voter: settled.contains(member),
                 answers: is_leader.then(|| replica.is_in_touch(&metrics, *member)),
                 last_log: if *member == id {
                     metrics.last_log_index

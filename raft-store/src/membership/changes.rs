@@ -12,7 +12,7 @@ use holdfast_core::records::MemberIdsRecord;
 use holdfast_types::address::check_host_port;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Precondition};
+use openraft::{ChangeMembers, Membership, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -39,6 +39,16 @@ pub fn check_removal(
         )));
     }
     Ok(())
+}
+
+/// The voters that an operator may count on: those of `effective`, without a learner whose promotion is not `committed` to its
+/// end. Until then a majority of the earlier voters is needed, so emptying the disk of one of them could stop the cluster forever.
+pub fn settled_voters(
+    effective: &Membership<u64, Member>,
+    committed: &Membership<u64, Member>,
+) -> BTreeSet<u64> {
+    let earlier = committed.get_joint_config().first();
+    effective.voter_ids().filter(|id| earlier.is_none_or(|voters| voters.contains(id))).collect()
 }
 
 /// Makes the change, if this replica leads.
@@ -71,7 +81,7 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
     let present = Present {
         replica,
         nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
-        voters: membership.voter_ids().collect(),
+        voters: settled_voters(membership, membership),
         is_joint: membership.get_joint_config().len() > 1,
         used: replica.directory.standing.applied_changes().borrow().used.clone(),
         log_id: *effective.log_id(),
@@ -272,6 +282,25 @@ pub async fn write(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::membership::naming::DiskIdentity;
+
+    #[test]
+    fn a_learner_is_no_voter_until_its_promotion_has_ended() {
+        let of = |configs: &[&[u64]]| {
+            let node = Member { peer_addr: "a:1".into(), identity: DiskIdentity::given(1) };
+            let nodes = BTreeMap::from([1, 2, 3].map(|id| (id, node.clone())));
+            Membership::new(configs.iter().map(|ids| ids.iter().copied().collect()).collect(), nodes).unwrap()
+        };
+        let (two, three) = (of(&[&[1, 2]]), of(&[&[1, 2, 3]]));
+        let (joins, leaves) = (of(&[&[1, 2], &[1, 2, 3]]), of(&[&[1, 2, 3], &[1, 2]]));
+        for (effective, committed) in [(&joins, &two), (&joins, &joins), (&three, &joins)] {
+            assert_eq!(settled_voters(effective, committed), [1, 2].into());
+        }
+        for (effective, committed) in [(&three, &three), (&leaves, &leaves), (&three, &Membership::default())]
+        {
+            assert_eq!(settled_voters(effective, committed), [1, 2, 3].into());
+        }
+    }
 
     #[test]
     fn a_removal_that_would_stop_the_cluster_is_refused() {
