@@ -43,7 +43,7 @@ pub struct Places {
 }
 
 impl Places {
-    fn new(max: usize, kind: &'static str) -> Self {
+    pub fn new(max: usize, kind: &'static str) -> Self {
         Self { free: Arc::new(Semaphore::new(max)), max, kind }
     }
 

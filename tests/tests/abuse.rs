@@ -24,6 +24,9 @@ const MIB: usize = 1 << 20;
 const GIB: usize = 1 << 30;
 /// The documented memory of a connection.
 const CONNECTION_BYTES_MAX: usize = 160 * KIB;
+/// The documented memory of bodies that are arriving: of each, and of the larger ones together.
+const SMALL_BODY_BYTES_MAX: usize = 64 * KIB;
+const LARGE_BODIES_BYTES_MAX: usize = 256 * MIB;
 /// What a controller may take besides: code that runs for the first time, write buffers, and the allocator's reserves.
 const SLACK_BYTES: usize = 96 * MIB;
 /// The beginning of a connect, up to the header that says how long its body is.
@@ -150,7 +153,7 @@ async fn trickle(mut stream: TcpStream) {
 }
 
 /// Opens connections that send `begin` and never finish. Each must be dropped, and others must be served meanwhile.
-async fn slow_loris(clients: usize, begin: &str, bytes_each: usize) {
+async fn slow_loris(clients: usize, begin: &str, bodies_bytes: usize) {
     /// Beyond the 100 s for which a controller waits for a request.
     const DROPPED_WITHIN: Duration = Duration::from_secs(160);
     allow_many_sockets();
@@ -166,21 +169,21 @@ async fn slow_loris(clients: usize, begin: &str, bytes_each: usize) {
     );
     timeout(DROPPED_WITHIN, join_all(slow)).await.expect("slow clients are kept");
     println!("{clients} slow clients were dropped after {:.0?}", began.elapsed());
-    victim.finish(clients * bytes_each).await;
+    victim.finish(clients * CONNECTION_BYTES_MAX + bodies_bytes).await;
 }
 
 #[ignore = "two minutes: make soak"]
 #[tokio::test]
 async fn clients_that_never_finish_the_largest_head_are_dropped() {
-    slow_loris(10_000, &format!("{CONNECT}x-slow: {}", "a".repeat(63 * KIB)), CONNECTION_BYTES_MAX).await;
+    slow_loris(10_000, &format!("{CONNECT}x-slow: {}", "a".repeat(63 * KIB)), 0).await;
 }
 
-#[ignore = "a gibibyte of memory: make soak"]
+#[ignore = "a gibibyte is sent: make soak"]
 #[tokio::test]
 async fn clients_that_never_finish_the_largest_body_are_dropped() {
     let begin =
         format!("{CONNECT}content-length: {BODY_BYTES_MAX}\r\n\r\n{}", " ".repeat(BODY_BYTES_MAX - KIB));
-    slow_loris(1_000, &begin, CONNECTION_BYTES_MAX + BODY_BYTES_MAX).await;
+    slow_loris(1_000, &begin, LARGE_BODIES_BYTES_MAX + 1_000 * SMALL_BODY_BYTES_MAX).await;
 }
 
 /// Registers a drone that only answers pings. The task ends with its socket.

@@ -5,6 +5,7 @@ use super::caller::Caller;
 use crate::app::Consistency;
 use crate::client_limits::Client;
 use crate::error::Failure;
+use crate::open_requests::Places;
 use axum::body::{Body, HttpBody};
 use axum::extract::rejection::PathRejection;
 use axum::extract::{ConnectInfo, FromRequest, FromRequestParts, Path, Query, Request};
@@ -24,6 +25,7 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::LazyLock;
 use std::time::Duration;
 
 /// Most bytes of a body that is too long that are read and dropped, so that the client is still there to read the
@@ -31,6 +33,11 @@ use std::time::Duration;
 const DRAIN_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// A longer body gets the room of the longest at once. A buffer that continued to double would take more than twice as much.
 const GROWING_BYTES_MAX: usize = 64 * 1024;
+/// Most longer bodies that arrive at a time. Their senders decide when they end, and each takes [`BODY_BYTES_MAX`] until then.
+const LARGE_BODIES_MAX: usize = 256;
+/// Of the process, since it bounds its memory.
+static LARGE_BODIES: LazyLock<Places> =
+    LazyLock::new(|| Places::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of UTF-8 and of UTF-16.
@@ -220,6 +227,7 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
     let mut stream = body.into_data_stream();
     let mut kept = BytesMut::new();
     let mut seen_bytes = 0usize;
+    let mut place = None;
     while let Some(chunk) = stream.next().await {
         let chunk = chunk.map_err(|error| {
             Failure::new(ApiErrorKind::InvalidRequest, format!("the body could not be read: {error}"))
@@ -228,14 +236,20 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
         if seen_bytes > DRAIN_BYTES_MAX {
             break;
         }
-        if seen_bytes <= BODY_BYTES_MAX {
-            if seen_bytes > GROWING_BYTES_MAX {
-                kept.reserve(BODY_BYTES_MAX - kept.len());
-            }
+        if seen_bytes <= GROWING_BYTES_MAX {
             kept.extend_from_slice(&chunk);
+        } else if seen_bytes <= BODY_BYTES_MAX && place.get_or_insert_with(|| LARGE_BODIES.take()).is_ok() {
+            kept.reserve(BODY_BYTES_MAX - kept.len());
+            kept.extend_from_slice(&chunk);
+        } else {
+            kept = BytesMut::new();
         }
     }
-    if seen_bytes > BODY_BYTES_MAX { Err(too_large()) } else { Ok(kept.freeze()) }
+    match place {
+        _ if seen_bytes > BODY_BYTES_MAX => Err(too_large()),
+        Some(Err(overloaded)) => Err(overloaded),
+        _ => Ok(kept.freeze()),
+    }
 }
 
 /// Parses a JSON object; the error names the field.
