@@ -9,7 +9,8 @@ use crate::runtime::{SimRuntime, enter, spawn_in};
 use holdfast_raft_store::simulated::{Member, StoredMembership, check_removal, has_answered};
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{ChangeMembers, Precondition};
+use openraft::entry::RaftEntry;
+use openraft::{ChangeMembers, Membership, Precondition};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,24 +33,39 @@ impl World {
         self.hosts[host_at(&node.peer_addr)].disk().identity == node.identity
     }
 
+    /// Every membership that an election may still have to satisfy: the newest one that is known to be committed, and all later
+    /// ones, those on the disks of stopped members included.
+    fn possible_memberships(&self) -> Vec<Membership<u64, Member>> {
+        let controllers = self.hosts.iter().filter_map(|host| host.controller());
+        let metrics: Vec<_> = controllers.map(|it| it.raft.metrics().borrow_watched().clone()).collect();
+        let Some(committed) = metrics.iter().map(|it| *it.committed_membership_config.log_id()).max() else {
+            return Vec::new();
+        };
+        let known = metrics.iter().flat_map(|it| [&it.committed_membership_config, &it.membership_config]);
+        let mut all: Vec<_> = known.map(|stored| (*stored.log_id(), stored.membership().clone())).collect();
+        for host in &self.hosts {
+            let disk = host.disk();
+            all.extend(
+                disk.log.entries.iter().filter_map(|it| Some((Some(it.log_id), it.get_membership()?))),
+            );
+        }
+        all.into_iter().filter(|(at, _)| *at >= committed).map(|(_, membership)| membership).collect()
+    }
+
     /// Whether the disks that are left after the loss of this one are a majority. Only a minority may be lost.
     pub(super) fn may_lose_disk(&mut self, host: usize) -> bool {
-        let Some(stored) = self.membership() else { return false };
-        let membership = stored.membership();
-        let [voters] = &membership.get_joint_config()[..] else { return false };
-        let is_lost = |voter: &&u64| {
-            let node = membership.get_node(voter);
-            node.is_none_or(|node| host_at(&node.peer_addr) == host || !self.has_disk(node))
+        let Some(member) = self.hosts[host].disk().naming.as_ref().map(|naming| naming.member_id) else {
+            return false;
         };
-        let lost = voters.iter().filter(is_lost).count();
-        let was_lost = self.lost_members.iter().filter(|member| voters.contains(member)).count();
-        let member =
-            voters.iter().find(|it| membership.get_node(it).is_some_and(|n| host_at(&n.peer_addr) == host));
-        let may = lost.max(was_lost + 1) * 2 < voters.len();
-        if let Some(member) = member.filter(|_| may) {
-            self.lost_members.insert(*member);
+        let is_lost = |voter: &&u64| **voter == member || self.lost_members.contains(voter);
+        let memberships = self.possible_memberships();
+        let configs = || memberships.iter().flat_map(Membership::get_joint_config);
+        let may = configs().any(|voters| voters.contains(&member))
+            && configs().all(|voters| voters.iter().filter(is_lost).count() * 2 < voters.len());
+        if may {
+            self.lost_members.insert(member);
         }
-        may && member.is_some()
+        may
     }
 
     pub(super) fn begin_operator(&mut self) {
@@ -141,6 +157,7 @@ impl World {
                 // It was removed: its directory is emptied, and it is added as a new member.
                 Some(naming) if used.contains(naming.member_id) => {
                     self.replaces.take_if(|replaced| *replaced == naming.member_id);
+                    self.lost_members.insert(naming.member_id);
                     self.lose_disk(host);
                     self.start_host(host, None);
                 }
