@@ -1,7 +1,7 @@
 //! Making one fault, healing it, and waiting until what was hit works again.
 
 use super::schedule::{Fault, Planned};
-use super::site::{ENGINE_DRONE, Node, Site, UPGRADED_DRONE};
+use super::site::{ENGINE_DRONE, Node, Site, UPGRADED_DRONE, patiently};
 use crate::checker::history::boot_us;
 use crate::harness::binary;
 use crate::hosts::{Host, Line, Lines};
@@ -81,8 +81,9 @@ impl Site {
         if node.storage.is_none() {
             return self.wait_drone(node).await;
         }
-        // It may have been replaced meanwhile.
-        if self.spare().at == node.at { Ok(()) } else { node.wait_ready().await }
+        // It may be replaced at any moment, and a spare never serves.
+        let serves = async || if self.spare().at == node.at { Ok(()) } else { node.is_ready().await };
+        patiently(&format!("{} serves", node.name), serves).await
     }
 
     async fn end_or_stop(

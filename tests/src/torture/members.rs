@@ -22,13 +22,11 @@ impl Site {
     /// Adds the controller that waits on a host, and waits until it votes and serves.
     pub(super) async fn add_member(&self, node: &Node) -> Result<(), String> {
         let body = json!({"peer_addr": node.peer_addr});
-        let answer = self.command(Method::POST, "/ctrl/cluster/members", Some(body)).await?;
-        let added: MemberChangeResult = answer.ok();
-        patiently(&format!("member {} on {} votes", added.id, node.name), async || {
-            match self.listed(|member| member.id == added.id).await? {
-                Some(member) if matches!(member.role.as_str(), "leader" | "follower") => Ok(()),
-                other => Err(format!("{other:?}")),
-            }
+        // The role in the list would not do: a member can lead before its promotion has ended.
+        patiently(&format!("the member on {} votes", node.name), async || {
+            let answer = self.command(Method::POST, "/ctrl/cluster/members", Some(body.clone())).await?;
+            let added: MemberChangeResult = answer.ok();
+            if added.role == "voter" { Ok(()) } else { Err(format!("{added:?}")) }
         })
         .await?;
         node.wait_ready().await

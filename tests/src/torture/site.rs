@@ -114,7 +114,7 @@ impl Node {
     }
 
     /// Whether the controller here serves linearizable reads.
-    async fn is_ready(&self) -> Result<(), String> {
+    pub(super) async fn is_ready(&self) -> Result<(), String> {
         let url = format!("{}/ctrl/ready", self.url);
         match timeout(ANSWER_WITHIN, self.client.get(&url)).await {
             Ok(Ok(answer)) if answer.status.is_success() => Ok(()),
