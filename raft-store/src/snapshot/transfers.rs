@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_snapshot_on_its_way_hold() {
+    fn only_a_snapshot_on_its_way_is_held() {
         let transfers = Transfers::default();
         assert!(!transfers.hold());
         transfers.arrived(2);
