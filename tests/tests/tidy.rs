@@ -65,6 +65,8 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-fuzz", &["agent", "api", "backup", "controller", "core", "guard", "raft-store"]),
     ("holdfast-bench", &["api", "client", "tests"]),
 ];
+/// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones.
+const TEST_ARROWS: &[(&str, &str)] = &[("controller", "tests")];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =
     &[("rocksdb", &["raft-store"]), ("openraft", &["raft-store", "simulation"])];
@@ -223,9 +225,11 @@ fn crates_use_only_what_is_below_them() {
             ));
             continue;
         };
+        let outside_tests = dependencies(&manifest.replace("[dev-dependencies]", "[skipped]"));
         for used in dependencies(manifest) {
             if let Some(own) = used.strip_prefix("holdfast-") {
-                if !allowed.contains(&own) {
+                let is_test_arrow = TEST_ARROWS.contains(&(short, own)) && !outside_tests.contains(&used);
+                if !allowed.contains(&own) && !is_test_arrow {
                     problems.push(format!("{path}: {name} must not use {used}; it may use {allowed:?}"));
                 }
             } else if SMALL.contains(&short) && LARGE.contains(&used.as_str()) {

@@ -1,11 +1,14 @@
 //! A controller of one member and a drone that a test plays by hand.
+//!
+//! The sockets are [`Frames`] of the simulated drones. Messages are literal JSON, so that a change of the API's types cannot
+//! change the contract unnoticed.
 
-use futures::{SinkExt, StreamExt};
 use holdfast_api::LeaseConfig;
 use holdfast_controller::config::{Access, Settings};
 use holdfast_controller::serve::serve_on;
 use holdfast_controller::tls::Tls;
 use holdfast_raft_store::{InitRequest, Opened, Store, StoreConfig, Waiting};
+use holdfast_tests::sim_drone::{Frames, SimError};
 use reqwest::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
@@ -14,12 +17,10 @@ use std::ops::{Deref, DerefMut};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::oneshot;
 use tokio::task::JoinHandle;
 use tokio_tungstenite::tungstenite::Message;
-use tokio_tungstenite::tungstenite::client::IntoClientRequest;
-use tokio_tungstenite::{MaybeTlsStream, WebSocketStream};
 
 /// The cluster of every test.
 pub const CLUSTER: &str = "127.0.0.1:9090";
@@ -385,11 +386,9 @@ async fn serve(
     Server { url: format!("http://{addr}"), addr, store, lease, client: reqwest::Client::new(), running }
 }
 
-type Socket = WebSocketStream<MaybeTlsStream<TcpStream>>;
-
 /// A client of one of the WebSockets.
 pub struct Client {
-    socket: Socket,
+    frames: Frames,
 }
 
 impl Client {
@@ -405,10 +404,8 @@ impl Client {
         token: &str,
         handshake: Option<Value>,
     ) -> Option<Self> {
-        let mut request = format!("ws://{}{path}", server.addr).into_client_request().unwrap();
-        request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
-        let (socket, _) = tokio_tungstenite::connect_async(request).await.ok()?;
-        let mut client = Self { socket };
+        let frames = Frames::open_with_token(&server.url, path, token).await.ok()?;
+        let mut client = Self { frames };
         if let Some(handshake) = handshake {
             client.send(&handshake).await;
         }
@@ -417,7 +414,7 @@ impl Client {
 
     /// Reads until the connection ends.
     pub async fn ended(mut self) {
-        let end = async { while let Some(Ok(_)) = self.socket.next().await {} };
+        let end = async { while self.frames.next().await.is_ok() {} };
         tokio::time::timeout(PATIENCE, end).await.unwrap();
     }
 
@@ -426,16 +423,14 @@ impl Client {
     }
 
     pub async fn send_raw(&mut self, message: Message) {
-        self.socket.send(message).await.unwrap();
+        self.frames.send(message).await.unwrap();
     }
 
     pub async fn read(&mut self) -> Value {
         loop {
-            let message = tokio::time::timeout(PATIENCE, self.socket.next()).await.unwrap();
-            match message.unwrap().unwrap() {
-                Message::Text(text) => return serde_json::from_str(&text).unwrap(),
-                Message::Close(frame) => panic!("closed: {frame:?}"),
-                _ => {}
+            let frame = tokio::time::timeout(PATIENCE, self.frames.next()).await.unwrap();
+            if let Message::Text(text) = frame.unwrap() {
+                return serde_json::from_str(&text).unwrap();
             }
         }
     }
@@ -452,10 +447,10 @@ impl Client {
     /// Reads until the controller closes, and returns its code.
     pub async fn closed(mut self) -> u16 {
         loop {
-            match tokio::time::timeout(PATIENCE, self.socket.next()).await.unwrap() {
-                Some(Ok(Message::Close(Some(frame)))) => return frame.code.into(),
-                Some(Ok(_)) => {}
-                other => panic!("no close frame: {other:?}"),
+            match tokio::time::timeout(PATIENCE, self.frames.next()).await.unwrap() {
+                Ok(_) => {}
+                Err(SimError::Closed { code: Some(code), .. }) => return code,
+                Err(other) => panic!("no close frame: {other}"),
             }
         }
     }
@@ -556,7 +551,7 @@ impl Drone {
             loop {
                 tokio::select! {
                     _ = &mut stopped => return self,
-                    message = self.0.socket.next() => assert!(matches!(message, Some(Ok(_))), "{message:?}"),
+                    frame = self.0.frames.next() => assert!(frame.is_ok(), "{frame:?}"),
                 }
             }
         });

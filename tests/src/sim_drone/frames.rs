@@ -3,6 +3,7 @@
 use futures::{SinkExt, StreamExt};
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
+use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
 
 /// What can go wrong between a simulated drone and a controller.
@@ -39,9 +40,19 @@ impl Frames {
 
     /// Opens a socket of another kind.
     pub async fn open_path(controller_url: &str, path: &str) -> Result<Self, SimError> {
+        Self::open_with_token(controller_url, path, "").await
+    }
+
+    /// Opens a socket of any kind with an access token. An empty token is left out.
+    pub async fn open_with_token(controller_url: &str, path: &str, token: &str) -> Result<Self, SimError> {
         let base = controller_url.trim_end_matches('/').replacen("http", "ws", 1);
         let url = format!("{base}{path}");
-        let (socket, _) = connect_async(url).await.map_err(|error| SimError::Connect(error.to_string()))?;
+        let mut request = url.into_client_request().map_err(|error| SimError::Connect(error.to_string()))?;
+        if !token.is_empty() {
+            request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
+        }
+        let (socket, _) =
+            connect_async(request).await.map_err(|error| SimError::Connect(error.to_string()))?;
         Ok(Self(socket))
     }
 
