@@ -35,7 +35,7 @@
 //!
 //! The feature `next-format` builds a program that has one change of each kind, for tests.
 
-use crate::kv::{StateError, damaged};
+use crate::state_error::{StateError, damaged};
 use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};
 use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
@@ -52,10 +52,13 @@ pub const PROGRAM: &str = if cfg!(feature = "next-format") {
 pub const FORMAT_LEVEL_FIRST: u32 = 1;
 /// The oldest format level at which this program can be a member.
 pub const FORMAT_LEVEL_MIN: u32 = 1;
+/// What [`format_level_min`] says. A test raises it to be a later version, which has dropped a level.
+#[cfg(feature = "next-format")]
+pub static LEVEL_MIN: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(FORMAT_LEVEL_MIN);
 /// [`FORMAT_LEVEL_MIN`], except in tests of a version that has dropped a level.
 pub fn format_level_min() -> u32 {
     #[cfg(feature = "next-format")]
-    return crate::next_format::LEVEL_MIN.load(std::sync::atomic::Ordering::SeqCst);
+    return LEVEL_MIN.load(std::sync::atomic::Ordering::SeqCst);
     #[cfg(not(feature = "next-format"))]
     FORMAT_LEVEL_MIN
 }

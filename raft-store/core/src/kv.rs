@@ -34,6 +34,9 @@ use crate::codec::{FORMAT_LEVEL_FIRST, decode, encode_at};
 use crate::records::{ChecksumsRecord, ClusterRecord, ProgressRecord};
 use std::collections::BTreeMap;
 
+pub use crate::state_error::StateError;
+pub(crate) use crate::state_error::damaged;
+
 /// A column family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[repr(u8)]
@@ -125,23 +128,6 @@ impl Table {
             Table::Notes => "notes",
         }
     }
-}
-
-/// The state could not be read, or contradicts itself. The replica must stop.
-#[derive(Debug, thiserror::Error)]
-pub enum StateError {
-    #[error("reading the state failed: {0}")]
-    Read(String),
-    #[error("the state is damaged: {0}")]
-    Damaged(String),
-    /// It has a format that this program does not know, most likely of a newer version.
-    #[error("{0}")]
-    Format(String),
-}
-
-/// For what no entry can cause: a record that does not decode, or two that contradict each other.
-pub(crate) fn damaged(what: impl Into<String>) -> StateError {
-    StateError::Damaged(what.into())
 }
 
 /// The format level in force, by the row `meta/format`.

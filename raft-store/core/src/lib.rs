@@ -121,4 +121,5 @@ pub mod listing;
 pub mod next_format;
 pub mod outcome;
 pub mod records;
+mod state_error;
 pub mod view;

@@ -2,15 +2,13 @@
 //! other parts are where a real change would have them: `Command::Note`, `Table::Notes`,
 //! `IdempotencyRecord::recorded_at_ms`.
 
-use crate::codec::{FORMAT_LEVEL_MIN, Format, newer, read_body, write_version};
+use crate::codec::{Format, newer, read_body, write_version};
 use crate::kv::StateError;
 use crate::outcome::Outcome;
 use crate::records::IdempotencyRecord;
 use bincode::{Decode, Encode};
-use std::sync::atomic::AtomicU32;
 
-/// What [`crate::codec::format_level_min`] says. A test raises it to be a later version, which has dropped a level.
-pub static LEVEL_MIN: AtomicU32 = AtomicU32::new(FORMAT_LEVEL_MIN);
+pub use crate::codec::LEVEL_MIN;
 
 /// [`IdempotencyRecord`] as it was at level 1.
 #[derive(Encode, Decode)]

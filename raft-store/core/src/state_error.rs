@@ -1,0 +1,18 @@
+//! The error of reading or decoding the state.
+
+/// The state could not be read, or contradicts itself. The replica must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum StateError {
+    #[error("reading the state failed: {0}")]
+    Read(String),
+    #[error("the state is damaged: {0}")]
+    Damaged(String),
+    /// It has a format that this program does not know, most likely of a newer version.
+    #[error("{0}")]
+    Format(String),
+}
+
+/// For what no entry can cause: a record that does not decode, or two that contradict each other.
+pub(crate) fn damaged(what: impl Into<String>) -> StateError {
+    StateError::Damaged(what.into())
+}
