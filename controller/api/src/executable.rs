@@ -1,25 +1,19 @@
 //! What a backend runs: a process, or a container in Plane's form.
 
+use crate::field_schemas as schemas;
 use crate::limits::{EXEC_STRING_BYTES_MAX, USER_BYTES_MAX};
-use crate::schemas;
+use crate::process_limits::{CPU_PERCENT, MEMORY_LIMIT_BYTES, PROCESSES_MAX};
 use holdfast_types::FieldError;
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::ops::RangeInclusive;
 use utoipa::ToSchema;
 
 const FIELD: &str = "spawn_config.executable";
 const COMMAND: &str = "spawn_config.executable.command";
 const ENV: &str = "spawn_config.executable.env";
 const LIMITS: &str = "spawn_config.executable.resource_limits";
-/// Values of `memory_limit_bytes`. With less, hardly any program starts.
-pub(crate) const MEMORY_LIMIT_BYTES: RangeInclusive<u64> = 1 << 20..=1 << 50;
-/// Values of `cpu_percent`: up to a thousand CPUs.
-pub(crate) const CPU_PERCENT: RangeInclusive<u64> = 1..=100_000;
-/// Values of `processes_max`. Linux has no more process ids.
-pub(crate) const PROCESSES_MAX: RangeInclusive<u64> = 1..=1 << 22;
 /// A process with one of these is refused: its caller would rely on a limit that nothing enforces.
 const LIMITS_OF_CONTAINERS: [&str; 4] =
     ["cpu_period", "cpu_period_percent", "cpu_time_limit", "disk_limit_bytes"];

@@ -1,66 +1,11 @@
 //! JSON schemas for the OpenAPI document that can't be derived from the type of a field: of values with bounds, and of what is
 //! kept as plain JSON.
 
-use crate::executable::{
-    CPU_PERCENT, DockerExecutable, MEMORY_LIMIT_BYTES, PROCESSES_MAX, ProcessExecutable,
-};
-use crate::limits::{
-    ACCESS_TOKEN_NAME_BYTES_MAX, DRAIN_DEADLINE_MS_MAX, EXEC_STRING_BYTES_MAX, GRACE_SECONDS_MAX,
-    HOLDER_BYTES_MAX, POOL_BYTES_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX, SUBDOMAIN_BYTES_MAX,
-    USER_BYTES_MAX, WAIT_MS_MAX,
-};
-pub use holdfast_types::schemas::*;
-use holdfast_types::{AccessRole, named_schemas};
+use crate::executable::{DockerExecutable, ProcessExecutable};
 use utoipa::ToSchema;
-use utoipa::openapi::Type;
-use utoipa::openapi::schema::{AdditionalProperties, OneOfBuilder};
 
 pub use crate::error::ErrorJson;
-
-named_schemas! {
-    /// What a program that holds a key calls itself.
-    Holder = text(HOLDER_BYTES_MAX).min_length(Some(1));
-    /// The name of a user.
-    User = text(USER_BYTES_MAX);
-    /// The name of an access token.
-    AccessTokenName = text(ACCESS_TOKEN_NAME_BYTES_MAX).min_length(Some(1));
-    /// A pool of drones. The empty one is the default.
-    Pool = text(POOL_BYTES_MAX);
-    /// One label of a host name.
-    Subdomain = matching("^[A-Za-z0-9]+(-+[A-Za-z0-9]+)*$", SUBDOMAIN_BYTES_MAX);
-    /// A path that is answered with a status from 200 to 399 once the backend is ready.
-    ReadyPath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
-    /// An argument of a program, a path, or the value of an environment variable.
-    Argument = matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX);
-    /// Environment variables.
-    Environment = of_type(Type::Object)
-        .property_names(Some(matching(r"^[^\x00=]+$", EXEC_STRING_BYTES_MAX).build()))
-        .additional_properties(Some(matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX)));
-    /// Fields of the caller's choice, at most 4 KiB of JSON. The proxy passes them to the backend.
-    UserData = of_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)));
-    /// A position in the history of keys: a log index, and perhaps the number of an event within that entry.
-    Position = of_type(Type::String).pattern(Some(r"^[0-9]+(\.[0-9]+)?$"));
-    /// Milliseconds. More than 120000 counts as 120000.
-    WaitMs = integer(0, u64::MAX);
-    /// Milliseconds of cluster time.
-    DrainMs = integer(0, DRAIN_DEADLINE_MS_MAX);
-    /// Seconds.
-    GraceSeconds = integer(0, GRACE_SECONDS_MAX.into());
-    /// Seconds.
-    ReadySeconds = integer(0, READY_TIMEOUT_SECONDS_MAX.into());
-    /// Bytes.
-    MemoryBytes = integer(*MEMORY_LIMIT_BYTES.start(), *MEMORY_LIMIT_BYTES.end());
-    /// Percent of one CPU.
-    CpuPercent = integer(*CPU_PERCENT.start(), *CPU_PERCENT.end());
-    /// Processes and threads.
-    ProcessCount = integer(*PROCESSES_MAX.start(), *PROCESSES_MAX.end());
-    /// When the drone fetches an image.
-    PullPolicy = words(&["IfNotPresent", "Always", "Never"]);
-    /// `true` for a folder named after the key, or a path below the drone's mount base.
-    Mount = OneOfBuilder::new().item(of_type(Type::Boolean)).item(of_type(Type::String));
-}
-
-const _: () = assert!(WAIT_MS_MAX == 120_000, "the description of WaitMs names it");
+pub use crate::field_schemas::*;
 
 /// What a drone runs: a process if there is a `command`, and otherwise a container.
 #[derive(Debug, ToSchema, serde::Serialize)]
@@ -70,39 +15,4 @@ pub enum Executable {
     Process(ProcessExecutable),
     /// A container.
     Docker(DockerExecutable),
-}
-
-/// An account at a registry of images.
-#[derive(Debug, ToSchema)]
-pub struct RegistryCredentials {
-    /// Name of the account.
-    pub username: String,
-    /// Its password or token.
-    pub password: String,
-}
-
-/// What a container may use. The drone checks these fields: if one is wrong, the backend ends with a message.
-#[derive(Debug, ToSchema)]
-pub struct ContainerLimits {
-    /// The period over which the use of CPU is measured, in microseconds: 1000 to 1000000.
-    pub cpu_period: Option<u64>,
-    /// Percent of one CPU: 1 to 255.
-    pub cpu_period_percent: Option<u64>,
-    /// CPU time in all, in seconds.
-    pub cpu_time_limit: Option<u64>,
-    /// Most memory.
-    pub memory_limit_bytes: Option<u64>,
-    /// Most disk space, if the engine's storage can limit it.
-    pub disk_limit_bytes: Option<u64>,
-}
-
-/// What the caller may do. It is empty if the controller checks no access tokens.
-#[derive(Debug, ToSchema)]
-pub struct CallerGrant {
-    /// The role of the caller's access token.
-    pub role: Option<AccessRole>,
-    /// The only drone that may use the token.
-    pub drone: Option<String>,
-    /// The only namespace whose keys the token is for.
-    pub namespace: Option<String>,
 }
