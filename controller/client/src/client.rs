@@ -1,10 +1,9 @@
 //! The calls of the API, typed.
 
+use crate::clock::boot_ms;
 use crate::error::ClientError;
-use crate::lease::boot_ms;
 use crate::listing::{BackendFilter, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
-use crate::stream;
 use crate::targets::normal_url;
 use crate::transport::{Body, Call, Reply, Transport, random_idempotency_key, with_causes};
 use crate::watch::KeyWatch;
@@ -19,7 +18,6 @@ use holdfast_api::http::{
 };
 use holdfast_api::limits::WAIT_MS_DEFAULT;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
-use holdfast_api::watch::KeyEvent;
 use holdfast_api::{BackendStatus, ControllerUrl, TerminationKind};
 use holdfast_tls::ClientTls;
 use reqwest::Method;
@@ -88,15 +86,6 @@ impl Client {
     /// Gets a backend's latest status.
     pub async fn backend_status(&self, backend: &str) -> Result<BackendStatusMessage, ClientError> {
         self.run(&self.get(["pub", "b", backend, "status"])).await?.json()
-    }
-
-    /// Streams a backend's statuses, past and future, until it is terminated. The stream reconnects by itself; it ends with an
-    /// error if that fails for longer than the deadline of the options.
-    pub fn status_stream(
-        &self,
-        backend: &str,
-    ) -> impl Stream<Item = Result<BackendStatusMessage, ClientError>> + Send + use<> {
-        stream::follow(self.clone(), backend.to_owned())
     }
 
     /// Opens the stream, from after the status that was seen last.
@@ -172,20 +161,6 @@ impl Client {
                 Ok((page.keys, page.next_cursor))
             }
         })
-    }
-
-    /// Watches who acquires and who frees which key. Each event comes once and in order, also over changes of the leader.
-    ///
-    /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::keys_page`]). What had
-    /// happened to the keys of a later page before that was read comes again: it has no larger token than the row of its key.
-    ///
-    /// The stream never ends. After an error it tries again when the next event is asked for, and continues where it was. Only
-    /// `Gone` stays: the watch was interrupted for so long that events are missing. Then list the keys again.
-    pub fn watch_keys(
-        &self,
-        watch: KeyWatch,
-    ) -> impl Stream<Item = Result<KeyEvent, ClientError>> + Send + use<> {
-        stream::watch(self.clone(), watch)
     }
 
     pub(crate) async fn open_watch(&self, watch: &KeyWatch) -> Result<Reply, ClientError> {

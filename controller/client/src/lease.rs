@@ -1,11 +1,11 @@
 //! Keys that this program holds itself, without a drone.
 
 use crate::client::Client;
+use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::policy::RequestOptions;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
-use nix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -18,13 +18,6 @@ const SECOND_AFTER_PART: u64 = 6;
 const ATTEMPT_PART: u64 = 3;
 /// Longest sleep without a look at the clock: timers stand still while the machine is suspended, and the lease does not.
 const SLEEP_MAX_MS: u64 = 1_000;
-
-/// Milliseconds since the machine was started, suspensions included.
-pub(crate) fn boot_ms() -> u64 {
-    // The clock exists on every Linux; without it the lease would count as lost at once.
-    let Ok(now) = clock_gettime(ClockId::CLOCK_BOOTTIME) else { return u64::MAX };
-    u64::try_from(Duration::from(now).as_millis()).unwrap_or(u64::MAX)
-}
 
 async fn sleep_until(at_ms: u64) {
     loop {

@@ -57,8 +57,10 @@
 //! 4. A request does not ask a controller again before the time that its `Retry-After` names.
 //! 5. An access token is sent only where [`api::credentials`] allows it, and is never printed.
 //! 6. A status stream yields each status once and in order, however often it reconnects. So does a watch of keys.
+#![warn(missing_docs)]
 
 mod client;
+mod clock;
 mod error;
 mod lease;
 mod listing;

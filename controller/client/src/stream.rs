@@ -90,11 +90,33 @@ struct Follow {
     ended: bool,
 }
 
+impl Client {
+    /// Streams a backend's statuses, past and future, until it is terminated. The stream reconnects by itself; it ends with an
+    /// error if that fails for longer than the deadline of the options.
+    pub fn status_stream(
+        &self,
+        backend: &str,
+    ) -> impl Stream<Item = Result<BackendStatusMessage, ClientError>> + Send + use<> {
+        follow(self.clone(), backend.to_owned())
+    }
+
+    /// Watches who acquires and who frees which key. Each event comes once and in order, also over changes of the leader.
+    ///
+    /// To miss nothing, list the keys first, and watch from the `index` of the first page ([`Self::keys_page`]). What had
+    /// happened to the keys of a later page before that was read comes again: it has no larger token than the row of its key.
+    ///
+    /// The stream never ends. After an error it tries again when the next event is asked for, and continues where it was. Only
+    /// `Gone` stays: the watch was interrupted for so long that events are missing. Then list the keys again.
+    pub fn watch_keys(
+        &self,
+        watch: KeyWatch,
+    ) -> impl Stream<Item = Result<KeyEvent, ClientError>> + Send + use<> {
+        watch(self.clone(), watch)
+    }
+}
+
 /// See [`Client::status_stream`].
-pub(crate) fn follow(
-    client: Client,
-    backend: String,
-) -> impl Stream<Item = Result<BackendStatusMessage, ClientError>> {
+fn follow(client: Client, backend: String) -> impl Stream<Item = Result<BackendStatusMessage, ClientError>> {
     let follow = Follow { client, backend, last: None, open: None, pauses: Pauses::default(), ended: false };
     stream::unfold(follow, |mut follow| async move {
         if follow.ended {
@@ -139,7 +161,7 @@ struct Watching {
 }
 
 /// See [`Client::watch_keys`].
-pub(crate) fn watch(client: Client, watch: KeyWatch) -> impl Stream<Item = Result<KeyEvent, ClientError>> {
+fn watch(client: Client, watch: KeyWatch) -> impl Stream<Item = Result<KeyEvent, ClientError>> {
     let watching = Watching { client, watch, open: None, pauses: Pauses::default() };
     stream::unfold(watching, |mut watching| async move {
         let next = watching.next().await;
