@@ -1,10 +1,10 @@
 //! The command line.
 
 use crate::certs::CertsArgs;
-use crate::connect::SpawnArgs;
 use crate::doctor::DoctorArgs;
-use crate::drones::LostArgs;
+use crate::row_limit::Limit;
 use crate::snapshot::SnapshotCommand;
+use crate::spawn_args::SpawnArgs;
 use crate::tokens::TokensCommand;
 use clap::{Args, Parser, Subcommand};
 use holdfast_client::api::address::check_host_port;
@@ -22,8 +22,6 @@ use std::path::PathBuf;
 pub(crate) const CONFIG_VARIABLE: &str = "HOLDFAST_CLI_CONFIG";
 /// For durations that have no bounds of their own.
 const ANY_MS: RangeInclusive<u64> = 0..=u64::MAX;
-/// Rows that a listing shows unless `--limit` says otherwise.
-const ROWS_DEFAULT: usize = 1_000;
 /// Lines that `backends logs` prints unless `--tail` says otherwise.
 const LOG_LINES_DEFAULT: usize = 100;
 /// Controllers that `dev` can start.
@@ -264,13 +262,6 @@ pub(crate) struct KeyArgs {
     pub(crate) namespace: String,
 }
 
-#[derive(Debug, Args)]
-pub(crate) struct Limit {
-    /// Most rows to show
-    #[arg(long = "limit", value_name = "ROWS", default_value_t = ROWS_DEFAULT)]
-    pub(crate) rows: usize,
-}
-
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendsCommand {
     /// List the backends, including those that have ended recently
@@ -326,6 +317,21 @@ pub(crate) enum DronesCommand {
     Undrain(DroneArgs),
     /// Declare that the machine of a drone is dead, which frees its keys at once
     Lost(LostArgs),
+}
+
+#[derive(Debug, Args)]
+#[command(after_help = "\
+Only you can know that a machine is dead. If it still runs, its keys can get a second backend each while the first one runs.
+A drone that is started again later registers as before. One of Plane's needs `holdfast drones lost NAME --undo` first.")]
+pub(crate) struct LostArgs {
+    #[command(flatten)]
+    pub(crate) drone: DroneArgs,
+    /// Do not ask for confirmation
+    #[arg(long)]
+    pub(crate) yes: bool,
+    /// Let drones of Plane's use the name again
+    #[arg(long, conflicts_with = "yes")]
+    pub(crate) undo: bool,
 }
 
 #[derive(Debug, Args)]

@@ -5,68 +5,15 @@ use crate::backends::{exit, word};
 use crate::error::CliError;
 use crate::format::{clean, duration, key, yes_no};
 use crate::output::{Out, fields};
-use clap::Args;
 use futures::{Stream, TryStreamExt};
 use holdfast_client::api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse, SpawnConfig};
-use holdfast_client::api::lease::parse_duration_ms;
-use holdfast_client::api::names::{check_name, check_subdomain};
-use holdfast_client::api::{BackendStatus, FieldError, KeyConfig};
+use holdfast_client::api::{BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
-use holdfast_settings::checked;
 use serde_json::{Map, json};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
-
-/// How to start the backend, besides what it runs.
-#[derive(Debug, Default, Args)]
-pub(crate) struct SpawnArgs {
-    /// Id of the new backend; it must never have been used before
-    #[arg(long, value_parser = checked("id", check_name))]
-    id: Option<String>,
-    /// End the backend when it had no connection for this long
-    #[arg(long = "max-idle", value_name = "DURATION", value_parser = seconds("max-idle"))]
-    max_idle_seconds: Option<i32>,
-    /// End the backend this long after its start
-    #[arg(long = "lifetime", value_name = "DURATION", value_parser = seconds("lifetime"))]
-    lifetime_seconds: Option<i32>,
-    /// Use one token for all connections, valid until the backend ends
-    #[arg(long)]
-    static_token: bool,
-    /// Serve the backend on this subdomain of the cluster
-    #[arg(long, value_parser = checked("subdomain", check_subdomain))]
-    subdomain: Option<String>,
-    /// Mount a directory of the drone into the container: that of the key, or PATH below the drone's --mount-base
-    #[arg(long, value_name = "PATH", num_args = 0..=1, require_equals = true, default_missing_value = "", requires = "image")]
-    mount: Option<String>,
-}
-
-impl SpawnArgs {
-    /// The first flag that was given.
-    fn given(&self) -> Option<&'static str> {
-        [
-            ("--id", self.id.is_some()),
-            ("--max-idle", self.max_idle_seconds.is_some()),
-            ("--lifetime", self.lifetime_seconds.is_some()),
-            ("--static-token", self.static_token),
-            ("--subdomain", self.subdomain.is_some()),
-        ]
-        .into_iter()
-        .find_map(|(flag, given)| given.then_some(flag))
-    }
-}
-
-/// A duration of whole seconds, as the API takes them.
-fn seconds(flag: &'static str) -> impl Fn(&str) -> Result<i32, FieldError> + Clone {
-    move |text| {
-        let ms = parse_duration_ms(flag, text)?;
-        let seconds = i32::try_from(ms / 1_000).ok().filter(|_| ms.is_multiple_of(1_000));
-        seconds.ok_or_else(|| {
-            FieldError::new(flag, format!("must be whole seconds, at most {} s, got {text}", i32::MAX))
-        })
-    }
-}
 
 pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result<(), CliError> {
     let request = request(&args)?;
@@ -251,6 +198,7 @@ fn described(message: &BackendStatusMessage) -> String {
 mod tests {
     use super::*;
     use crate::args::{Cli, Command};
+    use crate::spawn_args::seconds;
     use clap::Parser;
     use holdfast_client::api::{TerminationKind, TerminationReason};
 

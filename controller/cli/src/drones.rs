@@ -1,11 +1,10 @@
 //! `holdfast drones`.
 
-use crate::args::{DrainArgs, DroneArgs, DronesCommand};
+use crate::args::{DrainArgs, DroneArgs, DronesCommand, LostArgs};
 use crate::error::CliError;
 use crate::format::{clean, count, duration};
 use crate::listing;
 use crate::output::{Column, Out};
-use clap::Args;
 use futures::TryStreamExt;
 use holdfast_client::api::http::{DrainRequest, DrainResult, DroneInfo, LostRequest};
 use holdfast_client::api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
@@ -19,21 +18,6 @@ const POLL: Duration = Duration::from_millis(500);
 
 /// A drone that was heard of within this time is alive, in milliseconds. Drones send a heartbeat every 1.5 s.
 const SILENT_MS: u64 = 5_000;
-
-#[derive(Debug, Args)]
-#[command(after_help = "\
-Only you can know that a machine is dead. If it still runs, its keys can get a second backend each while the first one runs.
-A drone that is started again later registers as before. One of Plane's needs `holdfast drones lost NAME --undo` first.")]
-pub(crate) struct LostArgs {
-    #[command(flatten)]
-    drone: DroneArgs,
-    /// Do not ask for confirmation
-    #[arg(long)]
-    yes: bool,
-    /// Let drones of Plane's use the name again
-    #[arg(long, conflicts_with = "yes")]
-    undo: bool,
-}
 
 const COLUMNS: [Column; 8] = [
     Column::Left("NAME"),

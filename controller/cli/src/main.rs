@@ -35,10 +35,13 @@ mod listing;
 mod lock;
 mod logs;
 mod output;
+mod programs;
 mod progress;
 mod retention;
+mod row_limit;
 mod run;
 mod snapshot;
+mod spawn_args;
 mod tokens;
 
 use args::{CONFIG_VARIABLE, Cli, Command};

@@ -4,6 +4,7 @@ use crate::error::CliError;
 use crate::format::{clean, duration, time};
 use crate::listing;
 use crate::output::{Column, Out};
+use crate::row_limit::Limit;
 use clap::{Args, Subcommand};
 use holdfast_client::Client;
 use holdfast_client::api::access_tokens::{AccessTokenInfo, CreateAccessToken};
@@ -26,7 +27,7 @@ pub(crate) enum TokensCommand {
     /// List the access tokens, without their secrets
     List {
         #[command(flatten)]
-        limit: crate::args::Limit,
+        limit: Limit,
     },
     /// Make an access token invalid, and close the connections that use it
     Revoke {

@@ -14,6 +14,7 @@ use crate::args::DevArgs;
 use crate::error::CliError;
 use crate::format::duration;
 use crate::output::Out;
+use crate::programs::beside_this;
 use children::{Patience, Running, any_alive, described, next_end, start, stop};
 use futures::TryStreamExt;
 use futures::future::join_all;
@@ -301,20 +302,6 @@ async fn end(cluster: &mut Cluster, signals: &mut Signals, out: &Out) {
     let (controllers, others) = cluster.children.split_at_mut(at);
     stop(others, DRONE_PATIENCE, signals.next()).await;
     stop(controllers, CONTROLLER_PATIENCE, signals.next()).await;
-}
-
-/// The path of another program of Holdfast, which is installed beside this one.
-pub(crate) fn beside_this(program: &str) -> Result<PathBuf, CliError> {
-    let this = std::env::current_exe().map_err(|error| CliError::io("finding this program", error))?;
-    let path = this.with_file_name(program);
-    if path.is_file() {
-        Ok(path)
-    } else {
-        Err(CliError::Failed(format!(
-            "{} is missing; install it beside this program, or build it with cargo build --release",
-            path.display()
-        )))
-    }
 }
 
 fn check_ports(plan: &Plan) -> Result<(), CliError> {
