@@ -1,7 +1,7 @@
 //! One backend, as the proxy sees it: whether it is in use, and the connections to it that wait for the next request.
 
-use crate::body::RequestBody;
 use crate::limits::Limits;
+use crate::request_body::RequestBody;
 use hyper::client::conn::http1::SendRequest;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

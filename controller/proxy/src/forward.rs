@@ -4,8 +4,8 @@
 //! body that they do not expect, and would take it for the next request: with verified headers that the client has written.
 
 use crate::backend::{Backend, Connection};
-use crate::body::{BodyError, RequestBody};
 use crate::limits::Limits;
+use crate::request_body::{BodyError, RequestBody};
 use crate::response::Own;
 use futures::future::OptionFuture;
 use hyper::body::{Body, Incoming};
@@ -127,7 +127,7 @@ async fn connect(
         Ok(Err(error)) => return Err(ForwardError::NotConnected { error, request: Box::new(request) }),
         Err(_) => return Err(ForwardError::ConnectTimedOut(limits.connect)),
     };
-    crate::listener::set_options(&stream);
+    crate::socket_options::set_options(&stream);
     let mut builder = http1::Builder::new();
     let (connection, driver) = builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(stream)).await?;
     tokio::spawn(async move {

@@ -1,8 +1,10 @@
 //! Accepts connections of clients, within a bound, and serves HTTP/1.1 and HTTP/2 on them.
 
 use crate::body::ResponseBody;
+use crate::in_flight::InFlight;
 use crate::proxy::Proxy;
 use crate::request::Origin;
+use crate::socket_options::{PROBE_AFTER, PROBE_EVERY, set_options};
 use holdfast_tls::{ServerTls, Stream};
 use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
@@ -31,27 +33,8 @@ const CONNECTION_WINDOW_BYTES: u32 = 8 * STREAM_WINDOW_BYTES;
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Shortest time between two log lines about refused connections.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
-/// After this time a silent connection is probed.
-const PROBE_AFTER: Duration = Duration::from_secs(20);
-/// Time between two probes.
-const PROBE_EVERY: Duration = Duration::from_secs(10);
-/// Time after which data that the other side does not take ends a connection.
-const GONE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How a client of HTTP/2 begins that has not agreed on it by TLS.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0";
-
-/// For connections of clients and to backends: sends at once, and notices when the other machine is gone.
-pub(crate) fn set_options(stream: &TcpStream) {
-    let socket = socket2::SockRef::from(stream);
-    let probes = socket2::TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
-    let set = stream
-        .set_nodelay(true)
-        .and_then(|()| socket.set_tcp_keepalive(&probes))
-        .and_then(|()| socket.set_tcp_user_timeout(Some(GONE_TIMEOUT)));
-    if let Err(error) = set {
-        tracing::debug!(%error, "a socket option cannot be set");
-    }
-}
 
 /// Serves clients until the proxy is stopping.
 pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<ServerTls>) {
@@ -104,23 +87,6 @@ enum ConnectionError {
     Http(#[from] hyper::Error),
     #[error("the client sent nothing for too long")]
     Silent(#[from] Elapsed),
-}
-
-/// A request in flight on a connection, which counts it: from its head to the end of its response.
-#[derive(Debug)]
-pub(crate) struct InFlight(Arc<watch::Sender<usize>>);
-
-impl InFlight {
-    fn new(requests: &Arc<watch::Sender<usize>>) -> Self {
-        requests.send_modify(|count| *count += 1);
-        Self(requests.clone())
-    }
-}
-
-impl Drop for InFlight {
-    fn drop(&mut self) {
-        self.0.send_modify(|count| *count -= 1);
-    }
 }
 
 /// Completes when no request has been in flight for that long.

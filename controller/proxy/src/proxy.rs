@@ -2,11 +2,12 @@
 
 use crate::access_log::{Record, request_id};
 use crate::backend::{Connection, InUse, Places};
-use crate::body::{BackendBody, Content, RequestBody, ResponseBody};
+use crate::body::{BackendBody, Content, ResponseBody};
 use crate::forward::{ForwardError, forward};
 use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics, State};
 use crate::request::{self, Origin, REQUEST_ID};
+use crate::request_body::RequestBody;
 use crate::response::{self, Own};
 use crate::route::Route;
 use crate::routes::{Answer, Lookup, Routes};
