@@ -1,9 +1,10 @@
 //! Backends: their status, their listing, their end, and their users' tokens.
 
 use super::answers::{Replayable, scan, update};
-use super::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor, shortened};
+use super::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
 use super::caller::Caller;
 use super::passed_on::{pass_on, was_passed_on};
+use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::token::{seal_position, unseal_position};
@@ -83,10 +84,6 @@ fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>) -> 
         cluster: backend.cluster,
         drone: backend.drone.name,
     }
-}
-
-pub fn unknown(id: &str) -> Failure {
-    Failure::not_found(format!("there is no backend {:?}", shortened(id)))
 }
 
 /// GET `/pub/b/{backend}/status`.

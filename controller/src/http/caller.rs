@@ -1,6 +1,6 @@
 //! Who has sent a request, as far as access tokens tell.
 
-use super::backends::unknown;
+use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::config::Access;
 use crate::error::Failure;

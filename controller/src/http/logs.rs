@@ -4,9 +4,9 @@
 //! passes the request on.
 
 use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
-use super::backends::unknown;
 use super::caller::Caller;
 use super::passed_on::{pass_on, was_passed_on};
+use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::client_limits::Client;
 use crate::error::Failure;

@@ -28,6 +28,7 @@ mod snapshot;
 mod sockets;
 mod sse;
 mod tokens;
+mod unknown_backend;
 mod watch;
 
 use crate::app::App;

@@ -4,7 +4,8 @@
 //! out, however often the state changes between two reads, and `Last-Event-ID` resumes exactly.
 
 use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
-use super::backends::{status_message, unknown};
+use super::backends::status_message;
+use super::unknown_backend::unknown;
 use crate::app::App;
 use crate::client_limits::ClientPlace;
 use crate::error::Failure;

@@ -1,0 +1,8 @@
+//! The answer to a request for a backend that does not exist.
+
+use super::args::shortened;
+use crate::error::Failure;
+
+pub fn unknown(id: &str) -> Failure {
+    Failure::not_found(format!("there is no backend {:?}", shortened(id)))
+}
