@@ -26,7 +26,7 @@ use crate::cgroup::{self, Init};
 use crate::clock::{BootTimer, boot_ms};
 use crate::drone_link::{Input, report};
 use crate::engine::{Answer, Call, NOT_FOUND};
-use crate::pid_namespace::log_line;
+use crate::log::log_line;
 use crate::timeline::{Step, Timeline};
 use crate::watchdog::{Looks, Watchdog, remove_permit};
 use crate::{Arm, ContainerTarget, EndNow, Report, Update};

@@ -7,7 +7,8 @@
 //! ```
 
 use crate::deadline::SharedDeadline;
-use crate::pid_namespace::{detach_stdio, exit_now, log_line};
+use crate::forked::{detach_stdio, exit_now};
+use crate::log::log_line;
 use crate::processes;
 use crate::watchdog;
 use nix::sys::prctl;

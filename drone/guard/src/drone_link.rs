@@ -15,7 +15,7 @@
 //! And no drone can set a deadline further ahead than the expiry of the lease that the guard was started with.
 
 use crate::clock::boot_ms;
-use crate::pid_namespace::log_line;
+use crate::log::log_line;
 use crate::processes;
 use crate::{Arm, Hello, LINE_BYTES_MAX, OUTCOME_VERSION, OutcomeHead, PROTOCOL_VERSION, Report, Update};
 use holdfast_types::lease::EXPIRY_MS_MAX;

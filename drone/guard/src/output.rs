@@ -95,9 +95,7 @@ impl Output {
         let (shared, log) = (Arc::clone(&self.shared), Log::new(log.to_owned()));
         let write = move || write_all(&shared, log);
         if let Err(e) = thread::Builder::new().stack_size(STACK_BYTES).spawn(write) {
-            crate::pid_namespace::log_line(&format!(
-                "no thread to write the backend's output, which is dropped: {e}"
-            ));
+            crate::log::log_line(&format!("no thread to write the backend's output, which is dropped: {e}"));
             self.shared.lock().has_no_writer = true;
         }
     }
@@ -121,7 +119,7 @@ impl Output {
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => return,
                 Err(e) => {
-                    crate::pid_namespace::log_line(&format!("cannot read the backend's output: {e}"));
+                    crate::log::log_line(&format!("cannot read the backend's output: {e}"));
                     self.ended = true;
                 }
             }

@@ -6,6 +6,8 @@ use crate::Containment;
 use crate::clock::{BootTimer, boot_ms};
 use crate::control_group::ControlGroup;
 use crate::deadline::SharedDeadline;
+use crate::forked::{detach_stdio, exit_now};
+use crate::log::log_line;
 use crate::processes::{self, Process};
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -14,8 +16,7 @@ use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork, getegid, geteuid, pipe, read, write};
-use std::os::fd::{AsFd, AsRawFd};
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::os::fd::AsRawFd;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -24,9 +25,6 @@ const WATCHDOG_KILL_INTERVAL: Duration = Duration::from_millis(20);
 /// A watchdog that has found nothing so often in a row has done its work: what was being forked during one look is seen
 /// by the next.
 const WATCHDOG_EMPTY_LOOKS: u32 = 2;
-
-/// Most that one process of a guard logs in its life, in bytes.
-const LOG_BYTES_MAX: usize = 256 * 1024;
 
 /// Asks the namespace's init to send SIGTERM to everything in its namespace.
 const TERM_ALL: Signal = Signal::SIGTERM;
@@ -270,16 +268,6 @@ fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
     }
 }
 
-/// Replaces stdin and stdout by `/dev/null`.
-pub fn detach_stdio() {
-    if let Ok(null) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null") {
-        for fd in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
-            // SAFETY: plain descriptor numbers of this process; nothing in it owns 0 and 1 as Rust objects across this.
-            unsafe { libc::dup2(null.as_fd().as_raw_fd(), fd) };
-        }
-    }
-}
-
 fn reap_orphans() {
     loop {
         match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
@@ -287,15 +275,6 @@ fn reap_orphans() {
             Ok(_) => {}
         }
     }
-}
-
-/// Ends a forked process. One that has failed may have said why.
-pub fn exit_now(code: i32) -> ! {
-    if code != 0 {
-        holdfast_logging::flush();
-    }
-    // SAFETY: ends the process without running the guard's destructors, which are not the child's.
-    unsafe { libc::_exit(code) }
 }
 
 /// Asks every process of the backend to end, once.
@@ -384,20 +363,5 @@ pub fn kill_all(container: &Container, backend: Option<Pid>) {
                 (Err(e), _) => log_line(&format!("cannot look for what is left: {e}")),
             }
         }
-    }
-}
-
-/// Adds a line to the guard's log, its standard error, up to [`LOG_BYTES_MAX`] by each of its processes. It never waits for
-/// the disk.
-pub fn log_line(text: &str) {
-    static LOGGED_BYTES: AtomicUsize = AtomicUsize::new(0);
-    let line = format!("guard {}: {text}", std::process::id());
-    let before = LOGGED_BYTES.fetch_add(line.len(), Ordering::Relaxed);
-    match before {
-        LOG_BYTES_MAX.. => {}
-        _ if before + line.len() >= LOG_BYTES_MAX => {
-            holdfast_logging::line(&format!("{line}\nguard {}: no more is logged", std::process::id()));
-        }
-        _ => holdfast_logging::line(&line),
     }
 }

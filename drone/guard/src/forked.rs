@@ -1,0 +1,22 @@
+//! The first and last steps of a process that the guard has forked.
+
+use std::os::fd::{AsFd, AsRawFd};
+
+/// Replaces stdin and stdout by `/dev/null`.
+pub fn detach_stdio() {
+    if let Ok(null) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null") {
+        for fd in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
+            // SAFETY: plain descriptor numbers of this process; nothing in it owns 0 and 1 as Rust objects across this.
+            unsafe { libc::dup2(null.as_fd().as_raw_fd(), fd) };
+        }
+    }
+}
+
+/// Ends a forked process. One that has failed may have said why.
+pub fn exit_now(code: i32) -> ! {
+    if code != 0 {
+        holdfast_logging::flush();
+    }
+    // SAFETY: ends the process without running the guard's destructors, which are not the child's.
+    unsafe { libc::_exit(code) }
+}

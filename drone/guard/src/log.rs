@@ -1,0 +1,21 @@
+//! The guard's log.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+/// Most that one process of a guard logs in its life, in bytes.
+const LOG_BYTES_MAX: usize = 256 * 1024;
+
+/// Adds a line to the guard's log, its standard error, up to [`LOG_BYTES_MAX`] by each of its processes. It never waits for
+/// the disk.
+pub fn log_line(text: &str) {
+    static LOGGED_BYTES: AtomicUsize = AtomicUsize::new(0);
+    let line = format!("guard {}: {text}", std::process::id());
+    let before = LOGGED_BYTES.fetch_add(line.len(), Ordering::Relaxed);
+    match before {
+        LOG_BYTES_MAX.. => {}
+        _ if before + line.len() >= LOG_BYTES_MAX => {
+            holdfast_logging::line(&format!("{line}\nguard {}: no more is logged", std::process::id()));
+        }
+        _ => holdfast_logging::line(&line),
+    }
+}
