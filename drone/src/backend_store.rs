@@ -5,18 +5,15 @@
 //! and renamed. So a directory exists exactly if its backend was taken on, and an id whose directory exists in any form is
 //! never started again.
 
-use crate::data_dir::{BackendsDir, GUARD_LOG, has_guard, is_over};
-use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
+use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, has_guard, is_over};
+use crate::small_files::{read, write_synced};
+use holdfast_agent::{END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_guard::{OUTCOME, SOCKET};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
-use std::fs::{self, File, OpenOptions};
-use std::io::{self, Read, Write};
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File};
+use std::io;
 use std::path::Path;
-
-/// What a directory that is being made begins with; backend ids are of letters, digits and `-`.
-pub(crate) const ASIDE: &str = ".new-";
 
 /// Why a backend was not made durable.
 #[derive(Debug, thiserror::Error)]
@@ -140,38 +137,6 @@ fn lstat(path: &Path) -> io::Result<Option<fs::Metadata>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(e),
     }
-}
-
-/// Writes a file durably. It does not wait for the other end of what is no file.
-pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let mut file = OpenOptions::new()
-        .create(true)
-        .truncate(true)
-        .write(true)
-        .custom_flags(libc::O_NONBLOCK)
-        .open(path)?;
-    file.write_all(bytes)?;
-    file.sync_all()
-}
-
-/// A file's content; of one that is too long, as much as is enough to be damaged. It does not wait for what is no file.
-pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Content> {
-    let file =
-        match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path) {
-            Ok(file) => file,
-            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Content::None),
-            // A link, a socket.
-            Err(e) if matches!(e.raw_os_error(), Some(libc::ELOOP | libc::ENXIO)) => {
-                return Ok(Content::NoFile);
-            }
-            Err(e) => return Err(e),
-        };
-    if !file.metadata()?.is_file() {
-        return Ok(Content::NoFile);
-    }
-    let mut content = Vec::new();
-    file.take(bytes_max + 1).read_to_end(&mut content)?;
-    Ok(Content::Bytes(content))
 }
 
 fn remove_any(path: &Path) -> io::Result<()> {

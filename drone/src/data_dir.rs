@@ -22,7 +22,7 @@
 //! A guard holds a shared lock on its `guard.log` as long as it or anything in its namespace lives (they inherit the locked
 //! file). A directory whose guard has outlived its drone is not removed.
 
-use crate::backend_store::{self, ASIDE, write_synced};
+use crate::small_files::{self, write_synced};
 use holdfast_agent::{Content, JOURNAL};
 use holdfast_guard::WORK;
 use holdfast_guard::output::{FILE_BYTES_MAX, KEPT_BYTES, older, shorten};
@@ -43,6 +43,10 @@ pub const OUTPUT_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 const GUARD_LOG_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Names the backend's own directory in its environment. Ids are unique in a cluster only, directories on the machine.
 pub const ENV_BACKEND_DIR: &str = "HOLDFAST_BACKEND_DIR";
+
+/// What a directory that is being made begins with; backend ids are of letters, digits and `-`.
+pub(crate) const ASIDE: &str = ".new-";
+
 /// Name of a guard's log.
 pub(crate) const GUARD_LOG: &str = "guard.log";
 /// Permissions of the data directory.
@@ -110,7 +114,7 @@ impl DataDir {
     /// The cluster id that was kept, if any.
     pub fn cluster_id(&self) -> Result<Option<String>, DataDirError> {
         let path = self.path.join("cluster_id");
-        let read = || match backend_store::read(&path, CLUSTER_ID_BYTES_MAX)? {
+        let read = || match small_files::read(&path, CLUSTER_ID_BYTES_MAX)? {
             Content::None => Ok(None),
             Content::Bytes(bytes) if bytes.len() as u64 <= CLUSTER_ID_BYTES_MAX => {
                 let id = String::from_utf8(bytes).map_err(io::Error::other)?;

@@ -13,7 +13,7 @@
 //! both of which must be readable, by a drone that does not run in a container. Where it cannot be told for certain, each
 //! boot gets a new data id.
 
-use crate::backend_store::{self, write_synced};
+use crate::small_files::{self, write_synced};
 use holdfast_agent::Content;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
@@ -116,7 +116,7 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
 
 /// What is stored; nothing if it is damaged. An error says nothing about it.
 fn read(path: &Path) -> io::Result<Option<Stored>> {
-    let stored = match backend_store::read(path, FILE_BYTES_MAX)? {
+    let stored = match small_files::read(path, FILE_BYTES_MAX)? {
         Content::None => return Ok(None),
         Content::Bytes(bytes) => parse(&bytes),
         Content::NoFile => Err("it is no file".to_owned()),

@@ -8,16 +8,16 @@ use crate::boot_timer::AsyncBootTimer;
 use crate::connections::{LOOK_EVERY, look_at};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::disk_tasks::DiskTasks;
+use crate::event::{Event, SessionEvent};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
 use crate::readiness;
 use crate::runtime::{BackendSpec, Runtime};
-use crate::session::SessionEvent;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use holdfast_agent::{
-    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Load, Observation, Place,
-    Record, Spawn, Start, judge,
+    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Observation, Place, Record,
+    Spawn, Start, judge,
 };
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone, ReadLogs};
 use holdfast_api::http::RunOptions;
@@ -27,7 +27,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, mpsc, oneshot, watch};
+use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::AbortHandle;
 use tracing::{debug, warn};
 
@@ -37,25 +37,6 @@ pub const EVENTS_MAX: usize = 1_024;
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 /// Observations of one backend that wait for being passed on.
 const OBSERVATIONS_MAX: usize = 16;
-
-/// What happens around the loop.
-#[derive(Debug)]
-pub enum Event {
-    /// In the session with a controller.
-    Session(SessionEvent),
-    /// SIGTERM or SIGINT: stop; the second time, at once.
-    Stop,
-    /// SIGHUP: exit and end nothing.
-    Leave,
-    /// The guard of an earlier drone's backend has greeted.
-    Greeted(String, Box<Link>),
-    /// A task about a backend is done, or has found something out.
-    Learned(Input),
-    /// A backend was not made durable; its port is free again.
-    NotCreated(String, SocketAddr, CreateFailure),
-    /// Someone asks for metrics.
-    Measure(oneshot::Sender<Load>),
-}
 
 /// Why a drone gives up.
 #[derive(Debug, thiserror::Error)]

@@ -38,6 +38,7 @@ mod connections;
 mod data_dir;
 mod data_id;
 mod disk_tasks;
+mod event;
 mod event_loop;
 mod log_readers;
 mod metrics;
@@ -47,6 +48,7 @@ mod readiness;
 mod run;
 mod runtime;
 mod session;
+mod small_files;
 
 pub use check::{CHECK_ARGUMENT, check};
 pub use config::Config;
@@ -56,9 +58,9 @@ pub use run::run;
 // For tests that play a drone, or a part of one.
 pub use adopt::Link;
 pub use data_dir::DataDir;
-pub use event_loop::Event;
+pub use event::{Event, SessionEvent};
 pub use holdfast_discovery::Discovery;
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;
 pub use runtime::{BackendSpec, Runtime};
-pub use session::{Identity, Session, SessionEvent, random_id};
+pub use session::{Identity, Session, random_id};

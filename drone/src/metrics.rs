@@ -1,6 +1,6 @@
 //! What a drone shows to Prometheus.
 
-use crate::event_loop::Event;
+use crate::event::Event;
 use holdfast_agent::Load;
 use holdfast_api::BackendStatus;
 use holdfast_metrics::Report;

@@ -3,7 +3,8 @@
 use crate::config::{Config, RuntimeKind};
 use crate::data_dir::DataDir;
 use crate::data_id::{self, Machine};
-use crate::event_loop::{EVENTS_MAX, Event, EventLoop};
+use crate::event::Event;
+use crate::event_loop::{EVENTS_MAX, EventLoop};
 use crate::metrics;
 use crate::runtime::Runtime;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};

@@ -6,7 +6,7 @@
 //!     └──────SessionEvent─────────────────── reader ◀────────┘
 //! ```
 
-use crate::event_loop::Event;
+use crate::event::{Event, SessionEvent};
 use futures::{SinkExt, StreamExt};
 use holdfast_agent::DroneClock;
 use holdfast_api::Offer;
@@ -49,32 +49,6 @@ const QUEUE_MAX: usize = 32_768;
 const FLUSH_MAX: usize = 64;
 /// Largest message, in bytes: a spawn holds an executable of at most [`BODY_BYTES_MAX`], and more around it.
 const MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
-
-/// What the agent hears of a session.
-#[derive(Debug)]
-pub enum SessionEvent {
-    /// A controller has answered the handshake.
-    Connected {
-        /// The number of the session; each has a larger one.
-        session: u64,
-        /// What it said.
-        handshake: ControllerHandshake,
-        /// Takes messages for it.
-        sender: mpsc::Sender<MessageFromDrone>,
-    },
-    /// It has sent something.
-    Message {
-        /// The number of the session.
-        session: u64,
-        /// What it has sent.
-        message: MessageToDrone,
-    },
-    /// The session is over.
-    Lost {
-        /// The number of the session.
-        session: u64,
-    },
-}
 
 /// Who connects.
 #[derive(Debug, Clone)]

@@ -1,6 +1,6 @@
 //! Makes a container, without starting it: that is its guard's.
 
-use super::engine::Engine;
+use super::engine::{ENGINE_MAX, Engine};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
 use crate::runtime::{BackendSpec, own_ip};
@@ -32,8 +32,6 @@ const MOUNT_TARGET: &str = "/plane-data";
 const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Longest time for a pull. The key is renewed meanwhile.
 const PULL_MAX: Duration = Duration::from_secs(600);
-/// Longest time for anything else that the engine is asked for.
-pub(super) const ENGINE_MAX: Duration = Duration::from_secs(60);
 /// Files that the engine keeps of a container's output.
 const LOG_FILES_MAX: u64 = 2;
 /// Containers among which the output that is kept of all backends is shared out: a bridge network has no more ports.

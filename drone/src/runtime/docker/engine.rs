@@ -1,7 +1,6 @@
 //! The container engine, as far as this drone has reached it. Nothing that concerns a running backend waits for it: an
 //! engine that is away must not keep a drone from adopting what runs.
 
-use super::create::ENGINE_MAX;
 use super::preflight::{self, PreflightError};
 use bollard::{API_DEFAULT_VERSION, Docker};
 use std::io;
@@ -11,6 +10,9 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::{error, info, warn};
+
+/// Longest time for a request to the engine, except for pulling an image.
+pub(super) const ENGINE_MAX: Duration = Duration::from_secs(60);
 
 /// Time between two attempts to reach the engine.
 pub(super) const REACH_INTERVAL: Duration = Duration::from_secs(1);

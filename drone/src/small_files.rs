@@ -1,0 +1,39 @@
+//! Reads and writes the small files of the data directory.
+
+use holdfast_agent::Content;
+use std::fs::OpenOptions;
+use std::io::{self, Read, Write};
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::Path;
+
+/// A file's content; of one that is too long, as much as is enough to be damaged. It does not wait for what is no file.
+pub(crate) fn read(path: &Path, bytes_max: u64) -> io::Result<Content> {
+    let file =
+        match OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOFOLLOW).open(path) {
+            Ok(file) => file,
+            Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(Content::None),
+            // A link, a socket.
+            Err(e) if matches!(e.raw_os_error(), Some(libc::ELOOP | libc::ENXIO)) => {
+                return Ok(Content::NoFile);
+            }
+            Err(e) => return Err(e),
+        };
+    if !file.metadata()?.is_file() {
+        return Ok(Content::NoFile);
+    }
+    let mut content = Vec::new();
+    file.take(bytes_max + 1).read_to_end(&mut content)?;
+    Ok(Content::Bytes(content))
+}
+
+/// Writes a file durably. It does not wait for the other end of what is no file.
+pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    let mut file = OpenOptions::new()
+        .create(true)
+        .truncate(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK)
+        .open(path)?;
+    file.write_all(bytes)?;
+    file.sync_all()
+}
