@@ -90,7 +90,7 @@ fix: prerequisites ## format, and apply clippy's suggestions
 # The same test is part of `make test`; here it is compiled alone.
 tidy: ## check style, links and arrows between crates in a second
 	@mkdir -p target
-	@CARGO_MANIFEST_DIR=$(CURDIR)/tests rustc --edition 2024 --test tests/tests/tidy.rs -o target/tidy
+	@CARGO_MANIFEST_DIR=$(CURDIR)/tests rustc --edition 2024 --crate-name tidy --test tests/tests/tidy/mod.rs -o target/tidy
 	@target/tidy --quiet
 
 doc: prerequisites ## the crates' own documentation, into target/doc; no warnings allowed

@@ -54,8 +54,6 @@ mod forwarding;
 mod in_flight;
 mod log;
 mod membership;
-#[cfg(test)]
-mod modules_test;
 mod open;
 mod raft;
 mod replica;

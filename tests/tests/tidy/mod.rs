@@ -1,5 +1,7 @@
 //! Keeps the source tree tidy. It needs only the standard library, so `make tidy` runs it within a second.
 
+mod import_circles;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -28,7 +30,7 @@ const WORDS: &[(&str, &str)] = &[
 /// `make test` runs the doctests of this folder alone.
 const WITH_DOCTESTS: &str = "controller/client/src/";
 /// These files list the words.
-const ABOUT_WORDS: &[&str] = &["docs/style.md", "tests/tests/tidy.rs"];
+const ABOUT_WORDS: &[&str] = &["docs/style.md", "tests/tests/tidy/mod.rs"];
 
 /// Which of our crates each crate may use. An arrow points down: nothing in `raft-store/` knows what is above it, and the
 /// drone knows the domain types and the API alone.
@@ -221,7 +223,7 @@ fn crates_use_only_what_is_below_them() {
         let short = name.strip_prefix("holdfast-").unwrap_or(name);
         let Some((_, allowed)) = ARROWS.iter().find(|(of, _)| *of == name) else {
             problems.push(format!(
-                "{path}: say in ARROWS (tests/tests/tidy.rs) which of our crates {name} may use"
+                "{path}: say in ARROWS (tests/tests/tidy/mod.rs) which of our crates {name} may use"
             ));
             continue;
         };
