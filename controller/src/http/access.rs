@@ -4,10 +4,11 @@
 //! space.
 
 use super::access_tokens::{KnownTokens, Refused, find_bootstrap};
-use super::args::shortened;
 use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
 use super::endpoints::{self, Endpoint, Users};
+use super::read_body::ReadBody;
+use super::shortened::shortened;
 use crate::app::App;
 use crate::audit::{Act, AuditLog, shown_body};
 use crate::config::{Access, Settings};
@@ -25,7 +26,6 @@ use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
-use bytes::Bytes;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::headers::remove_connection_headers;
 use holdfast_client::ClientTls;
@@ -33,7 +33,7 @@ use reqwest::redirect::Policy;
 use serde_json::json;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// How long the service of `--forward-auth` may take to answer.
@@ -129,10 +129,6 @@ async fn authorised(State(guard): State<Arc<Guard>>, request: Request, next: Nex
     guard.metrics.answered(role, &response);
     response
 }
-
-/// The body of a request, once it was read.
-#[derive(Clone, Default)]
-pub struct ReadBody(pub Arc<OnceLock<Bytes>>);
 
 /// An administrative request. It is recorded when this is dropped, so also if its sender hangs up before the answer.
 struct Audited {

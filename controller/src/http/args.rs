@@ -1,7 +1,8 @@
 //! Reads a request: path, query, headers and body. Each refusal names the part that is wrong.
 
-use super::access::ReadBody;
 use super::caller::Caller;
+use super::read_body::ReadBody;
+use super::shortened::shortened;
 use crate::app::Consistency;
 use crate::client_limits::Client;
 use crate::error::Failure;
@@ -80,11 +81,6 @@ pub fn backend_in_path(id: &str) -> Result<&str, Failure> {
         Ok(()) => Ok(id),
         Err(_) => Err(Failure::not_found(format!("there is no backend {:?}", shortened(id)))),
     }
-}
-
-/// At most 64 characters of a text from the client.
-pub fn shortened(text: &str) -> String {
-    text.chars().take(64).collect()
 }
 
 /// Query parameters.

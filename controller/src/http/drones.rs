@@ -1,7 +1,8 @@
 //! Drones: Plane's cluster state, our listing, draining.
 
 use super::answers::{Replayable, scan, update};
-use super::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor, shortened};
+use super::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
+use super::shortened::shortened;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use axum::Json;

@@ -2,7 +2,7 @@
 //!
 //! The router is made of this list, so there is no endpoint without an entry.
 
-use super::args::shortened;
+use super::shortened::shortened;
 use crate::error::Failure;
 use axum::Router;
 use axum::extract::{MatchedPath, Query};

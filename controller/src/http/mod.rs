@@ -22,8 +22,10 @@ pub mod members;
 pub mod metrics;
 mod openapi;
 mod passed_on;
+mod read_body;
 pub mod ready;
 mod request_log;
+mod shortened;
 mod snapshot;
 mod sockets;
 mod sse;
@@ -172,7 +174,7 @@ fn with_refusals(paths: Router<App>) -> Router<App> {
 }
 
 async fn unknown_path(uri: Uri) -> Failure {
-    Failure::not_found(format!("there is no path {:?}", args::shortened(uri.path())))
+    Failure::not_found(format!("there is no path {:?}", shortened::shortened(uri.path())))
 }
 
 async fn wrong_method(request: Request) -> Failure {
@@ -180,7 +182,8 @@ async fn wrong_method(request: Request) -> Failure {
 }
 
 fn no_such_method(request: &Parts) -> Failure {
-    let (method, path) = (args::shortened(request.method.as_str()), args::shortened(request.uri.path()));
+    let (method, path) =
+        (shortened::shortened(request.method.as_str()), shortened::shortened(request.uri.path()));
     Failure::invalid_with(
         StatusCode::METHOD_NOT_ALLOWED,
         format!("{path:?} does not allow the method {method}"),

@@ -1,6 +1,6 @@
 //! The answer to a request for a backend that does not exist.
 
-use super::args::shortened;
+use super::shortened::shortened;
 use crate::error::Failure;
 
 pub fn unknown(id: &str) -> Failure {

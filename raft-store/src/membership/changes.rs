@@ -42,7 +42,7 @@ pub fn check_removal(
 }
 
 /// The voters that an operator may count on: those of `effective`, without a learner whose promotion is not `committed` to its
-/// end. Until then a majority of the earlier voters is needed, so emptying the disk of one of them could stop the cluster forever.
+/// end. Until then a majority of the earlier voters is needed, so emptying the disk of one of them could stop the cluster.
 pub fn settled_voters(
     effective: &Membership<u64, Member>,
     committed: &Membership<u64, Member>,

@@ -7,9 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The code of a crate's files by module path, such as `crate::log::store`.
 type Modules = BTreeMap<String, String>;
 
-/// The one file whose imports are not checked yet. It is in a circle until `shortened` and `ReadBody` have their own files.
-const UNCHECKED: &str = "controller/src/http/args.rs";
-
 /// The text without comment lines and without items under `#[cfg(test)]`. It must be formatted by rustfmt.
 fn production_code(text: &str) -> String {
     let indent = |line: &str| line.len() - line.trim_start().len();
@@ -113,7 +110,7 @@ fn modules_form_no_import_circle() {
         if folder.starts_with("tests") || file.ends_with("_test") || file.ends_with("tests") {
             continue;
         }
-        let code = if path == UNCHECKED { String::new() } else { production_code(&text) };
+        let code = production_code(&text);
         let module = match file {
             "lib" | "main" => "crate".to_owned(),
             _ => format!("crate::{}", file.trim_end_matches("/mod").replace('/', "::")),
