@@ -190,6 +190,15 @@ mod tests {
     }
 
     #[test]
+    fn a_token_without_a_user_is_never_revoked() {
+        let Token::Issued(payload) = issued() else { panic!("a static token") };
+        let token = Token::Issued(Payload { user: None, ..payload });
+        let mut backend = ready();
+        backend.access.revocations.push(Revocation { user: String::new(), index: 21, at_ms: 0 });
+        assert!(matches!(look(&state(&backend, NOW_MS + 1), NOW_MS, "", &token).unwrap(), Route::To(_)));
+    }
+
+    #[test]
     fn a_backend_that_is_ending_or_lost_its_key_leads_nowhere() {
         let asked = Some((TerminationKind::Soft, TerminationReason::External));
         let ended = BackendState::HardTerminating {
