@@ -62,8 +62,9 @@ pub async fn wait(settings: &Settings, reason: &str, stop: impl Future<Output = 
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        () = space => true,
+        biased;
         () = stop => false,
+        () = space => true,
         () = served => false,
     }
 }

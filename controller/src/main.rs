@@ -1,6 +1,7 @@
 //! `holdfast-controller`: the program of one replica.
 
 use clap::Parser;
+use futures::FutureExt;
 use holdfast_api::Build;
 use holdfast_controller::config::Flags;
 use holdfast_controller::disk_full;
@@ -117,12 +118,14 @@ fn main() -> ExitCode {
     if !certificates.is_empty() {
         runtime.spawn(holdfast_tls::keep_fresh(certificates));
     }
-    let served = runtime.block_on(serve(settings.clone(), stop()));
+    // One listener for both phases: a new one would miss a signal that came while a failed replica was closed.
+    let stop = stop().shared();
+    let served = runtime.block_on(serve(settings.clone(), stop.clone()));
     match served {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.is_out_of_space() => {
             print_error(&error);
-            if runtime.block_on(disk_full::wait(&settings, &error.to_string(), stop())) {
+            if runtime.block_on(disk_full::wait(&settings, &error.to_string(), stop)) {
                 let error = disk_full::restart();
                 print_error(&format_args!("cannot start again: {error}"));
                 return ExitCode::from(FAILED);

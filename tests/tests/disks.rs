@@ -4,10 +4,12 @@ use holdfast_api::http::ConnectResponse;
 use holdfast_tests::harness::{Cluster, LONG, target_tmp, wait_until};
 use holdfast_tests::power::Shim;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::signal::Signal;
 use reqwest::Method;
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::Write;
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -277,4 +279,29 @@ async fn a_failed_sync_stops_the_node_for_good_and_nothing_acknowledged_is_lost(
     cluster.restart_controller(0);
     cluster.wait_controller(0).await;
     assert_held(&cluster, &held).await;
+}
+
+/// A request whose body never comes keeps the controller between the failure of its replica and the wait for space.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sigterm_just_after_a_write_found_no_space_ends_the_controller() {
+    let dir = work_dir("no-space-");
+    let data = dir.path().join("node");
+    fs::create_dir_all(&data).unwrap();
+    let shim = Shim::new(&data, &dir.path().join("control"));
+    let mut cluster = Cluster::builder().controllers(1).controller_disk(0, &data, shim.env()).start().await;
+    let addr = cluster.url(0).replace("http://", "");
+    let (mut request, mut status) = (TcpStream::connect(&addr).unwrap(), [0; 12]);
+    let head = "POST /ctrl/connect HTTP/1.1\r\nhost: 127.0.0.1\r\ncontent-type: application/json\r\n\
+        content-length: 9\r\nexpect: 100-continue\r\n\r\n";
+    request.write_all(head.as_bytes()).unwrap();
+    request.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 100");
+    // The drone's next heartbeat is a write.
+    shim.fail_syncs(nix::libc::ENOSPC);
+    wait_until("it no longer listens", LONG, async || TcpStream::connect(&addr).err().ok_or("it listens"))
+        .await;
+    cluster.controllers[0].signal(Signal::SIGTERM);
+    shim.heal();
+    drop(request);
+    assert!(cluster.controllers[0].wait(LONG).await.success(), "{}", cluster.controllers[0].log());
 }
