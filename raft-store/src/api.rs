@@ -324,7 +324,7 @@ pub struct MemberStatus {
     pub version: Option<String>,
     /// The newest format level that it knows, once it told us.
     pub format_level_max: Option<u32>,
-    /// Whether it votes, and the change that made it a voter has ended.
+    /// Whether it votes. While there is a leader, a new member counts only once its promotion has ended.
     pub voter: bool,
     /// Whether it has answered this replica lately, if this one leads.
     pub answers: Option<bool>,

@@ -175,10 +175,15 @@ impl Store {
         let id = replica.id();
         let is_leader = metrics.current_leader == Some(id);
         let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
-        let settled = settled_voters(
-            metrics.membership_config.membership(),
-            metrics.committed_membership_config.membership(),
-        );
+        let leader = replica.leader.borrow().clone();
+        // Without a leader, what matters is whose votes can elect one.
+        let shown = match leader {
+            Some(_) => settled_voters(
+                metrics.membership_config.membership(),
+                metrics.committed_membership_config.membership(),
+            ),
+            None => voters.iter().copied().collect(),
+        };
         let problems: BTreeMap<u64, Problem> = metrics
             .membership_config
             .membership()
@@ -208,7 +213,7 @@ impl Store {
                 url: replica.directory.url_of(*member),
                 version: versions.as_ref().map(|versions| versions.program.clone()),
                 format_level_max: versions.map(|versions| versions.format_level_max),
-                voter: settled.contains(member),
+                voter: shown.contains(member),
                 answers: is_leader.then(|| replica.is_in_touch(&metrics, *member)),
                 last_log: if *member == id {
                     metrics.last_log_index
@@ -223,7 +228,7 @@ impl Store {
         ReplicaStatus {
             id,
             term: metrics.current_term,
-            leader: replica.leader.borrow().clone(),
+            leader,
             is_leader,
             last_log: metrics.last_log_index.unwrap_or(0),
             applied: replica.applied.borrow().index,

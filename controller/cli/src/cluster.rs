@@ -156,7 +156,7 @@ async fn add(client: &Client, peer_addr: String, wait_ms: Option<u64>, out: &Out
     let mut done = when_free(client, || client.set_member(&change)).await?;
     let id = done.id;
     if let Some(wait_ms) = wait_ms.filter(|_| done.role == "learner") {
-        wait_for_vote(client, id, Instant::now() + Duration::from_millis(wait_ms)).await?;
+        wait_for_vote(client, &change, id, Instant::now() + Duration::from_millis(wait_ms)).await?;
         done.role = "voter".to_owned();
     }
     let text = match (done.role.as_str(), done.updated) {
@@ -168,12 +168,17 @@ async fn add(client: &Client, peer_addr: String, wait_ms: Option<u64>, out: &Out
 }
 
 /// Fails at `until`: a script that continued might remove another member next.
-async fn wait_for_vote(client: &Client, id: u64, until: Instant) -> Result<(), CliError> {
+async fn wait_for_vote(client: &Client, change: &SetMember, id: u64, until: Instant) -> Result<(), CliError> {
     let bar = progress::entries(&format!("member {id} catches up"));
     loop {
         let info = client.cluster_info().await?;
         let member = info.members.iter().find(|member| member.id == id);
-        if member.is_some_and(|member| matches!(member.role.as_str(), "follower" | "leader")) {
+        let votes = match member.map(|member| member.role.as_str()) {
+            // It can lead before its promotion has ended. A repeated request tells.
+            Some("leader") => when_free(client, || client.set_member(change)).await?.role == "voter",
+            role => role == Some("follower"),
+        };
+        if votes {
             return Ok(());
         }
         if Instant::now() >= until {

@@ -418,6 +418,7 @@ async fn a_membership_change_waits_for_the_one_in_progress() {
     assert_fails(&given_up, 1, "this is ChangeInProgress");
 }
 
+/// In between it leads, although its promotion has not ended.
 #[tokio::test]
 async fn cluster_add_waits_until_the_new_member_votes() {
     let looks = Arc::new(AtomicUsize::new(0));
@@ -425,7 +426,7 @@ async fn cluster_add_waits_until_the_new_member_votes() {
         if asked.line.starts_with("POST") {
             return json(r#"{"id":4,"role":"learner","updated":true}"#);
         }
-        let role = if looks.fetch_add(1, Ordering::SeqCst) == 0 { "learner" } else { "follower" };
+        let role = ["learner", "leader", "follower"][looks.fetch_add(1, Ordering::SeqCst)];
         json(&format!(
             r#"{{"cluster_id":"c","leader":1,"term":2,"cluster_time":1,"checksum":{{"index":1,"value":"2"}},"checksum_agreement":{{"state":"agrees","index":1}},"lease":null,
             "members":[{{"id":4,"url":null,"peer_addr":"d:1","role":"{role}","last_log":1,"applied":1,"lag":null}}]}}"#
@@ -434,7 +435,7 @@ async fn cluster_add_waits_until_the_new_member_votes() {
     .await;
     let added = run(&controller.url, &["cluster", "add", "d:1", "--wait"]).await;
     assert_eq!(stdout(&added), "member 4 votes\n");
-    assert_eq!(controller.lines().iter().filter(|line| line.starts_with("GET")).count(), 2);
+    assert_eq!(controller.lines().iter().filter(|line| line.starts_with("GET")).count(), 3);
 }
 
 #[tokio::test]
