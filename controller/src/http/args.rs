@@ -239,6 +239,7 @@ async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
             kept.extend_from_slice(&chunk);
         } else {
             kept = BytesMut::new();
+            place.take_if(|place| place.is_ok());
         }
     }
     match place {
