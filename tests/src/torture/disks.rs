@@ -36,14 +36,21 @@ impl Disk {
 
     /// Takes nearly all free space.
     pub(super) fn fill(&self) -> io::Result<()> {
-        let free = statvfs(&self.path)?;
-        let bytes = (free.blocks_available() * free.fragment_size()).saturating_sub(LEFT_BYTES);
         let file = File::create(self.ballast())?;
-        let length = i64::try_from(bytes).map_err(io::Error::other)?;
-        // SAFETY: the descriptor is open. If another process took space meanwhile, the call fails and the disk is nearly full.
-        match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, length) } {
-            0 | libc::ENOSPC => Ok(()),
-            code => Err(io::Error::from_raw_os_error(code)),
+        loop {
+            let free = statvfs(&self.path)?;
+            let bytes = (free.blocks_available() * free.fragment_size()).saturating_sub(LEFT_BYTES);
+            if bytes == 0 {
+                return Ok(());
+            }
+            let length = i64::try_from(bytes).map_err(io::Error::other)?;
+            // SAFETY: the descriptor is open.
+            match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, length) } {
+                0 => return Ok(()),
+                // Another process took space meanwhile, and tmpfs has taken nothing.
+                libc::ENOSPC | libc::EINTR => {}
+                code => return Err(io::Error::from_raw_os_error(code)),
+            }
         }
     }
 

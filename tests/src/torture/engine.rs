@@ -12,7 +12,7 @@ use tempfile::TempDir;
 /// The image of `test-backend`.
 pub(super) const IMAGE: &str = "test-backend:torture";
 /// The drone keeps 100 ended containers, and each has two copies of the image.
-const DISK_MIB: u32 = 2_048;
+const DISK_MIB: u32 = 4_096;
 /// Longest time for a command of `docker`, in seconds.
 const COMMAND_S_MAX: &str = "30";
 /// Longest time in which Docker ends after SIGTERM. It gives each container ten seconds.

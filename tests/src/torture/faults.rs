@@ -178,13 +178,14 @@ impl Site {
         let (disk, shim) = node.storage.as_ref().ok_or("a controller without a disk")?;
         if planned.fault == Fault::DiskFull {
             disk.fill().map_err(|error| format!("filling a disk: {error}"))?;
+            sleep(lasts).await;
+            disk.free().map_err(|error| format!("emptying a disk: {error}"))?;
         } else {
             let (least_ms, most_ms) = SLOW_SYNC_MS;
             shim.delay_syncs_ms(least_ms + planned.choice / 7 % (most_ms - least_ms));
+            sleep(lasts).await;
+            shim.heal();
         }
-        sleep(lasts).await;
-        shim.heal();
-        disk.free().map_err(|error| format!("emptying a disk: {error}"))?;
         let healed_us = boot_us();
         self.works(node).await?;
         Ok(healed_us)

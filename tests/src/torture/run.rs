@@ -61,7 +61,9 @@ async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String
             Some(done) = running.next(), if !running.is_empty() => {
                 let done: Made = done;
                 if let Some(problem) = &done.problem {
-                    problems.push(format!("after {} of {}: {problem}", done.fault.label(), done.target));
+                    let problem = format!("after {} of {}: {problem}", done.fault.label(), done.target);
+                    println!("{problem}");
+                    problems.push(problem);
                 }
                 made.push(done);
             }
