@@ -111,7 +111,7 @@ impl Client {
         &self,
         watch: KeyWatch,
     ) -> impl Stream<Item = Result<KeyEvent, ClientError>> + Send + use<> {
-        watch(self.clone(), watch)
+        self::watch(self.clone(), watch)
     }
 }
 
