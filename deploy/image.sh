@@ -61,6 +61,8 @@ for binary in "${BINARIES[@]}"; do
     done < <(grep -oE '/[^ ]+' <<<"$libraries")
 done
 
+# For holdfast-init-once. It resolves names as the programs do, and loads only the C library.
+install -m 0755 "$(command -v getent)" "$root/bin/"
 install -m 0755 deploy/container/holdfast-* "$root/usr/local/bin/"
 printf '%s:/var/lib/holdfast:/bin/sh\n' root:x:0:0: holdfast:x:65532:65532: >"$root/etc/passwd"
 printf 'root:x:0:\nholdfast:x:65532:\n' >"$root/etc/group"

@@ -29,6 +29,9 @@ spec:
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: HOLDFAST_CONTROLLER
               value: http://holdfast-0.holdfast-peers.$(NAMESPACE).svc:7101,http://holdfast-1.holdfast-peers.$(NAMESPACE).svc:7101,http://holdfast-2.holdfast-peers.$(NAMESPACE).svc:7101
+            # The first three pods may be empty while later ones are members.
+            - name: HEADLESS_SERVICE
+              value: holdfast-peers.$(NAMESPACE).svc:7101
             - name: HOLDFAST_TOKEN
               valueFrom: {secretKeyRef: {name: holdfast-admin, key: token}}
           resources:

@@ -78,6 +78,7 @@ class Pod:
             if kind == "Service" and service["spec"]["selector"].items() <= labels.items():
                 if name == self.workload.get("serviceName") and service["spec"].get("publishNotReadyAddresses"):
                     yield f"{self.name}.{name}.{NAMESPACE}.svc"
+                    yield f"{name}.{NAMESPACE}.svc"
                 # Docker knows no readiness. This pod stays ready in the test, so it stands for the service.
                 elif self.name == "holdfast-1":
                     yield name
@@ -114,7 +115,7 @@ def check(cleanup):
         assert docker("wait", job.id) == "0"
         return docker("logs", job.id)
 
-    first, second, _ = pods = [controller(number) for number in range(3)]
+    first, second, third = pods = [controller(number) for number in range(3)]
     wait("pods without a cluster are alive", lambda: all(pod.passes("startup") and pod.passes("liveness") for pod in pods))
     assert not first.passes("readiness")
     assert "already" not in init()
@@ -133,6 +134,12 @@ def check(cleanup):
     assert "formed already" in init()
     second.holdfast("cluster remove 1")
     wait("it joins once its old member is removed, and so does a new pod", lambda: emptied.voters() == [2, 3, 4, 5])
+
+    # Only the fourth pod remains a member, and it has no majority.
+    docker("kill", emptied.id, second.id, third.id)
+    pods = [controller(number) for number in range(3)]
+    wait("the first three pods are back with empty volumes", lambda: all(pod.passes("startup") for pod in pods))
+    assert "formed already" in init()
 
 
 with contextlib.ExitStack() as stack:
