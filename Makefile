@@ -59,6 +59,7 @@ test-deploy: prerequisites-test deb image ## run the commands of the operators' 
 	target/tools/python/bin/pip install --quiet kubernetes-validate==1.37.0
 	target/tools/python/bin/kubernetes-validate --strict deploy/kubernetes/*.yaml
 	target/tools/python/bin/python tests/deploy/pods.py
+	deploy/demo.sh
 
 # A controller of the next format level, for the test of an upgrade, and the tests of that level. All dependencies are shared
 # with the other programs, RocksDB too. Our own crates are not optimised here, which would take minutes. Cargo gives the

@@ -82,6 +82,9 @@ if [ "$mode" = deploy ]; then
     command -v systemd-nspawn >/dev/null || missing+=(systemd-container)
     command -v curl >/dev/null || missing+=(curl)
     command -v jq >/dev/null || missing+=(jq)
+    command -v npm >/dev/null || missing+=(npm)
+    command -v pgrep >/dev/null || missing+=(procps)
+    command -v docker-compose >/dev/null || docker compose version >/dev/null 2>&1 || missing+=(docker-compose)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 

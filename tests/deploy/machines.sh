@@ -120,6 +120,12 @@ follow 1 operations "Check a machine"
 follow 1 operations "Look at the cluster"
 follow 1 console "Sign in"
 follow 1 tls "A new cluster"
+follow 1 proxy "Run one"
+on 1 'holdfast certs plane.example.com >/dev/null; cp certs/plane.example.com.pem cert.pem; cp certs/plane.example.com-key.pem key.pem'
+on 1 "$(block proxy "Run one" 2) &>proxy.log & echo \$! >pid"
+eventually 1 "the proxy is ready, by HTTPS" \
+    'cat proxy.log; curl -fsS --cacert certs/ca.pem --resolve plane.example.com:443:127.0.0.1 https://plane.example.com/ready'
+on 1 'kill "$(cat pid)"'
 cp "$(command -v prometheus)" "$work/4/usr/local/bin/"
 follow 4 operations Metrics
 eventually 4 "Prometheus scrapes five programs" "curl -s '127.0.0.1:9090/api/v1/query?query=sum(up)' | grep '\"5\"'"
@@ -177,20 +183,26 @@ on 5 'systemctl stop holdfast-drone'
 on 1 'echo export HOLDFAST_DRONES_LOST_YES=true >>.profile'
 follow 1 drones "A machine that is dead"
 
-by_hand() { block access "A new cluster with TLS and tokens" "$1"; }
 say "access.md: another cluster, without the units"
 for m in 1 2 3; do on "$m" 'systemctl stop holdfast-controller@1; : >.profile'; done
-on 1 "rm -r certs; $(by_hand 1)" >/dev/null
+on 1 'rm -r certs'
+follow 1 access "A new cluster with TLS and tokens"
 for m in 2 3; do cp -r "$work"/1/root/{certs,bootstrap-token} "$work/$m/root/"; done
 for m in 1 2 3; do
-    on "$m" "$(by_hand 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
+    on "$m" "$(block access "A new cluster with TLS and tokens" 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
     eventually "$m" "controller $m listens" 'grep listening log'
 done
-on 1 "$(by_hand 3; by_hand 4; by_hand 5)"
+# In one shell, since they share variables.
+steps=$(
+    block access "A new cluster with TLS and tokens" 3
+    block access "A new cluster with TLS and tokens" 4
+    block access "A new cluster with TLS and tokens" 5
+)
+on 1 "$steps"
 on 1 'kill "$(cat pid)"'
 eventually 1 "the unit runs again" 'systemctl start holdfast-controller@1'
 
 for m in 5 1; do on "$m" 'apt-get purge -y holdfast >/dev/null'; done
 check "the removal of the package stops its programs" "$(on 5 'cat /proc/*/comm' | grep holdfast)" ""
 on 1 '! systemctl is-active --quiet holdfast-controller@1 && test -d /var/lib/holdfast/controller-1/log'
-all_were_run install operations backup upgrade migration
+say "All checks hold."

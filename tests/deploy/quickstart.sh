@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs docs/quickstart.md, and the Compose commands of docs/containers.md, on this machine. Needs root, the image holdfast:dev,
-# and the ports and addresses that those pages name.
+# Runs docs/quickstart.md, docs/watch.md, the installation of the clients, and the Compose commands of docs/containers.md, on
+# this machine. Needs root, the image holdfast:dev, and the ports and addresses that those pages name.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . deploy/lib.sh
@@ -35,6 +35,20 @@ follow() {
     sed 's/^/    /' "$work/said"
 }
 
+# follow_watch PATTERN PAGE HEADING [BLOCK]: runs a block that never ends, and changes a key until the output has the pattern.
+follow_watch() {
+    say "$2.md: $3"
+    block "${@:2}" >"$work/block"
+    # `timeout` passes a signal on to all processes of the block.
+    timeout "$WAIT_S" bash -euo pipefail "$work/block" >"$work/watched" 2>&1 &
+    local watcher=$!
+    wait_until "$WAIT_S" sees_change "$1" || fail "the watch lacks '$1': $(cat "$work/watched")"
+    kill "$watcher"
+    wait "$watcher" || true
+    sed 's/^/    /' "$work/watched"
+}
+sees_change() { holdfast run --key room-7 --wait -- true && grep -qzP -- "$1" "$work/watched"; }
+
 follow quickstart Quickstart
 follow quickstart Processes
 said 'room-1 has token \d+'
@@ -45,8 +59,21 @@ follow quickstart Containers 2
 said 'a container holds room-2'
 follow quickstart "Locks without drones"
 said '(?s)begins.*ends.*begins.*ends'
+follow_watch '(?s)acquired  room-7 by .*released  room-7  token' watch "Watch keys"
+follow_watch 'data: \{"kind":"acquired".*"name":"room-7"' watch "Watch keys" 2
+
+# In a copy, so that nothing is installed into the repository.
+mkdir -p "$work"/copy/{docs,node_modules}
+cp -r --parents controller/client/{js,python} "$work/copy"
+(
+    cd "$work/copy"
+    export npm_config_offline=true npm_config_audit=false npm_config_update_notifier=false
+    follow ../controller/client/js/README "Holdfast for JavaScript"
+    node --input-type=module -e 'import { Client } from "holdfast-client"; await new Client().keys();'
+    follow ../controller/client/python/README "Holdfast for Python"
+    python3 -c 'import holdfast; holdfast.Client().keys()'
+)
 follow quickstart Stop
-all_were_run quickstart
 
 # This machine's Prometheus stands in for the official image, so that no registry is needed.
 mkdir -p "$work/image/data/prometheus"

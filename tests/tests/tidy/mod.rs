@@ -300,6 +300,59 @@ fn links_and_paths_in_documents_exist() {
     assert!(problems.is_empty(), "{}", problems.join("\n"));
 }
 
+/// Pages whose commands build, test or measure Holdfast itself.
+const FOR_DEVELOPERS: &[&str] =
+    &["CONTRIBUTING.md", "docs/abuse.md", "docs/development.md", "docs/failover.md", "docs/testing.md"];
+/// Languages of the blocks that hold no commands.
+const NOT_SHELL: &[&str] = &["js", "json", "python", "rust", "text", "toml", "yaml"];
+
+/// Whether a script names a block of a page, by the arguments of `block` in `tests/deploy/documents.sh`.
+fn names_block(script: &str, path: &str, heading: &str, number: usize) -> bool {
+    let page = path.strip_prefix("docs/").map_or_else(|| format!("../{path}"), str::to_owned);
+    let quote = if heading.contains(' ') { "\"" } else { "" };
+    let arguments = format!(" {} {quote}{heading}{quote}", page.trim_end_matches(".md"));
+    let code = script.lines().filter(|line| !line.trim_start().starts_with('#'));
+    code.filter_map(|line| line.split_once(&arguments)).any(|(_, rest)| {
+        let digits: String = rest.trim_start().chars().take_while(char::is_ascii_digit).collect();
+        !rest.starts_with(char::is_alphanumeric) && digits.parse().unwrap_or(1) == number
+    })
+}
+
+/// `examples.rs` runs the pages that it includes, and the scripts in `tests/deploy` run the blocks that they name.
+#[test]
+fn a_test_runs_each_block_of_commands_in_the_documents() {
+    let files = files();
+    let scripts = files.iter().filter(|(path, _)| path.starts_with("tests/deploy/"));
+    let scripts: String = scripts.map(|(_, text)| text.as_str()).collect();
+    let mut problems = Vec::new();
+    for (path, text) in &files {
+        if !has_extension(path, &["md"]) || FOR_DEVELOPERS.contains(&path.as_str()) {
+            continue;
+        }
+        let is_included = files["tests/tests/examples.rs"].contains(&format!("\"../../{path}\""));
+        let (mut heading, mut previous, mut number, mut in_block) = ("", "", 0, false);
+        for (at, line) in text.lines().enumerate().map(|(at, line)| (at + 1, line.trim_start())) {
+            if let Some(language) = line.strip_prefix("```") {
+                in_block = !in_block;
+                if language == "sh" {
+                    number += 1;
+                    let is_exempt = previous.strip_prefix("<!-- not run: ").is_some_and(|why| why != "-->");
+                    if !is_included && !is_exempt && !names_block(&scripts, path, heading, number) {
+                        let advice = "run it in tests/deploy, or write <!-- not run: REASON --> above it";
+                        problems.push(format!("{path}:{at}: no test runs this block: {advice}"));
+                    }
+                } else if in_block && !NOT_SHELL.contains(&language) {
+                    problems.push(format!("{path}:{at}: mark the block as sh, or as one of {NOT_SHELL:?}"));
+                }
+            } else if !in_block && line.starts_with('#') {
+                (heading, number) = (line.trim_start_matches(['#', ' ']), 0);
+            }
+            previous = line;
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
 /// The existing name that shares most words with one that does not exist.
 fn nearest<'a>(name: &str, names: &'a BTreeSet<String>) -> &'a str {
     let words: BTreeSet<&str> = name.split(['_', '…']).filter(|word| word.len() > 3).collect();
