@@ -341,3 +341,35 @@ async fn the_files_of_the_log_stay_bounded_under_minutes_of_writes() {
     assert!(most < 2 << 30, "the log's files reached {} MiB", most >> 20);
     cluster.stop_all().await;
 }
+
+/// The log is put back to a copy, as if its last entries had been applied and not synced before a crash. It then begins after the
+/// state, and so after the snapshot.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_member_whose_state_was_ahead_of_its_log_brings_others_up_to_date() {
+    let mut cluster = Cluster::plan_members(1, 100);
+    cluster.form().await;
+    let tick = async |store: &Store, count: usize| {
+        for _ in 0..count {
+            propose(store, Command::Tick).await;
+        }
+    };
+    tick(cluster.store(1), 110).await;
+    common::eventually(|| cluster.store(1).status().snapshot, |index| *index > 0).await;
+    let (log, copy) = (cluster.data_dir(1).join("log"), cluster.dir.path().join("copy"));
+    assert!(std::process::Command::new("cp").arg("-r").args([&log, &copy]).status().unwrap().success());
+    tick(cluster.store(1), 10).await;
+    let applied = cluster.store(1).status().applied;
+    cluster.stop(1).await;
+    std::fs::remove_dir_all(&log).unwrap();
+    std::fs::rename(&copy, &log).unwrap();
+
+    cluster.snapshot_every = 1_000_000;
+    cluster.open(1).await;
+    common::purged(cluster.store(1), applied).await;
+    let addr = common::free_addr();
+    cluster.addrs.insert(2, addr);
+    cluster.dialled.insert(2, addr);
+    cluster.add([2]).await;
+    cluster.store(2).wait_applied(applied + 1, DEADLINE).await.unwrap();
+    cluster.stop_all().await;
+}

@@ -53,6 +53,8 @@ pub struct Transfers {
     transfers: Mutex<BTreeMap<u64, Transfer>>,
     /// Bytes that were appended to the log since the start, as the leader's duties saw it last.
     appended_bytes: AtomicU64,
+    /// Index up to which the log is purged, likewise.
+    purged: AtomicU64,
 }
 
 impl Transfers {
@@ -84,6 +86,11 @@ impl Transfers {
         self.appended_bytes.store(bytes, Ordering::Relaxed);
     }
 
+    /// Sets the index up to which the log is purged. The log can't follow an older snapshot, so that one puts off nothing.
+    pub fn set_purged(&self, index: u64) {
+        self.purged.store(index, Ordering::Relaxed);
+    }
+
     /// Whether a newer snapshot must wait for one that is being sent or has just arrived.
     pub fn hold(&self) -> bool {
         let now = Instant::now();
@@ -91,13 +98,24 @@ impl Transfers {
         // A transfer that has reached its time limit stays in the map, so that it does not count as a new one.
         transfers.retain(|_, transfer| now.duration_since(transfer.last) < HELD_IDLE);
         let appended_bytes = self.appended_bytes.load(Ordering::Relaxed);
-        transfers.values().any(|transfer| transfer.holds(now, appended_bytes))
+        let purged = self.purged.load(Ordering::Relaxed);
+        transfers.values().any(|transfer| transfer.index >= purged && transfer.holds(now, appended_bytes))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_snapshot_that_the_log_does_not_follow_puts_off_nothing() {
+        let transfers = Transfers::default();
+        transfers.progressed(2, 100, 0);
+        transfers.set_purged(100);
+        assert!(transfers.hold());
+        transfers.set_purged(101);
+        assert!(!transfers.hold());
+    }
 
     #[test]
     fn a_transfer_holds_up_snapshots_a_little_longer_and_not_forever() {

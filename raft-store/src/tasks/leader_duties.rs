@@ -13,6 +13,7 @@ use holdfast_core::limits::{
 };
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
+use openraft::{RaftMetrics, RaftTypeConfig};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -131,6 +132,13 @@ async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
     propose_due(replica, term, |now_ms| due_ends(&view, now_ms)).await
 }
 
+/// Whether entries are missing between the snapshot and the log. A follower can apply entries before its own log has them; if it
+/// crashes then, openraft begins the log after the state and keeps the older snapshot. As a leader it would send that snapshot
+/// again and again, and no member that is behind could catch up. Shared with the simulation, which found it.
+pub fn needs_newer_snapshot<C: RaftTypeConfig>(metrics: &RaftMetrics<C>) -> bool {
+    metrics.snapshot < metrics.purged
+}
+
 /// Asks for a snapshot when the log has grown by many bytes since the last one, because entries can be few and large;
 /// openraft counts only entries. `last` is the last snapshot's index, and the bytes that had been appended when it
 /// was first seen.
@@ -146,7 +154,9 @@ async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
         }
         *last = (index, appended);
     }
-    if appended - last.1 >= LOG_BYTES_PER_SNAPSHOT {
+    let metrics = replica.metrics();
+    replica.storage.snapshots.transfers.set_purged(metrics.purged.map_or(0, |at| at.index));
+    if needs_newer_snapshot(&metrics) || appended - last.1 >= LOG_BYTES_PER_SNAPSHOT {
         last.1 = appended;
         // A replica that is stopping needs none.
         let _ = replica.raft.trigger().snapshot().await;

@@ -8,7 +8,9 @@ use bytes::Bytes;
 use holdfast_api::LeaseConfig;
 use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode};
 use holdfast_core::command::{Command, FormCluster, Proposal};
-use holdfast_raft_store::simulated::{due_ends, due_sweep, due_tick, has_answered, is_cut_off, next_of};
+use holdfast_raft_store::simulated::{
+    due_ends, due_sweep, due_tick, has_answered, is_cut_off, needs_newer_snapshot, next_of,
+};
 use openraft::Precondition;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::async_runtime::{AsyncRuntime, Select2};
@@ -60,6 +62,10 @@ pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_m
         let applied = index_of(controller.state.applied());
         if applied != last_applied.0 {
             last_applied = (applied, boot_ms());
+        }
+        let has_gap = needs_newer_snapshot(&controller.raft.metrics().borrow_watched());
+        if has_gap {
+            let _ = controller.raft.trigger().snapshot().await;
         }
         if !controller.leads() {
             continue;
