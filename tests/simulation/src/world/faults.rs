@@ -3,6 +3,7 @@
 use super::{MS, Moment, SECOND, World};
 use crate::runtime::{self, enter, spawn_in};
 use holdfast_agent::Input;
+use openraft::async_runtime::watch::WatchReceiver;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -313,7 +314,12 @@ impl World {
         let (Some(target), Some(running)) = (target, &self.hosts[leader].running) else { return false };
         let Some(controller) = running.controller.clone().filter(|_| to != leader) else { return false };
         spawn_in(running.process, async move {
-            let _ = controller.raft.trigger().transfer_leader(target).await;
+            // As in `hand_over`: a transfer can't be taken back, and only a voter can take over.
+            let in_force = controller.raft.metrics().borrow_watched().membership_config.clone();
+            let is_voter = in_force.membership().voter_ids().any(|voter| voter == target);
+            if is_voter {
+                let _ = controller.raft.trigger().transfer_leader(target).await;
+            }
         });
         true
     }
