@@ -116,7 +116,7 @@ test-upgrade: next-format build ## the part of `make test` that replaces every c
 	$(CARGO) test --release --workspace --test integration -- upgrade::
 
 soak: build ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
-	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only --no-capture
+	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only
 	$(MAKE) fuzz FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600)
 
 # Cargo keeps what a wrapper has compiled apart from the other builds, and shares all dependencies with them.
