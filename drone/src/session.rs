@@ -63,7 +63,7 @@ pub struct Identity {
     pub offer: Offer,
     /// Random, one for each start of the process.
     pub incarnation: String,
-    /// The data directory's: see [`crate::data_id`].
+    /// Identifies the data directory (`data_id.rs`).
     pub data_id: String,
 }
 

@@ -186,7 +186,7 @@ async fn ask_all(
 }
 
 impl Waiting {
-    /// Forms a cluster of these members, of which this process must be one. See [`crate::membership::init`].
+    /// Forms a cluster of these members, of which this process must be one.
     pub async fn init(&self, request: &InitRequest) -> Result<Initialised, InitError> {
         init(&self.shared, request).await
     }

@@ -276,7 +276,7 @@ impl StateHandle {
         background_errors(&self.current().db)
     }
 
-    /// Reads everything, so that every checksum is checked. See [`read_through`].
+    /// Reads everything, so that every checksum is checked. See `read_through`.
     pub fn scrub(&self, mut pause: impl FnMut() -> bool) -> io::Result<()> {
         for table in Table::ALL {
             let current = self.current();

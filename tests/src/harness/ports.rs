@@ -17,7 +17,7 @@ const BLOCKS: u16 = 312;
 /// Tries before it gives up.
 const TRIES_MAX: u32 = 2_000;
 
-/// [`BLOCK_PORTS`] ports of 127.0.0.1, ours as long as this lives.
+/// `BLOCK_PORTS` ports of 127.0.0.1, ours as long as this lives.
 #[derive(Debug)]
 pub struct PortBlock {
     first: u16,

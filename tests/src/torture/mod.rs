@@ -10,7 +10,7 @@
 //!                             └── resource that checks tokens ────────────────┘
 //! ```
 //!
-//! - [`schedule`] chooses kinds, moments and durations from the seed alone. What they meet differs from run to run.
+//! - [`schedule()`] chooses kinds, moments and durations from the seed alone. What they meet differs from run to run.
 //! - Keys `sim/…` are held by simulated drones (`holders`), so that each renewal and each end is in the history. Keys `real/…`
 //!   are held by processes and containers under real drones: there the process table tells who lives.
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
