@@ -5,7 +5,7 @@
 #   deploy/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   deploy/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
 #   deploy/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
-#   deploy/prerequisites.sh bench    also etcd, PostgreSQL and nginx, to compare Holdfast with
+#   deploy/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
 #   deploy/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #   deploy/prerequisites.sh deb      also what a Debian package is built with
 #   deploy/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
@@ -70,6 +70,8 @@ fi
 if [ "$mode" = bench ]; then
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \
         || { missing+=(postgresql) && services+=(postgresql.service); }
+    # This package has no service: that is in zookeeperd.
+    [ -e /usr/share/zookeeper/bin/zkServer.sh ] || missing+=(zookeeper)
     has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }
     command -v wrk >/dev/null || missing+=(wrk)
     command -v python3 >/dev/null || missing+=(python3)

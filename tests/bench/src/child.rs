@@ -1,4 +1,4 @@
-//! A server of etcd or PostgreSQL as a child process: it ends with this process, or when it is dropped.
+//! A server of etcd, ZooKeeper or PostgreSQL as a child process: it ends with this process, or when it is dropped.
 
 use crate::problem::{During, Result, problem};
 use nix::sys::prctl::set_pdeathsig;

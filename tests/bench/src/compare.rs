@@ -1,4 +1,4 @@
-//! `bench compare`: Holdfast, etcd and PostgreSQL in turn, in one run.
+//! `bench compare`: Holdfast, etcd, ZooKeeper and PostgreSQL in turn, in one run.
 //!
 //! Every measurement has a fresh cluster, so that none inherits another's keys, caches or compactions, and only one system
 //! runs at a time. Rows of one kind are measured directly after each other, so that a machine that becomes slower during a
@@ -8,7 +8,7 @@ use crate::load::{self, Measured, Span};
 use crate::place::Place;
 use crate::problem::{During, Result, write_json};
 use crate::report::{self, Operation, Row, System};
-use crate::{etcd, holdfast, postgres};
+use crate::{etcd, holdfast, postgres, zookeeper};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -57,13 +57,16 @@ pub struct Options {
     /// The program of the system etcd35; that of etcd is found in PATH
     #[arg(long, default_value = "target/etcd-3.5/etcd")]
     etcd35_program: PathBuf,
+    /// Seconds of load that each ZooKeeper cluster gets before the usual warm-up
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
+    jvm_warm_up_seconds: u64,
     /// Connections that the clients of PostgreSQL share
     #[arg(long, default_value_t = 20, value_parser = positive)]
     postgres_connections: usize,
     /// Drones that take the backends of `acquire`
     #[arg(long, default_value_t = 12, value_parser = positive)]
     drones: usize,
-    /// Directory for the data of etcd and PostgreSQL; Holdfast's is in target/tmp
+    /// Directory for the data of the other systems; Holdfast's is in target/tmp
     #[arg(long, default_value = "target/tmp")]
     dir: PathBuf,
     /// File for the rows
@@ -118,6 +121,12 @@ async fn acquire(system: System, clients: usize, options: &Options, dir: &Path) 
             let load = cluster.acquirers(clients, options.etcd_place).await?;
             Ok(load::run(load, span, &cluster.servers()).await?.0)
         }
+        System::Zookeeper => {
+            let cluster =
+                zookeeper::Cluster::start(dir, Duration::from_secs(options.jvm_warm_up_seconds)).await?;
+            let load = cluster.acquirers(clients).await?;
+            Ok(load::run(load, span, &cluster.servers()).await?.0)
+        }
         System::Postgres => {
             let database = postgres::Database::start(dir, options.drones).await?;
             let load = database.acquirers(clients, options.postgres_connections).await?;
@@ -138,6 +147,12 @@ async fn renew(system: System, clients: usize, options: &Options, dir: &Path) ->
         System::Etcd | System::Etcd35 => {
             let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
             let load = cluster.renewers(clients, RENEW_KEYS, options.etcd_place).await?;
+            Ok(load::run(load, span, &cluster.servers()).await?.0)
+        }
+        System::Zookeeper => {
+            let cluster =
+                zookeeper::Cluster::start(dir, Duration::from_secs(options.jvm_warm_up_seconds)).await?;
+            let load = cluster.renewers(clients, RENEW_KEYS).await?;
             Ok(load::run(load, span, &cluster.servers()).await?.0)
         }
         System::Postgres => {

@@ -1,7 +1,7 @@
-//! Benchmarks of Holdfast beside etcd and PostgreSQL, and its long runs. `bench --help` lists the commands.
+//! Benchmarks of Holdfast beside etcd, ZooKeeper and PostgreSQL, and its long runs. `bench --help` lists the commands.
 //!
-//! What each row means, and why it is fair, is said where it is measured ([`holdfast`], [`etcd`], [`postgres`]) and in
-//! `docs/benchmarks.md`.
+//! What each row means, and why it is fair, is said where it is measured ([`holdfast`], [`etcd`], [`zookeeper`],
+//! [`postgres`]) and in `docs/benchmarks.md`.
 
 mod child;
 mod client_failover;
@@ -21,6 +21,7 @@ mod problem;
 mod report;
 mod rolling;
 mod usage;
+mod zookeeper;
 
 use clap::Parser;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -34,7 +35,7 @@ use std::process::ExitCode;
     args_override_self = true
 )]
 enum Command {
-    /// Measure Holdfast, etcd and PostgreSQL in turn.
+    /// Measure Holdfast, etcd, ZooKeeper and PostgreSQL in turn.
     Compare(compare::Options),
     /// Hold very many keys on very many drones.
     Million(million::Options),

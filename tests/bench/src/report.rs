@@ -13,6 +13,7 @@ pub enum System {
     Holdfast,
     Etcd,
     Etcd35,
+    Zookeeper,
     Postgres,
 }
 
@@ -44,7 +45,7 @@ impl fmt::Display for Operation {
 
 impl System {
     /// All systems, in the order of the table.
-    pub const ALL: [Self; 4] = [Self::Holdfast, Self::Etcd, Self::Etcd35, Self::Postgres];
+    pub const ALL: [Self; 5] = [Self::Holdfast, Self::Etcd, Self::Etcd35, Self::Zookeeper, Self::Postgres];
 }
 
 impl Operation {
