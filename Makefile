@@ -167,8 +167,8 @@ failover: SYSTEMS ?= holdfast,etcd,$(ETCD_35)
 failover: build-bench $(ETCD_35) ## the pause of writes after the leader is lost, beside etcd's, into docs/failover.md
 	target/release/bench failover --systems $(SYSTEMS) --page docs/failover.md $(BENCH_FLAGS)
 
-bench: build-bench prerequisites-bench $(ETCD_35) ## beside etcd and PostgreSQL, into target/bench.json; QUICK=1: 64 clients only
-	target/release/bench compare $(if $(QUICK),--clients 64) $(BENCH_FLAGS)
+bench: build-bench prerequisites-bench $(ETCD_35) ## beside etcd, ZooKeeper and PostgreSQL, into PAGE=target/bench.md; QUICK=1: 64 clients only
+	target/release/bench compare --page $(or $(PAGE),target/bench.md) $(if $(QUICK),--clients 64) $(BENCH_FLAGS)
 
 bench-million: build-bench ## a million held keys on 1,000 drones for ten minutes, into target/million.svg; half an hour
 	target/release/bench million $(BENCH_FLAGS)

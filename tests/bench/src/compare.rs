@@ -8,6 +8,7 @@ use crate::load::{self, Measured, Span};
 use crate::place::Place;
 use crate::problem::{During, Result, write_json};
 use crate::report::{self, Operation, Row, System};
+use crate::summary::{self, first_line};
 use crate::{etcd, holdfast, postgres, zookeeper};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -72,6 +73,9 @@ pub struct Options {
     /// File for the rows
     #[arg(long, default_value = "target/bench.json")]
     json: PathBuf,
+    /// Markdown file for the page of results; its plot is written beside it
+    #[arg(long)]
+    page: Option<PathBuf>,
     /// The controllers' --election-timeout, if not their default
     #[arg(long)]
     election_timeout: Option<String>,
@@ -88,6 +92,38 @@ impl Options {
 
     fn etcd(&self, system: System) -> &Path {
         if system == System::Etcd35 { &self.etcd35_program } else { Path::new("etcd") }
+    }
+
+    fn version(&self, system: System) -> Result<String> {
+        Ok(match system {
+            System::Holdfast => {
+                let args = ["describe", "--always", "--dirty", "--exclude=*", "--abbrev=12"];
+                format!("commit {}", first_line("git", &args))
+            }
+            System::Etcd | System::Etcd35 => first_line(self.etcd(system), &["--version"]),
+            System::Zookeeper => format!(
+                "{} on {}, warmed up for {} s",
+                first_line("dpkg-query", &["-W", "-f", "${Version}", "libzookeeper-java"]),
+                first_line("java", &["--version"]),
+                self.jvm_warm_up_seconds
+            ),
+            System::Postgres => first_line(postgres::programs()?.join("postgres"), &["--version"]),
+        })
+    }
+
+    /// Describes the run for the page. Must be called before the load begins.
+    fn facts(&self) -> Result<Vec<String>> {
+        let mut facts = vec![
+            format!("date: {}", first_line("date", &["-u", "+%F %R UTC"])),
+            format!("machine: {}", summary::machine()),
+            format!("command: `{}`", std::env::args().collect::<Vec<_>>().join(" ")),
+            format!("each row: {} s, measured {} ×", self.seconds, self.repeat),
+        ];
+        for &system in &self.systems {
+            facts.push(format!("{system}: {}", self.version(system)?));
+        }
+        facts.push(format!("load average before the run: {}", summary::load_average()));
+        Ok(facts)
     }
 
     fn temp_dir(&self) -> Result<TempDir> {
@@ -194,6 +230,7 @@ pub async fn run(options: &Options) -> Result<()> {
         WARM_UP.as_secs(),
         options.repeat,
     );
+    let mut facts = options.facts()?;
     println!("{}", report::head());
     let mut rows = Vec::new();
     for &operation in &options.operations {
@@ -216,5 +253,8 @@ pub async fn run(options: &Options) -> Result<()> {
     for line in report::ratio_lines(&report::ratios(&rows)) {
         println!("{line}");
     }
-    write_json(&options.json, &rows)
+    write_json(&options.json, &rows)?;
+    let Some(page) = &options.page else { return Ok(()) };
+    facts.push(format!("load average after the run: {}", summary::load_average()));
+    summary::write(page, &facts, &rows)
 }

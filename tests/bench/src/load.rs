@@ -37,6 +37,8 @@ pub struct Measured {
     pub servers_cpu_s: f64,
     /// Bytes that reached the disk for each operation, those that were written after the last one included.
     pub bytes_per_op: f64,
+    /// Cache flushes of the disk in the window, if they are counted.
+    pub flushes: Option<u64>,
     /// CPU time of this process in the window, in seconds.
     pub driver_cpu_s: f64,
 }
@@ -135,8 +137,10 @@ pub async fn run<C: Client>(clients: Vec<C>, span: Span, servers: &Servers) -> R
     let end = begin + span.measured;
     let tasks: Vec<_> = clients.into_iter().map(|client| tokio::spawn(one(client, begin, end))).collect();
     tokio::time::sleep_until(begin.into()).await;
+    let flushes_before = servers.flushes();
     let (before, driver_before) = (servers.cpu_s()?, usage::own_cpu_s(std::process::id())?);
     tokio::time::sleep_until(end.into()).await;
+    let flushes = servers.flushes().zip(flushes_before).map(|(now, then)| now.saturating_sub(then));
     let (after, driver_after) = (servers.cpu_s()?, usage::own_cpu_s(std::process::id())?);
     let (mut all, mut clients) = (Tally::default(), Vec::with_capacity(tasks.len()));
     for task in tasks {
@@ -158,6 +162,7 @@ pub async fn run<C: Client>(clients: Vec<C>, span: Span, servers: &Servers) -> R
         p99_us: all.times.quantile_us(0.99),
         servers_cpu_s: after - before,
         bytes_per_op: float(written) / float(all.all_ops),
+        flushes,
         driver_cpu_s: driver_after - driver_before,
     };
     Ok((measured, clients))

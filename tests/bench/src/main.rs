@@ -20,6 +20,7 @@ mod postgres;
 mod problem;
 mod report;
 mod rolling;
+mod summary;
 mod usage;
 mod zookeeper;
 

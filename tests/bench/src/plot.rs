@@ -1,4 +1,4 @@
-//! The plot of `bench million`, as SVG: three panels over the number of keys held, on a logarithmic axis.
+//! Plots as SVG: panels over one logarithmic axis, and the three panels of `bench million`.
 
 use crate::load::float;
 use crate::million::Report;
@@ -11,18 +11,20 @@ const RIGHT: f64 = 200.0;
 const TOP: f64 = 50.0;
 const GAP: f64 = 60.0;
 /// Colours of the lines, whose marks differ too.
-const COLOURS: [&str; 4] = ["#1b6ca8", "#c8553d", "#3a7d44", "#7d4e9f"];
+const COLOURS: [&str; 5] = ["#1b6ca8", "#c8553d", "#3a7d44", "#7d4e9f", "#8a6d1d"];
 
 /// A line of a panel.
-struct Series {
-    name: String,
-    points: Vec<(f64, f64)>,
+pub struct Series {
+    pub name: String,
+    pub points: Vec<(f64, f64)>,
 }
 
-struct Panel {
-    title: &'static str,
-    log: bool,
-    series: Vec<Series>,
+/// Lines that share a vertical axis.
+pub struct Panel {
+    pub title: &'static str,
+    /// Whether the vertical axis is logarithmic.
+    pub log: bool,
+    pub series: Vec<Series>,
 }
 
 /// Formats a number as 1 k, 10 k or 1 M.
@@ -83,6 +85,7 @@ pub fn mark(out: &mut String, at: usize, x: f64, y: f64) {
             )
         }
         2 => writeln!(out, r#"<path d="M{x:.1} {:.1} l5 9 l-10 0 z" fill="{colour}"/>"#, y - 5.0),
+        4 => writeln!(out, r#"<path d="M{x:.1} {:.1} l5 -9 l-10 0 z" fill="{colour}"/>"#, y + 5.0),
         _ => writeln!(out, r#"<path d="M{x:.1} {:.1} l5 5 l-5 5 l-5 -5 z" fill="{colour}"/>"#, y - 5.0),
     };
 }
@@ -179,7 +182,16 @@ fn panels(report: &Report) -> Vec<Panel> {
 
 /// Draws the result of a run.
 pub fn svg(report: &Report) -> String {
-    let panels: Vec<Panel> = panels(report)
+    let title = format!(
+        "Three controllers, {} drones and the load on {} cores, over the number of keys held",
+        report.drones, report.cores
+    );
+    draw(&title, panels(report))
+}
+
+/// Draws the panels that have points, one below the other.
+pub fn draw(title: &str, panels: Vec<Panel>) -> String {
+    let panels: Vec<Panel> = panels
         .into_iter()
         .filter(|panel| panel.series.iter().any(|series| !series.points.is_empty()))
         .collect();
@@ -191,17 +203,7 @@ pub fn svg(report: &Report) -> String {
         out,
         r##"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" font-family="sans-serif" fill="#222"><rect width="100%" height="100%" fill="#fff"/>"##
     );
-    text(
-        &mut out,
-        LEFT,
-        20.0,
-        "start",
-        13,
-        &format!(
-            "Three controllers, {} drones and the load on {} cores, over the number of keys held",
-            report.drones, report.cores
-        ),
-    );
+    text(&mut out, LEFT, 20.0, "start", 13, title);
     let mut top = TOP;
     for one in &panels {
         panel(&mut out, top, x, one);

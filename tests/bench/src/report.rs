@@ -77,6 +77,9 @@ pub struct Row {
     pub cpu_s_per_1000: f64,
     /// Bytes that reached the disk for an operation, on all nodes.
     pub bytes_per_op: f64,
+    /// Cache flushes of the disk for an operation, if they are counted. Only the page shows them.
+    #[serde(skip)]
+    pub syncs_per_op: Option<f64>,
 }
 
 fn rounded(value: f64, digits: i32) -> f64 {
@@ -97,6 +100,7 @@ impl Row {
             p99_us: measured.p99_us,
             cpu_s_per_1000: rounded(measured.servers_cpu_s / ops * 1000.0, 5),
             bytes_per_op: rounded(measured.bytes_per_op, 1),
+            syncs_per_op: measured.flushes.map(|flushes| float(flushes) / ops),
         }
     }
 }
@@ -129,52 +133,82 @@ pub enum Bar {
 }
 
 impl Bar {
-    fn met(self, value: f64) -> bool {
-        match self {
-            Self::AtLeast(bar) => value >= bar,
-            Self::AtMost(bar) => value <= bar,
-        }
+    /// Returns the bound as text, and whether `value` meets it.
+    pub fn verdict(self, value: f64) -> String {
+        let (sign, bar, met) = match self {
+            Self::AtLeast(bar) => ("≥", bar, value >= bar),
+            Self::AtMost(bar) => ("≤", bar, value <= bar),
+        };
+        format!("{sign} {bar:.2}: {}", if met { "met" } else { "MISSED" })
     }
 }
 
-/// Returns the bar for a value; etcd is the system that they refer to.
+/// Returns the bar for a value. The bars refer to both versions of etcd.
 fn bar(operation: Operation, clients: usize, value: &str) -> Option<Bar> {
     match (operation, clients, value) {
-        (Operation::Acquire, 64, "ops/s") => Some(Bar::AtLeast(4.0)),
-        (Operation::Acquire, 64, "p99") => Some(Bar::AtMost(1.0 / 3.0)),
-        (Operation::Acquire, 1, "p50") => Some(Bar::AtMost(0.5)),
+        (Operation::Acquire, 64, "ops/s") => Some(Bar::AtLeast(6.0)),
+        (Operation::Acquire, 64, "p99") => Some(Bar::AtMost(0.25)),
+        (Operation::Acquire, 1, "p50") => Some(Bar::AtMost(0.4)),
         (Operation::RenewBatched, 64, "ops/s") => Some(Bar::AtLeast(6.0)),
         (Operation::Renew, 64, "ops/s") => Some(Bar::AtLeast(1.0)),
         _ => None,
     }
 }
 
-/// Compares Holdfast with each other system. The others have no `renew_batched`, so it is compared with their `renew`.
-pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
-    let mut ratios = Vec::new();
+/// Pairs each row of Holdfast with the same row of each other system.
+///
+/// `renew_batched` is paired with `renew`, but not with ZooKeeper's, where one ping renews any number of keys.
+pub fn pairs(rows: &[Row]) -> Vec<(&Row, &Row)> {
+    let mut pairs = Vec::new();
     for ours in rows.iter().filter(|row| row.system == System::Holdfast) {
-        let batched = ours.operation == Operation::RenewBatched;
-        let compared = if batched { Operation::Renew } else { ours.operation };
-        let is_theirs = |row: &&Row| {
-            row.system != System::Holdfast && row.operation == compared && row.clients == ours.clients
-        };
-        for theirs in rows.iter().filter(is_theirs) {
-            let mut add = |name: &str, value: f64| {
-                ratios.push(Ratio {
-                    what: format!(
-                        "{name} of {} at {:>3} clients, to {compared} of {}",
-                        ours.operation, ours.clients, theirs.system
-                    ),
-                    value,
-                    bar: bar(ours.operation, ours.clients, name).filter(|_| theirs.system == System::Etcd),
-                });
+        for theirs in rows.iter().filter(|row| row.system != System::Holdfast) {
+            let comparable = match ours.operation {
+                Operation::RenewBatched => {
+                    theirs.operation == Operation::Renew && theirs.system != System::Zookeeper
+                }
+                operation => theirs.operation == operation,
             };
-            add("ops/s", ours.ops_per_s / theirs.ops_per_s);
-            if !batched {
-                add("p50", float(ours.p50_us) / float(theirs.p50_us.max(1)));
-                add("p99", float(ours.p99_us) / float(theirs.p99_us.max(1)));
+            if comparable && theirs.clients == ours.clients {
+                pairs.push((ours, theirs));
             }
         }
+    }
+    pairs
+}
+
+/// Compares Holdfast with each other system, and its acquisitions at 256 clients with those at 64.
+pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
+    let mut ratios = Vec::new();
+    for (ours, theirs) in pairs(rows) {
+        let compared = theirs.operation;
+        let is_etcd = matches!(theirs.system, System::Etcd | System::Etcd35);
+        let mut add = |name: &str, value: f64| {
+            ratios.push(Ratio {
+                what: format!(
+                    "{name} of {} at {:>3} clients, to {compared} of {}",
+                    ours.operation, ours.clients, theirs.system
+                ),
+                value,
+                bar: bar(ours.operation, ours.clients, name).filter(|_| is_etcd),
+            });
+        };
+        add("ops/s", ours.ops_per_s / theirs.ops_per_s);
+        if ours.operation == compared {
+            add("p50", float(ours.p50_us) / float(theirs.p50_us.max(1)));
+            add("p99", float(ours.p99_us) / float(theirs.p99_us.max(1)));
+        }
+    }
+    let acquire = |clients: usize| {
+        rows.iter().find(|row| {
+            (row.system, row.operation, row.clients) == (System::Holdfast, Operation::Acquire, clients)
+        })
+    };
+    if let (Some(many), Some(few)) = (acquire(256), acquire(64)) {
+        ratios.push(Ratio {
+            what: "ops/s of acquire at 256 clients, to its own at 64".to_owned(),
+            value: many.ops_per_s / few.ops_per_s,
+            bar: Some(Bar::AtLeast(1.0)),
+        });
     }
     ratios
 }
@@ -209,19 +243,7 @@ pub fn ratio_lines(ratios: &[Ratio]) -> Vec<String> {
     ratios
         .iter()
         .map(|ratio| {
-            let bar = match ratio.bar {
-                None => String::new(),
-                Some(bar) => {
-                    let (sign, value) = match bar {
-                        Bar::AtLeast(value) => ("≥", value),
-                        Bar::AtMost(value) => ("≤", value),
-                    };
-                    format!(
-                        "   bar {sign} {value:.2}: {}",
-                        if bar.met(ratio.value) { "met" } else { "MISSED" }
-                    )
-                }
-            };
+            let bar = ratio.bar.map(|bar| format!("   bar {}", bar.verdict(ratio.value))).unwrap_or_default();
             format!("{:>8.2} × {}{bar}", ratio.value, ratio.what)
         })
         .collect()
@@ -241,6 +263,7 @@ mod tests {
             p99_us,
             cpu_s_per_1000: 0.1,
             bytes_per_op: 1.0,
+            syncs_per_op: None,
         }
     }
 
@@ -253,6 +276,7 @@ mod tests {
             p99_us: 9,
             servers_cpu_s: 3.0,
             bytes_per_op: 2.5,
+            flushes: Some(10),
             driver_cpu_s: 1.0,
         };
         let row = Row::new(System::Etcd, Operation::Acquire, 64, &measured);
@@ -287,7 +311,7 @@ mod tests {
         let lines = ratio_lines(&ratios);
         assert_eq!(ratios.len(), 4, "{lines:?}");
         assert!(lines[0].contains("9.00 ×") && lines[0].ends_with("met"), "{lines:?}");
-        assert!(lines[2].contains("0.30 ×") && lines[2].ends_with("met"), "{lines:?}");
+        assert!(lines[2].contains("0.30 ×") && lines[2].ends_with("MISSED"), "{lines:?}");
         assert!(lines[3].contains("renew_batched") && lines[3].contains("7.00 ×"), "{lines:?}");
     }
 

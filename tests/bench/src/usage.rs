@@ -44,6 +44,11 @@ impl Servers {
         }
     }
 
+    /// Returns the cache flushes of the disk so far, by any process, if they are counted.
+    pub fn flushes(&self) -> Option<u64> {
+        self.disk?.flushes()
+    }
+
     /// Writes everything to the disk that was not written yet.
     pub fn sync(&self) -> Result<()> {
         disk::sync(&self.dir)

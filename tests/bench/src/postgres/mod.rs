@@ -41,7 +41,7 @@ pub struct Database {
 }
 
 /// Finds the programs of the newest version, which Debian does not put in PATH.
-fn programs() -> Result<PathBuf> {
+pub fn programs() -> Result<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").during("PostgreSQL is not installed")?;
     versions
         .flatten()
