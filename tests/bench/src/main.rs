@@ -3,6 +3,7 @@
 //! What each row means, and why it is fair, is said where it is measured ([`holdfast`], [`etcd`], [`zookeeper`],
 //! [`postgres`]) and in `docs/benchmarks.md`.
 
+mod arrivals;
 mod child;
 mod client_failover;
 mod compare;

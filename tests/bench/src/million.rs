@@ -4,9 +4,11 @@
 //!   for each stage (1 k, 10 k, 100 k, … keys):
 //!     fill    64 clients connect to free keys as fast as they are answered
 //!     hold    only renewals, and connects to free keys at a fixed rate, whose times are the latency of the stage
+//!   with --kill-leader: kill the leader, and hold for longer than a lease lasts
 //!   at the end: each listed key must have the backend and the token that its drone holds
 //! ```
 
+use crate::arrivals::Arrivals;
 use crate::holdfast::Cluster;
 use crate::holdfast::fleet::{Fleet, Notes, Probes, Rounds, Sample, fill};
 use crate::load::{Times, float};
@@ -35,6 +37,8 @@ const CONNECT_P99_MS_MAX: f64 = 50.0;
 const RESIDENT_BYTES_MAX: u64 = 2 << 30;
 /// The default lease's expiry.
 const EXPIRY: Duration = Duration::from_secs(60);
+/// How long keys are held after the leader was killed, in seconds. A key that is not renewed expires in this time.
+const AFTER_KILL_S: f64 = 90.0;
 
 /// What to do.
 #[derive(Debug, Clone, clap::Args)]
@@ -60,6 +64,9 @@ pub struct Options {
     /// Largest number of keys in one renewal frame
     #[arg(long, default_value_t = 1_000)]
     batch: usize,
+    /// Kill the leader at the end, and report when the drones have sessions again
+    #[arg(long)]
+    kill_leader: bool,
     /// Where clients and drones connect
     #[arg(long, value_enum, default_value_t = Place::Leader)]
     place: Place,
@@ -134,6 +141,15 @@ pub struct Look {
     term: u64,
 }
 
+/// What followed the kill of the leader.
+#[derive(Debug, Clone, Serialize)]
+struct AfterKill {
+    arrivals: Arrivals,
+    hold: Holding,
+    failed_connects: u64,
+    looks: Vec<Look>,
+}
+
 /// The result of a run.
 #[derive(Debug, Clone, Serialize)]
 pub struct Report {
@@ -150,7 +166,7 @@ pub struct Report {
     refused: u64,
     /// Longest time between two granted renewals of one key.
     longest_gap_s: f64,
-    /// Elections after the first.
+    /// Elections after the first, until the leader is killed.
     elections: u64,
     /// Sessions that drones lost.
     lost_sessions: u64,
@@ -159,6 +175,7 @@ pub struct Report {
     pub fill: Vec<Filled>,
     /// The stages.
     pub hold: Vec<Holding>,
+    after_kill: Option<AfterKill>,
     looks: Vec<Look>,
 }
 
@@ -344,6 +361,23 @@ async fn hold(
     Ok((holding, failed))
 }
 
+/// Kills the leader, starts it again once another controller leads, and continues to hold all keys.
+async fn kill_leader(cluster: &mut Cluster, fleet: &Fleet, options: &Options) -> Result<AfterKill> {
+    let old = cluster.inner.leader().await;
+    println!("killing the leader");
+    let killed = Instant::now();
+    cluster.inner.controllers[old].kill9();
+    cluster.leader = cluster.inner.leader_other_than(old).await;
+    cluster.inner.restart_controller(old);
+    let renewed = fleet.published().counts.renewed;
+    let mut looker = Looker { cluster, fleet, begin: killed, renewed, looks: vec![] };
+    let (holding, failed_connects) =
+        hold(&mut looker, options.keys, AFTER_KILL_S, options, "probe-killed").await?;
+    let arrivals = Arrivals::new(killed, &fleet.sessions());
+    arrivals.print();
+    Ok(AfterKill { arrivals, hold: holding, failed_connects, looks: looker.looks })
+}
+
 /// Returns the number of keys of the fill that the controllers do not list as their drones hold them.
 async fn lapsed(cluster: &Cluster, fleet: &Fleet, keys: u64) -> Result<u64> {
     let begin = Instant::now();
@@ -366,7 +400,7 @@ async fn lapsed(cluster: &Cluster, fleet: &Fleet, keys: u64) -> Result<u64> {
 
 /// Fills, holds, and writes result and plot. A missed limit is an error.
 pub async fn run(options: &Options) -> Result<()> {
-    let cluster = Cluster::start(options.election_timeout.as_deref(), &[]).await?;
+    let mut cluster = Cluster::start(options.election_timeout.as_deref(), &[]).await?;
     let rounds = Rounds { every: Duration::from_secs(30), batch: options.batch };
     let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
     cluster.wait_ready("", options.place).await?;
@@ -394,6 +428,10 @@ pub async fn run(options: &Options) -> Result<()> {
     if let Some(first) = first {
         println!("{fill_failed} connects failed while filling; the first: {first}");
     }
+    let looks = looker.looks;
+    let elections = cluster.inner.info().await.term.saturating_sub(first_term);
+    let after_kill =
+        if options.kill_leader { Some(kill_leader(&mut cluster, &fleet, options).await?) } else { None };
     let published = fleet.published();
     let lapsed = lapsed(&cluster, &fleet, options.keys - fill_failed).await?;
     let report = Report {
@@ -404,12 +442,13 @@ pub async fn run(options: &Options) -> Result<()> {
         lapsed,
         refused: published.counts.refused,
         longest_gap_s: published.counts.longest_gap.as_secs_f64(),
-        elections: cluster.inner.info().await.term.saturating_sub(first_term),
+        elections,
         lost_sessions: published.lost_sessions,
         failed_connects: failed + fill_failed,
         fill: fills,
         hold: holds,
-        looks: std::mem::take(&mut looker.looks),
+        after_kill,
+        looks,
     };
     fleet.stop().await?;
     write_json(&options.json, &report)?;
@@ -419,6 +458,8 @@ pub async fn run(options: &Options) -> Result<()> {
 
 fn verdict(report: &Report) -> Result<()> {
     let Some(last) = report.hold.last() else { return problem("nothing was held") };
+    let missing = report.after_kill.as_ref().map(|after| after.arrivals.missing as u64);
+    let missing = missing.map(|count| ("drones without a session after the kill", float(count), 0.0));
     let limits = [
         ("keys that lapsed", float(report.lapsed), 0.0),
         ("renewals refused", float(report.refused), 0.0),
@@ -432,7 +473,7 @@ fn verdict(report: &Report) -> Result<()> {
         ("elections", float(report.elections), 0.0),
     ];
     let mut missed = Vec::new();
-    for (what, value, limit) in limits {
+    for (what, value, limit) in limits.into_iter().chain(missing) {
         let met = value <= limit;
         println!("{value:>10.1}  {what} (at most {limit:.0}){}", if met { "" } else { "  MISSED" });
         if !met {
@@ -498,6 +539,7 @@ mod tests {
             failed_connects: 0,
             fill: Vec::new(),
             hold: vec![holding],
+            after_kill: None,
             looks: Vec::new(),
         };
         assert!(verdict(&report).unwrap_err().to_string().contains("p99"));

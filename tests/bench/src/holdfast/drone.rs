@@ -140,6 +140,8 @@ pub struct Drone {
     pub counts: Counts,
     /// Pages of its backend list that are still to be sent.
     pages: VecDeque<Vec<ListedBackend>>,
+    /// When the controller acknowledged the last page.
+    pub established: Option<Instant>,
 }
 
 /// The state of a drone that outlives its session.
@@ -221,6 +223,7 @@ impl Drone {
             held: kept.held,
             counts: kept.counts,
             pages: VecDeque::new(),
+            established: None,
         };
         for (sent, _) in drone.unacked.values_mut() {
             // To be sent again at the first heartbeat.
@@ -357,6 +360,9 @@ impl Drone {
                 Ok(0)
             }
             Incoming::AckBackends {} => {
+                if self.pages.is_empty() {
+                    self.established = Some(Instant::now());
+                }
                 self.page().await?;
                 Ok(0)
             }

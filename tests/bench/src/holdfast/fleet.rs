@@ -50,6 +50,8 @@ pub struct Published {
     pub held: usize,
     /// Lost sessions.
     pub lost_sessions: u64,
+    /// When its present session was established, if it has one.
+    established: Option<Instant>,
 }
 
 struct Shared {
@@ -109,6 +111,7 @@ impl Life {
                 Ok(mut drone) => {
                     let ended = self.session(&mut drone).await;
                     kept = drone.into_kept();
+                    lock(&self.shared.published[self.number]).established = None;
                     if let Err(problem) = ended {
                         self.lost_sessions += 1;
                         eprintln!("{}: {problem}", self.identity.name);
@@ -144,8 +147,12 @@ impl Life {
             }
             self.end_due(drone).await?;
             self.renew_due(drone).await?;
-            *lock(&self.shared.published[self.number]) =
-                Published { counts: drone.counts, held: drone.held.len(), lost_sessions: self.lost_sessions };
+            *lock(&self.shared.published[self.number]) = Published {
+                counts: drone.counts,
+                held: drone.held.len(),
+                lost_sessions: self.lost_sessions,
+                established: drone.established,
+            };
         }
         Ok(())
     }
@@ -251,12 +258,22 @@ impl Fleet {
         all
     }
 
+    /// Returns for each drone when its present session was established.
+    pub fn sessions(&self) -> Vec<Option<Instant>> {
+        self.shared.published.iter().map(|one| lock(one).established).collect()
+    }
+
     /// Returns the backends and tokens that the drones hold.
     pub async fn keys(&self) -> Result<Vec<(String, u64)>> {
-        let mut all = Vec::new();
+        // A drone may answer only at its next heartbeat, so all are asked before any is awaited.
+        let mut answers = Vec::new();
         for orders in &self.orders {
             let (answer, keys) = oneshot::channel();
             orders.send(Order::Keys(answer)).map_err(|_| Problem("a drone has stopped".to_owned()))?;
+            answers.push(keys);
+        }
+        let mut all = Vec::new();
+        for keys in answers {
             all.extend(keys.await.during("a drone has stopped")?);
         }
         Ok(all)
