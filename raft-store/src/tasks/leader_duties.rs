@@ -35,7 +35,7 @@ const IN_A_ROW_MAX: usize = 64;
 /// election time-outs: it may have entries that the others lack, and then no one else can win. It brings them to the others
 /// and hands over ([`crate::tasks::disk_watch`]).
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
-/// How long after a request for a snapshot that came to nothing another one is made, as while the disk is full.
+/// How long after a request for a snapshot that came to nothing another one is made, as while checksums differ.
 const SNAPSHOT_AGAIN_MS: u64 = 60_000;
 /// Deadline of each proposal; what is still due is proposed again.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(2);
@@ -141,7 +141,7 @@ pub fn needs_newer_snapshot<C: RaftTypeConfig>(metrics: &RaftMetrics<C>) -> bool
 
 /// Asks for a snapshot when the log has grown by many bytes since the last one, because entries can be few and large;
 /// openraft counts only entries. `last` is the last snapshot's index, and the bytes that had been appended when it
-/// was first seen.
+/// was first seen. Also asks for one if [`needs_newer_snapshot`].
 async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
     let index = replica.storage.snapshots.index();
     let appended = replica.storage.log.appended_bytes();
