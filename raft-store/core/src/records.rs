@@ -169,7 +169,7 @@ pub struct KeyRecord {
     pub allow_renew: bool,
     pub acquired_at_ms: u64,
     pub expires_at_ms: u64,
-    /// The expiry under which the expiry index has the key. Renewals leave it behind; the sweep corrects it.
+    /// The expiry under which the expiry index has the key. Renewals leave it behind ([`crate::sweeper`]).
     pub indexed_at_ms: u64,
 }
 

@@ -124,7 +124,7 @@ impl History {
                     }
                 }
                 Op::Sweep => {
-                    let keys = replica.view().expired_candidates(now_ms, 100).unwrap();
+                    let keys = replica.view().expired_candidates(&[], now_ms, 100).unwrap();
                     Command::Sweep(Sweep { keys, records: false })
                 }
             };

@@ -24,5 +24,6 @@ mod replicas;
 mod restored;
 mod scripts;
 mod show;
+mod sweeper;
 mod tally;
 mod time_limits;

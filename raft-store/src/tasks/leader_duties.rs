@@ -6,11 +6,10 @@ use crate::system::boot_clock::{boot_ms, wall_ms};
 use crate::transport::wire::ProposeRefusal;
 use bytes::Bytes;
 use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode};
-use holdfast_core::command::{Command, FormCluster, Proposal, Sweep};
+use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::limits::{
-    CHECKSUM_EVERY, KEY_EVENTS_KEPT_DEFAULT, SWEEP_KEYS_MAX, TERMINATED_KEEP_MS_DEFAULT,
-};
+use holdfast_core::limits::{CHECKSUM_EVERY, KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
+use holdfast_core::sweeper::Sweeper;
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, RaftTypeConfig};
@@ -29,7 +28,7 @@ const COMPARE_AFTER_MS: u64 = 10_000;
 /// being sent, one more and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`]; and what RocksDB has not compacted
 /// yet.
 const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
-/// Most entries in a row that sweep or end what is due, before everything else is checked again.
+/// Most steps in a row that sweep or end what is due, before everything else is checked again.
 const IN_A_ROW_MAX: usize = 64;
 /// A replica whose disk is not fit to lead stands for election all the same once it has heard of no leader for so many
 /// election time-outs: it may have entries that the others lack, and then no one else can win. It brings them to the others
@@ -47,12 +46,13 @@ pub async fn run(replica: Arc<Replica>) {
     let mut last_applied = (0, boot_ms());
     let mut snapshot = (0, 0);
     let mut asked_boot_ms = None;
+    let mut sweeper = Sweeper::default();
     loop {
         replica.raft.runtime_config().elect(may_stand(&replica, began_boot_ms));
         bound_log(&replica, &mut snapshot).await;
         let mut result = drop_earlier_levels(&replica, &mut asked_boot_ms).await;
         if result.is_ok() {
-            result = look(&replica, &mut last_applied).await;
+            result = look(&replica, &mut last_applied, &mut sweeper).await;
         }
         if let Err(error) = result {
             replica.life.fail(error.to_string());
@@ -78,7 +78,11 @@ fn may_stand(replica: &Replica, began_boot_ms: u64) -> bool {
     is_sound && (replica.disk.may_lead() || is_needed())
 }
 
-async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(), StateError> {
+async fn look(
+    replica: &Arc<Replica>,
+    last_applied: &mut (u64, u64),
+    sweeper: &mut Sweeper,
+) -> Result<(), StateError> {
     let view = View(replica.storage.state.clone());
     if !replica.formed.load(Ordering::Acquire)
         && let Some(cluster) = view.cluster()?
@@ -128,8 +132,14 @@ async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
             }
         }
     }
-    propose_due(replica, term, |now_ms| due_sweep(&view, now_ms)).await?;
-    propose_due(replica, term, |now_ms| due_ends(&view, now_ms)).await
+    sweep(replica, term, sweeper).await?;
+    for _ in 0..IN_A_ROW_MAX {
+        let Some(command) = due_ends(&view, now_ms(replica, term))? else { break };
+        if replica.life.cancel.is_cancelled() || !propose(replica, command, None).await {
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Whether entries are missing between the snapshot and the log. A follower can apply entries before its own log has them; if it
@@ -181,15 +191,24 @@ async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>)
     Ok(())
 }
 
-/// Proposes what `due` names, again and again while something is due.
-async fn propose_due(
-    replica: &Arc<Replica>,
-    term: u64,
-    due: impl Fn(u64) -> Result<Option<Command>, StateError>,
-) -> Result<(), StateError> {
+/// Frees expired keys and deletes old records.
+async fn sweep(replica: &Arc<Replica>, term: u64, sweeper: &mut Sweeper) -> Result<(), StateError> {
     for _ in 0..IN_A_ROW_MAX {
-        let Some(command) = due(now_ms(replica, term))? else { break };
-        if replica.life.cancel.is_cancelled() || !propose(replica, command, None).await {
+        let (from, view, now_ms) =
+            (sweeper.clone(), View(replica.storage.state.clone()), now_ms(replica, term));
+        // A step reads thousands of rows, for which no request should wait.
+        let step = tokio::task::spawn_blocking(move || from.step(&view, term, now_ms)).await;
+        if replica.life.cancel.is_cancelled() {
+            break;
+        }
+        let step = step.map_err(|error| StateError::Read(format!("the keys to sweep: {error}")))??;
+        if let Some(command) = step.command
+            && !propose(replica, command, None).await
+        {
+            break;
+        }
+        *sweeper = step.next;
+        if !step.has_more {
             break;
         }
     }
@@ -197,16 +216,9 @@ async fn propose_due(
 }
 
 /// The tick that keeps cluster time moving while keys are held, if no entry was applied for `quiet_ms`. Shared with the
-/// simulation, as the next two.
+/// simulation, as the next one.
 pub fn due_tick<R: ReadState>(view: &View<R>, quiet_ms: u64) -> Result<Option<Command>, StateError> {
     Ok((quiet_ms >= TICK_AFTER_MS && view.progress()?.keys_held > 0).then_some(Command::Tick))
-}
-
-/// The sweep of keys that have expired and of records that are too old.
-pub fn due_sweep<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Option<Command>, StateError> {
-    let keys = view.expired_candidates(now_ms, SWEEP_KEYS_MAX)?;
-    let records = view.has_old_records(now_ms)?;
-    Ok((!keys.is_empty() || records).then_some(Command::Sweep(Sweep { keys, records })))
 }
 
 /// The end of backends that have reached a limit or whose drone's drain is due. Which backends those are is decided when the

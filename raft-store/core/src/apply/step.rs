@@ -115,8 +115,8 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
         self.txn.put(Table::Keys, keys::pair(namespace, name), self.encode(record));
     }
 
-    /// Renews a key. Its entry in the expiry index is left behind, so that a renewal writes one record only. The sweep corrects
-    /// it.
+    /// Renews a key. Its entry in the expiry index is left behind, so that a renewal writes one record only. See
+    /// [`crate::sweeper`].
     pub(super) fn extend_key(&mut self, namespace: &str, name: &str, mut key: KeyRecord, expiry_ms: u64) {
         key.expires_at_ms = key.expires_at_ms.max(self.now_ms.saturating_add(expiry_ms));
         self.put_key(namespace, name, &key);

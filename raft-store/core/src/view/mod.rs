@@ -334,9 +334,14 @@ impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// Keys that may have expired at `now_ms`, for a sweep. The index does not know of renewals.
-    pub fn expired_candidates(&self, now_ms: u64, limit: usize) -> Result<Vec<SweepKey>, StateError> {
-        let rows = self.0.scan(Table::KeyExpiry, &[], Some(&keys::after_time(now_ms)), limit)?;
+    /// Keys that may have expired at `now_ms`, by the expiry index from its entry `from` on. It does not know of renewals.
+    pub fn expired_candidates(
+        &self,
+        from: &[u8],
+        now_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<SweepKey>, StateError> {
+        let rows = self.0.scan(Table::KeyExpiry, from, Some(&keys::after_time(now_ms)), limit)?;
         let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
             let (indexed_at_ms, pair) = keys::split_timed(&entry)?;
             let (namespace, name) = keys::split_pair(pair)?;
