@@ -143,6 +143,11 @@ pub type Row = (Vec<u8>, Vec<u8>);
 pub trait ReadState {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError>;
 
+    /// A row of `backends`, of which all but its [head](crate::view::backend_head_bytes) may be missing.
+    fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        self.get(Table::Backends, id)
+    }
+
     /// Up to `limit` rows with `start <= key`, and `key < end` if an end is given, in the order of keys.
     fn scan(
         &self,
@@ -156,6 +161,9 @@ pub trait ReadState {
 impl<T: ReadState + ?Sized> ReadState for &T {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         (**self).get(table, key)
+    }
+    fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        (**self).backend_head(id)
     }
     fn scan(
         &self,
@@ -303,6 +311,12 @@ impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
         self.head = Some(head);
     }
 
+    /// What this transaction has made of a row: a value, deleted, or nothing.
+    fn written(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
+        let at = (table, key.to_vec());
+        self.entry_writes.get(&at).or_else(|| self.writes.get(&at)).cloned()
+    }
+
     fn progress_row(&self) -> Option<Vec<u8>> {
         self.head.as_ref().map(|head| encode_at(&head.progress, head.format_level))
     }
@@ -322,11 +336,11 @@ impl<R: ReadState + ?Sized> ReadState for Txn<'_, R> {
         if table == Table::Meta && key == keys::PROGRESS && self.head.is_some() {
             return Ok(self.progress_row());
         }
-        let at = (table, key.to_vec());
-        match self.entry_writes.get(&at).or_else(|| self.writes.get(&at)) {
-            Some(written) => Ok(written.clone()),
-            None => self.base.get(table, key),
-        }
+        self.written(table, key).map_or_else(|| self.base.get(table, key), Ok)
+    }
+
+    fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        self.written(Table::Backends, id).map_or_else(|| self.base.backend_head(id), Ok)
     }
 
     fn scan(

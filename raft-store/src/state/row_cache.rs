@@ -3,9 +3,12 @@
 //! A renewal reads two rows, and a million keys are renewed in half a minute. A read from the database costs several
 //! times as much as the rest of a renewal. Only the state thread writes the state, and it updates this cache with
 //! every batch that it commits, so the cache is never stale. A snapshot that replaces the state empties it.
+//!
+//! It has the rows of keys, and the heads of the rows of backends.
 
 use crate::state::handle::StateHandle;
 use holdfast_core::kv::{ReadState, Row, StateError, Table, Writes};
+use holdfast_core::view::backend_head_bytes;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
 use std::cell::RefCell;
@@ -13,7 +16,7 @@ use std::cell::RefCell;
 /// Memory that a row takes beside its bytes, about.
 const ROW_EXTRA_BYTES: usize = 96;
 /// What a row takes, about; only the number of evicted rows that are remembered depends on it.
-const ROW_BYTES_USUAL: u64 = 400;
+const ROW_BYTES_USUAL: u64 = 170;
 /// Evicted keys that are remembered, as a share of what fits: a row that is used again soon is then kept longer.
 const GHOSTS: f64 = 0.1;
 
@@ -76,6 +79,7 @@ impl RowCache {
     }
 
     fn put(&self, table: Table, key: &[u8], value: &[u8]) {
+        let value = if table == Table::Backends { backend_head_bytes(value) } else { value };
         let mut rows = self.rows.borrow_mut();
         if let Some(mut held) = rows.get_mut(&RowName(table, key)) {
             *held = value.into();
@@ -102,11 +106,8 @@ pub struct CachedState<'a> {
     pub cache: &'a RowCache,
 }
 
-impl ReadState for CachedState<'_> {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        if !RowCache::keeps(table) {
-            return self.state.get(table, key);
-        }
+impl CachedState<'_> {
+    fn through_cache(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         if let Some(value) = self.cache.get(table, key) {
             return Ok(Some(value));
         }
@@ -115,6 +116,16 @@ impl ReadState for CachedState<'_> {
             self.cache.put(table, key, value);
         }
         Ok(value)
+    }
+}
+
+impl ReadState for CachedState<'_> {
+    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        if table == Table::Keys { self.through_cache(table, key) } else { self.state.get(table, key) }
+    }
+
+    fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+        self.through_cache(Table::Backends, id)
     }
 
     fn scan(
@@ -133,6 +144,8 @@ mod tests {
     use super::*;
     use crate::raft::encoding::WireLogId;
     use crate::state::memory::StateMemory;
+    use holdfast_core::codec::encode;
+    use holdfast_core::records::{BackendDrone, BackendRecord, Presence};
 
     #[test]
     fn the_cache_says_what_the_state_says_after_every_commit() {
@@ -163,6 +176,28 @@ mod tests {
         let rows = cache.rows.borrow();
         let bytes: u64 = rows.iter().map(|(key, value)| Bytes.weight(key, value)).sum();
         assert_eq!(rows.weight(), bytes);
+    }
+
+    #[test]
+    fn only_the_head_of_a_backend_is_kept_and_it_follows_every_change() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateHandle::open(dir.path(), StateMemory::default()).unwrap();
+        let cache = RowCache::holding(1 << 20);
+        let cached = CachedState { state: &state, cache: &cache };
+        let row = |presence| {
+            let drone = BackendDrone { presence, name: "d".repeat(100), ..BackendDrone::default() };
+            Some(encode(&BackendRecord { drone, ..BackendRecord::default() }))
+        };
+        let mut heads = Vec::new();
+        for (index, row) in (1..).zip([row(Presence::Expected), row(Presence::Leaving), None]) {
+            let writes = Writes::from([((Table::Backends, b"b".to_vec()), row.clone())]);
+            cache.absorb(&writes);
+            state.commit(writes, WireLogId { term: 1, index }.into(), None).unwrap();
+            assert_eq!(cached.get(Table::Backends, b"b").unwrap(), row);
+            heads.push(cached.backend_head(b"b").unwrap());
+        }
+        // The version, four empty names, the drone and the presence.
+        assert_eq!(heads, [Some(vec![1, 0, 0, 0, 0, 0, 0]), Some(vec![1, 0, 0, 0, 0, 0, 2]), None]);
     }
 
     /// A cache that is full of rows that no one reads any more, like a controller's after minutes of full load.

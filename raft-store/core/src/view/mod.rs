@@ -108,7 +108,7 @@ impl<R: ReadState> View<R> {
 
     /// The part of a backend's record that a renewal needs. Renewals are by far the most frequent reads.
     pub(crate) fn backend_head(&self, id: &str) -> Result<Option<BackendHead>, StateError> {
-        let bytes = self.0.get(Table::Backends, id.as_bytes())?;
+        let bytes = self.0.backend_head(id.as_bytes())?;
         Ok(bytes.map(|bytes| decode_first(&bytes)).transpose()?.map(|(head, _)| head))
     }
 
@@ -379,6 +379,12 @@ impl<R: ReadState> View<R> {
         }
         Ok(false)
     }
+}
+
+/// The beginning of a backend's row that a renewal reads, about a fifth of it. A row that does not decode is returned whole.
+pub fn backend_head_bytes(row: &[u8]) -> &[u8] {
+    let rest = decode_first::<BackendHead>(row).map_or(0, |(_, rest)| rest);
+    &row[..row.len() - rest]
 }
 
 pub(crate) fn holder_of(backend_id: &str, backend: BackendRecord) -> Holder {
