@@ -18,23 +18,41 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let Some(drone) = self.drone_of_session(report.drone_id, &report.session)? else {
             return Ok(Outcome::Reported(Vec::new()));
         };
-        let outcomes = report.reports.iter().map(|one| self.report_one(report.drone_id, &drone, one));
-        Ok(Outcome::Reported(outcomes.collect::<Result<_, _>>()?))
+        let mut outcomes = Vec::with_capacity(report.reports.len());
+        // A backend that starts reports several states in a row. Its record is decoded and encoded once for all of them.
+        for reports in report.reports.chunk_by(|a, b| a.backend_id == b.backend_id) {
+            let id = &reports[0].backend_id;
+            let Some(mut backend) = self.view().backend(id)? else {
+                outcomes.extend(reports.iter().map(|_| ReportOutcome::Unknown));
+                continue;
+            };
+            let mut has_changed = false;
+            for one in reports {
+                let (outcome, changes) = self.report_one(report.drone_id, &drone, one, &mut backend)?;
+                outcomes.push(outcome);
+                has_changed |= changes;
+            }
+            if has_changed {
+                self.put_backend(id, &mut backend);
+            }
+        }
+        Ok(Outcome::Reported(outcomes))
     }
 
+    /// Also returns whether the record has changed. The caller writes it.
     fn report_one(
         &mut self,
         drone_id: i32,
         drone: &DroneRecord,
         report: &StateReport,
-    ) -> Result<ReportOutcome, StateError> {
+        backend: &mut BackendRecord,
+    ) -> Result<(ReportOutcome, bool), StateError> {
         let id = &report.backend_id;
-        let Some(mut backend) = self.view().backend(id)? else { return Ok(ReportOutcome::Unknown) };
         if backend.drone.id != drone_id
             || report.token.is_some_and(|token| token != backend.token)
             || backend.drone.data_id != drone.data_id
         {
-            return Ok(ReportOutcome::NotHolder);
+            return Ok((ReportOutcome::NotHolder, false));
         }
         let status = report.state.status();
         let is_alive = status < BackendStatus::Terminated;
@@ -42,7 +60,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if is_alive {
             self.delete_action(drone_id, (backend.token, SPAWN_SUB))?;
         } else {
-            self.delete_actions_of(&backend)?;
+            self.delete_actions_of(backend)?;
         }
         let appeared = is_alive && backend.drone.presence == Presence::Doubtful;
         if appeared {
@@ -51,31 +69,28 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         let has_ended = backend.state().status() == BackendStatus::Terminated;
         let must_end = is_alive && (has_ended || backend.drone.presence == Presence::Leaving);
-        backend.ends_as_idle &= !must_end;
         // Queued, so that the order reaches the drone even if this session breaks first.
         let is_asked = must_end
-            && self.queue_terminate(
-                id,
-                &mut backend,
-                TerminationKind::Hard,
-                TerminationReason::KeyExpired,
-            )?;
+            && self.queue_terminate(id, backend, TerminationKind::Hard, TerminationReason::KeyExpired)?;
         let is_news = status > backend.state().status();
         if is_news {
-            self.record_state(id, &mut backend, report.state.clone())?;
+            self.record_state(id, backend, report.state.clone())?;
         }
         let is_ending = planted(Bug::EndingFreesTheKey) && status >= BackendStatus::Terminating;
         if is_news && (!is_alive || is_ending) {
-            self.release(id, &mut backend)?;
+            self.release(id, backend)?;
         }
-        if is_news || appeared || is_asked {
-            self.put_backend(id, &mut backend);
+        let has_changed = is_news || appeared || is_asked;
+        if has_changed {
+            backend.ends_as_idle &= !must_end;
+            self.file_backend_end(id, backend);
         }
-        Ok(match (must_end, is_news) {
+        let outcome = match (must_end, is_news) {
             (true, _) => ReportOutcome::Ended,
             (false, true) => ReportOutcome::Recorded,
             (false, false) => ReportOutcome::Old,
-        })
+        };
+        Ok((outcome, has_changed))
     }
 
     /// Frees the key of a terminated backend, if that is certain.

@@ -167,6 +167,12 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
 
     /// Writes a backend, and updates its entry in `backend_ends`.
     pub(super) fn put_backend(&mut self, id: &str, record: &mut BackendRecord) {
+        self.file_backend_end(id, record);
+        self.txn.put(Table::Backends, id.as_bytes().to_vec(), self.encode(record));
+    }
+
+    /// Updates the entry of a backend in `backend_ends`. The caller writes the record.
+    pub(super) fn file_backend_end(&mut self, id: &str, record: &mut BackendRecord) {
         let ends_at_ms = record.ends_at_ms();
         if record.end_filed_at_ms != ends_at_ms {
             let entry = |at_ms| keys::timed(at_ms, id.as_bytes());
@@ -178,7 +184,6 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
             }
             record.end_filed_at_ms = ends_at_ms;
         }
-        self.txn.put(Table::Backends, id.as_bytes().to_vec(), self.encode(record));
     }
 
     /// A drone, unless it has a newer session: a message of an older one may come from an earlier process.
