@@ -36,9 +36,7 @@ type RowRef<'a> = (&'a Vec<u8>, &'a Option<Vec<u8>>);
 impl Rows {
     fn new(table: Table) -> Self {
         match table {
-            Table::Keys | Table::Backends | Table::SuppliedIds | Table::Idempotency => {
-                Self::Hashed(HashMap::new())
-            }
+            Table::Backends | Table::SuppliedIds | Table::Idempotency => Self::Hashed(HashMap::new()),
             _ => Self::Ordered(BTreeMap::new()),
         }
     }
@@ -274,7 +272,7 @@ mod tests {
             start in 0..13u8,
             end in prop::option::of(0..13u8),
             limit in 0..14usize,
-            table in prop::sample::select(vec![Table::Keys, Table::Actions]),
+            table in prop::sample::select(vec![Table::Backends, Table::Actions]),
         ) {
             let mut whole = BTreeMap::new();
             let mut database = BTreeMap::new();
