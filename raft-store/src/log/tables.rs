@@ -13,6 +13,9 @@ use rocksdb::{ColumnFamilyDescriptor, DB, Direction, IteratorMode, Options};
 use std::io;
 use std::path::Path;
 
+/// Entries that RocksDB keeps in memory before it writes a table file. A second buffer fills meanwhile.
+const WRITE_BUFFER_BYTES: usize = 32 << 20;
+
 pub const CF_LOG: &str = "log";
 pub const CF_META: &str = "meta";
 pub const KEY_VOTE: &[u8] = b"vote";
@@ -32,13 +35,12 @@ pub fn open_db(dir: &Path) -> io::Result<DB> {
     // A torn tail is what power loss leaves of an unsynced write. Any other damage must stop the replica.
     check_db(dir, Wal::Synced)?;
     let mut options = db_options(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
-    options.set_write_buffer_size(64 << 20);
     options.set_max_total_wal_size(256 << 20);
     let mut tables = tables_of(dir)?;
     tables.retain(|name| ![CF_LOG, CF_META].contains(&name.as_str()));
     let cfs = [CF_LOG, CF_META].map(str::to_owned).into_iter().chain(tables).map(|name| {
         let mut options = Options::default();
-        options.set_write_buffer_size(64 << 20);
+        options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         ColumnFamilyDescriptor::new(name, options)
     });
     DB::open_cf_descriptors(&options, dir, cfs).map_err(|e| io_error(with_damaged_tables(dir, &e)))

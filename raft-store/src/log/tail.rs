@@ -4,7 +4,7 @@ use crate::raft::types::{LogEntry, LogId, Vote};
 use std::collections::VecDeque;
 
 /// Most bytes of flushed entries kept in memory.
-const TAIL_BYTES_MAX: usize = 64 << 20;
+const TAIL_BYTES_MAX: usize = 32 << 20;
 /// Most flushed entries kept in memory.
 const TAIL_ENTRIES_MAX: usize = 16_384;
 

@@ -72,7 +72,7 @@ impl Drop for Replaced {
 
 fn table_options(cache: &Cache, memory: StateMemory) -> Options {
     let mut options = Options::default();
-    options.set_write_buffer_size(memory.write_buffers_bytes() / 4);
+    options.set_write_buffer_size(memory.write_buffers_bytes());
     // Most rows are looked for by their whole key, and a new name or id mostly in vain.
     options.set_memtable_whole_key_filtering(true);
     options.set_memtable_prefix_bloom_ratio(0.02);

@@ -399,10 +399,10 @@ mod tests {
     #[test]
     fn the_database_gets_its_share_of_the_memory() {
         let dir = tempfile::tempdir().unwrap();
-        let state = StateHandle::open(dir.path(), StateMemory::new(220 << 20).unwrap()).unwrap();
+        let state = StateHandle::open(dir.path(), StateMemory::new(320 << 20).unwrap()).unwrap();
         let db = &state.shared.current().db;
         let capacity = db.property_int_value_cf(cf(db, Table::Keys).unwrap(), "rocksdb.block-cache-capacity");
-        assert_eq!((capacity.unwrap(), state.memory().row_cache_bytes()), (Some(40 << 20), 140 << 20));
+        assert_eq!((capacity.unwrap(), state.memory().row_cache_bytes()), (Some(40 << 20), 240 << 20));
     }
 
     #[test]

@@ -1,5 +1,8 @@
 //! How the memory for the state is divided among its caches and buffers.
 
+/// RocksDB's write buffers grow no further, because each snapshot must write them.
+const WRITE_BUFFERS_BYTES_MAX: usize = 256 << 20;
+
 /// The memory for caches and write buffers of the state together. Each part grows to its share as it is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateMemory {
@@ -8,7 +11,7 @@ pub struct StateMemory {
 
 impl StateMemory {
     /// Enough for the rows of a million held keys.
-    pub const BYTES_DEFAULT: u64 = 1408 << 20;
+    pub const BYTES_DEFAULT: u64 = 512 << 20;
     /// With less, RocksDB would write a file for nearly every batch.
     pub const BYTES_MIN: u64 = 128 << 20;
     /// More than any machine that runs a controller has: a larger value is a mistake.
@@ -21,16 +24,15 @@ impl StateMemory {
 
     /// For blocks that RocksDB has read from its files, over all tables.
     pub(crate) fn block_cache_bytes(self) -> usize {
-        usize::try_from(self.bytes * 2 / 11).unwrap_or(usize::MAX)
+        usize::try_from(self.bytes / 8).unwrap_or(usize::MAX)
     }
 
-    /// For what RocksDB has in none of its files yet, over all tables. It grows no further than by default, because each
-    /// snapshot must write it.
+    /// For what RocksDB has in none of its files yet, over all tables.
     pub(crate) fn write_buffers_bytes(self) -> usize {
-        self.block_cache_bytes().min(Self::default().block_cache_bytes())
+        self.block_cache_bytes().min(WRITE_BUFFERS_BYTES_MAX)
     }
 
-    /// For the rows that renewals read: about 750 bytes for each held key.
+    /// For the rows that renewals read: about 350 bytes for each held key.
     pub(crate) fn row_cache_bytes(self) -> u64 {
         self.bytes - self.block_cache_bytes() as u64 - self.write_buffers_bytes() as u64
     }
