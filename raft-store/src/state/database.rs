@@ -23,6 +23,8 @@ use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGua
 
 /// Bits per row of the filters that save looking for a row that is not there.
 const BLOOM_BITS: f64 = 10.0;
+/// Step by which a table's write buffer grows. With RocksDB's 1 MiB a few rows in each table would fill the smallest budget.
+const ARENA_BLOCK_BYTES: usize = 128 << 10;
 
 /// Row of the meta table: the last applied entry.
 pub const KEY_APPLIED: &[u8] = b"applied";
@@ -72,10 +74,11 @@ impl Drop for Replaced {
 
 fn table_options(cache: &Cache, memory: StateMemory) -> Options {
     let mut options = Options::default();
-    options.set_write_buffer_size(memory.write_buffers_bytes());
+    options.set_write_buffer_size(memory.write_buffers_bytes() / 2);
+    options.set_arena_block_size(ARENA_BLOCK_BYTES);
     // Most rows are looked for by their whole key, and a new name or id mostly in vain.
     options.set_memtable_whole_key_filtering(true);
-    options.set_memtable_prefix_bloom_ratio(0.02);
+    options.set_memtable_prefix_bloom_ratio(0.01);
     let mut blocks = BlockBasedOptions::default();
     blocks.set_block_cache(cache);
     blocks.set_bloom_filter(BLOOM_BITS, false);

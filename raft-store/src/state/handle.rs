@@ -38,6 +38,8 @@ const FLUSH_BYTES: usize = 8 << 20;
 const FLUSH_BYTES_MAX: usize = 32 << 20;
 /// How long committed writes may stay only in memory. After a crash that part of the log is applied again.
 const FLUSH_EVERY: Duration = Duration::from_secs(1);
+/// A longer scan is taken for a part of a pass over a table, whose blocks must not evict those that are read often.
+const CACHED_SCAN_ROWS_MAX: usize = 2048;
 
 /// Cheap, cloneable read access to the applied state.
 #[derive(Clone)]
@@ -235,6 +237,7 @@ impl StateHandle {
         let rows = lay_over(above, limit, |limit| {
             let from = bound.as_ref().map_or(start, |bound| bound.bound().max(start));
             let mut options = ReadOptions::default();
+            options.fill_cache(limit <= CACHED_SCAN_ROWS_MAX);
             if let Some(end) = end {
                 if end <= from {
                     return Ok(Vec::new());
@@ -403,6 +406,23 @@ mod tests {
         let db = &state.shared.current().db;
         let capacity = db.property_int_value_cf(cf(db, Table::Keys).unwrap(), "rocksdb.block-cache-capacity");
         assert_eq!((capacity.unwrap(), state.memory().row_cache_bytes()), (Some(40 << 20), 240 << 20));
+    }
+
+    #[test]
+    fn a_few_rows_in_each_table_fit_the_least_memory() {
+        let dir = tempfile::tempdir().unwrap();
+        let state = StateHandle::open(dir.path(), StateMemory::new(StateMemory::BYTES_MIN).unwrap()).unwrap();
+        for index in 1..=4 {
+            let rows = Table::ALL
+                .map(|table| (0..20).map(move |row| ((table, vec![index, row]), Some(vec![0; 200]))));
+            let applied = WireLogId { term: 1, index: index.into() };
+            state.commit(rows.into_iter().flatten().collect(), applied.into(), None).unwrap();
+            state.make_durable().unwrap();
+        }
+        let db = &state.current().db;
+        let rows =
+            db.property_int_value_cf(cf(db, Table::Keys).unwrap(), "rocksdb.num-entries-active-mem-table");
+        assert_eq!(rows.unwrap(), Some(80), "RocksDB has begun a table file");
     }
 
     #[test]

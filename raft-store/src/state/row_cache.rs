@@ -167,6 +167,13 @@ mod tests {
             if index % 50 == 0 {
                 state.make_durable().unwrap();
             }
+            if index % 70 == 0 {
+                cache.rows.borrow_mut().clear();
+            }
+            for key in 0..16u8 {
+                // These rows do not decode, so they are kept whole.
+                assert_eq!(cached.backend_head(&[key]).unwrap(), state.get(Table::Backends, &[key]).unwrap());
+            }
             for table in [Table::Keys, Table::Backends, Table::Actions] {
                 for key in 0..16u8 {
                     assert_eq!(cached.get(table, &[key]).unwrap(), state.get(table, &[key]).unwrap());
