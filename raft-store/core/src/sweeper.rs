@@ -11,8 +11,8 @@
 //!                    next pass over all keys
 //! ```
 //!
-//! A skipped key is read again before it can expire, unless a pass is slow. Then it is freed late, which delays those who wait
-//! for it. Safety does not depend on any of this: `apply` checks each key again.
+//! A skipped key is read again before it can expire, unless passes or commits take seconds. Then it is freed late, which delays
+//! those who wait for it. Safety does not depend on any of this: `apply` checks each key again.
 
 use crate::codec::decode;
 use crate::command::{Command, Sweep, SweepKey};
@@ -87,8 +87,8 @@ impl Sweeper {
             }
         }
         if !index_has_more {
-            // Otherwise each step would read the tombstones of all keys that were released before they were due.
-            next.index_from = next.index_from.max(present);
+            // Forward over the tombstones of keys that were released early, or back for entries that are still in flight.
+            next.index_from = present;
         }
         if let Some(from) = &next.pass_from {
             let needs_sweep = |key: &KeyRecord| key.indexed_at_ms <= now_ms && key.expires_at_ms <= near_ms;

@@ -92,6 +92,22 @@ fn keys_cost_no_sweep_until_their_renewals_stop() {
     assert_eq!(leader.replica.progress().keys_held, 0);
 }
 
+#[test]
+fn a_key_that_is_applied_after_its_expiry_is_freed_at_once() {
+    let mut leader = Leader::new();
+    leader.lock(0, LEASE.expiry_ms);
+    leader.wait(45_000);
+    leader.as_holder(0, Command::RenewLock);
+    let stamped_at_ms = leader.now_ms;
+    // The first key's entry in the index becomes due and is skipped, and a pass ends.
+    leader.wait(18_000);
+    let now_ms = std::mem::replace(&mut leader.now_ms, stamped_at_ms);
+    leader.lock(1, 10_000);
+    assert_eq!(leader.replica.progress().keys_held, 2);
+    leader.now_ms = now_ms;
+    leader.wait(LOOK_MS);
+}
+
 #[derive(Debug, Clone)]
 enum Event {
     Lock {
