@@ -18,6 +18,7 @@ mod locks;
 mod lost;
 mod process;
 mod proxies;
+mod registration;
 mod single;
 mod sockets;
 mod three;

@@ -121,7 +121,7 @@ impl Server {
         Self::prepare(2, lease, access, &|_| ()).await.remove(0).start(lease).await
     }
 
-    async fn start_cluster_with(
+    pub async fn start_cluster_with(
         count: u64,
         lease: &str,
         access: Access,
@@ -145,15 +145,14 @@ impl Server {
         access: Access,
         change: &dyn Fn(&mut Settings),
     ) -> Vec<Prepared> {
-        let members: Vec<_> = (1..=count).map(|_| free_addr()).collect();
         let mut waiting = Vec::new();
-        for peer in &members {
-            let mut prepared = Prepared::open(*peer, access.clone()).await;
+        for _ in 0..count {
+            let mut prepared = Prepared::open(free_addr(), access.clone()).await;
             change(&mut prepared.settings);
             waiting.push(prepared);
         }
         let init = InitRequest {
-            members: members.iter().map(SocketAddr::to_string).collect(),
+            members: waiting.iter().map(|prepared| prepared.settings.advertise_peer.clone()).collect(),
             lease,
             format_level_max: None,
             admin_digest: matches!(access, Access::Tokens { .. })
