@@ -15,6 +15,8 @@ pub const KEYS: usize = 5;
 const PATIENCE_NS: u64 = 15 * SECOND;
 /// Longest pause between two requests of a client.
 const PAUSE_NS_MAX: u64 = 6 * SECOND;
+/// After so long a healing both tags are equally likely: a key that is held with the rare one is refused with the other.
+const BOTH_TAGS_AFTER_NS: u64 = 150 * SECOND;
 
 /// A client, with the request that it waits for.
 #[derive(Debug, Default)]
@@ -60,9 +62,12 @@ impl World {
             any if unserved.is_empty() => key_name(any % KEYS),
             any => unserved[any % unserved.len()].clone(),
         };
+        let tries_both_tags =
+            self.heals_since.is_some_and(|since| self.now_ns() - since > BOTH_TAGS_AFTER_NS);
+        let has_other_tag = self.dice.chance(if tries_both_tags { 500 } else { 20 });
         let request = Connect {
             key: key.clone(),
-            tag: if self.dice.chance(20) { "other".to_owned() } else { String::new() },
+            tag: if has_other_tag { "other".to_owned() } else { String::new() },
             cluster: DRONE_CLUSTER.to_owned(),
             wait: Duration::from_millis(self.dice.within(0..=10_000)),
             lifetime_limit_seconds: self.dice.chance(100).then_some(45),
