@@ -2,6 +2,7 @@
 
 use crate::common;
 use crate::common::{Conn, Drone, Fake, TOKEN, alive, lease, libfaketime, short_lease, soon, vanished};
+use crate::docker_support::until;
 use holdfast_agent::Record;
 use holdfast_api::drone::{
     Action, MessageFromDrone, MessageToDrone, RenewKeysResponse, RenewRefusal, RenewedKey,
@@ -41,8 +42,16 @@ pub(crate) fn pids(backend: &str) -> BTreeSet<i32> {
 pub(crate) async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, script: &str) -> (Drone, Conn) {
     let drone = Drone::start(&fake.url, data_dir);
     let mut conn = fake.conn().await;
+    let others = pids(backend);
     conn.waiting(backend, script).await;
     drone.wrote(backend, "up").await;
+    if script == FOREVER {
+        // During `exec` a process has no environment, and `pids` would miss it.
+        let sleeps = |pid: &i32| {
+            std::fs::read(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.starts_with(b"sleep"))
+        };
+        until("the shell is replaced", || pids(backend).difference(&others).any(sleeps)).await;
+    }
     (drone, conn)
 }
 
