@@ -121,7 +121,9 @@ impl World {
 
         // One without its disk goes first: as long as it is a voter, no other may be removed from a cluster of three.
         let lost = nodes.iter().find(|(_, node)| !self.has_disk(node)).map(|(id, _)| *id);
-        if let Some(id) = lost.or(self.replaces.filter(|id| nodes.contains_key(id))) {
+        // The only voter can't be removed, so others are added first.
+        let replaced = self.replaces.filter(|id| nodes.contains_key(id) && voters != BTreeSet::from([*id]));
+        if let Some(id) = lost.or(replaced) {
             if !voters.contains(&id) {
                 return change(ChangeMembers::RemoveNodes(BTreeSet::from([id])));
             }
