@@ -32,6 +32,7 @@
 
 use crate::codec::{FORMAT_LEVEL_FIRST, decode, encode_at};
 use crate::records::{ChecksumsRecord, ClusterRecord, ProgressRecord};
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 pub use crate::state_error::StateError;
@@ -246,19 +247,26 @@ pub struct Txn<'a, R: ReadState + ?Sized> {
     /// Replaces `meta/progress` once an entry was applied. The other two are also written when they change.
     head: Option<Head>,
     tells_renewals: bool,
+    /// The row that is being looked for, so that no read allocates a key.
+    wanted: RefCell<(Table, Vec<u8>)>,
 }
 
 impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
     /// An empty transaction on `base`.
     pub fn new(base: &'a R) -> Self {
         let (writes, entry_writes) = (Writes::new(), Writes::new());
-        Self { base, writes, entry_writes, head: None, tells_renewals: false }
+        let wanted = RefCell::new((Table::Meta, Vec::new()));
+        Self { base, writes, entry_writes, head: None, tells_renewals: false, wanted }
     }
 
     /// Begins the next entry, for [`Self::entry_writes`].
     pub fn begin_entry(&mut self) {
         let done = std::mem::take(&mut self.entry_writes);
-        self.writes.extend(done);
+        if self.writes.is_empty() {
+            self.writes = done;
+        } else {
+            self.writes.extend(done);
+        }
     }
 
     /// What the current entry has written so far.
@@ -313,8 +321,10 @@ impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
 
     /// What this transaction has made of a row: a value, deleted, or nothing.
     fn written(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
-        let at = (table, key.to_vec());
-        self.entry_writes.get(&at).or_else(|| self.writes.get(&at)).cloned()
+        let at = &mut *self.wanted.borrow_mut();
+        at.0 = table;
+        key.clone_into(&mut at.1);
+        self.entry_writes.get(at).or_else(|| self.writes.get(at)).cloned()
     }
 
     fn progress_row(&self) -> Option<Vec<u8>> {
@@ -511,9 +521,7 @@ pub mod keys {
     }
 
     pub fn drone_backend(drone_id: i32, backend_id: &str) -> Vec<u8> {
-        let mut key = drone(drone_id);
-        key.extend_from_slice(backend_id.as_bytes());
-        key
+        [&drone_id.to_be_bytes(), backend_id.as_bytes()].concat()
     }
 
     /// The backend's id.
@@ -527,11 +535,11 @@ pub mod keys {
         drone_id.cast_unsigned().saturating_add(1).to_be_bytes().to_vec()
     }
 
+    /// Length of a key of `actions`.
+    pub const ACTION_BYTES: usize = 16;
+
     pub fn action(drone_id: i32, index: u64, sub: u32) -> Vec<u8> {
-        let mut key = drone(drone_id);
-        key.extend_from_slice(&index.to_be_bytes());
-        key.extend_from_slice(&sub.to_be_bytes());
-        key
+        [&drone_id.to_be_bytes()[..], &index.to_be_bytes(), &sub.to_be_bytes()].concat()
     }
 
     /// The id of an action on the wire.
@@ -544,7 +552,7 @@ pub mod keys {
         Some((index.parse().ok()?, sub.parse().ok()?))
     }
 
-    /// Log index and sub-number.
+    /// Log index and sub-number. No entry before that index writes the row.
     pub fn split_action(key: &[u8]) -> Option<(u64, u32)> {
         let (_, rest) = key.split_first_chunk::<4>()?;
         let (index, sub) = rest.split_first_chunk::<8>()?;

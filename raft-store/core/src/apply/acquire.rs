@@ -6,19 +6,27 @@ use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{CANDIDATES_MAX, SUPPLIED_IDS_MAX, TOKEN_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{
-    ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, HeartbeatRecord, KeyChange,
-    KeyHolder, KeyRecord, PendingAction, SpawnTarget,
+    ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, DroneRecord, HeartbeatRecord,
+    KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
 };
 use crate::view::{holder_of, is_eligible};
 use holdfast_planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig};
 
+/// The drone that gets a new backend.
+struct Chosen {
+    drone_id: i32,
+    drone: DroneRecord,
+    heartbeat: HeartbeatRecord,
+}
+
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn acquire(&mut self, request: &Acquire) -> Result<Outcome, StateError> {
         let key = &request.key;
-        if let Some(held) = self.view().find_backend(key, self.now_ms)? {
-            return Ok(held);
-        }
+        let expired = match self.view().key(&key.namespace, &key.name)? {
+            Some(held) if held.expires_at_ms > self.now_ms => return self.view().held_by(key, held),
+            expired => expired,
+        };
         let refused = |refusal| Ok(Outcome::Refused(refusal));
         let Some(spawn) = &request.spawn else { return refused(Refusal::NoSpawnConfig) };
         if let Some(refusal) = self.keeps_keys_free()? {
@@ -32,7 +40,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             // A generated one too: the proposer tries again with another.
             return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
         }
-        let Some((drone_id, heartbeat)) = self.choose_drone(spawn)? else {
+        let Some(drone) = self.choose_drone(spawn)? else {
             return refused(Refusal::NoDrone);
         };
         if spawn.id_supplied
@@ -46,7 +54,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.delete(Table::FailedStarts, keys::pair(&key.namespace, &key.name));
         }
         let failed_starts = failed.map_or(0, |failed| failed.failed_starts);
-        self.take(request, spawn, drone_id, heartbeat, failed_starts)
+        self.take(key, expired, spawn, drone, failed_starts)
     }
 
     /// Why no free key can be acquired now, whichever it is.
@@ -61,16 +69,17 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(quarantine.map(|wait_ms| Refusal::Restored { wait_ms }))
     }
 
-    /// Gives a key that is free or has expired to a new holder, and returns the token.
+    /// Gives a key to a new holder, and returns the token. `expired` is the key's record, unless it is free.
     pub(super) fn hold(
         &mut self,
         key: &KeyConfig,
+        expired: Option<KeyRecord>,
         holder: KeyHolder,
         expiry_ms: u64,
     ) -> Result<u64, StateError> {
         let token = if planted(Bug::TokenFromTheClock) { self.now_ms } else { self.at.index };
         ensure(token <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
-        if let Some(expired) = self.view().key(&key.namespace, &key.name)? {
+        if let Some(expired) = expired {
             ensure(expired.token < token, || {
                 format!("token {} of key {:?} is followed by {token}", expired.token, key.name)
             })?;
@@ -100,40 +109,43 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     /// The eligible candidate with the fewest backends, the earlier one of equals.
-    fn choose_drone(&self, spawn: &Spawn) -> Result<Option<(i32, HeartbeatRecord)>, StateError> {
+    fn choose_drone(&self, spawn: &Spawn) -> Result<Option<Chosen>, StateError> {
         let renew_ms = self.cluster()?.lease.renew_ms;
         let own_term = self.own_term_only.then_some(self.at.term);
-        let mut best: Option<(u64, i32, HeartbeatRecord)> = None;
+        let mut best: Option<Chosen> = None;
         for &drone_id in spawn.candidates.iter().take(CANDIDATES_MAX) {
             let Some(drone) = self.view().drone(drone_id)? else { continue };
             if drone.cluster != spawn.cluster || drone.pool != spawn.pool || !drone.offer.has(&spawn.labels) {
                 continue;
             }
             let Some(heartbeat) = is_eligible(&drone, self.now_ms, renew_ms, own_term) else { continue };
-            if best.as_ref().is_none_or(|(count, ..)| drone.backend_count < *count) {
-                best = Some((drone.backend_count, drone_id, heartbeat));
+            if best.as_ref().is_none_or(|best| drone.backend_count < best.drone.backend_count) {
+                best = Some(Chosen { drone_id, drone, heartbeat });
             }
         }
-        Ok(best.map(|(_, drone_id, heartbeat)| (drone_id, heartbeat)))
+        Ok(best)
     }
 
     /// Writes everything that belongs to a new holder.
     fn take(
         &mut self,
-        request: &Acquire,
+        key: &KeyConfig,
+        expired: Option<KeyRecord>,
         spawn: &Spawn,
-        drone_id: i32,
-        heartbeat: HeartbeatRecord,
+        Chosen { drone_id, mut drone, heartbeat }: Chosen,
         failed_starts: u32,
     ) -> Result<Outcome, StateError> {
-        let key = &request.key;
         let lease = self.cluster()?.lease;
         let holder = KeyHolder::Backend { id: spawn.backend_id.clone(), drone_id };
         let expiry_ms =
             if planted(Bug::ExpiryWithoutMargin) { lease.hard_terminate_ms } else { lease.expiry_ms };
-        let token = self.hold(key, holder, expiry_ms)?;
+        let ends_a_backend = expired.is_some();
+        let token = self.hold(key, expired, holder, expiry_ms)?;
 
-        let mut drone = self.view().known_drone(drone_id)?;
+        if ends_a_backend {
+            // It may have been one of this drone's.
+            drone = self.view().known_drone(drone_id)?;
+        }
         drone.backend_count += 1;
         self.put_drone(drone_id, &drone);
 

@@ -14,8 +14,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// A held key is never acquired, not even by the program that holds it: only the token tells who that is.
     pub(super) fn lock(&mut self, Lock { key, holder, expiry_ms }: &Lock) -> Result<Outcome, StateError> {
         let refused = |refusal| Ok(Outcome::Refused(refusal));
-        let held = self.view().key(&key.namespace, &key.name)?;
-        if let Some(record) = held.filter(|record| record.expires_at_ms > self.now_ms) {
+        let mut held = self.view().key(&key.namespace, &key.name)?;
+        if let Some(record) = held.take_if(|record| record.expires_at_ms > self.now_ms) {
             let holder = match record.holder {
                 KeyHolder::Backend { id, .. } => id,
                 KeyHolder::Program { name, .. } => name,
@@ -33,7 +33,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return refused(Refusal::Full("the number of held keys".to_owned()));
         }
         let holder = KeyHolder::Program { name: holder.clone(), expiry_ms: lease.expiry_ms };
-        Ok(Outcome::Locked { token: self.hold(key, holder, lease.expiry_ms)?, lease })
+        Ok(Outcome::Locked { token: self.hold(key, held, holder, lease.expiry_ms)?, lease })
     }
 
     /// Whether a recorded answer may be given again. One that says that a program holds a key must be true now.

@@ -192,22 +192,22 @@ impl<R: ReadState> View<R> {
     /// What a connect gets if the key is held: its backend, if there is one and the tag is the same. `None` if the key is free
     /// or has expired at `now_ms`.
     pub fn find_backend(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Outcome>, StateError> {
-        let Some(record) = self.key(&key.namespace, &key.name)? else { return Ok(None) };
-        if record.expires_at_ms <= now_ms {
-            return Ok(None);
-        }
+        let held = self.key(&key.namespace, &key.name)?.filter(|record| record.expires_at_ms > now_ms);
+        held.map(|record| self.held_by(key, record)).transpose()
+    }
+
+    /// What a connect gets of a key with this record, which has not expired.
+    pub(crate) fn held_by(&self, key: &KeyConfig, record: KeyRecord) -> Result<Outcome, StateError> {
         let id = match record.holder {
             // Before the end of the backend: waiting would not help.
             _ if record.tag != key.tag => {
-                return Ok(Some(Outcome::Refused(Refusal::TagMismatch { held: record.tag })));
+                return Ok(Outcome::Refused(Refusal::TagMismatch { held: record.tag }));
             }
-            KeyHolder::Program { name, .. } => {
-                return Ok(Some(Outcome::Refused(Refusal::Held { holder: name })));
-            }
+            KeyHolder::Program { name, .. } => return Ok(Outcome::Refused(Refusal::Held { holder: name })),
             KeyHolder::Backend { id, .. } => id,
         };
         let holder = holder_of(&id, self.known_backend(&id)?);
-        Ok(Some(if holder.is_waited_for { Outcome::Leaving(holder) } else { Outcome::Found(holder) }))
+        Ok(if holder.is_waited_for { Outcome::Leaving(holder) } else { Outcome::Found(holder) })
     }
 
     /// Up to `limit` keys whose names begin with `prefix`, of one namespace or of all, after `cursor` (namespace, name).
