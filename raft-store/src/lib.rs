@@ -8,7 +8,7 @@
 //!          └─────┬─────┘                                  │            │
 //!                │ leader                                 ▼            │
 //!                ▼                                ┌────────────────────┴─┐
-//!        client_write ───────────────────────────▶│       openraft       │
+//!        raft::proposal_queue ───────────────────▶│       openraft       │
 //!                                                 └──┬───────────────┬───┘
 //!      LogEntry::new stamps it (raft::stamper)       │ append        │ committed
 //!                                                    ▼               ▼

@@ -12,6 +12,7 @@ use crate::membership::duties;
 use crate::membership::naming::{DiskIdentity, Founding, Me};
 use crate::membership::standing::Standing;
 use crate::membership::waiting::Waiting;
+use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, proposal_queue};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::Member;
 use crate::replica::{Replica, Storage};
@@ -143,9 +144,11 @@ async fn start(
         .await
         .map_err(storage("starting the replica", &dir))?;
 
+    let (proposals, groups) = proposal_queue();
     let replica = Arc::new(Replica {
         naming: naming.clone(),
         raft: raft.clone(),
+        proposals,
         storage: Storage { log, state, snapshots: snapshots.clone(), _lock: lock },
         clients: RpcClients::new(directory.clone()),
         directory: directory.clone(),
@@ -174,6 +177,7 @@ async fn start(
     let Lifetime { tasks, cancel, .. } = &replica.life;
     let cancel = cancel.clone();
     tasks.spawn(async move { server.run(listener, cancel).await });
+    tasks.spawn(write_proposals(replica.clone(), groups));
     tasks.spawn(watch_leader(replica.clone()));
     tasks.spawn(elect_early(replica.clone()));
     tasks.spawn(duties::run(replica.clone()));
@@ -272,6 +276,13 @@ fn initial_membership(founding: &Founding) -> Option<BTreeMap<u64, Member>> {
         (at as u64 + 1, Member { peer_addr: addr.clone(), identity: *identity })
     };
     (!founding.identities.is_empty()).then(|| members.map(member).collect())
+}
+
+async fn write_proposals(replica: Arc<Replica>, groups: Groups) {
+    let raft = &replica.raft;
+    let write =
+        |proposed, responder| async move { raft.client_write_ff(proposed, Some(responder)).await.is_ok() };
+    replica.life.cancel.run_until_cancelled(groups.run(GROUP_WAIT_MAX, write)).await;
 }
 
 async fn elect_early(replica: Arc<Replica>) {

@@ -3,6 +3,7 @@
 use crate::api::{LeaderInfo, StoreConfig};
 use crate::log::store::LogStore;
 use crate::membership::naming::Naming;
+use crate::raft::proposal_queue::ProposalQueue;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{Proposed, Response, TypeConfig};
 use crate::snapshot::store::Snapshots;
@@ -51,6 +52,7 @@ pub struct Replica {
     pub naming: Naming,
     pub config: StoreConfig,
     pub raft: Raft,
+    pub proposals: ProposalQueue,
     pub storage: Storage,
     /// What it tells its peers and learns from them.
     pub directory: Arc<Directory>,
@@ -186,12 +188,13 @@ impl Replica {
         deadline: Duration,
     ) -> Result<ProposedReply, ProposeRefusal> {
         let proposed = Proposed::new(proposal, self.stamper.clone(), anchor_ms);
-        match tokio::time::timeout(deadline, self.raft.client_write(proposed)).await {
+        match tokio::time::timeout(deadline, self.proposals.propose(proposed)).await {
             Err(_) if planted(Bug::TimeoutCalledNotDone) => Err(ProposeRefusal::NotLeader),
             Err(_) => {
                 Err(ProposeRefusal::Unknown(format!("it was not applied within {} ms", deadline.as_millis())))
             }
-            Ok(written) => answer_to(written),
+            Ok(None) => Err(ProposeRefusal::Unknown("the leader has stopped".to_owned())),
+            Ok(Some(written)) => answer_to(written.map_err(RaftError::APIError)),
         }
     }
 

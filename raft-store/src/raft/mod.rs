@@ -1,6 +1,8 @@
 //! openraft as this crate configures it, and the bytes of its types.
 
 pub mod encoding;
+pub mod proposal_queue;
+pub mod responder;
 pub mod stamper;
 #[cfg(test)]
 mod storage_suite_test;

@@ -1,6 +1,7 @@
 //! The types that openraft is configured with. An entry gets its time in [`LogEntry::new`], and nowhere else.
 
 use crate::membership::naming::DiskIdentity;
+use crate::raft::responder::ProposalResponder;
 use crate::raft::stamper::Stamper;
 use bytes::Bytes;
 use holdfast_core::apply::Tally;
@@ -40,7 +41,7 @@ impl RaftTypeConfig for TypeConfig {
     type Entry = LogEntry;
     type AsyncRuntime = openraft::impls::TokioRuntime;
     type Responder<T>
-        = openraft::impls::OneshotResponder<Self, T>
+        = ProposalResponder<T>
     where
         T: openraft::OptionalSend + 'static;
     type Batch<T>

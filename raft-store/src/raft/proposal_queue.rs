@@ -1,0 +1,169 @@
+//! Group commit for the leader: proposals that arrive while others are being committed go to openraft together.
+//!
+//! openraft appends and replicates what it gets at once. Under load that is a few entries at a time, and each time costs a
+//! message to every follower, its answer, and a dozen context switches. A proposal that finds no group in flight does not wait.
+
+use crate::raft::responder::ProposalResponder;
+use crate::raft::types::{Proposed, TypeConfig};
+use openraft::errors::ForwardToLeader;
+use openraft::raft::ClientWriteResult;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+
+/// Proposals that can wait, and so the largest group. Further proposers wait for room.
+const QUEUE_MAX: usize = 4096;
+/// Longest time for which a group holds up the next. So groups overlap where commits are slow, and a leader that was deposed
+/// with a group in flight still refuses the next one.
+pub const GROUP_WAIT_MAX: Duration = Duration::from_millis(5);
+
+pub type Responder = ProposalResponder<ClientWriteResult<TypeConfig>>;
+type Queued = (Proposed, oneshot::Sender<ClientWriteResult<TypeConfig>>);
+
+/// The proposers' end of the queue.
+pub struct ProposalQueue(mpsc::Sender<Queued>);
+
+/// openraft's end of the queue.
+pub struct Groups(mpsc::Receiver<Queued>);
+
+pub fn proposal_queue() -> (ProposalQueue, Groups) {
+    let (sender, receiver) = mpsc::channel(QUEUE_MAX);
+    (ProposalQueue(sender), Groups(receiver))
+}
+
+impl ProposalQueue {
+    /// Waits for openraft's result. `None` if the replica has stopped meanwhile, with or without the entry in its log.
+    pub async fn propose(&self, proposed: Proposed) -> Option<ClientWriteResult<TypeConfig>> {
+        let (sender, result) = oneshot::channel();
+        if self.0.send((proposed, sender)).await.is_err() {
+            return Some(Err(ForwardToLeader::empty().into()));
+        }
+        result.await.ok()
+    }
+}
+
+impl Groups {
+    /// Passes all proposals to `write`, in order, until that returns `false`. `wait_max`: see [`GROUP_WAIT_MAX`].
+    pub async fn run<F: Future<Output = bool>>(
+        mut self,
+        wait_max: Duration,
+        mut write: impl FnMut(Proposed, Responder) -> F,
+    ) {
+        let mut group = Vec::new();
+        while self.0.recv_many(&mut group, QUEUE_MAX).await > 0 {
+            // A proposer that has timed out no longer counts for the bound on bytes in flight.
+            group.retain(|(_, result)| !result.is_closed());
+            let Some(last) = group.len().checked_sub(1) else { continue };
+            let (until_commit, committed) = oneshot::channel();
+            let mut until_commit = Some(until_commit);
+            for (at, (proposed, result)) in group.drain(..).enumerate() {
+                let until_commit = until_commit.take_if(|_| at == last);
+                if !write(proposed, Responder { result, until_commit }).await {
+                    return;
+                }
+            }
+            let _ = tokio::time::timeout(wait_max, committed).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::types::{CommittedLeader, LogId};
+    use bytes::Bytes;
+    use futures::FutureExt;
+    use openraft::errors::ClientWriteError;
+    use std::sync::Arc;
+    use tokio::task::JoinHandle;
+
+    /// Longer than any test.
+    const NEVER: Duration = Duration::from_secs(3600);
+
+    /// A queue whose proposals the test gets in place of openraft.
+    struct Leader {
+        queue: Arc<ProposalQueue>,
+        written: mpsc::UnboundedReceiver<(Proposed, Responder)>,
+    }
+
+    impl Leader {
+        fn start(wait_max: Duration) -> Self {
+            let ((queue, groups), (write, written)) = (proposal_queue(), mpsc::unbounded_channel());
+            tokio::spawn(groups.run(wait_max, move |proposed, responder| {
+                std::future::ready(write.send((proposed, responder)).is_ok())
+            }));
+            Self { queue: Arc::new(queue), written }
+        }
+
+        /// Returns once the proposal is queued, and the queue has done what it can. The task says whether there was a result.
+        async fn propose(&self, number: u8) -> JoinHandle<bool> {
+            let (queue, proposed) = (self.queue.clone(), Proposed::decoded(Bytes::from(vec![number]), None));
+            let task = tokio::spawn(async move { queue.propose(proposed).await.is_some() });
+            tokio::task::yield_now().await;
+            task
+        }
+
+        async fn next(&mut self) -> (u8, Responder) {
+            let (proposed, responder) = self.written.recv().await.unwrap();
+            (proposed.bytes[0], responder)
+        }
+    }
+
+    fn commit(responder: &mut Responder) {
+        let id = LogId { leader_id: CommittedLeader::new(1), index: 1 };
+        openraft::raft::responder::Responder::<TypeConfig, _>::on_commit(responder, id);
+    }
+
+    #[tokio::test]
+    async fn proposals_wait_for_the_commit_of_the_last_one_of_a_group() {
+        let mut leader = Leader::start(NEVER);
+        leader.propose(1).await;
+        let (_, mut first) = leader.next().await;
+        leader.propose(2).await;
+        leader.propose(3).await;
+        assert!(leader.next().now_or_never().is_none());
+        commit(&mut first);
+        let ((two, mut second), (three, mut third)) = (leader.next().await, leader.next().await);
+        commit(&mut second);
+        leader.propose(4).await;
+        assert!(leader.next().now_or_never().is_none());
+        commit(&mut third);
+        assert_eq!((two, three, leader.next().await.0), (2, 3, 4));
+    }
+
+    #[tokio::test]
+    async fn a_group_that_is_never_committed_does_not_stop_the_next() {
+        let mut leader = Leader::start(GROUP_WAIT_MAX);
+        leader.propose(1).await;
+        let _stuck = leader.next().await;
+        leader.propose(2).await;
+        assert_eq!(leader.next().await.0, 2);
+    }
+
+    #[tokio::test]
+    async fn proposers_get_no_result_once_openraft_has_stopped() {
+        let mut leader = Leader::start(NEVER);
+        let in_flight = leader.propose(1).await;
+        let waiting = leader.propose(2).await;
+        leader.written.close();
+        drop(leader.next().await);
+        assert!(!in_flight.await.unwrap() && !waiting.await.unwrap());
+        let refused = leader.queue.propose(Proposed::decoded(Bytes::new(), None)).await;
+        assert!(
+            matches!(refused, Some(Err(ClientWriteError::ForwardToLeader(_)))),
+            "it is certainly not done"
+        );
+    }
+
+    #[tokio::test]
+    async fn a_proposal_that_no_one_waits_for_is_not_appended() {
+        let mut leader = Leader::start(NEVER);
+        leader.propose(1).await;
+        let first = leader.next().await;
+        let given_up = leader.propose(2).await;
+        given_up.abort();
+        assert!(given_up.await.is_err());
+        drop(first);
+        leader.propose(3).await;
+        assert_eq!(leader.next().await.0, 3);
+    }
+}

@@ -1,0 +1,24 @@
+//! How openraft answers a proposal.
+
+use openraft::raft::responder::Responder;
+use openraft::type_config::alias::LogIdOf;
+use openraft::{OptionalSend, RaftTypeConfig};
+use tokio::sync::oneshot;
+
+/// Sends the result of an entry to its proposer.
+pub struct ProposalResponder<T> {
+    pub result: oneshot::Sender<T>,
+    /// Dropped when the entry is committed, or when openraft has given it up.
+    pub until_commit: Option<oneshot::Sender<()>>,
+}
+
+impl<C: RaftTypeConfig, T: OptionalSend + 'static> Responder<C, T> for ProposalResponder<T> {
+    fn on_commit(&mut self, _: LogIdOf<C>) {
+        self.until_commit = None;
+    }
+
+    fn on_complete(self, result: T) {
+        // The proposer may have timed out.
+        let _ = self.result.send(result);
+    }
+}
