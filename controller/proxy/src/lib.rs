@@ -40,3 +40,17 @@ mod tunnel;
 pub use config::Config;
 pub use limits::Limits;
 pub use server::{Server, StartError};
+
+/// What reads the requests of clients, for the fuzzer in `tests/fuzz`. No interface for others.
+#[doc(hidden)]
+pub mod fuzzed {
+    use crate::request;
+    use hyper::http::{request::Parts, uri::PathAndQuery};
+
+    /// Reads a head as the proxy does before it knows a route. Returns the token and the backend's target, unless it is refused.
+    pub fn read_head(parts: &Parts) -> Option<(&str, PathAndQuery)> {
+        std::hint::black_box((request::is_navigation(parts), request::upgrade(parts)));
+        request::host(parts).and(request::check_service_worker(parts)).ok()?;
+        request::split_target(&parts.uri).ok()
+    }
+}

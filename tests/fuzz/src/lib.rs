@@ -13,6 +13,7 @@ mod http;
 mod journal;
 mod log;
 mod peers;
+mod proxy;
 mod records;
 mod round_trip;
 
@@ -45,6 +46,7 @@ pub const TARGETS: &[Target] = &[
     Target { name: "from-drone", run: drone_socket::from_drone, seeds: drone_socket::of_drones },
     Target { name: "to-drone", run: drone_socket::to_drone, seeds: drone_socket::sessions },
     Target { name: "proxy-socket", run: http::proxy_message, seeds: http::proxy_messages },
+    Target { name: "proxy-requests", run: proxy::request, seeds: proxy::requests },
     Target { name: "http-bodies", run: http::body, seeds: http::bodies },
     Target { name: "http-texts", run: http::text, seeds: http::texts },
 ];
