@@ -14,7 +14,7 @@ use holdfast_core::codec::encode;
 use holdfast_core::kv::{StateError, Table};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DataBlockIndexType, Options,
-    WriteBatch,
+    ReadOptions, WriteBatch,
 };
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,6 +39,8 @@ pub fn read_error(error: impl std::fmt::Display) -> StateError {
 /// An open database.
 pub struct OpenDb {
     pub db: DB,
+    /// Default options. The crate would allocate them for each read.
+    pub reads: ReadOptions,
     pub dir: PathBuf,
     pub number: u64,
     pub layers: RwLock<Layers>,
@@ -117,7 +119,17 @@ impl OpenDb {
         let db = open_db(&dir, memory)?;
         let (layers, bounds) = (RwLock::default(), LowerBounds::default());
         let replaced = Replaced { dir: dir.clone(), is_replaced: AtomicBool::new(false) };
-        Ok(Self { db, dir, number, layers, bounds, flushing: Mutex::new(Ok(())), timer, replaced })
+        Ok(Self {
+            db,
+            reads: ReadOptions::default(),
+            dir,
+            number,
+            layers,
+            bounds,
+            flushing: Mutex::new(Ok(())),
+            timer,
+            replaced,
+        })
     }
 
     /// What is not in the database yet.
@@ -137,28 +149,15 @@ impl OpenDb {
         if let Err(error) = &*state {
             return Err(io_error(error));
         }
-        let layer = {
-            let mut layers = self.layers_mut();
-            if layers.fresh.is_empty() {
-                return Ok(());
-            }
-            let layer = Arc::new(std::mem::take(&mut layers.fresh));
-            layers.flushing = Some(layer.clone());
-            layer
-        };
-        let written = self.write(&layer);
-        if let Err(error) = &written {
-            *state = Err(error.to_string());
-        } else {
-            self.layers_mut().flushing = None;
-        }
-        written
+        let Some(layer) = self.layers_mut().set_aside() else { return Ok(()) };
+        self.write(&layer).inspect_err(|error| *state = Err(error.to_string()))
     }
 
-    fn write(&self, layer: &Layer) -> io::Result<()> {
+    /// Writes the layer that was set aside. The caller holds `flushing`.
+    pub(super) fn write(&self, layer: &Layer) -> io::Result<()> {
         let mut batch = WriteBatch::default();
         let cfs = Table::ALL.map(|table| cf(&self.db, table));
-        for (table, key, value) in layer.rows() {
+        for (table, (key, value)) in layer.rows() {
             let cf = cfs[table as usize].as_ref().map_err(io_error)?;
             match value {
                 Some(value) => batch.put_cf(cf, key, value),
@@ -173,10 +172,13 @@ impl OpenDb {
             batch.put_cf(meta, KEY_MEMBERSHIP, encode(&WireStoredMembership::from(membership)));
         }
         // `flushing` is locked, so writes do not overlap. In each table the layer's rows come in order.
-        let _bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
+        let bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
         // Not synced: the log is, and it is not purged before `make_durable`.
-        let _under_way = self.timer.begin();
-        self.db.write(batch).map_err(io_error)
+        let in_flight = self.timer.begin();
+        self.db.write(batch).map_err(io_error)?;
+        drop((in_flight, bounds));
+        self.layers_mut().flushing = None;
+        Ok(())
     }
 }
 

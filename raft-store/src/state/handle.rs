@@ -342,7 +342,7 @@ impl ReadState for StateHandle {
         let above = current.layers().get(table, key);
         match above {
             Some(value) => Ok(value),
-            None => current.db.get_cf(cf(&current.db, table)?, key).map_err(read_error),
+            None => current.db.get_cf_opt(cf(&current.db, table)?, key, &current.reads).map_err(read_error),
         }
     }
 
@@ -354,6 +354,13 @@ impl ReadState for StateHandle {
         end: Option<&[u8]>,
         limit: usize,
     ) -> Result<Vec<Row>, StateError> {
+        may_wait_for_disk();
+        let current = self.current();
+        let layers = current.layers();
+        if end.is_some_and(|end| start < end) && layers.have_all(table, start, end) {
+            return lay_over(layers.range(table, start, end, limit), limit, |_| Ok(Vec::new()));
+        }
+        drop(layers);
         Ok(self.scan_at(table, start, end, limit)?.0)
     }
 }
@@ -468,6 +475,20 @@ mod tests {
         while replaced.exists() {
             assert!(began.elapsed() < Duration::from_secs(20), "it is never deleted");
             std::thread::sleep(Duration::from_millis(5));
+        }
+    }
+
+    #[test]
+    fn a_replaced_state_has_every_table_of_its_source() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = |name: &str| StateHandle::open(&dir.path().join(name), StateMemory::default()).unwrap();
+        let (source, state, copy) = (open("source"), open("state"), dir.path().join("copy"));
+        let writes = Writes::from(Table::ALL.map(|table| ((table, b"k".to_vec()), Some(b"v".to_vec()))));
+        source.commit(writes, WireLogId { term: 1, index: 1 }.into(), None).unwrap();
+        source.checkpoint(&copy).unwrap();
+        state.replace(&copy).unwrap();
+        for table in Table::ALL {
+            assert_eq!(state.get(table, b"k").unwrap(), Some(b"v".to_vec()), "{table:?}");
         }
     }
 }

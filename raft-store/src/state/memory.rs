@@ -32,7 +32,7 @@ impl StateMemory {
         self.block_cache_bytes().min(WRITE_BUFFERS_BYTES_MAX)
     }
 
-    /// For the rows that renewals read: about 350 bytes for each held key.
+    /// For the rows that renewals read: about 300 bytes for each held key.
     pub(crate) fn row_cache_bytes(self) -> u64 {
         self.bytes - self.block_cache_bytes() as u64 - self.write_buffers_bytes() as u64
     }

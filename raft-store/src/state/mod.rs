@@ -12,6 +12,8 @@ mod formats_test;
 pub mod handle;
 pub mod machine;
 pub mod memory;
+#[cfg(test)]
+mod new_actions_test;
 pub mod read_only;
 mod row_cache;
 mod scan_lower_bounds;

@@ -10,40 +10,59 @@ use crate::state::handle::StateHandle;
 use holdfast_core::kv::{ReadState, Row, StateError, Table, Writes};
 use holdfast_core::view::backend_head_bytes;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
-use quick_cache::{DefaultHashBuilder, Equivalent, OptionsBuilder, Weighter};
+use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
 use std::cell::RefCell;
+use std::hash::BuildHasher;
 
 /// Memory that a row takes beside its bytes, about.
-const ROW_EXTRA_BYTES: usize = 96;
+const ROW_EXTRA_BYTES: usize = 72;
 /// What a row takes, about; only the number of evicted rows that are remembered depends on it.
-const ROW_BYTES_USUAL: u64 = 170;
+const ROW_BYTES_USUAL: u64 = 150;
 /// Evicted keys that are remembered, as a share of what fits: a row that is used again soon is then kept longer.
 const GHOSTS: f64 = 0.1;
 
-#[derive(Debug, PartialEq, Eq, Hash)]
-struct RowKey(Table, Box<[u8]>);
+/// `{table: u8}{length of the key: u32}{key}{value}`: one allocation, and so one miss of the processor's cache.
+#[derive(Debug)]
+struct CachedRow(Box<[u8]>);
 
-/// A borrowed [`RowKey`], for lookups; its hash must be the same.
-#[derive(Debug, Hash)]
-struct RowName<'a>(Table, &'a [u8]);
+impl CachedRow {
+    fn header(table: Table, key: &[u8]) -> [u8; 5] {
+        let [a, b, c, d] = u32::try_from(key.len()).unwrap_or(u32::MAX).to_le_bytes();
+        [table as u8, a, b, c, d]
+    }
 
-impl Equivalent<RowKey> for RowName<'_> {
-    fn equivalent(&self, key: &RowKey) -> bool {
-        self.0 == key.0 && self.1 == &*key.1
+    fn new(table: Table, key: &[u8], value: &[u8]) -> Self {
+        Self([&Self::header(table, key), key, value].concat().into())
+    }
+
+    /// The value, if this is that row.
+    fn value(&self, table: Table, key: &[u8]) -> Option<&[u8]> {
+        self.0.strip_prefix(&Self::header(table, key))?.strip_prefix(key)
+    }
+
+    fn set(&mut self, table: Table, key: &[u8], value: &[u8]) {
+        if self.value(table, key).is_some_and(|old| old.len() == value.len()) {
+            let start = self.0.len() - value.len();
+            self.0[start..].copy_from_slice(value);
+        } else {
+            *self = Self::new(table, key, value);
+        }
     }
 }
 
 #[derive(Debug, Clone)]
 struct Bytes;
 
-impl Weighter<RowKey, Box<[u8]>> for Bytes {
-    fn weight(&self, key: &RowKey, value: &Box<[u8]>) -> u64 {
-        (key.1.len() + value.len() + ROW_EXTRA_BYTES) as u64
+impl Weighter<u64, CachedRow> for Bytes {
+    fn weight(&self, _: &u64, row: &CachedRow) -> u64 {
+        (row.0.len() + ROW_EXTRA_BYTES) as u64
     }
 }
 
 pub struct RowCache {
-    rows: RefCell<Cache<RowKey, Box<[u8]>, Bytes>>,
+    /// By the hash of table and key. Rows with the same hash replace each other.
+    rows: RefCell<Cache<u64, CachedRow, Bytes>>,
+    hasher: DefaultHashBuilder,
 }
 
 impl RowCache {
@@ -66,7 +85,7 @@ impl RowCache {
             // Both numbers are given above; the same but for the ghosts.
             Err(_) => Cache::with_weighter(items, bytes, Bytes),
         };
-        Self { rows: RefCell::new(rows) }
+        Self { rows: RefCell::new(rows), hasher: DefaultHashBuilder::default() }
     }
 
     /// Whether rows of the table are kept: those that a renewal reads.
@@ -74,18 +93,22 @@ impl RowCache {
         matches!(table, Table::Keys | Table::Backends)
     }
 
+    fn hash(&self, table: Table, key: &[u8]) -> u64 {
+        self.hasher.hash_one((table, key))
+    }
+
     fn get(&self, table: Table, key: &[u8]) -> Option<Vec<u8>> {
-        self.rows.borrow().get(&RowName(table, key)).map(|value| value.to_vec())
+        self.rows.borrow().get(&self.hash(table, key))?.value(table, key).map(<[u8]>::to_vec)
     }
 
     fn put(&self, table: Table, key: &[u8], value: &[u8]) {
         let value = if table == Table::Backends { backend_head_bytes(value) } else { value };
-        let mut rows = self.rows.borrow_mut();
-        if let Some(mut held) = rows.get_mut(&RowName(table, key)) {
-            *held = value.into();
+        let (mut rows, hash) = (self.rows.borrow_mut(), self.hash(table, key));
+        if let Some(mut held) = rows.get_mut(&hash) {
+            held.set(table, key, value);
             return;
         }
-        rows.insert(RowKey(table, key.into()), value.into());
+        rows.insert(hash, CachedRow::new(table, key, value));
     }
 
     /// Enters what is being committed.
@@ -94,7 +117,7 @@ impl RowCache {
             match value {
                 _ if !Self::keeps(*table) => {}
                 Some(value) => self.put(*table, key, value),
-                None => drop(self.rows.borrow_mut().remove(&RowName(*table, key))),
+                None => drop(self.rows.borrow_mut().remove(&self.hash(*table, key))),
             }
         }
     }
@@ -211,7 +234,7 @@ mod tests {
     #[test]
     fn a_full_cache_keeps_rows_in_use_and_new_rows() {
         const ROWS: u32 = 1_000;
-        let row_bytes = (4 + 100 + ROW_EXTRA_BYTES) as u64;
+        let row_bytes = (5 + 4 + 100 + ROW_EXTRA_BYTES) as u64;
         let cache = RowCache::holding(u64::from(ROWS) * row_bytes);
         let kept = |number: u32| cache.get(Table::Backends, &number.to_be_bytes()).is_some();
         let in_use = 0..ROWS / 4;
@@ -226,5 +249,16 @@ mod tests {
         // A backend is written several times within a moment: loading, starting, waiting, ready.
         let missing = (20 * ROWS - 20..20 * ROWS).filter(|number| !kept(*number)).count();
         assert_eq!(missing, 0, "of the last 20");
+    }
+
+    #[test]
+    fn a_row_is_not_taken_for_another_with_the_same_hash() {
+        let cache = RowCache::holding(1 << 20);
+        for (table, key) in [(Table::Keys, &b"a"[..]), (Table::Keys, b"abc"), (Table::Backends, b"ab")] {
+            cache.rows.borrow_mut().insert(cache.hash(Table::Keys, b"ab"), CachedRow::new(table, key, b"bc"));
+            assert_eq!(cache.get(Table::Keys, b"ab"), None);
+            cache.put(Table::Keys, b"ab", b"xy");
+            assert_eq!(cache.get(Table::Keys, b"ab"), Some(b"xy".to_vec()));
+        }
     }
 }

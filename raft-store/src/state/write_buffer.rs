@@ -11,48 +11,73 @@
 //! the database gets only the last ones. A crash loses both layers. Then the Raft log is applied again, which is
 //! never purged past what the database has made durable.
 //!
+//! The key of an action holds the index of the entry that made it. So nothing below a layer has the actions that were made within
+//! it: they are deleted without a tombstone, and looked for without a read of the database.
+//!
 //! Invariant: a layer is a prefix of the log. It goes to the database as one batch together with the log id that it ends
 //! at, so the database is always a state that some entry left behind.
 
 use crate::raft::types::{LogId, StoredMembership};
-use holdfast_core::kv::{Row, Table, Writes};
+use holdfast_core::kv::{Row, Table, Writes, keys};
+use quick_cache::DefaultHashBuilder;
+use smallvec::SmallVec;
 use std::collections::{BTreeMap, HashMap};
-use std::ops::Bound;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 /// Memory that a row takes beside its bytes, about.
 const ROW_EXTRA_BYTES: usize = 96;
 
+/// Most keys are so short that they need no allocation.
+type Key = SmallVec<[u8; 32]>;
+/// Where a value is in [`Layer::values`]; `None` for a deletion.
+type Place = Option<Range<usize>>;
+/// A key, and its value unless it is deleted.
+type RowRef<'a> = (&'a [u8], Option<&'a [u8]>);
+
 #[derive(Debug)]
 enum Rows {
     /// In order, for tables that are scanned all the time.
-    Ordered(BTreeMap<Vec<u8>, Option<Vec<u8>>>),
+    Ordered(BTreeMap<Key, Place>),
     /// For large tables of which mostly single rows are read; a scan sorts what it finds.
-    Hashed(HashMap<Vec<u8>, Option<Vec<u8>>>),
+    Hashed(HashMap<Key, Place, DefaultHashBuilder>),
 }
-
-type RowRef<'a> = (&'a Vec<u8>, &'a Option<Vec<u8>>);
 
 impl Rows {
     fn new(table: Table) -> Self {
         match table {
-            Table::Backends | Table::SuppliedIds | Table::Idempotency => Self::Hashed(HashMap::new()),
+            Table::Backends | Table::SuppliedIds | Table::Idempotency => Self::Hashed(HashMap::default()),
             _ => Self::Ordered(BTreeMap::new()),
         }
     }
 
-    fn get(&self, key: &[u8]) -> Option<&Option<Vec<u8>>> {
+    fn len(&self) -> usize {
+        match self {
+            Self::Ordered(rows) => rows.len(),
+            Self::Hashed(rows) => rows.len(),
+        }
+    }
+
+    fn get(&self, key: &[u8]) -> Option<&Place> {
         match self {
             Self::Ordered(rows) => rows.get(key),
             Self::Hashed(rows) => rows.get(key),
         }
     }
 
-    fn insert(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) -> Option<Option<Vec<u8>>> {
+    /// The place of a row. One that is not there is added as a deletion.
+    fn entry(&mut self, key: &[u8]) -> &mut Place {
         match self {
-            Self::Ordered(rows) => rows.insert(key, value),
-            Self::Hashed(rows) => rows.insert(key, value),
+            Self::Ordered(rows) => rows.entry(Key::from_slice(key)).or_default(),
+            Self::Hashed(rows) => rows.entry(Key::from_slice(key)).or_default(),
         }
+    }
+
+    fn remove(&mut self, key: &[u8]) {
+        match self {
+            Self::Ordered(rows) => rows.remove(key),
+            Self::Hashed(rows) => rows.remove(key),
+        };
     }
 
     /// The lowest key with a value.
@@ -68,7 +93,7 @@ impl Rows {
     }
 
     /// All rows from `start` to before `end`, in order.
-    fn range<'a>(&'a self, start: &[u8], end: Option<&[u8]>) -> Box<dyn Iterator<Item = RowRef<'a>> + 'a> {
+    fn range(&self, start: &[u8], end: Option<&[u8]>) -> Box<dyn Iterator<Item = (&Key, &Place)> + '_> {
         match self {
             Self::Ordered(rows) => {
                 let end = end.map_or(Bound::Unbounded, Bound::Excluded);
@@ -88,7 +113,13 @@ impl Rows {
 #[derive(Debug)]
 pub struct Layer {
     tables: [Rows; Table::ALL.len()],
-    bytes: usize,
+    /// All values, and those that were replaced by longer ones or deleted. With an allocation for each, the flusher would free them
+    /// a second later, and every allocation of the state thread would get memory that is in no cache.
+    values: Vec<u8>,
+    /// What the rows take beside their values.
+    key_bytes: usize,
+    /// Index of the last entry below it. Unknown for the first layer of an opened database.
+    below: Option<u64>,
     /// The last entry in it.
     pub applied: Option<LogId>,
     /// Set if an entry in it set it.
@@ -97,21 +128,29 @@ pub struct Layer {
 
 impl Default for Layer {
     fn default() -> Self {
-        Self { tables: Table::ALL.map(Rows::new), bytes: 0, applied: None, membership: None }
+        let tables = Table::ALL.map(Rows::new);
+        Self { tables, values: Vec::new(), key_bytes: 0, below: None, applied: None, membership: None }
     }
 }
 
 impl Layer {
+    /// An empty layer for the entries that follow this one's.
+    fn next(&self) -> Self {
+        let values = Vec::with_capacity(self.values.len() + self.values.len() / 4);
+        Self { values, below: self.applied.map(|applied| applied.index), ..Self::default() }
+    }
+
+    /// Whether that row can only have been made in this layer or above it.
+    fn is_new(&self, table: Table, key: &[u8]) -> bool {
+        let made = || key.get(..keys::ACTION_BYTES).and_then(keys::split_action);
+        table == Table::Actions && self.below.zip(made()).is_some_and(|(below, (index, _))| index > below)
+    }
+
     /// Adds the writes of later entries, up to `applied`.
     pub fn absorb(&mut self, writes: Writes, applied: LogId, membership: Option<StoredMembership>) {
         assert!(self.applied < Some(applied), "entries are committed in order");
         for ((table, key), value) in writes {
-            let (key_bytes, value_bytes) = (key.len(), value.as_ref().map_or(0, Vec::len));
-            self.bytes += value_bytes;
-            match self.tables[table as usize].insert(key, value) {
-                Some(old) => self.bytes -= old.map_or(0, |old| old.len()),
-                None => self.bytes += key_bytes + ROW_EXTRA_BYTES,
-            }
+            self.write(table, &key, value.as_deref());
         }
         self.applied = Some(applied);
         if membership.is_some() {
@@ -119,21 +158,43 @@ impl Layer {
         }
     }
 
+    fn write(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) {
+        let leaves_nothing = value.is_none() && self.is_new(table, key);
+        let (rows, row_bytes) = (&mut self.tables[table as usize], key.len() + ROW_EXTRA_BYTES);
+        let before = rows.len();
+        if leaves_nothing {
+            rows.remove(key);
+            self.key_bytes -= (before - rows.len()) * row_bytes;
+            return;
+        }
+        let place = rows.entry(key);
+        *place = value.map(|value| match place {
+            Some(old) if value.len() <= old.len() => {
+                let new = old.start..old.start + value.len();
+                self.values[new.clone()].copy_from_slice(value);
+                new
+            }
+            _ => {
+                self.values.extend_from_slice(value);
+                self.values.len() - value.len()..self.values.len()
+            }
+        });
+        self.key_bytes += (rows.len() - before) * row_bytes;
+    }
+
     /// Memory it takes, about.
     pub fn bytes(&self) -> usize {
-        self.bytes
+        self.key_bytes + self.values.len()
     }
 
     /// Whether nothing was committed to it.
-    pub fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.applied.is_none()
     }
 
     /// All rows, in order.
-    pub fn rows(&self) -> impl Iterator<Item = (Table, &Vec<u8>, &Option<Vec<u8>>)> {
-        Table::ALL.into_iter().flat_map(|table| {
-            self.tables[table as usize].range(&[], None).map(move |(key, value)| (table, key, value))
-        })
+    pub fn rows(&self) -> impl Iterator<Item = (Table, RowRef<'_>)> {
+        Table::ALL.into_iter().flat_map(|table| self.range(table, &[], None).map(move |row| (table, row)))
     }
 
     /// The lowest key of a table that it writes a value to, with the table; `None` if it deletes there alone.
@@ -141,8 +202,12 @@ impl Layer {
         self.tables[table as usize].first_written().map(|key| (table, key))
     }
 
-    fn get(&self, table: Table, key: &[u8]) -> Option<&Option<Vec<u8>>> {
-        self.tables[table as usize].get(key)
+    fn value(&self, place: &Place) -> Option<&[u8]> {
+        place.clone().map(|place| &self.values[place])
+    }
+
+    fn get(&self, table: Table, key: &[u8]) -> Option<Option<&[u8]>> {
+        self.tables[table as usize].get(key).map(|place| self.value(place))
     }
 
     fn range<'a>(
@@ -150,8 +215,8 @@ impl Layer {
         table: Table,
         start: &[u8],
         end: Option<&[u8]>,
-    ) -> Box<dyn Iterator<Item = RowRef<'a>> + 'a> {
-        self.tables[table as usize].range(start, end)
+    ) -> impl Iterator<Item = RowRef<'a>> + use<'a> {
+        self.tables[table as usize].range(start, end).map(|(key, place)| (key.as_slice(), self.value(place)))
     }
 }
 
@@ -165,10 +230,31 @@ pub struct Layers {
 }
 
 impl Layers {
+    /// Makes the fresh layer the one that is flushed, and returns it. `None` if it is empty.
+    pub fn set_aside(&mut self) -> Option<Arc<Layer>> {
+        if self.fresh.is_empty() {
+            return None;
+        }
+        let next = self.fresh.next();
+        Some(self.flushing.insert(Arc::new(std::mem::replace(&mut self.fresh, next))).clone())
+    }
+
     /// What the layers say of a row: a value, deleted, or nothing.
     pub fn get(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
         let below = || self.flushing.as_ref().and_then(|layer| layer.get(table, key));
-        self.fresh.get(table, key).or_else(below).cloned()
+        let known = self.fresh.get(table, key).or_else(below).map(|value| value.map(<[u8]>::to_vec));
+        known.or_else(|| self.lowest().is_new(table, key).then_some(None))
+    }
+
+    fn lowest(&self) -> &Layer {
+        self.flushing.as_deref().unwrap_or(&self.fresh)
+    }
+
+    /// Whether the database can add no row of `start..end` to those of the layers.
+    pub fn have_all(&self, table: Table, start: &[u8], end: Option<&[u8]>) -> bool {
+        let drone = || start.get(..size_of::<i32>()).and_then(keys::split_drone);
+        self.lowest().is_new(table, start)
+            && drone().zip(end).is_some_and(|(drone, end)| *end <= *keys::after_drone(drone))
     }
 
     /// Last entry and membership, if the layers know them.
@@ -205,7 +291,7 @@ impl Layers {
             };
             if let Some((key, value)) = row {
                 live += usize::from(value.is_some());
-                rows.push((key.clone(), value.clone()));
+                rows.push((key.to_vec(), value.map(<[u8]>::to_vec)));
             }
         }
         rows
@@ -314,9 +400,11 @@ mod tests {
         let mut layer = layer(1, Table::Keys, &[(1, Some(1)), (2, None)]);
         let rows = 2 * (1 + ROW_EXTRA_BYTES) + 1;
         assert_eq!(layer.bytes(), rows);
-        let shorter = Writes::from([((Table::Keys, vec![1]), None)]);
-        layer.absorb(shorter, WireLogId { term: 1, index: 2 }.into(), None);
-        assert_eq!(layer.bytes(), rows - 1);
-        assert_eq!(layer.applied.map(|at| at.index), Some(2));
+        let write = |value: &[u8]| Writes::from([((Table::Keys, vec![1]), Some(value.to_vec()))]);
+        layer.absorb(write(b"a"), WireLogId { term: 1, index: 2 }.into(), None);
+        assert_eq!(layer.bytes(), rows, "a value takes the place of one that is as long");
+        layer.absorb(write(b"abc"), WireLogId { term: 1, index: 3 }.into(), None);
+        assert_eq!(layer.bytes(), rows + 3);
+        assert_eq!(layer.applied.map(|at| at.index), Some(3));
     }
 }
