@@ -17,6 +17,10 @@ use tokio::time::Instant;
 /// How long a list of drones is used before it is read again. Far below any sensible half of `renew`, after which a
 /// silent drone gets no more backends.
 const LIST_VALID: Duration = Duration::from_millis(100);
+/// A long list is used for so long for each of its drones, so that reading it takes a constant share of a core.
+const LIST_VALID_PER_DRONE: Duration = Duration::from_millis(1);
+/// But no longer than this, so that a new drone soon gets backends.
+const LIST_VALID_MAX: Duration = Duration::from_secs(2);
 
 /// The drones that could take a backend at some moment, by (cluster, pool).
 #[derive(Debug, Clone, Default)]
@@ -54,6 +58,12 @@ impl DroneList {
             }
             self.pools.entry(pool).or_default().extend(fit);
         }
+    }
+
+    /// How long it is used while its drones take backends. A refusal has a newer one read.
+    fn valid_for(&self) -> Duration {
+        let drones = u32::try_from(self.pools.values().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
+        LIST_VALID_PER_DRONE.saturating_mul(drones).clamp(LIST_VALID, LIST_VALID_MAX)
     }
 
     /// The drones that have all of these labels.
@@ -113,6 +123,7 @@ fn may_soon(drone: &DroneRecord, now_ms: u64, renew_ms: u64) -> bool {
 struct Known {
     /// When the read began.
     at: Instant,
+    valid_for: Duration,
     list: Arc<DroneList>,
 }
 
@@ -130,13 +141,13 @@ impl DroneCache {
         self.known.read().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// A list that is at most [`LIST_VALID`] old, or an older one while another request reads a new one. `state`
+    /// A list that is [still valid](DroneList::valid_for), or an older one while another request reads a new one. `state`
     /// returns a state and its cluster time in milliseconds.
     pub async fn get<R: ReadState + Send + 'static>(
         &self,
         state: impl FnOnce() -> (View<R>, u64),
     ) -> Result<Arc<DroneList>, StateError> {
-        let valid = |known: &Known| known.at.elapsed() <= LIST_VALID;
+        let valid = |known: &Known| known.at.elapsed() <= known.valid_for;
         let reading = match self.known() {
             Some(known) if valid(&known) => return Ok(known.list),
             Some(known) => match self.reading.try_lock() {
@@ -181,7 +192,7 @@ impl DroneCache {
             read.await.unwrap_or_else(|error| Err(StateError::Read(format!("the drones: {error}"))))?;
         let list = Arc::new(list);
         *self.known.write().unwrap_or_else(PoisonError::into_inner) =
-            Some(Known { at, list: Arc::clone(&list) });
+            Some(Known { at, valid_for: list.valid_for(), list: Arc::clone(&list) });
         Ok(list)
     }
 }
@@ -389,6 +400,24 @@ mod tests {
             assert!(list.pick("c:1", "", None, &mut rand::rng()).is_empty(), "{drone:?}");
             assert_eq!(list.expects("c:1", ""), expected, "{drone:?}");
             assert!(!list.expects("c:1", "gpu"));
+        }
+    }
+
+    #[tokio::test]
+    async fn a_long_list_is_read_less_often() {
+        for (drones, age, reads) in
+            [(3, 2 * LIST_VALID, 1), (2_500, 2 * LIST_VALID, 0), (2_500, LIST_VALID_MAX, 1)]
+        {
+            let (cache, read_again) = (DroneCache::default(), AtomicU32::new(0));
+            cache.get(|| (View(state(drones)), 100)).await.unwrap();
+            cache.known.write().unwrap().as_mut().unwrap().at =
+                Instant::now() - age - Duration::from_millis(1);
+            let again = || {
+                read_again.fetch_add(1, Ordering::SeqCst);
+                (View(state(drones)), 100)
+            };
+            cache.get(again).await.unwrap();
+            assert_eq!(read_again.into_inner(), reads, "{drones} drones after {age:?}");
         }
     }
 }
