@@ -138,8 +138,16 @@ soak-simulation: prerequisites ## simulate SEEDS=10000 clusters on all cores, fo
 	target/release/holdfast-simulation --seeds 0..$(or $(SEEDS),10000) --stop-after $(or $(MINUTES),180) --jobs $$(nproc) \
 		--keep-going --journal target/simulation-$$(sha256sum target/release/holdfast-simulation | cut -c-12).jsonl
 
-# `--workspace` gives every dependency the features that it has in `make test`.
-sensitivity: prerequisites ## plant bugs one after the other, and see which of them the simulation finds; SEEDS=40
+# `--workspace` gives every dependency the features that it has in `make test`. Optimising would take longer than these few tests.
+PLANTED_TESTS := --release --workspace --features holdfast-simulation/planted --lib --test store --test state_machine \
+	$(foreach crate,core raft-store controller simulation model drone proxy tests,--config profile.release.package.holdfast-$(crate).opt-level=0)
+
+.PHONY: sensitivity-tests
+sensitivity-tests: prerequisites
+	$(CARGO) test $(PLANTED_TESTS) --no-run
+	tests/planted/run.sh $(CARGO) test $(PLANTED_TESTS)
+
+sensitivity: sensitivity-tests ## plant bugs one after the other, and see which test or seed of the simulation finds each; SEEDS=40
 	$(CARGO) build --release --workspace --features holdfast-simulation/planted --examples --bin sensitivity
 	target/release/sensitivity --seeds $(or $(SEEDS),40)
 

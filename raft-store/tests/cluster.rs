@@ -110,6 +110,25 @@ async fn proposals_that_wait_for_a_leader_are_bounded_in_bytes() {
     cluster.stop(1).await;
 }
 
+/// The election time-out is so long that the leader does not know yet that it is alone. It appends the entry, which a later leader
+/// may still commit.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_without_followers_confirms_no_read_and_no_write() {
+    let mut cluster = Cluster::plan(10_000);
+    cluster.election_timeout_ms = 3_000;
+    cluster.form().await;
+    drone(cluster.store(1), "s1").await;
+    let leader = cluster.leader().await;
+    for id in (1..=3).filter(|id| *id != leader) {
+        cluster.stop(id).await;
+    }
+    let (store, short) = (cluster.store(leader), Duration::from_millis(300));
+    let written = store.propose(Proposal { command: Command::Tick, idempotency: None }, short).await;
+    assert!(matches!(written, Err(ProposeError::OutcomeUnknown(_))), "{written:?}");
+    assert!(store.linearizable(short).await.is_err());
+    cluster.stop(leader).await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn leadership_is_handed_over_on_request() {
     let mut cluster = start(10_000).await;

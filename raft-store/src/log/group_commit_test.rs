@@ -1,6 +1,7 @@
 //! Group commit: what the log's one writer thread promises.
 
 use crate::log::store::LogStore;
+use crate::log::writer::Op;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{CommittedLeader, LeaderId, LogEntry, LogId, Payload, Proposed, TypeConfig, Vote};
 use bytes::Bytes;
@@ -126,4 +127,27 @@ async fn a_state_that_cannot_be_made_durable_stops_the_log_for_good() {
     };
     assert!(error.contains("no such luck"), "{error}");
     assert!(flushed(append(&mut log, index + 1, 10).await).await.is_err(), "it is unknown what is on disk");
+}
+
+/// By RocksDB's own count. `nothing_acknowledged_is_lost_when_the_power_fails` shows it by the system calls.
+#[tokio::test(flavor = "multi_thread")]
+async fn every_write_of_the_log_is_synced() {
+    let dir = TempDir::new().unwrap();
+    let mut log = open(&dir, || Ok(()));
+    for index in 0..10 {
+        flushed(append(&mut log, index, 10).await).await.unwrap();
+    }
+    let stats = log.shared.db.property_value("rocksdb.dbstats").unwrap().unwrap();
+    // One more for the disk's identity.
+    assert!(stats.contains("Cumulative WAL: 11 writes, 11 syncs"), "{stats}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_vote_that_cannot_be_written_is_an_error() {
+    let dir = TempDir::new().unwrap();
+    let mut log = open(&dir, || Ok(()));
+    log.shared.queue.send(Op::Failed { why: "the disk is gone".to_owned() }).unwrap();
+    let vote = Vote { leader_id: LeaderId { term: 1, voted_for: 1 }, committed: false };
+    assert!(log.save_vote(&vote).await.is_err());
+    assert_eq!(log.read_vote().await.unwrap(), None);
 }

@@ -485,4 +485,15 @@ mod tests {
         assert_eq!(refused, OpeningReply::Refused(Refusal::Other("why".into())));
         assert!(matches!(identified, OpeningReply::Identified { naming: Some(_), .. }));
     }
+
+    #[test]
+    fn a_refused_append_arrives_as_a_conflict() {
+        let single = AppendReply::from(AppendEntriesResponse::<TypeConfig>::Conflict);
+        assert!(AppendEntriesResponse::<TypeConfig>::from(single).is_conflict());
+        let streamed = StreamReply::Conflict(WireLogId { term: 1, index: 2 });
+        assert!(matches!(
+            StreamAppendResult::<TypeConfig>::from(streamed),
+            Err(StreamAppendError::Conflict(_))
+        ));
+    }
 }

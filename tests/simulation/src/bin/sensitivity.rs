@@ -10,16 +10,9 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// The random runs of the state machine alone.
-const STATE_MACHINE: &str = "`the_invariants_hold_whatever_happens`";
-/// Bugs that the simulation reaches seldom or never, each with the test that covers it.
-const FOUND_ELSEWHERE: &[(Bug, &str)] = &[
-    (Bug::RenewalRevivesKeys, STATE_MACHINE),
-    (Bug::SpawnToAnotherDisk, STATE_MACHINE),
-    (Bug::NoQuarantineAfterRestore, "`a_restored_cluster_acquires_nothing_for_one_full_expiry`"),
-    (Bug::UnknownOutageIsShort, "`after_a_long_outage_heartbeats_of_earlier_terms_are_not_trusted`"),
-    (Bug::PlaneSpawnResentUnrecorded, "`a_spawn_is_sent_once_per_session_to_a_plane_drone`"),
-];
+/// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice them.
+const FOUND_ELSEWHERE: [Bug; 3] =
+    [Bug::NoQuarantineAfterRestore, Bug::UnknownOutageIsShort, Bug::PlaneSpawnResentUnrecorded];
 
 /// Says which planted bugs the simulation finds.
 #[derive(Parser)]
@@ -86,13 +79,12 @@ fn main() -> ExitCode {
     println!("| bug | what is wrong | found by | seeds |\n| --- | --- | --- | --- |");
     let mut missed = 0;
     for ((bug, what), found) in bugs.iter().zip(&found) {
-        let elsewhere = FOUND_ELSEWHERE.iter().find(|(other, _)| other == bug);
-        let (by, count) = match (found, elsewhere) {
-            (Some((failure, count)), _) => {
+        let (by, count) = match found {
+            Some((failure, count)) => {
                 (format!("simulation: `{}`", failure.violation.invariant), count.to_string())
             }
-            (None, Some((_, by))) => ((*by).to_owned(), "–".to_owned()),
-            (None, None) => {
+            None if FOUND_ELSEWHERE.contains(bug) => ("not simulated".to_owned(), "–".to_owned()),
+            None => {
                 missed += 1;
                 ("**nothing**".to_owned(), "–".to_owned())
             }

@@ -1,0 +1,32 @@
+#!/usr/bin/env bash
+# The second part of `make sensitivity`: bugs in code that the simulation does not reach, or has its own copy of. The test beside
+# each bug must pass without it and fail with it.
+#
+#   tests/planted/run.sh CARGO_TEST_COMMAND...
+set -euo pipefail
+
+failed=0
+echo "| bug | noticed by |"
+echo "| --- | --- |"
+while read -r bug test; do
+    if ! without=$("$@" -- "$test" 2>&1 </dev/null) || ! grep -q "$test ... ok" <<<"$without"; then
+        echo "$test does not pass without a bug: $without" >&2
+        failed=1
+    elif with=$(PLANTED_BUG=$bug "$@" -- "$test" 2>&1 </dev/null) || ! grep -q "$test ... FAILED" <<<"$with"; then
+        echo "| \`$bug\` | **nothing** |"
+        failed=1
+    else
+        echo "| \`$bug\` | \`$test\` |"
+    fi
+done <<'BUGS'
+NoQuarantineAfterRestore a_restored_cluster_acquires_nothing_for_one_full_expiry
+UnknownOutageIsShort after_a_long_outage_heartbeats_of_earlier_terms_are_not_trusted
+PlaneSpawnResentUnrecorded a_spawn_is_sent_once_per_session_to_a_plane_drone
+LogNotSynced every_write_of_the_log_is_synced
+VoteNotSynced a_vote_that_cannot_be_written_is_an_error
+RefusalCountsAsAcknowledgement a_refused_append_arrives_as_a_conflict
+ReadsAskNoMajority a_leader_without_followers_confirms_no_read_and_no_write
+TimeoutCalledNotDone a_leader_without_followers_confirms_no_read_and_no_write
+SnapshotWithoutATable a_replaced_state_has_every_table_of_its_source
+BUGS
+exit $failed
