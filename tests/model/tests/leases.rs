@@ -49,6 +49,11 @@ fn no_key_has_two_backends_over_a_restart() {
 }
 
 #[test]
+fn no_key_has_two_backends_over_a_new_session() {
+    holds("leases: reconnect");
+}
+
+#[test]
 fn no_key_has_two_backends_if_a_drone_name_moves_to_another_machine() {
     holds("leases: another machine");
 }

@@ -64,6 +64,7 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
     let mut all = vec![
         holds("leases: leader change", Limits { leader_changes: 1, lost_disks: 1, ..calm.clone() }),
         holds("leases: restart", Limits { restarts: 1, refusals: true, ..late.clone() }),
+        holds("leases: reconnect", Limits { reconnects: 1, refusals: true, ..late.clone() }),
         holds("leases: another machine", machine.clone()),
     ];
     if long {
@@ -75,6 +76,10 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
             holds(
                 "leases: restart, 2 late messages",
                 Limits { restarts: 1, refusals: true, in_flight: 2, ..late.clone() },
+            ),
+            holds(
+                "leases: reconnect, restart",
+                Limits { reconnects: 1, restarts: 1, refusals: true, ..late.clone() },
             ),
             holds("leases: leader change, late message", Limits { leader_changes: 1, ..late }),
             holds("leases: leader change, restart", Limits { restarts: 1, ..change }),
