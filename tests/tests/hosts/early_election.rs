@@ -4,11 +4,14 @@ use super::KEY;
 use holdfast_tests::harness::{LONG, command, wait_until};
 use holdfast_tests::hosts::Hosts;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 /// What a follower logs when it has the evidence.
 const WITNESS: &str = "the leader has closed its connections and refuses new ones";
 /// What it logs when it stands without waiting for the time-out.
 const STANDS: &str = "the leader is gone: standing at once";
+/// Longer than any member waits before it stands, with the election time-out of [`Hosts::calm`].
+const NO_ELECTION_FOR: Duration = Duration::from_secs(6);
 const ALL: [usize; 3] = [0, 1, 2];
 
 /// The leader, the followers and the term.
@@ -68,6 +71,11 @@ async fn a_firewall_that_rejects_costs_one_election_and_no_stale_read() {
     wait_logged(&hosts, &followers, STANDS).await;
     let next = hosts.leader_of(&followers).await;
     hosts.assert_serves_nothing(leader, KEY).await;
+    let rejected = Instant::now();
+    while rejected.elapsed() < NO_ELECTION_FOR {
+        assert_eq!(hosts.connect(next, KEY, 0).await, held);
+        assert_eq!(term(&hosts, next).await, before + 1, "the firewall has caused another election");
+    }
     shell(&hosts, leader, "iptables -F INPUT");
     hosts.wait_ready(&ALL).await;
     assert_eq!(hosts.connect(leader, KEY, 0).await, held);
