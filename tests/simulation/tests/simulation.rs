@@ -46,7 +46,7 @@ fn without_the_identity_check_acknowledged_entries_are_replaced() {
 }
 
 #[test]
-fn without_the_identity_check_a_key_has_two_backends() {
+fn without_the_identity_check_a_key_has_two_holders() {
     without_the_identity_check_seeds_break("exclusion");
 }
 
