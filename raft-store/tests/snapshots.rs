@@ -8,7 +8,6 @@ use holdfast_core::command::{Command, FromDrone, Renew, RenewKey};
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_raft_store::restore::restore;
 use holdfast_raft_store::{MemberChange, Store, StoreConfig};
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
@@ -205,18 +204,15 @@ async fn the_log_stays_bounded_while_a_member_is_away() {
         let keys = vec![RenewKey { backend_id: "ba-k0".into(), token: None }];
         propose(cluster.store(leader), Command::Batch(vec![FromDrone::Renew(Renew { drone_id, keys })]))
     };
-    let mut most = BTreeMap::new();
+    // Kept beside a snapshot, written since, and too few for a purge. How many more are written while a snapshot is made depends
+    // on the machine, so the test waits for it.
+    let bound = snapshot_every / 2 + snapshot_every + 256;
     for _ in 0..5 {
         futures::stream::iter((0..2_000).map(|_| renew())).buffer_unordered(64).collect::<Vec<_>>().await;
-        for (id, store) in &cluster.stores {
-            let entries = most.entry(*id).or_insert(0);
-            *entries = log_entries(store).max(*entries);
+        for store in cluster.stores.values() {
+            common::eventually(|| log_entries(store), |entries| *entries <= bound).await;
         }
     }
-    // Kept beside a snapshot, written since, and what may be written while one is made: that depends on the machine.
-    let bound = snapshot_every / 2 + snapshot_every + 5_000;
-    println!("most entries in a log, of 10,000 written: {most:?}");
-    assert!(most.values().all(|entries| *entries <= bound), "{most:?}, expected at most {bound}");
     cluster.open(away).await;
     cluster.agree().await;
     assert!(cluster.store(away).status().snapshot > 0, "what it lacked is in a snapshot only");
