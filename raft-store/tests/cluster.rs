@@ -110,8 +110,8 @@ async fn proposals_that_wait_for_a_leader_are_bounded_in_bytes() {
     cluster.stop(1).await;
 }
 
-/// The election time-out is so long that the leader does not know yet that it is alone. It appends the entry, which a later leader
-/// may still commit.
+/// The election time-out is so long that the leader does not know yet that it is alone. It appends the entry, which a later
+/// leader may still commit.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_without_followers_confirms_no_read_and_no_write() {
     let mut cluster = Cluster::plan(10_000);

@@ -113,8 +113,8 @@ impl Rows {
 #[derive(Debug)]
 pub struct Layer {
     tables: [Rows; Table::ALL.len()],
-    /// All values, and those that were replaced by longer ones or deleted. With an allocation for each, the flusher would free them
-    /// a second later, and every allocation of the state thread would get memory that is in no cache.
+    /// All values, and those that were replaced by longer ones or deleted. With an allocation for each, the flusher would
+    /// free them a second later, and the allocations of the state thread would get memory that is in no cache.
     values: Vec<u8>,
     /// What the rows take beside their values.
     key_bytes: usize,
