@@ -6,7 +6,7 @@
 //! ```
 //!
 //! A request never waits for it: a thread of its own writes the file. What can't be written there goes to the controller's log
-//! (invariant 9).
+//! (invariant 9). A controller that stops waits for that thread; one that is killed loses the lines that still wait.
 
 use serde::Serialize;
 use serde_json::Value;
@@ -14,11 +14,14 @@ use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::mpsc::{SyncSender, sync_channel};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Lines that can wait for the file.
 const WAITING_MAX: usize = 1024;
+/// How long those lines may take to be written when the controller stops.
+const LAST_LINES_MAX: Duration = Duration::from_secs(1);
 /// Longest body that a line holds, in bytes. Of a longer one it holds the length.
 const BODY_BYTES_MAX: usize = 4096;
 
@@ -44,16 +47,43 @@ pub fn shown_body(body: &[u8]) -> Value {
     serde_json::from_slice(body).unwrap_or(Value::Null)
 }
 
-/// Where lines go. Clones share it.
+/// Where lines go. Clones share it, and the last one waits for the lines that are not written yet.
 #[derive(Debug, Clone, Default)]
-pub struct AuditLog(Option<SyncSender<String>>);
+pub struct AuditLog(Option<Arc<Writer>>);
+
+#[derive(Debug)]
+struct Writer {
+    /// Dropped first, so that the thread ends after the last line.
+    lines: SyncSender<String>,
+    _end: ThreadEnd,
+}
+
+/// When it is dropped, it waits until a thread has ended, but not forever: the file may block.
+#[derive(Debug)]
+struct ThreadEnd {
+    /// Nothing is ever sent: the thread drops the sender.
+    ended: Mutex<Receiver<()>>,
+    wait_max: Duration,
+}
+
+impl Drop for ThreadEnd {
+    fn drop(&mut self) {
+        let ended = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner);
+        if ended.recv_timeout(self.wait_max) == Err(RecvTimeoutError::Timeout) {
+            tracing::error!("the last lines of the audit log were not written in time");
+        }
+    }
+}
 
 impl AuditLog {
     /// Without a file, lines go to the controller's log.
     pub fn start(file: Option<PathBuf>) -> Self {
-        let Some(file) = file else { return Self(None) };
+        file.map_or(Self(None), |file| Self::to_file(file, LAST_LINES_MAX))
+    }
+
+    fn to_file(file: PathBuf, wait_max: Duration) -> Self {
         let (lines, waiting) = sync_channel::<String>(WAITING_MAX);
-        // It ends with the last clone.
+        let (running, ended) = sync_channel(0);
         let write = move || {
             for line in waiting {
                 if let Err(error) = append(&file, &line) {
@@ -61,9 +91,12 @@ impl AuditLog {
                     to_log(&line);
                 }
             }
+            drop(running);
         };
         match std::thread::Builder::new().name("audit".to_owned()).spawn(write) {
-            Ok(_) => Self(Some(lines)),
+            Ok(_) => {
+                Self(Some(Arc::new(Writer { lines, _end: ThreadEnd { ended: Mutex::new(ended), wait_max } })))
+            }
             Err(error) => {
                 tracing::error!(%error, "the audit log has no thread, so its lines are in this log");
                 Self(None)
@@ -85,10 +118,9 @@ impl AuditLog {
         };
         match &self.0 {
             None => to_log(&line),
-            Some(lines) => {
-                if let Err(unsent) = lines.try_send(line) {
-                    let (std::sync::mpsc::TrySendError::Full(line)
-                    | std::sync::mpsc::TrySendError::Disconnected(line)) = unsent;
+            Some(writer) => {
+                if let Err(unsent) = writer.lines.try_send(line) {
+                    let (TrySendError::Full(line) | TrySendError::Disconnected(line)) = unsent;
                     to_log(&line);
                 }
             }
@@ -111,7 +143,7 @@ fn append(file: &Path, line: &str) -> io::Result<()> {
 mod tests {
     use super::*;
     use serde_json::json;
-    use std::time::{Duration, Instant};
+    use std::time::Instant;
 
     fn act(who: &str) -> Act<'_> {
         let (what, body) = ("POST /ctrl/tokens", json!({"name": "x\n"}));
@@ -139,6 +171,18 @@ mod tests {
         log.record(&act("bob"));
         assert_eq!(line(&file)["who"], "bob");
         assert_eq!(line(&moved)["who"], "alice");
+    }
+
+    #[test]
+    fn lines_that_still_wait_are_written_before_the_end() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("audit");
+        let log = AuditLog::to_file(file.clone(), Duration::from_secs(60));
+        let Some(writer) = &log.0 else { panic!("it has no thread") };
+        // Faster than the thread opens the file.
+        (0..WAITING_MAX).for_each(|_| writer.lines.try_send(String::new()).unwrap());
+        drop(log);
+        assert_eq!(std::fs::read_to_string(file).unwrap().lines().count(), WAITING_MAX);
     }
 
     /// A pipe that no one reads blocks its writer forever.

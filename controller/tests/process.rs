@@ -159,6 +159,10 @@ async fn the_token_of_a_file_forms_the_cluster_and_is_its_first() {
 
     assert_eq!(controller.answers("/metrics").await.unwrap(), 401);
 
+    // No answer waits for its line, and the restart below is a kill.
+    let lines = || std::fs::read_to_string(&audit).unwrap_or_default().matches('\n').count();
+    wait_for("three lines in the audit log", async || lines() >= 3).await;
+
     // The file opens nothing any more, also after a restart.
     let controller = start(Some(controller));
     controller.wait_until_ready().await;
