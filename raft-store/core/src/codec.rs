@@ -38,7 +38,7 @@
 use crate::state_error::{StateError, damaged};
 use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};
 use bincode::error::DecodeError;
-use bincode::{Decode, Encode};
+use bincode::{BorrowDecode, Decode, Encode};
 use std::cell::Cell;
 
 /// Version of this program.
@@ -120,7 +120,11 @@ pub fn read_body<T: Decode<()>>(body: &[u8]) -> Result<(T, usize), StateError> {
 }
 
 fn read_within<T: Decode<()>>(body: &[u8], limit: impl Config) -> Result<(T, usize), StateError> {
-    match bincode::decode_from_slice(body, limit) {
+    with_rest(body, bincode::decode_from_slice(body, limit))
+}
+
+fn with_rest<T>(body: &[u8], decoded: Result<(T, usize), DecodeError>) -> Result<(T, usize), StateError> {
+    match decoded {
         Ok((value, read)) => Ok((value, body.len() - read)),
         Err(DecodeError::UnexpectedVariant { type_name, found, .. }) => Err(StateError::Format(format!(
             "a record has variant {found} of {type_name}: it was written by a newer version of Holdfast, or is damaged"
@@ -168,7 +172,8 @@ pub fn encode<T: OneVersion>(value: &T) -> Vec<u8> {
 
 /// Fails if bytes are left over.
 pub fn decode<T: Format>(bytes: &[u8]) -> Result<T, StateError> {
-    whole(decode_first(bytes)?)
+    let (version, body) = bytes.split_first().ok_or_else(|| damaged("a record is empty"))?;
+    whole(T::read(*version, body)?)
 }
 
 /// As [`decode`], for a small message whose sender is not known yet. A length in it is allocated and zeroed before the bytes
@@ -188,10 +193,11 @@ fn whole<T>(read: (T, usize)) -> Result<T, StateError> {
     }
 }
 
-/// Decodes the first value, and returns how many bytes follow it.
-pub(crate) fn decode_first<T: Format>(bytes: &[u8]) -> Result<(T, usize), StateError> {
+/// Decodes the first fields of a record that has had one layout only, without a copy. Returns how many bytes follow them.
+pub(crate) fn decode_first<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<(T, usize), StateError> {
     match bytes.split_first() {
-        Some((version, body)) => T::read(*version, body),
+        Some((&VERSION, body)) => with_rest(body, bincode::borrow_decode_from_slice(body, CONFIG)),
+        Some((version, _)) => Err(newer(*version)),
         None => Err(damaged("a record is empty")),
     }
 }

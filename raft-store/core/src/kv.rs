@@ -140,6 +140,9 @@ pub fn format_level(row: Option<&[u8]>) -> Result<u32, StateError> {
 /// Key and value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
+/// Most rows for one [`ReadState::prefetch`]. Of more, the first would leave the processor's caches before they are read.
+pub const PREFETCH_ROWS: usize = 32;
+
 /// Read access to one consistent version of the state.
 pub trait ReadState {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError>;
@@ -148,6 +151,9 @@ pub trait ReadState {
     fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         self.get(Table::Backends, id)
     }
+
+    /// Announces reads of these rows. A state in memory can then wait for all of them at once, instead of for one after the other.
+    fn prefetch(&self, _table: Table, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
     /// Up to `limit` rows with `start <= key`, and `key < end` if an end is given, in the order of keys.
     fn scan(
@@ -165,6 +171,9 @@ impl<T: ReadState + ?Sized> ReadState for &T {
     }
     fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         (**self).backend_head(id)
+    }
+    fn prefetch(&self, table: Table, keys: &mut dyn Iterator<Item = &[u8]>) {
+        (**self).prefetch(table, keys);
     }
     fn scan(
         &self,
@@ -351,6 +360,10 @@ impl<R: ReadState + ?Sized> ReadState for Txn<'_, R> {
 
     fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         self.written(Table::Backends, id).map_or_else(|| self.base.backend_head(id), Ok)
+    }
+
+    fn prefetch(&self, table: Table, keys: &mut dyn Iterator<Item = &[u8]>) {
+        self.base.prefetch(table, keys);
     }
 
     fn scan(

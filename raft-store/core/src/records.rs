@@ -10,7 +10,7 @@ pub use key_event::{KeyChange, KeyEventRecord};
 use crate::codec::OneVersion;
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
 use crate::outcome::{Outcome, Refusal};
-use bincode::{Decode, Encode};
+use bincode::{BorrowDecode, Decode, Encode};
 use holdfast_types::{
     AccessGrant, BackendState, BackendStatus, KeyConfig, LeaseConfig, Offer, TerminationKind,
     TerminationReason,
@@ -23,7 +23,6 @@ impl OneVersion for ChecksumSplit {}
 impl OneVersion for MemberIdsRecord {}
 impl OneVersion for KeyRecord {}
 impl OneVersion for BackendRecord {}
-impl OneVersion for BackendHead {}
 impl OneVersion for DroneRecord {}
 impl OneVersion for ActionRecord {}
 #[cfg(not(feature = "next-format"))]
@@ -216,9 +215,17 @@ pub enum Presence {
     Leaving,
 }
 
-/// The first fields of a [`BackendRecord`], which are all that a renewal decodes (`View::backend_head`): key,
-/// cluster, drone and presence. A new version of the record must begin with them too.
-pub(crate) type BackendHead = (KeyConfig, String, i32, Presence);
+/// The first fields of a [`BackendRecord`], which are all that a renewal decodes. A new version of the record must begin with
+/// them too.
+#[derive(BorrowDecode)]
+pub(crate) struct BackendHead<'a> {
+    pub name: &'a str,
+    pub namespace: &'a str,
+    _tag: &'a [u8],
+    _cluster: &'a [u8],
+    pub drone_id: i32,
+    pub presence: Presence,
+}
 
 /// `backends/{id}`: a backend that lives or has terminated lately.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]

@@ -7,10 +7,11 @@
 //! It has the rows of keys, and the heads of the rows of backends.
 
 use crate::state::handle::StateHandle;
-use holdfast_core::kv::{ReadState, Row, StateError, Table, Writes};
+use holdfast_core::kv::{PREFETCH_ROWS, ReadState, Row, StateError, Table, Writes};
 use holdfast_core::view::backend_head_bytes;
 use quick_cache::unsync::{Cache, DefaultLifecycle};
 use quick_cache::{DefaultHashBuilder, OptionsBuilder, Weighter};
+use smallvec::SmallVec;
 use std::cell::RefCell;
 use std::hash::BuildHasher;
 
@@ -101,6 +102,21 @@ impl RowCache {
         self.rows.borrow().get(&self.hash(table, key))?.value(table, key).map(<[u8]>::to_vec)
     }
 
+    /// Brings rows into the processor's cache. The loop is so short that it waits for several of them at once.
+    fn prefetch(&self, table: Table, keys: &mut dyn Iterator<Item = &[u8]>) {
+        let hashes: SmallVec<[u64; PREFETCH_ROWS]> = keys.map(|key| self.hash(table, key)).collect();
+        let rows = self.rows.borrow();
+        let mut found = SmallVec::<[&CachedRow; PREFETCH_ROWS]>::new();
+        for hash in &hashes {
+            if let Some(row) = rows.peek(hash) {
+                found.push(row);
+            }
+        }
+        for row in found {
+            std::hint::black_box((row.0.first().copied(), row.0.last().copied()));
+        }
+    }
+
     fn put(&self, table: Table, key: &[u8], value: &[u8]) {
         let value = if table == Table::Backends { backend_head_bytes(value) } else { value };
         let (mut rows, hash) = (self.rows.borrow_mut(), self.hash(table, key));
@@ -149,6 +165,10 @@ impl ReadState for CachedState<'_> {
 
     fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         self.through_cache(Table::Backends, id)
+    }
+
+    fn prefetch(&self, table: Table, keys: &mut dyn Iterator<Item = &[u8]>) {
+        self.cache.prefetch(table, keys);
     }
 
     fn scan(

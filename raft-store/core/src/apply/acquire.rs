@@ -105,7 +105,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     fn backend_id_used(&self, id: &str) -> Result<bool, StateError> {
         Ok(self.txn.get(Table::Backends, id.as_bytes())?.is_some()
-            || self.txn.get(Table::SuppliedIds, id.as_bytes())?.is_some())
+            || (self.progress.supplied_ids > 0 && self.txn.get(Table::SuppliedIds, id.as_bytes())?.is_some()))
     }
 
     /// The eligible candidate with the fewest backends, the earlier one of equals.

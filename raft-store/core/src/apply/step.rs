@@ -115,12 +115,13 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
         self.txn.put(Table::Keys, keys::pair(namespace, name), self.encode(record));
     }
 
-    /// Renews a key. Its entry in the expiry index is left behind, so that a renewal writes one record only. See
-    /// [`crate::sweeper`].
-    pub(super) fn extend_key(&mut self, namespace: &str, name: &str, mut key: KeyRecord, expiry_ms: u64) {
+    /// Renews the key at [`keys::pair`]. Its entry in the expiry index is left behind, so that a renewal writes one record
+    /// only. See [`crate::sweeper`].
+    pub(super) fn extend_key(&mut self, pair: Vec<u8>, mut key: KeyRecord, expiry_ms: u64) {
         key.expires_at_ms = key.expires_at_ms.max(self.now_ms.saturating_add(expiry_ms));
-        self.put_key(namespace, name, &key);
-        if self.txn.tells_renewals() {
+        if self.txn.tells_renewals()
+            && let Some((namespace, name)) = keys::split_pair(&pair)
+        {
             self.wake(Wakeup::Renewed(Renewal {
                 namespace: namespace.to_owned(),
                 name: name.to_owned(),
@@ -129,6 +130,7 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
                 expires_at_ms: key.expires_at_ms,
             }));
         }
+        self.txn.put(Table::Keys, pair, self.encode(&key));
     }
 
     /// Records a change of who holds a key, for those who watch.

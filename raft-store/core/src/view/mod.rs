@@ -106,12 +106,6 @@ impl<R: ReadState> View<R> {
         Ok(holds_key && backend.state().status() == BackendStatus::Scheduled)
     }
 
-    /// The part of a backend's record that a renewal needs. Renewals are by far the most frequent reads.
-    pub(crate) fn backend_head(&self, id: &str) -> Result<Option<BackendHead>, StateError> {
-        let bytes = self.0.backend_head(id.as_bytes())?;
-        Ok(bytes.map(|bytes| decode_first(&bytes)).transpose()?.map(|(head, _)| head))
-    }
-
     pub fn drone(&self, id: i32) -> Result<Option<DroneRecord>, StateError> {
         read(&self.0, Table::Drones, &keys::drone(id))
     }
@@ -383,7 +377,7 @@ impl<R: ReadState> View<R> {
 
 /// The beginning of a backend's row that a renewal reads, about a fifth of it. A row that does not decode is returned whole.
 pub fn backend_head_bytes(row: &[u8]) -> &[u8] {
-    let rest = decode_first::<BackendHead>(row).map_or(0, |(_, rest)| rest);
+    let rest = decode_first::<BackendHead<'_>>(row).map_or(0, |(_, rest)| rest);
     &row[..row.len() - rest]
 }
 
