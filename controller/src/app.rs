@@ -17,16 +17,21 @@ use crate::wakeups::Wakeups;
 use holdfast_api::ApiErrorKind;
 use holdfast_core::command::{Command, Idempotency};
 use holdfast_core::records::ClusterRecord;
-use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
+use holdfast_raft_store::{Answer, ProposeError, ReadError, ReadPoint, Store};
 use reqwest::redirect::Policy;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
-use std::time::Duration;
+use std::time::{Duration, Instant};
+use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// How long a request's proposal may take before it is answered with `NoLeader` or `OutcomeUnknown`.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
+/// Acquisitions that this controller proposes at once. More would be no faster, and would make renewals wait behind them.
+const ACQUISITIONS_MAX: usize = 256;
+/// Time for the proposal of an acquisition whose turn came late. With less, its outcome would often be unknown.
+const PROPOSE_DEADLINE_MIN: Duration = Duration::from_secs(1);
 /// Most readers of output that a client may have on one drone, which has 16 for all.
 const LOG_READERS_MAX: usize = 4;
 /// How long a linearizable read may take before it is answered with `NoLeader`.
@@ -64,6 +69,8 @@ pub struct Shared {
     pub log_readers: ClientLimit,
     /// Programs that wait for keys.
     pub turns: Turns,
+    /// See [`ACQUISITIONS_MAX`].
+    acquisitions: Semaphore,
     cluster: OnceLock<ClusterRecord>,
 }
 
@@ -135,6 +142,7 @@ impl App {
             tasks,
             open: OpenRequests::default(),
             turns: Turns::default(),
+            acquisitions: Semaphore::new(ACQUISITIONS_MAX),
             cluster: OnceLock::new(),
         }))
     }
@@ -150,7 +158,18 @@ impl App {
         command: Command,
         idempotency: Option<Idempotency>,
     ) -> Result<Answer, Failure> {
-        Ok(self.proposals.proposer.propose(command, idempotency, PROPOSE_DEADLINE).await?)
+        let began = Instant::now();
+        let _turn = if command.acquires() { Some(self.turn_to_acquire().await?) } else { None };
+        let left = PROPOSE_DEADLINE.saturating_sub(began.elapsed()).max(PROPOSE_DEADLINE_MIN);
+        Ok(self.proposals.proposer.propose(command, idempotency, left).await?)
+    }
+
+    async fn turn_to_acquire(&self) -> Result<SemaphorePermit<'_>, ProposeError> {
+        match tokio::time::timeout(PROPOSE_DEADLINE, self.acquisitions.acquire()).await {
+            Ok(Ok(turn)) => Ok(turn),
+            _ if self.store.leader().borrow().is_none() => Err(ProposeError::NoLeader),
+            _ => Err(ProposeError::Overloaded),
+        }
     }
 
     pub async fn read(&self, consistency: Consistency) -> Result<ReadPoint, Failure> {

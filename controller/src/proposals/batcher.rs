@@ -3,6 +3,9 @@
 //! An entry costs much the same whatever it holds: a place in the logs of three machines, a sync, a round of messages.
 //! So no more than [`ENTRIES_MAX`] are in flight, and the commands that arrive meanwhile share the next one.
 //!
+//! That bounds the commands for each round of Raft, and other proposals can make a round long. Renewals would then fall ever
+//! further behind, until keys expire. So a command that is [`LATE`] goes into a further entry.
+//!
 //! A command that is not urgent (an acknowledgement, most reports) also lingers for a moment, to share an entry with
 //! the commands that follow. Otherwise a lone connect would cause three more entries, and the next connect would wait
 //! for their syncs.
@@ -25,6 +28,11 @@ use tokio_util::task::TaskTracker;
 const QUEUE_MAX: usize = 8192;
 /// Entries in flight: one is being made durable while the other is written, sent or answered.
 const ENTRIES_MAX: usize = 2;
+/// A command that has waited so long does not wait for those entries.
+const LATE: Duration = Duration::from_millis(50);
+/// Entries in flight, with those of late commands. They hold three times the reports that follow from the acquisitions which
+/// three controllers can have in flight.
+const ENTRIES_WITH_LATE_MAX: usize = 32;
 /// Items of one entry, unless a single command has more. A larger entry would delay everything behind it on every
 /// replica: a thousand renewals take milliseconds.
 pub const ITEMS_PER_ENTRY: usize = 512;
@@ -109,27 +117,34 @@ impl Waiting {
         self.queue.push_back((now, item));
     }
 
-    /// When to propose the next entry; `None` if nothing waits.
-    fn due(&self) -> Option<Instant> {
+    /// When to propose the next entry beside those in flight; `None` if nothing waits, or only after the end of one.
+    fn due(&self, in_flight: usize) -> Option<Instant> {
         let (came, _) = self.queue.front()?;
         let lingers = self.urgent == 0 && self.items < ITEMS_PER_ENTRY;
-        Some(if lingers { *came + LINGER } else { *came })
+        match in_flight {
+            ..ENTRIES_MAX => Some(if lingers { *came + LINGER } else { *came }),
+            ENTRIES_MAX..ENTRIES_WITH_LATE_MAX => Some(*came + LATE),
+            _ => None,
+        }
     }
 
-    /// Takes the commands of one entry: in order, at least one.
+    /// Takes the commands of one entry, in order. Renewals that no one waits for any more are dropped: under overload they
+    /// would take the place of their own repetitions.
     fn take(&mut self) -> (Vec<FromDrone>, Answers) {
         let (mut commands, mut answers) = (Vec::new(), Vec::new());
         let mut items = 0;
         while let Some((_, next)) = self.queue.front() {
-            items += next.command.items();
-            if items > ITEMS_PER_ENTRY && !commands.is_empty() {
+            if items + next.command.items() > ITEMS_PER_ENTRY && !commands.is_empty() {
                 break;
             }
             if let Some((_, Item { command, urgent, answer })) = self.queue.pop_front() {
                 self.urgent -= usize::from(urgent);
                 self.items -= command.items();
-                commands.push(command);
-                answers.push(answer);
+                if !(matches!(command, FromDrone::Renew(_)) && answer.is_closed()) {
+                    items += command.items();
+                    commands.push(command);
+                    answers.push(answer);
+                }
             }
         }
         (commands, answers)
@@ -157,8 +172,7 @@ async fn run(proposer: Proposer, mut items: mpsc::Receiver<Item>, stopping: Canc
     let mut in_flight = FuturesUnordered::new();
     let mut received = Vec::new();
     loop {
-        // While enough entries are in flight, the next one waits for the end of one of them.
-        let due = waiting.due().filter(|_| in_flight.len() < ENTRIES_MAX);
+        let due = waiting.due(in_flight.len());
         tokio::select! {
             () = stopping.cancelled() => return,
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
@@ -171,8 +185,11 @@ async fn run(proposer: Proposer, mut items: mpsc::Receiver<Item>, stopping: Canc
                 received.drain(..).for_each(|item| waiting.push(item, now));
             }
         }
-        while in_flight.len() < ENTRIES_MAX && waiting.due().is_some_and(|due| due <= Instant::now()) {
+        while waiting.due(in_flight.len()).is_some_and(|due| due <= Instant::now()) {
             let (commands, answers) = waiting.take();
+            if commands.is_empty() {
+                break;
+            }
             let proposer = &proposer;
             in_flight.push(async move {
                 let proposed = proposer.propose(Command::Batch(commands), None, DEADLINE).await;
@@ -195,6 +212,13 @@ mod tests {
         (Item { command, urgent: true, answer }, answered)
     }
 
+    /// A command that is waited for until the test ends.
+    fn awaited(drone_id: i32, keys: usize) -> Item {
+        let (item, answered) = item(drone_id, keys);
+        std::mem::forget(answered);
+        item
+    }
+
     fn waiting(items: impl IntoIterator<Item = Item>) -> Waiting {
         let mut waiting = Waiting::default();
         let now = Instant::now();
@@ -209,12 +233,12 @@ mod tests {
     #[test]
     fn an_entry_takes_commands_in_order_up_to_its_bound() {
         let sizes = [1, ITEMS_PER_ENTRY / 2, ITEMS_PER_ENTRY / 2, 1];
-        let mut queue = waiting((1..).zip(sizes).map(|(drone, keys)| item(drone, keys).0));
+        let mut queue = waiting((1..).zip(sizes).map(|(drone, keys)| awaited(drone, keys)));
         assert_eq!(drones(&queue.take().0), [1, 2]);
         assert_eq!(drones(&queue.take().0), [3, 4]);
-        assert_eq!((queue.due(), queue.items, queue.urgent), (None, 0, 0));
+        assert_eq!((queue.due(0), queue.items, queue.urgent), (None, 0, 0));
         // A larger command gets an entry for itself; if it is too large for any, the state machine refuses it alone.
-        let mut queue = waiting([item(5, 2 * BATCH_ITEMS_MAX).0, item(6, 1).0]);
+        let mut queue = waiting([awaited(5, 2 * BATCH_ITEMS_MAX), awaited(6, 1)]);
         assert_eq!(drones(&queue.take().0), [5]);
         assert_eq!(drones(&queue.take().0), [6]);
     }
@@ -222,22 +246,22 @@ mod tests {
     #[test]
     fn a_command_lingers_until_an_urgent_one_or_enough_others_come() {
         let now = Instant::now();
-        let lazy = |drone, keys| Item { urgent: false, ..item(drone, keys).0 };
+        let lazy = |drone, keys| Item { urgent: false, ..awaited(drone, keys) };
         let mut queue = Waiting::default();
         queue.push(lazy(1, 1), now);
         queue.push(lazy(2, 1), now + LINGER / 2);
-        assert_eq!(queue.due(), Some(now + LINGER));
-        queue.push(item(3, 1).0, now + LINGER / 2);
-        assert_eq!(queue.due(), Some(now));
+        assert_eq!(queue.due(0), Some(now + LINGER));
+        queue.push(awaited(3, 1), now + LINGER / 2);
+        assert_eq!(queue.due(0), Some(now));
         assert_eq!(drones(&queue.take().0), [1, 2, 3]);
         // The urgent one is gone, so the next one lingers again.
         queue.push(lazy(4, ITEMS_PER_ENTRY - 3), now);
-        assert_eq!(queue.due(), Some(now + LINGER));
+        assert_eq!(queue.due(0), Some(now + LINGER));
         // A command counts for one itself.
         queue.push(lazy(5, 1), now);
-        assert_eq!(queue.due(), Some(now));
+        assert_eq!(queue.due(0), Some(now));
         assert_eq!(drones(&queue.take().0), [4, 5]);
-        assert_eq!(queue.due(), None);
+        assert_eq!(queue.due(0), None);
     }
 
     #[test]
@@ -251,5 +275,34 @@ mod tests {
         answer(vec![one.answer, two.answer], Err(ProposeError::NoLeader));
         assert_eq!(first.try_recv().unwrap(), Err(ProposeError::NoLeader));
         assert_eq!(second.try_recv().unwrap(), Err(ProposeError::NoLeader));
+    }
+
+    /// A flood of connects makes each round of Raft take 200 ms, and causes reports of its own.
+    #[test]
+    fn commands_do_not_pile_up_when_rounds_are_long() {
+        const ROUND: Duration = Duration::from_millis(200);
+        let (mut queue, mut now) = (Waiting::default(), Instant::now());
+        for _ in 0..20 {
+            (0..256).for_each(|drone| queue.push(awaited(drone, 6), now));
+            (0..14).for_each(|drone| queue.push(awaited(drone, 500), now));
+            now += ROUND;
+            let mut in_flight = 0;
+            while queue.due(in_flight).is_some_and(|due| due < now) {
+                queue.take();
+                in_flight += 1;
+            }
+            assert_eq!(queue.items, 0);
+        }
+        queue.push(awaited(1, 1), now);
+        assert_eq!(queue.due(ENTRIES_MAX), Some(now + LATE));
+        assert_eq!(queue.due(ENTRIES_WITH_LATE_MAX), None);
+    }
+
+    #[test]
+    fn a_renewal_that_was_given_up_takes_no_room() {
+        let given_up = item(2, ITEMS_PER_ENTRY / 2).0;
+        let mut queue = waiting([awaited(1, 1), given_up, awaited(3, ITEMS_PER_ENTRY / 2)]);
+        assert_eq!(drones(&queue.take().0), [1, 3]);
+        assert_eq!((queue.items, queue.urgent), (0, 0));
     }
 }
