@@ -1,27 +1,33 @@
-//! One entry for the heartbeats that all drones of this controller send within some milliseconds.
+//! One entry for the heartbeats that all drones of this controller send within a moment.
 
 use super::Proposer;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use holdfast_api::LeaseConfig;
 use holdfast_core::command::{Command, HeartbeatItem};
 use holdfast_core::limits::HEARTBEATS_PER_ENTRY_MAX;
 use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 /// Heartbeats that wait for an entry. One that finds the queue full is dropped, since a newer one follows.
 const QUEUE_MAX: usize = 8192;
-/// How long the first heartbeat of an entry waits for others.
-const COLLECT: Duration = Duration::from_millis(20);
+/// How long the first heartbeat of a session waits for others. Its drone may get no backends until it is recorded.
+const FIRST_WAIT: Duration = Duration::from_millis(20);
+/// Later ones wait for this part of the lease's `renew`. The first lease of a new backend is shorter by that wait.
+const WAITS_PER_RENEW: u64 = 100;
+/// But no longer than this, however long the lease is: a drone keeps its name only while its heartbeats are recorded.
+const WAIT_MAX: Duration = Duration::from_millis(300);
 /// How long an entry may look for a leader. After that the drones' next heartbeats are on their way.
 const DEADLINE: Duration = Duration::from_secs(2);
 /// Entries in flight.
 const ENTRIES_MAX: usize = 4;
 
 /// Proposes the heartbeats of drone sessions.
-pub struct HeartbeatBatcher(mpsc::Sender<HeartbeatItem>);
+pub struct HeartbeatBatcher(mpsc::Sender<(HeartbeatItem, Instant)>);
 
 impl HeartbeatBatcher {
     /// Starts the task that makes the entries. It ends when `stopping` is cancelled.
@@ -31,12 +37,18 @@ impl HeartbeatBatcher {
         Self(sender)
     }
 
-    /// Has a heartbeat recorded with the next entry.
-    pub fn record(&self, heartbeat: HeartbeatItem) {
-        if self.0.try_send(heartbeat).is_err() {
+    /// Has a heartbeat recorded with the next entry. `is_first`: of its session.
+    pub fn record(&self, heartbeat: HeartbeatItem, is_first: bool, lease: &LeaseConfig) {
+        if self.0.try_send((heartbeat, Instant::now() + wait_max(is_first, lease))).is_err() {
             tracing::warn!("a heartbeat was dropped: too many wait to be recorded");
         }
     }
+}
+
+/// How long a heartbeat may wait for others to share its entry.
+fn wait_max(is_first: bool, lease: &LeaseConfig) -> Duration {
+    let later = Duration::from_millis(lease.renew_ms / WAITS_PER_RENEW).clamp(FIRST_WAIT, WAIT_MAX);
+    if is_first { FIRST_WAIT } else { later }
 }
 
 /// The latest heartbeat of each session.
@@ -55,35 +67,36 @@ fn latest(items: Vec<HeartbeatItem>) -> Vec<HeartbeatItem> {
     kept
 }
 
-async fn run(proposer: Proposer, mut items: mpsc::Receiver<HeartbeatItem>, stopping: CancellationToken) {
+async fn run(
+    proposer: Proposer,
+    mut items: mpsc::Receiver<(HeartbeatItem, Instant)>,
+    stopping: CancellationToken,
+) {
     let mut in_flight = FuturesUnordered::new();
+    let mut batch = Vec::new();
+    // When the batch is proposed; `None` while it is empty.
+    let mut due: Option<Instant> = None;
     loop {
-        let mut batch = Vec::new();
+        let may_propose = due.is_some() && in_flight.len() < ENTRIES_MAX;
         tokio::select! {
             () = stopping.cancelled() => return,
-            Some(()) = in_flight.next(), if !in_flight.is_empty() => continue,
-            received = items.recv_many(&mut batch, HEARTBEATS_PER_ENTRY_MAX),
-                if in_flight.len() < ENTRIES_MAX =>
-            {
-                if received == 0 {
-                    return;
-                }
+            Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
+            item = items.recv(), if batch.len() < HEARTBEATS_PER_ENTRY_MAX => {
+                let Some((heartbeat, until)) = item else { return };
+                batch.push(heartbeat);
+                let until = if batch.len() == HEARTBEATS_PER_ENTRY_MAX { Instant::now() } else { until };
+                due = Some(due.map_or(until, |due| due.min(until)));
+            }
+            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if may_propose => {
+                due = None;
+                let (proposer, command) = (&proposer, Command::Heartbeats(latest(std::mem::take(&mut batch))));
+                in_flight.push(async move {
+                    if let Err(error) = proposer.propose(command, None, DEADLINE).await {
+                        tracing::debug!(%error, "heartbeats were not recorded");
+                    }
+                });
             }
         }
-        let end = tokio::time::Instant::now() + COLLECT;
-        while batch.len() < HEARTBEATS_PER_ENTRY_MAX {
-            let room = HEARTBEATS_PER_ENTRY_MAX - batch.len();
-            match tokio::time::timeout_at(end, items.recv_many(&mut batch, room)).await {
-                Ok(0) | Err(_) => break,
-                Ok(_) => {}
-            }
-        }
-        let proposer = &proposer;
-        in_flight.push(async move {
-            if let Err(error) = proposer.propose(Command::Heartbeats(latest(batch)), None, DEADLINE).await {
-                tracing::debug!(%error, "heartbeats were not recorded");
-            }
-        });
     }
 }
 
@@ -102,5 +115,14 @@ mod tests {
         let kept =
             latest(vec![item(1, "a", 5), item(2, "b", 1), item(1, "a", 7), item(1, "c", 2), item(1, "a", 6)]);
         assert_eq!(kept, vec![item(1, "a", 7), item(2, "b", 1), item(1, "c", 2)]);
+    }
+
+    #[test]
+    fn only_later_heartbeats_of_long_leases_wait_long() {
+        let wait_ms = |is_first, renew_ms| {
+            wait_max(is_first, &LeaseConfig { renew_ms, ..LeaseConfig::default() }).as_millis()
+        };
+        assert_eq!([500, 10_000, 30_000, 3_600_000].map(|ms| wait_ms(false, ms)), [20, 100, 300, 300]);
+        assert_eq!(wait_ms(true, 30_000), 20);
     }
 }

@@ -18,6 +18,8 @@ pub struct Drone {
     pub session: String,
     /// Random name of the drone's process.
     pub incarnation: String,
+    /// The cluster's lease durations, which never change.
+    pub lease: LeaseConfig,
     pub outbox: Outbox,
 }
 
@@ -35,14 +37,6 @@ impl Drone {
                 Ok(())
             }
         }
-    }
-
-    /// The lease durations in this replica's state, which is never older than the drone's keys (invariant 1).
-    pub fn lease(&self) -> Result<LeaseConfig, End> {
-        let cluster = self.app.store.local().view.cluster()?;
-        cluster
-            .map(|cluster| cluster.lease)
-            .ok_or_else(|| End::go_elsewhere("the cluster is not formed here"))
     }
 
     /// Logs that `what` was not recorded. The drone gets no answer, so it sends the message again. The error is that

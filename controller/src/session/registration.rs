@@ -140,12 +140,14 @@ pub async fn register(
     };
     let id = while_open(stream, &mut early, registered).await?;
     tracing::Span::current().record("drone_id", id);
+    let cluster = app.store.local().view.cluster()?;
+    let lease = cluster.ok_or_else(|| End::go_elsewhere("the cluster is not formed here"))?.lease;
     // Before the first look at the actions that are due.
     let subscription = app.wakeups.subscribe(Topic::Drone(id));
     out.try_send(handshake::answer(app)?).map_err(|_| End::Gone)?;
     tracing::info!(session, "drone session started");
     let clock = app.clocks.enter(&session, &name);
-    let drone = Drone { app: app.clone(), id, session, incarnation, outbox: Outbox::new(out.clone()) };
+    let drone = Drone { app: app.clone(), id, session, incarnation, lease, outbox: Outbox::new(out.clone()) };
     Ok((Session::new(drone, live, subscription, clock, list), early))
 }
 

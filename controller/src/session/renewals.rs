@@ -85,16 +85,12 @@ impl Renewals {
     }
 
     /// The next proposal, if one can begin now.
-    pub fn next(
-        &mut self,
-        drone: &Drone,
-    ) -> Result<Option<impl Future<Output = Proposed> + Send + use<>>, End> {
+    pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.in_flight >= IN_FLIGHT_MAX || self.requests.is_empty() || drone.outbox.is_busy() {
-            return Ok(None);
+            return None;
         }
-        let lease = drone.lease()?;
         self.in_flight += 1;
-        Ok(Some(propose(drone.app.clone(), drone.id, self.take(), lease)))
+        Some(propose(drone.app.clone(), drone.id, self.take(), drone.lease))
     }
 
     /// Takes whole requests for one proposal, in order, at least one.
@@ -122,7 +118,7 @@ impl Renewals {
             other => return drone.not_recorded("a renewal", other).map(|()| Vec::new()),
         };
         drone.app.metrics.renewed(&outcomes);
-        let answers = answers(&proposed.requests, &outcomes, &drone.lease()?, Instant::now());
+        let answers = answers(&proposed.requests, &outcomes, &drone.lease, Instant::now());
         for message in &answers.messages {
             drone.send(message)?;
         }

@@ -23,11 +23,16 @@ use holdfast_api::BackendStatus;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_core::command::HeartbeatItem;
 use holdfast_core::limits::{RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
+use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
 
 /// How often a drone is pinged and unacknowledged actions are looked at.
 const TICK: Duration = Duration::from_secs(1);
+/// Sessions tick in so many groups. To wake a thread costs more than a tick, and all sessions at once would delay requests.
+const TICK_GROUPS: u32 = 20;
+/// What the ticks of all sessions count from.
+static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// A drone that sends nothing for so long, not even the answer to a ping, is gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// How long proposals may fail for want of a leader before the drone is sent to another controller. Each of them has
@@ -55,6 +60,7 @@ pub struct Session {
     /// For changes of the drone's actions and of its session.
     subscription: Subscription,
     clock: DroneClock,
+    has_heartbeat: bool,
     renewals: Renewals,
     reports: Reports,
     acknowledgements: Acknowledgements,
@@ -75,6 +81,12 @@ enum Done {
     Page(Result<Compared, End>),
 }
 
+/// Time until the next tick of a drone's group, `elapsed` after [`TICKS_FROM`].
+fn until_tick(drone_id: i32, elapsed: Duration) -> Duration {
+    let phase = TICK * (drone_id.cast_unsigned() % TICK_GROUPS) / TICK_GROUPS;
+    TICK - Duration::from_nanos_u128((elapsed + TICK - phase).as_nanos() % TICK.as_nanos())
+}
+
 impl Session {
     /// A session that was registered. `subscription` began before the drone's actions were first read.
     pub fn new(
@@ -90,6 +102,7 @@ impl Session {
             live,
             subscription,
             clock,
+            has_heartbeat: false,
             renewals: Renewals::default(),
             reports: Reports::default(),
             acknowledgements: Acknowledgements::default(),
@@ -108,8 +121,12 @@ impl Session {
                 return end;
             }
         }
-        let mut tick = tokio::time::interval(TICK);
-        tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        if let Err(end) = self.tick().and_then(|()| self.advance()) {
+            return end;
+        }
+        let first = Instant::now() + until_tick(self.drone.id, TICKS_FROM.elapsed());
+        let mut tick = tokio::time::interval_at(first.into(), TICK);
+        tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let stopping = self.drone.app.stopping.clone();
         loop {
             let turn = tokio::select! {
@@ -121,7 +138,6 @@ impl Session {
                     Some(wanted) => self.logs.begin(wanted, &mut self.drone),
                     None => self.ping(),
                 },
-                // The first tick comes at once: the first look at the actions that are due.
                 _ = tick.tick() => self.tick(),
                 room = self.drone.outbox.room(), if !self.drone.outbox.is_empty() => {
                     room.and_then(|()| self.drone.outbox.flush(Instant::now()))
@@ -171,12 +187,14 @@ impl Session {
         match message {
             MessageFromDrone::Heartbeat(heartbeat) => {
                 self.clock.heartbeat(heartbeat.local_time, heard);
-                self.drone.app.proposals.heartbeats.record(HeartbeatItem {
+                let item = HeartbeatItem {
                     drone_id: self.drone.id,
                     session: self.drone.session.clone(),
                     local_time_ms: heartbeat.local_time,
                     clock_error_ppm: self.clock.error_ppm(),
-                });
+                };
+                let is_first = !std::mem::replace(&mut self.has_heartbeat, true);
+                self.drone.app.proposals.heartbeats.record(item, is_first, &self.drone.lease);
             }
             MessageFromDrone::RenewKey(renew) => {
                 self.renewals.push(renewals::Request::single(renew, heard));
@@ -214,7 +232,7 @@ impl Session {
     }
 
     fn begin(&mut self) -> Result<(), End> {
-        while let Some(renewals) = self.renewals.next(&self.drone)? {
+        while let Some(renewals) = self.renewals.next(&self.drone) {
             self.in_flight.push(renewals.map(Done::Renewals).boxed());
         }
         if let Some(reports) = self.reports.next(&self.drone) {
@@ -285,5 +303,19 @@ impl Session {
         self.logs.tidy(&mut self.drone)?;
         self.actions.send_new(&mut self.drone)?;
         self.actions.send_again(&mut self.drone)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_group_ticks_together_whenever_its_sessions_began() {
+        let at_ms = |drone_id, began_ms| {
+            began_ms + until_tick(drone_id, Duration::from_millis(began_ms)).as_millis() as u64
+        };
+        assert_eq!([at_ms(1, 7_051), at_ms(21, 7_600), at_ms(41, 8_049)], [8_050; 3]);
+        assert_eq!([at_ms(2, 0), at_ms(19, 0), at_ms(20, 0)], [100, 950, 1_000]);
     }
 }
