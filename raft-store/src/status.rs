@@ -45,7 +45,7 @@ pub struct StoreMetrics {
     pub log_syncs: Histogram,
     /// How long the sync in flight has taken so far, in milliseconds.
     pub log_sync_under_way_ms: Option<u64>,
-    /// How long commits of applied entries to the state took, in seconds. They are not synced.
+    /// How long commits of applied entries to the state took, in seconds. No answer waits for them.
     pub state_commits: Histogram,
     /// How long it took to apply the entries of each batch, in seconds.
     pub applies: Histogram,

@@ -17,8 +17,7 @@ fn is_harmless(file: &Path) -> bool {
     HARMLESS.iter().any(|harmless| name.starts_with(harmless))
 }
 
-/// The write-ahead log of the *state* is not synced: what is lost of it, the Raft log brings again, and it is not purged
-/// before the state is durable without it.
+/// The write-ahead log of the *state* may lose its end: the Raft log brings that again, or the start is refused.
 fn is_state_wal(file: &Path) -> bool {
     file.extension().is_some_and(|e| e == "log") && file.components().any(|part| part.as_os_str() == "state")
 }

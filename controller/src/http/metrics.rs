@@ -119,7 +119,7 @@ fn store(scrape: &mut Scrape, of: StoreMetrics) {
     let help = "How long the present sync of the log has taken so far";
     scrape.gauge("log_sync_in_flight_seconds", help, in_flight.as_secs_f64());
     scrape.0.register("log_sync_seconds", "Syncs of the log, one for each batch", of.log_syncs);
-    let help = "Commits of applied entries to the state, not synced";
+    let help = "Writes of applied entries to the state database, with their sync";
     scrape.0.register("state_commit_seconds", help, of.state_commits);
     scrape.0.register("apply_seconds", "Time to apply the committed entries of a batch", of.applies);
     scrape.gauge(

@@ -64,7 +64,7 @@ pub enum Found {
 pub enum Wal {
     /// They are: whatever is damaged stops the replica.
     Synced,
-    /// They are not: how much of it is left is not known, and the Raft log brings the rest again.
+    /// They need not be: whatever is left of it is used, and the Raft log brings the rest again.
     Unsynced,
 }
 

@@ -1,7 +1,7 @@
 //! One database of the state, with what was committed last in memory above it ([`crate::state::write_buffer`]).
 
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
-use crate::rocksdb::options::{db_options, tables_of};
+use crate::rocksdb::options::{db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
 use crate::state::memory::StateMemory;
@@ -91,8 +91,7 @@ fn table_options(cache: &Cache, memory: StateMemory) -> Options {
 
 fn open_db(dir: &Path, memory: StateMemory) -> io::Result<DB> {
     check_db(dir, Wal::Unsynced)?;
-    // The WAL of this database is not synced, so after power loss it may end early, or lack an end while its successor
-    // has one. Recover the prefix without a hole; the Raft log brings the rest again.
+    // Whatever is wrong with the WAL of this database, recover what comes before it. The Raft log brings the rest again.
     let mut options = db_options(rocksdb::DBRecoveryMode::PointInTime);
     // A batch touches several tables: they must reach the disk together even when memtables are flushed.
     options.set_atomic_flush(true);
@@ -141,7 +140,7 @@ impl OpenDb {
         self.layers.write().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Writes everything committed so far to the database, without a sync.
+    /// Writes everything committed so far to the database, durably.
     #[track_caller]
     pub fn flush(&self) -> io::Result<()> {
         may_wait_for_disk();
@@ -173,9 +172,10 @@ impl OpenDb {
         }
         // `flushing` is locked, so writes do not overlap. In each table the layer's rows come in order.
         let bounds = self.bounds.write(Table::ALL.into_iter().filter_map(|table| layer.first(table)));
-        // Not synced: the log is, and it is not purged before `make_durable`.
+        // No answer waits for this sync. Without it a power loss could take the last batches of one WAL file and leave those
+        // of the next, and RocksDB would not notice the hole.
         let in_flight = self.timer.begin();
-        self.db.write(batch).map_err(io_error)?;
+        self.db.write_opt(batch, &synced()).map_err(io_error)?;
         drop((in_flight, bounds));
         self.layers_mut().flushing = None;
         Ok(())
@@ -186,4 +186,56 @@ impl OpenDb {
 pub fn cf(db: &DB, table: Table) -> Result<&ColumnFamily, StateError> {
     db.cf_handle(table.name())
         .ok_or_else(|| StateError::Damaged(format!("table {} is missing", table.name())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::kv::Writes;
+
+    fn open(root: &Path) -> OpenDb {
+        OpenDb::open(root, 1, StateMemory::default(), Arc::default()).unwrap()
+    }
+
+    /// Writes a batch with the key `[index]`.
+    fn write(db: &OpenDb, index: u8) {
+        let writes = Writes::from([((Table::Keys, vec![index]), Some(Vec::new()))]);
+        db.layers_mut().fresh.absorb(writes, WireLogId { term: 1, index: index.into() }.into(), None);
+        db.flush().unwrap();
+    }
+
+    #[test]
+    fn every_batch_is_synced() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = open(dir.path());
+        (1..=3).for_each(|index| write(&db, index));
+        let stats = db.db.property_value("rocksdb.dbstats").unwrap().unwrap();
+        assert!(stats.contains("Cumulative WAL: 3 writes, 3 syncs"), "{stats}");
+    }
+
+    /// The reason for those syncs. If this fails, RocksDB has learned to notice such a hole.
+    #[test]
+    fn rocksdb_does_not_miss_the_last_batch_of_an_earlier_wal_file() {
+        let (dir, after_loss) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (db, lost) = (open(dir.path()), after_loss.path().join("db-1"));
+        std::fs::create_dir(&lost).unwrap();
+        let copy = |is_wanted: &dyn Fn(&Path) -> bool| {
+            for name in std::fs::read_dir(&db.dir).unwrap().map(|file| file.unwrap().file_name()) {
+                if is_wanted(Path::new(&name)) && !lost.join(&name).exists() {
+                    std::fs::copy(db.dir.join(&name), lost.join(&name)).unwrap();
+                }
+            }
+        };
+        write(&db, 1);
+        copy(&|_| true);
+        write(&db, 2);
+        // This begins the next file.
+        db.db.flush_cf(cf(&db.db, Table::Keys).unwrap()).unwrap();
+        write(&db, 3);
+        copy(&|name| name.extension().is_some_and(|extension| extension == "log"));
+
+        let db = open(after_loss.path()).db;
+        let has = |index: u8| db.get_cf(cf(&db, Table::Keys).unwrap(), [index]).unwrap().is_some();
+        assert_eq!([1, 2, 3].map(has), [true, false, true]);
+    }
 }

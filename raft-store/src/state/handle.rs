@@ -292,9 +292,7 @@ impl StateHandle {
 
     /// Makes everything committed so far durable.
     pub fn make_durable(&self) -> io::Result<()> {
-        let current = self.current();
-        current.flush()?;
-        current.db.flush_wal(true).map_err(io_error)
+        self.current().flush()
     }
 
     /// Copies one instant of the state to `dir` (which must not exist) and returns what it holds, read from the copy.
