@@ -5,6 +5,9 @@ use rocksdb::{DB, Options, WriteOptions};
 use std::io;
 use std::path::Path;
 
+/// Step in which the disk gets a file while it is written. All at once at its end would delay the syncs of the log.
+const WRITE_BACK_BYTES: u64 = 1 << 20;
+
 /// Options that both databases of a replica share.
 pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> Options {
     let mut options = Options::default();
@@ -15,6 +18,7 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> Options {
     options.set_paranoid_checks(true);
     options.set_keep_log_file_num(4);
     options.set_max_background_jobs(2);
+    options.set_bytes_per_sync(WRITE_BACK_BYTES);
     open_files::bound(&mut options);
     options
 }
