@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   for each stage (1 k, 10 k, 100 k, … keys):
-//!     fill    64 clients connect to free keys as fast as they are answered
+//!     fill    512 clients connect to free keys as fast as they are answered
 //!     hold    only renewals, and connects to free keys at a fixed rate, whose times are the latency of the stage
 //!   with --kill-leader: kill the leader, and hold for longer than a lease lasts
 //!   at the end: each listed key must have the backend and the token that its drone holds
@@ -24,7 +24,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Clients that fill.
-const FILL_CLIENTS: usize = 64;
+const FILL_CLIENTS: usize = 512;
 /// Clients that connect while keys are held.
 const PROBE_CLIENTS: usize = 32;
 /// Time after which their backends are ended.
@@ -32,9 +32,11 @@ const PROBE_KEEP: Duration = Duration::from_secs(2);
 /// Time between two looks at the cluster.
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// Limit for the 99th percentile of a connect while all keys are held, in milliseconds.
-const CONNECT_P99_MS_MAX: f64 = 50.0;
+const CONNECT_P99_MS_MAX: f64 = 20.0;
 /// Limit for the resident memory of a controller.
-const RESIDENT_BYTES_MAX: u64 = 2 << 30;
+const RESIDENT_BYTES_MAX: u64 = 800 << 20;
+/// Limit for the CPU of all controllers while all keys are held, in cores.
+const CONTROLLERS_CPU_MAX: f64 = 0.8;
 /// The default lease's expiry.
 const EXPIRY: Duration = Duration::from_secs(60);
 /// How long keys are held after the leader was killed, in seconds. A key that is not renewed expires in this time.
@@ -61,6 +63,9 @@ pub struct Options {
     /// Connects per second while keys are held
     #[arg(long, default_value_t = 50)]
     probes_per_second: u32,
+    /// Time between two renewals of a key. With less than the lease's, fewer keys make the load of a million
+    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
+    round_seconds: u64,
     /// Largest number of keys in one renewal frame
     #[arg(long, default_value_t = 1_000)]
     batch: usize,
@@ -401,7 +406,7 @@ async fn lapsed(cluster: &Cluster, fleet: &Fleet, keys: u64) -> Result<u64> {
 /// Fills, holds, and writes result and plot. A missed limit is an error.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(options.election_timeout.as_deref(), &[]).await?;
-    let rounds = Rounds { every: Duration::from_secs(30), batch: options.batch };
+    let rounds = Rounds { every: Duration::from_secs(options.round_seconds), batch: options.batch };
     let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
     cluster.wait_ready("", options.place).await?;
     let mut looker =
@@ -470,6 +475,7 @@ fn verdict(report: &Report) -> Result<()> {
             float(last.resident_bytes >> 20),
             float(RESIDENT_BYTES_MAX >> 20),
         ),
+        ("CPU of all controllers, % of a core", last.controllers_cpu * 100.0, CONTROLLERS_CPU_MAX * 100.0),
         ("elections", float(report.elections), 0.0),
     ];
     let mut missed = Vec::new();
@@ -519,9 +525,9 @@ mod tests {
             renewals_per_s: 1.0,
             connects_per_s: 1.0,
             p50_ms: 1.0,
-            p99_ms: 51.0,
+            p99_ms: 21.0,
             max_ms: 60.0,
-            controllers_cpu: 1.0,
+            controllers_cpu: 0.5,
             driver_cpu: 1.0,
             resident_bytes: 1,
             written_bytes_per_s: 1.0,
@@ -543,7 +549,7 @@ mod tests {
             looks: Vec::new(),
         };
         assert!(verdict(&report).unwrap_err().to_string().contains("p99"));
-        report.hold[0].p99_ms = 49.0;
+        report.hold[0].p99_ms = 19.0;
         assert!(verdict(&report).is_ok());
     }
 }
