@@ -152,7 +152,7 @@ pub trait ReadState {
         self.get(Table::Backends, id)
     }
 
-    /// Announces reads of these rows. A state in memory can then wait for all of them at once, instead of for one after the other.
+    /// Announces reads of these rows. A state in memory can then wait for all of them at once, not for one after the other.
     fn prefetch(&self, _table: Table, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
     /// Up to `limit` rows with `start <= key`, and `key < end` if an end is given, in the order of keys.

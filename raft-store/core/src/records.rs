@@ -3,14 +3,16 @@
 //! The order of variants and fields is the format of the records: [`crate::codec`] says how to change it. Times (`…_at_ms`)
 //! are cluster time.
 
+mod backend_head;
 mod key_event;
 
+pub(crate) use backend_head::BackendHead;
 pub use key_event::{KeyChange, KeyEventRecord};
 
 use crate::codec::OneVersion;
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
 use crate::outcome::{Outcome, Refusal};
-use bincode::{BorrowDecode, Decode, Encode};
+use bincode::{Decode, Encode};
 use holdfast_types::{
     AccessGrant, BackendState, BackendStatus, KeyConfig, LeaseConfig, Offer, TerminationKind,
     TerminationReason,
@@ -213,18 +215,6 @@ pub enum Presence {
     /// key is not renewed, a connect waits until the key is free, and a report of a living state is answered by an order to
     /// kill it.
     Leaving,
-}
-
-/// The first fields of a [`BackendRecord`], which are all that a renewal decodes. A new version of the record must begin with
-/// them too.
-#[derive(BorrowDecode)]
-pub(crate) struct BackendHead<'a> {
-    pub name: &'a str,
-    pub namespace: &'a str,
-    _tag: &'a [u8],
-    _cluster: &'a [u8],
-    pub drone_id: i32,
-    pub presence: Presence,
 }
 
 /// `backends/{id}`: a backend that lives or has terminated lately.
