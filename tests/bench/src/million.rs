@@ -2,7 +2,7 @@
 //!
 //! ```text
 //!   for each stage (1 k, 10 k, 100 k, … keys):
-//!     fill    512 clients connect to free keys as fast as they are answered
+//!     fill    clients connect to free keys as fast as they are answered
 //!     hold    only renewals, and connects to free keys at a fixed rate, whose times are the latency of the stage
 //!   with --kill-leader: kill the leader, and hold for longer than a lease lasts
 //!   at the end: each listed key must have the backend and the token that its drone holds
@@ -23,8 +23,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Clients that fill.
-const FILL_CLIENTS: usize = 512;
 /// Clients that connect while keys are held.
 const PROBE_CLIENTS: usize = 32;
 /// Time after which their backends are ended.
@@ -51,6 +49,9 @@ pub struct Options {
     /// Simulated drones
     #[arg(long, default_value_t = 1_000)]
     drones: usize,
+    /// Clients that fill; 512 are a flood that competes with the renewals
+    #[arg(long, default_value_t = 64, value_parser = clap::value_parser!(u16).range(1..))]
+    fill_clients: u16,
     /// How long all keys are held
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
@@ -278,7 +279,7 @@ async fn fill_to(
 ) -> Result<Vec<Filled>> {
     let begin = Instant::now();
     let mut all = Vec::new();
-    let filling = fill(looker.cluster, FILL_CLIENTS, options.place, "fill", from..to, notes);
+    let filling = fill(looker.cluster, options.fill_clients.into(), options.place, "fill", from..to, notes);
     tokio::pin!(filling);
     let mut tick = tokio::time::interval(SAMPLE_EVERY);
     tick.tick().await;
