@@ -28,7 +28,7 @@ use tokio_util::task::TaskTracker;
 
 /// How long a request's proposal may take before it is answered with `NoLeader` or `OutcomeUnknown`.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// Acquisitions that this controller proposes at once. More would be no faster, and would make renewals wait behind them.
+/// Acquisitions that this controller proposes at once. More would make renewals wait behind them.
 const ACQUISITIONS_MAX: usize = 256;
 /// Time for the proposal of an acquisition whose turn came late. With less, its outcome would often be unknown.
 const PROPOSE_DEADLINE_MIN: Duration = Duration::from_secs(1);

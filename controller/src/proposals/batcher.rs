@@ -1,7 +1,7 @@
 //! One entry for the commands of many drone sessions: renewals, reports, acknowledgements.
 //!
 //! An entry costs much the same whatever it holds: a place in the logs of three machines, a sync, a round of messages.
-//! So no more than [`ENTRIES_MAX`] are in flight, and the commands that arrive meanwhile share the next one.
+//! So usually [`ENTRIES_MAX`] are in flight at most, and the commands that arrive meanwhile share the next one.
 //!
 //! That bounds the commands for each round of Raft, and other proposals can make a round long. Renewals would then fall ever
 //! further behind, until keys expire. So a command that is [`LATE`] goes into a further entry.
