@@ -16,6 +16,9 @@
 //!                       [ hard ]  HardTerminate(keyexpired) ◀──┘
 //! ```
 //!
+//! When one key is due, all are renewed: a *round*. They then have the same deadlines, and cost the controllers one message and
+//! a few rows instead of one of each for every key.
+//!
 //! Invariants:
 //!
 //! 1. Deadlines never go back.
@@ -118,6 +121,10 @@ impl Lease {
         }
     }
 
+    fn is_asked_early(&self) -> bool {
+        self.asked.is_some_and(|(_, last)| last.saturating_add(RENEW_COALESCE_MS) < self.deadlines.renew_at)
+    }
+
     fn retry_ms(&self) -> i64 {
         let room_ms = self.deadlines.soft_terminate_at.saturating_sub(self.deadlines.renew_at);
         (room_ms / RENEW_RETRY_PARTS).clamp(RENEW_RETRY_MS_MIN, RENEW_RETRY_MS_MAX)
@@ -130,6 +137,8 @@ pub struct LeaseKeeper {
     leases: Table<String, Lease>,
     /// When each lease next has something to say.
     wakes: Schedule<String>,
+    /// No round begins before. After a restart many keys become due one after another.
+    next_round_from: Option<i64>,
 }
 
 impl LeaseKeeper {
@@ -192,6 +201,11 @@ impl LeaseKeeper {
     pub fn refused(&mut self, backend: &str, refusal: RenewRefusal) -> Option<Duty> {
         let lease = self.leases.get_mut(backend)?;
         let duty = match refusal {
+            // It was asked early, with a round. By its own time the renewal may be allowed again.
+            RenewRefusal::RenewalPrevented if lease.is_asked_early() => {
+                lease.ask_at = lease.deadlines.renew_at;
+                None
+            }
             RenewRefusal::RenewalPrevented => {
                 lease.phase = match lease.phase {
                     Phase::Held => Phase::WindingDown,
@@ -249,15 +263,18 @@ impl LeaseKeeper {
         }
     }
 
-    /// What is due now. `jitter` is drawn once for each renewal and answers a factor from 0.5 to 1 for the time until it
-    /// is repeated.
+    /// What is due now. `jitter` is drawn once and answers a factor from 0.5 to 1 for the time until the renewals are
+    /// repeated.
     pub fn due(&mut self, now_ms: i64, mut jitter: impl FnMut() -> f64) -> Vec<Duty> {
         let mut duties = Vec::new();
         if self.wakes.next().is_none_or(|at| at > now_ms) {
             return duties;
         }
         let horizon_ms = now_ms.saturating_add(RENEW_COALESCE_MS);
-        let candidates: Vec<String> = self.wakes.until(horizon_ms).cloned().collect();
+        let is_round = self.begins_round(now_ms);
+        let candidates: Vec<String> =
+            self.wakes.until(if is_round { i64::MAX } else { horizon_ms }).cloned().collect();
+        let mut drawn = None;
         for backend in candidates {
             let Some(lease) = self.leases.get_mut(&backend) else { continue };
             let reason = TerminationReason::KeyExpired;
@@ -271,8 +288,10 @@ impl LeaseKeeper {
                     duties.push(Duty::SoftTerminate { backend: backend.clone(), reason });
                 }
                 lease.phase = Phase::Soft;
-            } else if lease.phase.is_renewed() && lease.ask_at <= horizon_ms {
-                let factor = jitter().clamp(0.5, 1.0);
+            } else if lease.phase.is_renewed()
+                && (lease.ask_at <= horizon_ms || (is_round && lease.asked.is_none()))
+            {
+                let factor = drawn.get_or_insert_with(&mut jitter).clamp(0.5, 1.0);
                 // At least a millisecond, so that a repeated look at the same moment ends.
                 let wait_ms = ((lease.retry_ms() as f64 * factor) as i64).max(RENEW_COALESCE_MS + 1);
                 lease.ask_at = now_ms.saturating_add(wait_ms);
@@ -282,6 +301,17 @@ impl LeaseKeeper {
             self.index(&backend);
         }
         duties
+    }
+
+    /// Whether a key is due that was not asked for yet, and the last round is over.
+    fn begins_round(&mut self, now_ms: i64) -> bool {
+        if self.next_round_from.is_some_and(|from| now_ms < from) {
+            return false;
+        }
+        let mut due = self.wakes.until(now_ms).filter_map(|backend| self.leases.get(backend));
+        let first = due.find(|lease| lease.phase.is_renewed() && lease.asked.is_none());
+        self.next_round_from = first.map(|lease| now_ms.saturating_add(lease.retry_ms()));
+        self.next_round_from.is_some()
     }
 
     /// When [`LeaseKeeper::due`] next has something to say.

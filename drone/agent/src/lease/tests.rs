@@ -200,18 +200,39 @@ fn a_second_acquisition_of_a_known_backend_changes_nothing() {
 }
 
 #[test]
-fn renewals_that_are_due_soon_go_together_and_ends_are_never_early() {
+fn all_keys_are_renewed_together_and_ends_are_never_early() {
     let mut keeper = LeaseKeeper::new();
     keeper.acquired("a", 7, LEASE.deadlines(0));
     keeper.acquired("b", 7, LEASE.deadlines(RENEW_COALESCE_MS));
-    keeper.acquired("c", 7, LEASE.deadlines(RENEW_COALESCE_MS + 1));
+    keeper.acquired("c", 7, LEASE.deadlines(29_000));
     assert_eq!(letters(&keeper.due(29_999, || 1.0)), "");
-    assert_eq!(letters(&keeper.due(30_000, || 1.0)), "rr");
+    assert_eq!(letters(&keeper.due(30_000, || 1.0)), "rrr");
     for backend in ["a", "b", "c"] {
         keeper.refused(backend, RenewalPrevented);
     }
     assert_eq!(letters(&keeper.due(40_000, || 1.0)), "s");
     assert_eq!(keeper.next_wake(), Some(40_000 + RENEW_COALESCE_MS));
+    // The key that was refused before its time is asked for once more.
+    keeper.ended("a");
+    keeper.ended("b");
+    assert_eq!(letters(&keeper.due(59_000, || 1.0)), "r");
+    keeper.refused("c", RenewalPrevented);
+    assert_eq!(keeper.next_wake(), Some(69_000));
+}
+
+#[test]
+fn neither_a_repetition_nor_keys_that_become_due_in_a_row_begin_a_round() {
+    let mut keeper = LeaseKeeper::new();
+    keeper.acquired("answered", 7, LEASE.deadlines(0));
+    keeper.acquired("unanswered", 7, LEASE.deadlines(0));
+    assert_eq!(letters(&keeper.due(30_000, || 1.0)), "rr");
+    keeper.renewed("answered", LEASE.deadlines(30_000), 30_001);
+    keeper.acquired("adopted", 7, LEASE.deadlines(0));
+    assert_eq!(letters(&keeper.due(30_500, || 1.0)), "r");
+    assert_eq!(letters(&keeper.due(32_000, || 1.0)), "r");
+    // A round leaves out what waits for its answer.
+    keeper.acquired("later", 7, LEASE.deadlines(0));
+    assert_eq!(letters(&keeper.due(32_100, || 1.0)), "rr");
 }
 
 #[test]
