@@ -162,7 +162,7 @@ pub struct Flags {
         value_parser = size_bytes("disk-reserve", DISK_RESERVE_BYTES_MAX)
     )]
     disk_reserve_bytes: u64,
-    /// Memory for the caches and write buffers of the state, taken only as it is needed. The default suits a million held keys
+    /// Memory for the cache and write buffers of the state, taken only as it is needed. The default suits a few million keys
     #[arg(long, value_name = "SIZE", default_value = size_text(StateMemory::BYTES_DEFAULT), value_parser = state_memory)]
     state_memory: StateMemory,
     /// What to log, such as debug or info,holdfast_raft_store=debug; without it RUST_LOG applies

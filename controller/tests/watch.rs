@@ -203,6 +203,21 @@ async fn renewals_are_shown_only_if_asked_for_and_have_no_id() {
 }
 
 #[tokio::test]
+async fn the_renewal_of_a_backend_names_its_key() {
+    let server = Server::start().await;
+    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    server.wait_for_drone("dr-a").await;
+    let (_, answer) =
+        server.post("/ctrl/connect", &json!({"key": {"name": "a"}, "spawn_config": process()})).await;
+    let mut watch = Watch::open(&server, "", "renewals=true").await;
+    drone.send(&json!({"RenewKey": {"backend": answer["backend_id"], "local_time": 1}})).await;
+    let renewed = watch.next().await.unwrap();
+    let (_, key) = server.get("/ctrl/key?name=a").await;
+    assert_eq!((&renewed["name"], &renewed["expires_at"]), (&json!("a"), &key["expires_at"]));
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_token_of_one_namespace_watches_that_alone_and_until_it_is_revoked() {
     let server = Server::start_with_tokens().await;
     let own = json!({"name": "own", "role": "connect", "namespace": "own"});

@@ -30,7 +30,7 @@ pub struct StoreConfig {
     pub snapshot_every: u64,
     /// Disk space to keep free, in bytes: with less than that this replica does not lead.
     pub disk_reserve_bytes: u64,
-    /// Memory for the caches and write buffers of the state.
+    /// Memory for the cache and write buffers of the state.
     pub state_memory: StateMemory,
     /// Certificates for connections between members. All members have some, or none.
     pub peer_tls: Option<PeerTls>,

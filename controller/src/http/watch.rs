@@ -19,7 +19,7 @@ use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
 use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_core::kv::StateError;
-use holdfast_core::outcome::Renewal;
+use holdfast_core::outcome::{Renewal, RenewedKey};
 use holdfast_core::records::{KeyChange, KeyEventRecord, KeyHolder};
 use holdfast_raft_store::RenewalsWanted;
 use std::collections::VecDeque;
@@ -134,12 +134,12 @@ fn shown(record: KeyEventRecord) -> KeyEvent {
     event
 }
 
-fn shown_renewal(renewal: &Renewal) -> KeyEvent {
+fn shown_renewal(renewal: &Renewal, namespace: String, name: String) -> KeyEvent {
     KeyEvent {
         kind: KeyEventKind::Renewed,
         id: None,
-        name: renewal.name.clone(),
-        namespace: renewal.namespace.clone(),
+        name,
+        namespace,
         token: renewal.token,
         time: renewal.at_ms,
         tag: None,
@@ -195,8 +195,10 @@ impl Watch {
             tokio::select! {
                 () = self.subscription.changed() => {}
                 renewal = renewal => {
-                    if self.filter.matches(&renewal.namespace, &renewal.name) {
-                        return Some(Sent::Event(shown_renewal(&renewal)));
+                    if let Some((namespace, name)) = self.name_of(&renewal.key)
+                        && self.filter.matches(&namespace, &name)
+                    {
+                        return Some(Sent::Event(shown_renewal(&renewal, namespace, name)));
                     }
                 }
                 _ = self.positions.tick() => {
@@ -206,6 +208,17 @@ impl Watch {
                     }
                     return Some(Sent::Position(self.at));
                 }
+            }
+        }
+    }
+
+    /// Namespace and name of a key. `None` if its backend can no longer be read: a watch may miss renewals.
+    fn name_of(&self, key: &RenewedKey) -> Option<(String, String)> {
+        match key {
+            RenewedKey::Named { namespace, name } => Some((namespace.clone(), name.clone())),
+            RenewedKey::OfBackend(id) => {
+                let key = self.app.store.local().view.backend(id).ok()??.key;
+                Some((key.namespace, key.name))
             }
         }
     }

@@ -38,7 +38,7 @@
 use crate::state_error::{StateError, damaged};
 use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};
 use bincode::error::DecodeError;
-use bincode::{BorrowDecode, Decode, Encode};
+use bincode::{Decode, Encode};
 use std::cell::Cell;
 
 /// Version of this program.
@@ -120,11 +120,7 @@ pub fn read_body<T: Decode<()>>(body: &[u8]) -> Result<(T, usize), StateError> {
 }
 
 fn read_within<T: Decode<()>>(body: &[u8], limit: impl Config) -> Result<(T, usize), StateError> {
-    with_rest(body, bincode::decode_from_slice(body, limit))
-}
-
-fn with_rest<T>(body: &[u8], decoded: Result<(T, usize), DecodeError>) -> Result<(T, usize), StateError> {
-    match decoded {
+    match bincode::decode_from_slice(body, limit) {
         Ok((value, read)) => Ok((value, body.len() - read)),
         Err(DecodeError::UnexpectedVariant { type_name, found, .. }) => Err(StateError::Format(format!(
             "a record has variant {found} of {type_name}: it was written by a newer version of Holdfast, or is damaged"
@@ -190,14 +186,5 @@ fn whole<T>(read: (T, usize)) -> Result<T, StateError> {
     match read {
         (value, 0) => Ok(value),
         (_, left) => Err(damaged(format!("{left} bytes too many in a record"))),
-    }
-}
-
-/// Decodes the first fields of a record that has had one layout only, without a copy. Returns how many bytes follow them.
-pub(crate) fn decode_first<'a, T: BorrowDecode<'a, ()>>(bytes: &'a [u8]) -> Result<(T, usize), StateError> {
-    match bytes.split_first() {
-        Some((&VERSION, body)) => with_rest(body, bincode::borrow_decode_from_slice(body, CONFIG)),
-        Some((version, _)) => Err(newer(*version)),
-        None => Err(damaged("a record is empty")),
     }
 }

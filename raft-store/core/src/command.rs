@@ -424,10 +424,10 @@ pub struct ActivityReport {
     pub idle_ms: Option<u64>,
 }
 
-/// The proposer names the keys that it saw; apply checks them again.
+/// The proposer names the keys that it saw in the expiry index; apply checks them again. It finds those in pages by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Sweep {
-    /// Keys that looked expired or nearly so; at most [`crate::limits::SWEEP_KEYS_MAX`].
+    /// Keys that looked expired; at most [`crate::limits::SWEEP_KEYS_MAX`].
     pub keys: Vec<SweepKey>,
     /// Also delete old terminated backends, idempotency records, supplied ids and silent drones, of each kind up to
     /// [`crate::limits::SWEEP_RECORDS_MAX`].

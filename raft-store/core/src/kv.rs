@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | `meta` | the name of a single record, such as `cluster` | `ClusterRecord`, `ProgressRecord`, … ([`crate::records`]) |
 //! | `keys` | `{namespace}\0{name}` | `KeyRecord` |
-//! | `key_expiry` | `{expires_at_ms: u64 BE}{namespace}\0{name}` | token, u64 BE |
+//! | `key_expiry` | `{expires_at_ms: u64 BE}{namespace}\0{name}` | token, u64 BE; one for each key that is in no page |
 //! | `backends` | `{backend id}` | `BackendRecord` |
 //! | `terminated` | `{terminated_at_ms: u64 BE}{backend id}` | empty |
 //! | `supplied_ids` | `{backend id}` | empty; there while the id cannot be used again |
@@ -25,6 +25,8 @@
 //! | `access_token_ends` | `{expires_at_ms: u64 BE}{key in access_tokens}` | empty; one for each access token that expires |
 //! | `failed_starts` | `{namespace}\0{name}` | id of a free key's last backend, if it has failed to start |
 //! | `key_events` | `{number modulo the number kept: u32 BE}` | `KeyEventRecord` |
+//! | `lease_pages` | `{drone id: u32 BE}{hash of the backend id modulo the number of pages: u8}` | `LeasePage` |
+//! | `page_expiry` | `{expires_at_ms: u64 BE}{key in lease_pages}` | empty; one for each page |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -65,13 +67,15 @@ pub enum Table {
     AccessTokenEnds = 20,
     FailedStarts = 21,
     KeyEvents = 22,
+    LeasePages = 23,
+    PageExpiry = 24,
     #[cfg(feature = "next-format")]
-    Notes = 23,
+    Notes = 25,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 23 + cfg!(feature = "next-format") as usize] = [
+    pub const ALL: [Table; 25 + cfg!(feature = "next-format") as usize] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -95,6 +99,8 @@ impl Table {
         Table::AccessTokenEnds,
         Table::FailedStarts,
         Table::KeyEvents,
+        Table::LeasePages,
+        Table::PageExpiry,
         #[cfg(feature = "next-format")]
         Table::Notes,
     ];
@@ -125,6 +131,8 @@ impl Table {
             Table::AccessTokenEnds => "access_token_ends",
             Table::FailedStarts => "failed_starts",
             Table::KeyEvents => "key_events",
+            Table::LeasePages => "lease_pages",
+            Table::PageExpiry => "page_expiry",
             #[cfg(feature = "next-format")]
             Table::Notes => "notes",
         }
@@ -140,20 +148,9 @@ pub fn format_level(row: Option<&[u8]>) -> Result<u32, StateError> {
 /// Key and value.
 pub type Row = (Vec<u8>, Vec<u8>);
 
-/// Most rows for one [`ReadState::prefetch`]. Of more, the first would leave the processor's caches before they are read.
-pub const PREFETCH_ROWS: usize = 32;
-
 /// Read access to one consistent version of the state.
 pub trait ReadState {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError>;
-
-    /// A row of `backends`, of which all but its [head](crate::view::backend_head_bytes) may be missing.
-    fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.get(Table::Backends, id)
-    }
-
-    /// Announces reads of these rows. A state in memory can then wait for all of them at once, not for one after the other.
-    fn prefetch(&self, _table: Table, _keys: &mut dyn Iterator<Item = &[u8]>) {}
 
     /// Up to `limit` rows with `start <= key`, and `key < end` if an end is given, in the order of keys.
     fn scan(
@@ -168,12 +165,6 @@ pub trait ReadState {
 impl<T: ReadState + ?Sized> ReadState for &T {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
         (**self).get(table, key)
-    }
-    fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        (**self).backend_head(id)
-    }
-    fn prefetch(&self, table: Table, keys: &mut dyn Iterator<Item = &[u8]>) {
-        (**self).prefetch(table, keys);
     }
     fn scan(
         &self,
@@ -358,14 +349,6 @@ impl<R: ReadState + ?Sized> ReadState for Txn<'_, R> {
         self.written(table, key).map_or_else(|| self.base.get(table, key), Ok)
     }
 
-    fn backend_head(&self, id: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.written(Table::Backends, id).map_or_else(|| self.base.backend_head(id), Ok)
-    }
-
-    fn prefetch(&self, table: Table, keys: &mut dyn Iterator<Item = &[u8]>) {
-        self.base.prefetch(table, keys);
-    }
-
     fn scan(
         &self,
         table: Table,
@@ -458,6 +441,9 @@ impl ReadState for MemState {
 
 /// Keys of the tables, made and taken apart.
 pub mod keys {
+    use crate::limits::PAGES_PER_DRONE;
+    use xxhash_rust::xxh3::xxh3_64;
+
     pub const FORMAT: &[u8] = b"format";
     /// Index of the entry that raised the format level last, as a `u64`.
     pub const FORMAT_SINCE: &[u8] = b"format_since";
@@ -541,6 +527,20 @@ pub mod keys {
     pub fn split_drone_backend(key: &[u8]) -> Option<&str> {
         let (_, id) = key.split_first_chunk::<4>()?;
         std::str::from_utf8(id).ok()
+    }
+
+    /// Which of its drone's pages a backend's lease belongs to.
+    pub fn page_number(backend_id: &str) -> u8 {
+        xxh3_64(backend_id.as_bytes()).to_le_bytes()[0] % PAGES_PER_DRONE
+    }
+
+    pub fn numbered_page(drone_id: i32, number: u8) -> Vec<u8> {
+        [&drone_id.to_be_bytes()[..], &[number]].concat()
+    }
+
+    /// The page that a backend's lease belongs to.
+    pub fn lease_page(drone_id: i32, backend_id: &str) -> Vec<u8> {
+        numbered_page(drone_id, page_number(backend_id))
     }
 
     /// The first key after all that begin with a drone's id.

@@ -122,5 +122,4 @@ pub mod next_format;
 pub mod outcome;
 pub mod records;
 mod state_error;
-pub mod sweeper;
 pub mod view;

@@ -72,7 +72,16 @@ pub const KEY_EVENTS_KEPT_DEFAULT: u32 = 65_536;
 /// Tokens stay below 2^53, so that JSON readers that use doubles keep them exact.
 pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 
-/// Most keys that one sweep entry names.
+/// Pages over which the leases of a drone are spread. With more, a round of renewals touches more rows. With fewer, each release
+/// and each single renewal writes more bytes.
+pub const PAGES_PER_DRONE: u8 = 16;
+/// Most leases in a page: about 8 KiB with generated backend ids. Further keys are renewed in their own rows.
+pub const LEASES_PER_PAGE_MAX: usize = 256;
+/// Most pages that one sweep entry reads.
+pub const SWEEP_PAGES_MAX: usize = 256;
+const _: () = assert!(LEASES_PER_PAGE_MAX <= SWEEP_KEYS_MAX, "a sweep frees whole pages");
+
+/// Most keys that one sweep entry names, and most that it frees of pages.
 pub const SWEEP_KEYS_MAX: usize = 512;
 /// Most records of each kind that one sweep entry deletes.
 pub const SWEEP_RECORDS_MAX: usize = 512;

@@ -201,11 +201,21 @@ impl ReportOutcome {
 /// The renewal of a key.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Renewal {
-    pub namespace: String,
-    pub name: String,
+    pub key: RenewedKey,
     pub token: u64,
     pub at_ms: u64,
     pub expires_at_ms: u64,
+}
+
+/// Which key was renewed.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
+pub enum RenewedKey {
+    Named {
+        namespace: String,
+        name: String,
+    },
+    /// A page does not have the name, and applying an entry must not wait for a read that only a watch needs.
+    OfBackend(String),
 }
 
 /// What changed, for the sessions and requests that wait for it.

@@ -3,11 +3,13 @@
 //! The order of variants and fields is the format of the records: [`crate::codec`] says how to change it. Times (`…_at_ms`)
 //! are cluster time.
 
-mod backend_head;
+mod key;
 mod key_event;
+mod lease_page;
 
-pub(crate) use backend_head::BackendHead;
+pub use key::{KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
+pub use lease_page::{LeasePage, PagedLease};
 
 use crate::codec::OneVersion;
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
@@ -23,7 +25,6 @@ impl OneVersion for ProgressRecord {}
 impl OneVersion for ChecksumsRecord {}
 impl OneVersion for ChecksumSplit {}
 impl OneVersion for MemberIdsRecord {}
-impl OneVersion for KeyRecord {}
 impl OneVersion for BackendRecord {}
 impl OneVersion for DroneRecord {}
 impl OneVersion for ActionRecord {}
@@ -156,48 +157,6 @@ impl MemberIdsRecord {
     /// How many ranges there are; at most [`crate::limits::MEMBER_ID_RANGES_MAX`], which the leader keeps.
     pub fn ranges(&self) -> &[(u64, u64)] {
         &self.ranges
-    }
-}
-
-/// `keys/{namespace}\0{name}`: a held key.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub struct KeyRecord {
-    pub tag: String,
-    pub holder: KeyHolder,
-    /// Log index of the acquisition.
-    pub token: u64,
-    /// Whether renewals are accepted.
-    pub allow_renew: bool,
-    pub acquired_at_ms: u64,
-    pub expires_at_ms: u64,
-    /// The expiry under which the expiry index has the key. Renewals leave it behind ([`crate::sweeper`]).
-    pub indexed_at_ms: u64,
-}
-
-/// Who holds a key.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
-pub enum KeyHolder {
-    Backend {
-        id: String,
-        drone_id: i32,
-    },
-    /// A program that renews the key itself, without a drone.
-    Program {
-        /// What it calls itself. Nothing is decided by it.
-        name: String,
-        /// How long the key is held after each renewal. Never longer than the cluster's expiry, which the quarantine after a
-        /// restore relies on.
-        expiry_ms: u64,
-    },
-}
-
-impl KeyRecord {
-    /// The backend that holds the key, if one does.
-    pub fn backend_id(&self) -> Option<&str> {
-        match &self.holder {
-            KeyHolder::Backend { id, .. } => Some(id),
-            KeyHolder::Program { .. } => None,
-        }
     }
 }
 

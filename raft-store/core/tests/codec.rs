@@ -15,8 +15,8 @@ use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, BackendAccess, BackendDrone,
     BackendLimits, BackendRecord, CertificateRecord, ChecksumSplit, ChecksumsRecord, ClusterRecord,
     DroneRecord, DroneSession, HeartbeatRecord, IdempotencyRecord, KeyChange, KeyEventRecord, KeyHolder,
-    KeyRecord, LostDroneRecord, MemberIdsRecord, PendingAction, Presence, ProgressRecord, ProxiesRecord,
-    RestoredRecord, Revocation, SpawnTarget,
+    KeyRecord, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence,
+    ProgressRecord, ProxiesRecord, RestoredRecord, Revocation, SpawnTarget,
 };
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, LeaseConfig, Offer, TerminationKind,
@@ -396,6 +396,9 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     line(&mut out, "record", "key", &key);
     let program = KeyHolder::Program { name: "cron on h1".to_owned(), expiry_ms: 30_000 };
     line(&mut out, "record", "locked_key", &KeyRecord { holder: program, ..key });
+    let lease =
+        PagedLease { backend_id: "b1".to_owned(), token: 77, expires_at_ms: 91_000, is_renewable: true };
+    line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease] });
     line(&mut out, "record", "backend", &backend());
     let mut drone = DroneRecord {
         cluster: "c".to_owned(),

@@ -7,12 +7,17 @@ use crate::show::{
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
-    AccessTokenRecord, CertificateRecord, IdempotencyRecord, LostDroneRecord, MemberIdsRecord, ProxiesRecord,
+    AccessTokenRecord, CertificateRecord, IdempotencyRecord, LeasePage, LostDroneRecord, MemberIdsRecord,
+    ProxiesRecord,
 };
 use std::error::Error;
 use std::fmt::Write as _;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+fn show_page(place: &[u8]) -> Result<String> {
+    Ok(format!("drone={} page={}", keys::split_drone(&place[..4]).ok_or("a drone")?, place[4]))
+}
 
 pub fn dump(replica: &Replica, table: &str) -> Result<String> {
     let mut out = String::new();
@@ -44,7 +49,26 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 let c = replica.view().cluster()?.ok_or("no cluster")?;
                 format!("cluster={} lease={} keep={}", c.cluster_id, c.lease, seconds(c.terminated_keep_ms))
             }
-            Table::Keys => show_key(&key, &decode(&value)?),
+            Table::Keys => {
+                let (namespace, name) = keys::split_pair(&key).ok_or("a name")?;
+                show_key(&key, &replica.view().key(namespace, name)?.ok_or("a key")?)
+            }
+            Table::LeasePages => {
+                let leases = decode::<LeasePage>(&value)?.leases.into_iter().map(|lease| {
+                    let doubt = if lease.is_renewable { "" } else { " not renewable" };
+                    format!(
+                        " {} token={} expires={}{doubt};",
+                        lease.backend_id,
+                        lease.token,
+                        seconds(lease.expires_at_ms)
+                    )
+                });
+                format!("{}:{}", show_page(&key)?, leases.collect::<String>())
+            }
+            Table::PageExpiry => {
+                let (at, place) = keys::split_timed(&key).ok_or("an entry")?;
+                format!("{} {}", seconds(at), show_page(place)?)
+            }
             Table::KeyExpiry => {
                 let (at, pair) = keys::split_timed(&key).ok_or("an entry")?;
                 let token = u64::from_be_bytes(value.as_slice().try_into()?);

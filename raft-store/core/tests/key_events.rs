@@ -6,7 +6,7 @@ use crate::common::{
 use holdfast_core::apply::{Position, apply};
 use holdfast_core::command::{Command, Lock, LockToken, Proposal, Sweep};
 use holdfast_core::kv::Txn;
-use holdfast_core::outcome::{Renewal, Wakeup};
+use holdfast_core::outcome::{Renewal, RenewedKey, Wakeup};
 use holdfast_core::records::{KeyChange, KeyEventRecord, KeyHolder};
 use holdfast_types::BackendStatus;
 use proptest::prelude::*;
@@ -124,7 +124,7 @@ impl History {
                     }
                 }
                 Op::Sweep => {
-                    let keys = replica.view().expired_candidates(&[], now_ms, 100).unwrap();
+                    let keys = replica.view().expired_candidates(now_ms, 100).unwrap();
                     Command::Sweep(Sweep { keys, records: false })
                 }
             };
@@ -294,8 +294,7 @@ fn renewals_are_told_only_if_asked_for() {
     };
     let ((told, writes), (untold, same_writes)) = (renew(true), renew(false));
     let renewed = Renewal {
-        namespace: String::new(),
-        name: "k".to_owned(),
+        key: RenewedKey::Named { namespace: String::new(), name: "k".to_owned() },
         token: 2,
         at_ms: 5,
         expires_at_ms: 5 + LEASE.expiry_ms,

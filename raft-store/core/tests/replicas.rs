@@ -179,7 +179,7 @@ fn with_sweeps(log: Vec<Entry>) -> Vec<Entry> {
     for (i, mut entry) in log.into_iter().enumerate() {
         time_ms += entry.elapsed_ms;
         if entry.proposal.is_none() && i % 4 != 0 {
-            let mut keys = View(&state).expired_candidates(&[], time_ms, 5).unwrap();
+            let mut keys = View(&state).expired_candidates(time_ms, 5).unwrap();
             keys.push(SweepKey {
                 indexed_at_ms: time_ms,
                 namespace: String::new(),

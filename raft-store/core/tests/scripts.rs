@@ -362,7 +362,7 @@ impl World {
             },
             "sweep" => Command::Sweep(match args.next_pos() {
                 None => Sweep {
-                    keys: self.replica.view().expired_candidates(&[], self.clock_ms, 100)?,
+                    keys: self.replica.view().expired_candidates(self.clock_ms, 100)?,
                     records: false,
                 },
                 Some(key) => Sweep {

@@ -33,12 +33,16 @@ pub fn show_key(name: &[u8], key: &KeyRecord) -> String {
         KeyHolder::Backend { id, drone_id } => format!("backend={id} drone={drone_id}"),
         KeyHolder::Program { name, .. } => format!("program={name}"),
     };
+    let filed = if key.page().is_some() {
+        "paged".to_owned()
+    } else {
+        format!("indexed={}", seconds(key.indexed_at_ms))
+    };
     format!(
-        "{}{tag} {holder} token={} expires={} indexed={}{renew}",
+        "{}{tag} {holder} token={} expires={} {filed}{renew}",
         show_pair(name),
         key.token,
-        seconds(key.expires_at_ms),
-        seconds(key.indexed_at_ms),
+        seconds(key.expires_at_ms)
     )
 }
 
@@ -190,7 +194,7 @@ pub fn show_wakeup(wakeup: &Wakeup) -> String {
             format!("{} freed", show_pair(&keys::pair(namespace, name)))
         }
         Wakeup::KeyEvents => "key events".to_owned(),
-        Wakeup::Renewed(renewal) => format!("{} renewed", renewal.name),
+        Wakeup::Renewed(renewal) => format!("{:?} renewed", renewal.key),
         Wakeup::Session { drone_id, session } => format!("session {session} of {drone_id}"),
         Wakeup::AccessTokens => "access tokens".to_owned(),
         Wakeup::Formed => "formed".to_owned(),

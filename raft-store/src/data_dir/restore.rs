@@ -300,6 +300,8 @@ impl<'a> Carry<'a> {
             Table::Meta
             | Table::Keys
             | Table::KeyExpiry
+            | Table::LeasePages
+            | Table::PageExpiry
             | Table::Actions
             | Table::Idempotency
             | Table::IdempotencyExpiry

@@ -135,11 +135,6 @@ impl StateHandle {
         Ok(Self { shared })
     }
 
-    /// The memory that it was opened with.
-    pub(crate) fn memory(&self) -> StateMemory {
-        self.shared.memory
-    }
-
     /// Notes a format level in the data directory, before the state has it.
     fn note_level(&self, level: u32) -> io::Result<()> {
         format_file::note(self.shared.root.parent().unwrap_or(&self.shared.root), level)
@@ -407,10 +402,13 @@ mod tests {
     #[test]
     fn the_database_gets_its_share_of_the_memory() {
         let dir = tempfile::tempdir().unwrap();
-        let state = StateHandle::open(dir.path(), StateMemory::new(320 << 20).unwrap()).unwrap();
+        let state = StateHandle::open(dir.path(), StateMemory::new(360 << 20).unwrap()).unwrap();
         let db = &state.shared.current().db;
         let capacity = db.property_int_value_cf(cf(db, Table::Keys).unwrap(), "rocksdb.block-cache-capacity");
-        assert_eq!((capacity.unwrap(), state.memory().row_cache_bytes()), (Some(40 << 20), 240 << 20));
+        assert_eq!(
+            (capacity.unwrap(), state.shared.memory.write_buffers_bytes()),
+            (Some(240 << 20), 120 << 20)
+        );
     }
 
     #[test]

@@ -11,7 +11,6 @@ use crate::snapshot::install::install;
 use crate::snapshot::store::{SnapshotData, Snapshots};
 use crate::state::entry::apply_entry;
 use crate::state::handle::StateHandle;
-use crate::state::row_cache::{CachedState, RowCache};
 use crate::state::wakeups::Wakeups;
 use crate::system::files::io_error;
 use futures::{Stream, StreamExt};
@@ -59,18 +58,7 @@ struct Applier {
     members: watch::Sender<AppliedMembers>,
     wakeups: Arc<Wakeups>,
     /// Kept from one batch for the next.
-    kept: Mutex<Kept>,
-}
-
-struct Kept {
-    cache: RowCache,
-    head: Option<Head>,
-}
-
-impl Kept {
-    fn empty(state: &StateHandle) -> Self {
-        Self { cache: RowCache::holding(state.memory().row_cache_bytes()), head: None }
-    }
+    head: Mutex<Option<Head>>,
 }
 
 impl StateMachine {
@@ -83,8 +71,8 @@ impl StateMachine {
         members: watch::Sender<AppliedMembers>,
         wakeups: Arc<Wakeups>,
     ) -> io::Result<Self> {
-        let kept = Mutex::new(Kept::empty(&state));
-        let applier = Arc::new(Applier { state, snapshots, stamper, applied, members, wakeups, kept });
+        let head = Mutex::default();
+        let applier = Arc::new(Applier { state, snapshots, stamper, applied, members, wakeups, head });
         applier.publish_progress()?;
         let (jobs, queue) = mpsc::channel::<Job>();
         let works = applier.clone();
@@ -128,10 +116,8 @@ impl Applier {
 
     fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let began = Instant::now();
-        let mut kept = self.kept.lock().unwrap_or_else(PoisonError::into_inner);
-        let Kept { cache, head } = &mut *kept;
-        let state = CachedState { state: &self.state, cache };
-        let mut txn = Txn::after(&state, head.take());
+        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut txn = Txn::after(&self.state, head.take());
         if self.wakeups.tells_renewals() {
             txn.tell_renewals();
         }
@@ -161,7 +147,6 @@ impl Applier {
         *head = txn.head();
         let level = head.as_ref().map(Head::format_level);
         let writes = txn.into_writes();
-        cache.absorb(&writes);
         let members_changed = membership.is_some();
         self.state.commit(writes, last, membership)?;
         if members_changed || level.is_some_and(|level| level != self.members.borrow().format_level) {
@@ -223,7 +208,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if applied >= meta.last_log_id {
                 return Ok(false);
             }
-            *applier.kept.lock().unwrap_or_else(PoisonError::into_inner) = Kept::empty(&applier.state);
+            *applier.head.lock().unwrap_or_else(PoisonError::into_inner) = None;
             install(&applier.state, &applier.snapshots, &snapshot, &meta)?;
             applier.publish_progress()?;
             Ok(true)

@@ -1,17 +1,17 @@
-//! How the memory for the state is divided among its caches and buffers.
+//! How the memory for the state is divided between its cache and its write buffers.
 
 /// RocksDB's write buffers grow no further, because each snapshot must write them.
 const WRITE_BUFFERS_BYTES_MAX: usize = 256 << 20;
 
-/// The memory for caches and write buffers of the state together. Each part grows to its share as it is used.
+/// The memory for the cache and the write buffers of the state together. Each part grows to its share as it is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct StateMemory {
     bytes: u64,
 }
 
 impl StateMemory {
-    /// Enough for the rows of a million held keys.
-    pub const BYTES_DEFAULT: u64 = 512 << 20;
+    /// Enough for the lease pages of three million held keys.
+    pub const BYTES_DEFAULT: u64 = 192 << 20;
     /// With less, RocksDB would write a file for nearly every batch.
     pub const BYTES_MIN: u64 = 128 << 20;
     /// More than any machine that runs a controller has: a larger value is a mistake.
@@ -24,17 +24,12 @@ impl StateMemory {
 
     /// For blocks that RocksDB has read from its files, over all tables.
     pub(crate) fn block_cache_bytes(self) -> usize {
-        usize::try_from(self.bytes / 8).unwrap_or(usize::MAX)
+        usize::try_from(self.bytes).unwrap_or(usize::MAX) - self.write_buffers_bytes()
     }
 
     /// For what RocksDB has in none of its files yet, over all tables.
     pub(crate) fn write_buffers_bytes(self) -> usize {
-        self.block_cache_bytes().min(WRITE_BUFFERS_BYTES_MAX)
-    }
-
-    /// For the rows that renewals read: about 300 bytes for each held key.
-    pub(crate) fn row_cache_bytes(self) -> u64 {
-        self.bytes - self.block_cache_bytes() as u64 - self.write_buffers_bytes() as u64
+        usize::try_from(self.bytes / 3).unwrap_or(usize::MAX).min(WRITE_BUFFERS_BYTES_MAX)
     }
 }
 

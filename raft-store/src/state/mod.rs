@@ -15,7 +15,6 @@ pub mod memory;
 #[cfg(test)]
 mod new_actions_test;
 pub mod read_only;
-mod row_cache;
 mod scan_lower_bounds;
 #[cfg(test)]
 mod scan_lower_bounds_test;

@@ -19,7 +19,6 @@
 
 use crate::raft::types::{LogId, StoredMembership};
 use holdfast_core::kv::{Row, Table, Writes, keys};
-use quick_cache::DefaultHashBuilder;
 use smallvec::SmallVec;
 use std::collections::{BTreeMap, HashMap};
 use std::ops::{Bound, Range};
@@ -40,7 +39,7 @@ enum Rows {
     /// In order, for tables that are scanned all the time.
     Ordered(BTreeMap<Key, Place>),
     /// For large tables of which mostly single rows are read; a scan sorts what it finds.
-    Hashed(HashMap<Key, Place, DefaultHashBuilder>),
+    Hashed(HashMap<Key, Place, foldhash::fast::RandomState>),
 }
 
 impl Rows {

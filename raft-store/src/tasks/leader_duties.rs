@@ -9,7 +9,6 @@ use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode};
 use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::{CHECKSUM_EVERY, KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
-use holdfast_core::sweeper::Sweeper;
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{RaftMetrics, RaftTypeConfig};
@@ -46,13 +45,12 @@ pub async fn run(replica: Arc<Replica>) {
     let mut last_applied = (0, boot_ms());
     let mut snapshot = (0, 0);
     let mut asked_boot_ms = None;
-    let mut sweeper = Sweeper::default();
     loop {
         replica.raft.runtime_config().elect(may_stand(&replica, began_boot_ms));
         bound_log(&replica, &mut snapshot).await;
         let mut result = drop_earlier_levels(&replica, &mut asked_boot_ms).await;
         if result.is_ok() {
-            result = look(&replica, &mut last_applied, &mut sweeper).await;
+            result = look(&replica, &mut last_applied).await;
         }
         if let Err(error) = result {
             replica.life.fail(error.to_string());
@@ -78,11 +76,7 @@ fn may_stand(replica: &Replica, began_boot_ms: u64) -> bool {
     is_sound && (replica.disk.may_lead() || is_needed())
 }
 
-async fn look(
-    replica: &Arc<Replica>,
-    last_applied: &mut (u64, u64),
-    sweeper: &mut Sweeper,
-) -> Result<(), StateError> {
+async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(), StateError> {
     let view = View(replica.storage.state.clone());
     if !replica.formed.load(Ordering::Acquire)
         && let Some(cluster) = view.cluster()?
@@ -132,11 +126,14 @@ async fn look(
             }
         }
     }
-    sweep(replica, term, sweeper).await?;
-    for _ in 0..IN_A_ROW_MAX {
-        let Some(command) = due_ends(&view, now_ms(replica, term))? else { break };
-        if replica.life.cancel.is_cancelled() || !propose(replica, command, None).await {
-            break;
+    // What becomes due meanwhile waits for the next look, and shares an entry there.
+    let now_ms = now_ms(replica, term);
+    for due in [View::due_sweep, due_ends] {
+        for _ in 0..IN_A_ROW_MAX {
+            let Some(command) = due(&view, now_ms)? else { break };
+            if replica.life.cancel.is_cancelled() || !propose(replica, command, None).await {
+                break;
+            }
         }
     }
     Ok(())
@@ -187,30 +184,6 @@ async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>)
     } else if asked_boot_ms.is_none_or(|asked| boot_ms().saturating_sub(asked) >= SNAPSHOT_AGAIN_MS) {
         *asked_boot_ms = Some(boot_ms());
         let _ = replica.raft.trigger().snapshot().await;
-    }
-    Ok(())
-}
-
-/// Frees expired keys and deletes old records.
-async fn sweep(replica: &Arc<Replica>, term: u64, sweeper: &mut Sweeper) -> Result<(), StateError> {
-    for _ in 0..IN_A_ROW_MAX {
-        let (from, view, now_ms) =
-            (sweeper.clone(), View(replica.storage.state.clone()), now_ms(replica, term));
-        // A step reads thousands of rows, for which no request should wait.
-        let step = tokio::task::spawn_blocking(move || from.step(&view, term, now_ms)).await;
-        if replica.life.cancel.is_cancelled() {
-            break;
-        }
-        let step = step.map_err(|error| StateError::Read(format!("the keys to sweep: {error}")))??;
-        if let Some(command) = step.command
-            && !propose(replica, command, None).await
-        {
-            break;
-        }
-        *sweeper = step.next;
-        if !step.has_more {
-            break;
-        }
     }
     Ok(())
 }

@@ -58,7 +58,7 @@ pub fn apply_all(mut input: &[u8]) -> bool {
     }
     let view = View(&state);
     view.keys(None, "", None, ROWS_MAX).unwrap();
-    view.expired_candidates(&[], now_ms, ROWS_MAX).unwrap();
+    view.expired_candidates(now_ms, ROWS_MAX).unwrap();
     view.due_actions(DRONE, "s1", None, now_ms, ROWS_MAX).unwrap();
     !view.backends("", None, ROWS_MAX).unwrap().0.is_empty()
 }

@@ -62,7 +62,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if is_same_disk && self.spawn_again(drone_id, drone, id, &backend)? {
             return Ok(());
         }
-        backend.drone.presence = Presence::Leaving;
+        self.mark_leaving(id, &mut backend)?;
         if backend.drone.data_id == drone.data_id {
             self.delete_action(drone_id, (token, SPAWN_SUB))?;
         } else {

@@ -5,7 +5,7 @@
 
 use super::step::Step;
 use crate::command::{Command, Lock, LockToken};
-use crate::kv::{ReadState, StateError, keys};
+use crate::kv::{ReadState, StateError};
 use crate::limits::KEYS_HELD_FOR_LOCK_MAX;
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{KeyHolder, KeyRecord};
@@ -59,7 +59,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Ok(lease) => lease,
             Err(error) => return refused(Refusal::Lease(error.to_string())),
         };
-        self.extend_key(keys::pair(&held.namespace, &held.name), key, expiry_ms);
+        self.extend_key(&held.namespace, &held.name, key, expiry_ms);
         Ok(Outcome::Locked { token: held.token, lease })
     }
 

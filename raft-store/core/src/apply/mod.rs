@@ -19,6 +19,7 @@ mod checksum_split;
 mod drones;
 mod form_cluster;
 mod idempotency;
+mod lease_pages;
 mod listed;
 mod lock;
 mod lost_drones;

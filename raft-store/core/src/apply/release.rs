@@ -79,7 +79,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let change = if has_expired { KeyChange::Expired } else { KeyChange::Released };
         self.key_event(namespace, name, key.token, change)?;
         self.txn.delete(Table::Keys, keys::pair(namespace, name));
-        self.unfile_key(namespace, name, key.indexed_at_ms);
+        self.unfile_key(namespace, name, key)?;
         count_down(&mut self.progress.keys_held, "held keys")?;
         self.wake(Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
         Ok(())

@@ -1,70 +1,122 @@
 //! Renewing keys, and preventing it.
 
 use super::step::Step;
-use crate::codec::{decode, decode_first};
 use crate::command::{Renew, RenewKey};
-use crate::kv::{PREFETCH_ROWS, ReadState, StateError, Table, keys};
-use crate::outcome::{Outcome, Refusal, RenewOutcome};
-use crate::records::{BackendHead, KeyRecord, Presence};
+use crate::kv::{ReadState, StateError, keys};
+use crate::limits::LEASES_PER_PAGE_MAX;
+use crate::outcome::{Outcome, Refusal, RenewOutcome, RenewedKey};
+use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence};
 use holdfast_planted::{Bug, planted};
 use holdfast_types::LeaseConfig;
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    pub(super) fn renew(&mut self, renew: &Renew) -> Result<Outcome, StateError> {
+    /// Reads and writes each of the drone's pages once at most.
+    pub(super) fn renew(&mut self, Renew { drone_id, keys: items }: &Renew) -> Result<Outcome, StateError> {
         let lease = self.cluster()?.lease;
-        let mut outcomes = Vec::with_capacity(renew.keys.len());
-        // With many keys held, most of the time goes into waiting for memory. So several rows are asked for at once.
-        for items in renew.keys.chunks(PREFETCH_ROWS) {
-            self.txn.prefetch(Table::Backends, &mut items.iter().map(|item| item.backend_id.as_bytes()));
-            let pairs = items.iter().map(|item| self.key_to_renew(renew.drone_id, &item.backend_id));
-            let pairs = pairs.collect::<Result<Vec<_>, _>>()?;
-            self.txn.prefetch(Table::Keys, &mut pairs.iter().flatten().map(Vec::as_slice));
-            for (item, pair) in items.iter().zip(pairs) {
-                outcomes.push(match pair {
-                    Ok(pair) => self.renew_one(pair, item, &lease)?,
-                    Err(refused) => refused,
-                });
+        let mut outcomes = vec![RenewOutcome::Unknown; items.len()];
+        let mut by_page: Vec<_> =
+            items.iter().map(|item| keys::page_number(&item.backend_id)).zip(0..).collect();
+        by_page.sort_unstable();
+        for of_page in by_page.chunk_by(|a, b| a.0 == b.0) {
+            let place = keys::numbered_page(*drone_id, of_page[0].0);
+            let stored = self.view().lease_page(&place)?;
+            let (is_new, mut page) = (stored.is_none(), stored.unwrap_or_default());
+            for &(_, at) in of_page {
+                let item = &items[at];
+                outcomes[at] = match page.find(&item.backend_id) {
+                    Ok(found) if page.leases[found].is_renewable => {
+                        self.renew_paged(&mut page.leases[found], item, &lease)
+                    }
+                    _ => self.renew_by_records(*drone_id, &mut page, item, &lease)?,
+                };
+            }
+            if of_page.iter().any(|&(_, at)| outcomes[at] == RenewOutcome::Renewed) {
+                if is_new {
+                    self.file_page(&place, self.now_ms.saturating_add(lease.expiry_ms));
+                }
+                self.put_page(place, &page);
             }
         }
         Ok(Outcome::Renewed(outcomes))
     }
 
-    /// Where a backend's key is in `keys`, or why this drone can't renew it. A backend that is ending still renews its key,
-    /// which it needs until none of its processes is left. One that its drone did not list does not.
-    fn key_to_renew(&self, drone_id: i32, id: &str) -> Result<Result<Vec<u8>, RenewOutcome>, StateError> {
-        let Some(row) = self.txn.backend_head(id.as_bytes())? else { return Ok(Err(RenewOutcome::Unknown)) };
-        let (head, _) = decode_first::<BackendHead<'_>>(&row)?;
-        if head.drone_id != drone_id || head.presence == Presence::Leaving {
-            return Ok(Err(RenewOutcome::NotHolder));
-        }
-        Ok(Ok(keys::pair(head.namespace, head.name)))
+    /// Whether a renewal names the token of a key that has not expired. With its callers it keeps invariant 4.
+    fn is_held_by(&self, item: &RenewKey, token: u64, expires_at_ms: u64) -> bool {
+        (item.token.is_none_or(|named| named == token) || planted(Bug::RenewalIgnoresHolder))
+            && (expires_at_ms > self.now_ms || planted(Bug::RenewalRevivesKeys))
     }
 
-    /// Keeps invariant 4.
-    fn renew_one(
+    fn count_if_late(&mut self, expires_at_ms: u64, lease: &LeaseConfig) {
+        let late_after_ms = lease.renew_ms.midpoint(lease.soft_terminate_ms);
+        if expires_at_ms.saturating_sub(self.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms) {
+            self.tally.late_renewals += 1;
+        }
+    }
+
+    /// Renews a key whose records are known to allow it.
+    fn renew_paged(&mut self, paged: &mut PagedLease, item: &RenewKey, lease: &LeaseConfig) -> RenewOutcome {
+        if !self.is_held_by(item, paged.token, paged.expires_at_ms) {
+            return RenewOutcome::NotHolder;
+        }
+        self.count_if_late(paged.expires_at_ms, lease);
+        paged.expires_at_ms = paged.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
+        paged.is_renewable = true;
+        self.tell_renewal(
+            || RenewedKey::OfBackend(item.backend_id.clone()),
+            paged.token,
+            paged.expires_at_ms,
+        );
+        RenewOutcome::Renewed
+    }
+
+    /// Decides by the records of backend and key, and moves the expiry into `page` if it has room. `page` is newer than its row.
+    ///
+    /// A backend that is ending still renews its key, which it needs until none of its processes is left. One that its drone did
+    /// not list does not.
+    fn renew_by_records(
         &mut self,
-        pair: Vec<u8>,
+        drone_id: i32,
+        page: &mut LeasePage,
         item: &RenewKey,
         lease: &LeaseConfig,
     ) -> Result<RenewOutcome, StateError> {
-        let Some(row) = self.txn.get(Table::Keys, &pair)? else { return Ok(RenewOutcome::NotHolder) };
-        let key: KeyRecord = decode(&row)?;
-        let is_holder =
-            key.backend_id() == Some(&item.backend_id) && item.token.is_none_or(|token| token == key.token);
-        let may_renew = is_holder || planted(Bug::RenewalIgnoresHolder);
-        let is_held = key.expires_at_ms > self.now_ms || planted(Bug::RenewalRevivesKeys);
-        if !may_renew || !is_held {
+        let id = &item.backend_id;
+        let Some(backend) = self.view().backend(id)? else { return Ok(RenewOutcome::Unknown) };
+        if backend.drone.id != drone_id || backend.drone.presence == Presence::Leaving {
+            return Ok(RenewOutcome::NotHolder);
+        }
+        let (namespace, name) = (&backend.key.namespace, &backend.key.name);
+        let Some(key) = self.view().key_row(namespace, name)? else { return Ok(RenewOutcome::NotHolder) };
+        let found = page.find(id);
+        let expires_at_ms = found.map_or(key.expires_at_ms, |at| page.leases[at].expires_at_ms);
+        let is_holder = key.backend_id() == Some(id) || planted(Bug::RenewalIgnoresHolder);
+        if !is_holder || !self.is_held_by(item, key.token, expires_at_ms) {
             return Ok(RenewOutcome::NotHolder);
         }
         if !key.allow_renew && !planted(Bug::RenewalIgnoresPrevention) {
             return Ok(RenewOutcome::Prevented);
         }
-        let late_after_ms = lease.renew_ms.midpoint(lease.soft_terminate_ms);
-        if key.expires_at_ms.saturating_sub(self.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms) {
-            self.tally.late_renewals += 1;
-        }
-        self.extend_key(pair, key, lease.expiry_ms);
-        Ok(RenewOutcome::Renewed)
+        let at = match found {
+            Ok(at) => at,
+            Err(_) if page.leases.len() >= LEASES_PER_PAGE_MAX => {
+                self.count_if_late(expires_at_ms, lease);
+                self.extend_key(namespace, name, key, lease.expiry_ms);
+                return Ok(RenewOutcome::Renewed);
+            }
+            Err(at) => {
+                let paged = PagedLease {
+                    backend_id: id.clone(),
+                    token: key.token,
+                    expires_at_ms,
+                    is_renewable: true,
+                };
+                page.leases.insert(at, paged);
+                self.unfile_key(namespace, name, &key)?;
+                self.put_key(namespace, name, &KeyRecord { indexed_at_ms: KeyRecord::PAGED, ..key });
+                at
+            }
+        };
+        Ok(self.renew_paged(&mut page.leases[at], item, lease))
     }
 
     pub(super) fn set_allow_renew(
@@ -80,6 +132,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if changed {
             key.allow_renew = allow;
             self.put_key(namespace, name, &key);
+            if let KeyHolder::Backend { id, drone_id } = &key.holder {
+                self.doubt_renewals(*drone_id, id)?;
+            }
         }
         Ok(Outcome::Updated(changed))
     }

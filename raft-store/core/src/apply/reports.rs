@@ -98,8 +98,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let is_unknown =
             matches!(backend.state(), BackendState::Terminated { reason: Some(TerminationReason::Lost), .. });
         if backend.drone.spawn_repeated || (backend.drone.data_id.is_none() && is_unknown) {
-            backend.drone.presence = Presence::Leaving;
-            return Ok(());
+            return self.mark_leaving(id, backend);
         }
         self.file_terminated(id, backend);
         let (namespace, name) = (&backend.key.namespace, &backend.key.name);

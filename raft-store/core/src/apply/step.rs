@@ -3,7 +3,7 @@
 use super::{Position, Tally};
 use crate::codec::{Format, encode_at};
 use crate::kv::{Head, ReadState, StateError, Table, Txn, damaged, keys};
-use crate::outcome::{Renewal, Wakeup};
+use crate::outcome::{Renewal, RenewedKey, Wakeup};
 use crate::records::{
     ActionRecord, BackendRecord, ChecksumsRecord, ClusterRecord, DroneRecord, KeyChange, KeyEventRecord,
     KeyRecord, ProgressRecord,
@@ -115,22 +115,18 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
         self.txn.put(Table::Keys, keys::pair(namespace, name), self.encode(record));
     }
 
-    /// Renews the key at [`keys::pair`]. Its entry in the expiry index is left behind, so that a renewal writes one record
-    /// only. See [`crate::sweeper`].
-    pub(super) fn extend_key(&mut self, pair: Vec<u8>, mut key: KeyRecord, expiry_ms: u64) {
+    /// Renews a key that is in no page. Its entry in the expiry index is left behind, so that a renewal writes one record only.
+    pub(super) fn extend_key(&mut self, namespace: &str, name: &str, mut key: KeyRecord, expiry_ms: u64) {
         key.expires_at_ms = key.expires_at_ms.max(self.now_ms.saturating_add(expiry_ms));
-        if self.txn.tells_renewals()
-            && let Some((namespace, name)) = keys::split_pair(&pair)
-        {
-            self.wake(Wakeup::Renewed(Renewal {
-                namespace: namespace.to_owned(),
-                name: name.to_owned(),
-                token: key.token,
-                at_ms: self.now_ms,
-                expires_at_ms: key.expires_at_ms,
-            }));
+        let named = || RenewedKey::Named { namespace: namespace.to_owned(), name: name.to_owned() };
+        self.tell_renewal(named, key.token, key.expires_at_ms);
+        self.put_key(namespace, name, &key);
+    }
+
+    pub(super) fn tell_renewal(&mut self, key: impl FnOnce() -> RenewedKey, token: u64, expires_at_ms: u64) {
+        if self.txn.tells_renewals() {
+            self.wake(Wakeup::Renewed(Renewal { key: key(), token, at_ms: self.now_ms, expires_at_ms }));
         }
-        self.txn.put(Table::Keys, pair, self.encode(&key));
     }
 
     /// Records a change of who holds a key, for those who watch.
@@ -161,10 +157,6 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
     pub(super) fn file_key(&mut self, namespace: &str, name: &str, record: &KeyRecord) {
         let at = keys::timed(record.indexed_at_ms, &keys::pair(namespace, name));
         self.txn.put(Table::KeyExpiry, at, record.token.to_be_bytes().to_vec());
-    }
-
-    pub(super) fn unfile_key(&mut self, namespace: &str, name: &str, indexed_at_ms: u64) {
-        self.txn.delete(Table::KeyExpiry, keys::timed(indexed_at_ms, &keys::pair(namespace, name)));
     }
 
     /// Writes a backend, and updates its entry in `backend_ends`.

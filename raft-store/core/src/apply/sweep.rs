@@ -13,6 +13,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         for seen in sweep.keys.iter().take(SWEEP_KEYS_MAX) {
             self.sweep_key(seen)?;
         }
+        self.sweep_pages()?;
         if sweep.records {
             self.sweep_terminated()?;
             self.sweep_idempotency()?;

@@ -1,18 +1,18 @@
 //! Typed reads of the state, for the HTTP API, the scheduler and the drone sessions.
 
 mod due_actions;
+mod expiry;
 mod key_events;
 
 pub use due_actions::DueAction;
 
-use crate::codec::{Format, decode, decode_first};
-use crate::command::SweepKey;
+use crate::codec::{Format, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, drone_of, each_row, format_level, keys, name_of};
-use crate::limits::{ACCESS_TOKENS_MAX, DRONE_KEEP_MS, HEARD_REFILE_MS};
+use crate::limits::{ACCESS_TOKENS_MAX, HEARD_REFILE_MS};
 use crate::outcome::{Holder, Outcome, Refusal};
 use crate::records::{
-    AccessTokenRecord, BackendHead, BackendRecord, CertificateRecord, ChecksumsRecord, ClusterRecord,
-    DroneRecord, HeartbeatRecord, IdempotencyRecord, KeyHolder, KeyRecord, LostDroneRecord, MemberIdsRecord,
+    AccessTokenRecord, BackendRecord, CertificateRecord, ChecksumsRecord, ClusterRecord, DroneRecord,
+    HeartbeatRecord, IdempotencyRecord, KeyHolder, KeyRecord, LostDroneRecord, MemberIdsRecord,
     ProgressRecord, ProxiesRecord, RestoredRecord,
 };
 use holdfast_types::{BackendStatus, KeyConfig};
@@ -72,11 +72,6 @@ impl<R: ReadState> View<R> {
 
     pub fn member_ids(&self) -> Result<MemberIdsRecord, StateError> {
         Ok(read(&self.0, Table::Meta, keys::MEMBER_IDS)?.unwrap_or_default())
-    }
-
-    /// `None` if the key is free. It may have expired: compare `expires_at_ms` with the cluster time.
-    pub fn key(&self, namespace: &str, name: &str) -> Result<Option<KeyRecord>, StateError> {
-        read(&self.0, Table::Keys, &keys::pair(namespace, name))
     }
 
     pub fn backend(&self, id: &str) -> Result<Option<BackendRecord>, StateError> {
@@ -240,11 +235,11 @@ impl<R: ReadState> View<R> {
                 if found.len() == limit {
                     return Ok((found, last_seen));
                 }
-                found.push(NamedKey {
-                    namespace: ns.to_owned(),
-                    name: name.to_owned(),
-                    record: decode(&value)?,
-                });
+                // A key that was freed since the scan has no expiry to show.
+                let mut record = decode(&value)?;
+                if self.update_expiry(&mut record)? {
+                    found.push(NamedKey { namespace: ns.to_owned(), name: name.to_owned(), record });
+                }
             } else if namespace.is_some() {
                 // No other name with that prefix follows.
                 return Ok((found, None));
@@ -328,23 +323,6 @@ impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// Keys that may have expired at `now_ms`, by the expiry index from its entry `from` on. It does not know of renewals.
-    pub fn expired_candidates(
-        &self,
-        from: &[u8],
-        now_ms: u64,
-        limit: usize,
-    ) -> Result<Vec<SweepKey>, StateError> {
-        let rows = self.0.scan(Table::KeyExpiry, from, Some(&keys::after_time(now_ms)), limit)?;
-        let candidate = |(entry, token): (Vec<u8>, Vec<u8>)| {
-            let (indexed_at_ms, pair) = keys::split_timed(&entry)?;
-            let (namespace, name) = keys::split_pair(pair)?;
-            let (namespace, name) = (namespace.to_owned(), name.to_owned());
-            Some(SweepKey { indexed_at_ms, namespace, name, token: keys::split_token(&token)? })
-        };
-        rows.into_iter().map(|row| candidate(row).ok_or_else(|| damaged("an entry of key_expiry"))).collect()
-    }
-
     /// Whether a time index has an entry at or before `until_ms`.
     fn is_due(&self, table: Table, until_ms: u64) -> Result<bool, StateError> {
         Ok(!self.0.scan(table, &[], Some(&keys::after_time(until_ms)), 1)?.is_empty())
@@ -354,31 +332,6 @@ impl<R: ReadState> View<R> {
     pub fn has_time_limits_due(&self, now_ms: u64) -> Result<bool, StateError> {
         Ok(self.is_due(Table::BackendEnds, now_ms)? || self.is_due(Table::DrainEnds, now_ms)?)
     }
-
-    /// Whether a sweep at `now_ms` would find records to delete.
-    pub fn has_old_records(&self, now_ms: u64) -> Result<bool, StateError> {
-        let Some(cluster) = self.cluster()? else { return Ok(false) };
-        for (table, keep_ms) in [
-            (Table::Terminated, cluster.terminated_keep_ms),
-            (Table::IdempotencyExpiry, 0),
-            (Table::SuppliedEnds, 0),
-            (Table::DronesHeard, DRONE_KEEP_MS),
-            (Table::AccessTokenEnds, 0),
-        ] {
-            if let Some(until_ms) = now_ms.checked_sub(keep_ms)
-                && self.is_due(table, until_ms)?
-            {
-                return Ok(true);
-            }
-        }
-        Ok(false)
-    }
-}
-
-/// The beginning of a backend's row that a renewal reads, about a fifth of it. A row that does not decode is returned whole.
-pub fn backend_head_bytes(row: &[u8]) -> &[u8] {
-    let rest = decode_first::<BackendHead<'_>>(row).map_or(0, |(_, rest)| rest);
-    &row[..row.len() - rest]
 }
 
 pub(crate) fn holder_of(backend_id: &str, backend: BackendRecord) -> Holder {

@@ -12,7 +12,7 @@ use holdfast_core::listing::{Differences, Listing};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{
     ActionRecord, BackendRecord, ConnectedProxy, DroneRecord, IdempotencyRecord, KeyHolder, KeyRecord,
-    PendingAction, Presence, ProgressRecord,
+    LeasePage, PendingAction, Presence, ProgressRecord,
 };
 use holdfast_core::view::View;
 use holdfast_types::ListedBackend;
@@ -253,14 +253,39 @@ pub fn tables_agree(state: &MemState) {
         .map(|(id, bytes)| (String::from_utf8(id.to_vec()).unwrap(), decode(bytes).unwrap()))
         .collect();
 
-    // Each key has one entry in the expiry index, and there are no others.
+    // Each page has one entry in its index, which is never late.
+    let mut filed_pages: BTreeMap<&[u8], u64> = BTreeMap::new();
+    for (at_ms, place) in table(Table::PageExpiry).into_keys().map(|entry| keys::split_timed(entry).unwrap())
+    {
+        assert_eq!(filed_pages.insert(place, at_ms), None);
+    }
+    assert!(filed_pages.keys().eq(table(Table::LeasePages).keys()));
+    let mut leases = BTreeMap::new();
+    for (place, bytes) in table(Table::LeasePages) {
+        let page: LeasePage = decode(bytes).unwrap();
+        assert!(page.leases.is_sorted_by(|a, b| a.backend_id < b.backend_id));
+        for lease in page.leases {
+            assert!(filed_pages[place] <= lease.expires_at_ms);
+            leases.insert((place.to_vec(), lease.backend_id.clone()), lease);
+        }
+    }
+
+    // Each key has one entry in the expiry index or one lease in a page, and there are no others.
     let mut filed = BTreeSet::new();
     for (name, bytes) in table(Table::Keys) {
         let key: KeyRecord = decode(bytes).unwrap();
-        let entry = keys::timed(key.indexed_at_ms, name);
-        assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.to_be_bytes()[..]));
-        assert!(key.indexed_at_ms <= key.expires_at_ms, "the index is never late");
-        filed.insert(entry);
+        if let Some((place, id)) = key.page() {
+            let lease = leases.remove(&(place, id.to_owned())).unwrap();
+            assert!(lease.token == key.token && lease.expires_at_ms >= key.expires_at_ms);
+            assert!(
+                !lease.is_renewable || key.allow_renew && backends[id].drone.presence != Presence::Leaving
+            );
+        } else {
+            let entry = keys::timed(key.indexed_at_ms, name);
+            assert_eq!(table(Table::KeyExpiry).get(entry.as_slice()), Some(&&key.token.to_be_bytes()[..]));
+            assert!(key.indexed_at_ms <= key.expires_at_ms, "the index is never late");
+            filed.insert(entry);
+        }
         let KeyHolder::Backend { id, drone_id } = &key.holder else { continue };
         let backend = &backends[id];
         assert_eq!((backend.token, backend.drone.id), (key.token, *drone_id));
@@ -272,7 +297,8 @@ pub fn tables_agree(state: &MemState) {
         );
     }
     assert_eq!(table(Table::KeyExpiry).len(), filed.len());
-    assert_eq!(progress.keys_held, filed.len() as u64);
+    assert_eq!(leases, BTreeMap::new());
+    assert_eq!(progress.keys_held, table(Table::Keys).len() as u64);
 
     // Live backends hold their keys and are counted by their drones; the others are filed to be swept.
     let mut live: BTreeMap<i32, u64> = BTreeMap::new();

@@ -326,7 +326,7 @@ impl Sim {
                 });
             }
             Op::ProposeSweep => {
-                let keys = self.replica.view().expired_candidates(&[], self.leader_now_ms(), 10).unwrap();
+                let keys = self.replica.view().expired_candidates(self.leader_now_ms(), 10).unwrap();
                 self.network.push(Message::Sweep(Sweep { keys, records: true }));
             }
             Op::Revoke(key) => {

@@ -20,8 +20,8 @@ use holdfast_core::kv::{MemState, StateError, Table, Txn, Writes, keys};
 use holdfast_core::listing::Listing;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_core::records::{
-    ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, KeyHolder, KeyRecord, PendingAction,
-    ProgressRecord,
+    ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, KeyHolder, KeyRecord, LeasePage,
+    PendingAction, ProgressRecord,
 };
 use holdfast_core::view::View;
 use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};
@@ -292,13 +292,28 @@ impl Machine {
                 Table::Meta | Table::DroneNames => value.clone(),
                 Table::Keys => {
                     let record: KeyRecord = sound(decode(value));
+                    let (expires_at_ms, indexed_at_ms) = match record.page() {
+                        Some(_) => (0, KeyRecord::PAGED),
+                        None => (shifted(record.expires_at_ms).max(NOW_MS), NOW_MS),
+                    };
                     encode(&KeyRecord {
                         token: rank(record.token),
                         acquired_at_ms: 0,
-                        expires_at_ms: shifted(record.expires_at_ms).max(NOW_MS),
-                        indexed_at_ms: 0,
+                        expires_at_ms,
+                        indexed_at_ms,
                         ..record
                     })
+                }
+                Table::LeasePages => {
+                    let mut page: LeasePage = sound(decode(value));
+                    if page.leases.is_empty() {
+                        continue;
+                    }
+                    for lease in &mut page.leases {
+                        lease.token = rank(lease.token);
+                        lease.expires_at_ms = shifted(lease.expires_at_ms).max(NOW_MS);
+                    }
+                    encode(&page)
                 }
                 Table::Backends => {
                     let record: BackendRecord = sound(decode(value));

@@ -9,7 +9,6 @@ use holdfast_api::LeaseConfig;
 use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode};
 use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::StateError;
-use holdfast_core::sweeper::Sweeper;
 use holdfast_raft_store::simulated::{
     due_ends, due_tick, has_answered, is_cut_off, needs_newer_snapshot, next_of,
 };
@@ -58,7 +57,6 @@ pub async fn watch(controller: Arc<Controller>) {
 /// Does what the leader has to do, while this member is it.
 pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_ms: u64) {
     let mut sweeps_at_ms = 0;
-    let mut sweeper = Sweeper::default();
     let mut last_applied = (0, boot_ms());
     loop {
         SimRuntime::sleep(LOOK_EVERY).await;
@@ -82,18 +80,13 @@ pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_m
         if sweeps {
             sweeps_at_ms = boot_ms() + sweep_pause_ms;
         }
-        let term = controller.raft.metrics().borrow_watched().current_term;
         let due = controller.state.read(|view| {
-            let sweep = sweeps.then(|| sweeper.step(view, term, now_ms)).transpose()?;
+            let sweep = if sweeps { view.due_sweep(now_ms)? } else { None };
             Ok::<_, StateError>((due_tick(view, quiet_ms)?, sweep, due_ends(view, now_ms)?))
         });
         let (tick, sweep, ends) = due.expect("the state can be read");
         write_if_any(&controller, tick).await;
-        if let Some(step) = sweep
-            && write_if_any(&controller, step.command).await
-        {
-            sweeper = step.next;
-        }
+        write_if_any(&controller, sweep).await;
         write_if_any(&controller, ends).await;
         change_members(&controller).await;
     }
@@ -112,10 +105,11 @@ async fn form(controller: &Controller, lease: LeaseConfig) {
     write(controller, command, Some(ANCHOR_MS)).await;
 }
 
-/// Returns false if there is a command and it may not have been applied. What is still due is then proposed again.
-async fn write_if_any(controller: &Controller, command: Option<Command>) -> bool {
-    let Some(command) = command else { return true };
-    write(controller, command, None).await
+/// What is still due after a failure is proposed again.
+async fn write_if_any(controller: &Controller, command: Option<Command>) {
+    if let Some(command) = command {
+        write(controller, command, None).await;
+    }
 }
 
 async fn write(controller: &Controller, command: Command, anchor_ms: Option<u64>) -> bool {

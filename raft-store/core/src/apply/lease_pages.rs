@@ -1,0 +1,98 @@
+//! What keeps a [`LeasePage`] in step with keys and backends, and its sweep.
+//!
+//! ```text
+//!   acquired ──▶ expiry in `keys` ──first renewal──▶ in its page, renewable ◀──renewal is granted──┐
+//!                      │                                  │        └──prevented, or leaving──▶ not renewable
+//!                      └──────────▶ freed ◀───────────────┴────────────────────────────────────────┘
+//! ```
+//!
+//! Each page has one entry in `page_expiry`, no later than the first expiry in it. Renewals leave that entry behind, and a lease
+//! that is added expires last. The sweep moves it, and alone deletes pages.
+
+use super::step::Step;
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::limits::{SWEEP_KEYS_MAX, SWEEP_PAGES_MAX};
+use crate::records::{BackendRecord, KeyRecord, LeasePage, PagedLease, Presence};
+use holdfast_planted::{Bug, planted};
+
+impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    /// Takes a key out of its page or out of the expiry index, whichever has it.
+    pub(super) fn unfile_key(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        key: &KeyRecord,
+    ) -> Result<(), StateError> {
+        match key.page() {
+            Some((place, id)) => self.change_lease(place, id, |leases, at| drop(leases.remove(at))),
+            None => {
+                self.txn
+                    .delete(Table::KeyExpiry, keys::timed(key.indexed_at_ms, &keys::pair(namespace, name)));
+                Ok(())
+            }
+        }
+    }
+
+    /// Has the next renewal of a backend's key decided by their records. Whatever forbids a renewal must call this.
+    pub(super) fn doubt_renewals(&mut self, drone_id: i32, id: &str) -> Result<(), StateError> {
+        self.change_lease(keys::lease_page(drone_id, id), id, |leases, at| leases[at].is_renewable = false)
+    }
+
+    /// Makes a backend [`Presence::Leaving`]. The caller writes the record.
+    pub(super) fn mark_leaving(&mut self, id: &str, backend: &mut BackendRecord) -> Result<(), StateError> {
+        backend.drone.presence = Presence::Leaving;
+        self.doubt_renewals(backend.drone.id, id)
+    }
+
+    /// Changes a page that has the lease of that backend.
+    fn change_lease(
+        &mut self,
+        place: Vec<u8>,
+        id: &str,
+        change: impl FnOnce(&mut Vec<PagedLease>, usize),
+    ) -> Result<(), StateError> {
+        let mut page = self.view().lease_page(&place)?.unwrap_or_default();
+        if let Ok(at) = page.find(id) {
+            change(&mut page.leases, at);
+            self.put_page(place, &page);
+        }
+        Ok(())
+    }
+
+    pub(super) fn put_page(&mut self, place: Vec<u8>, page: &LeasePage) {
+        self.txn.put(Table::LeasePages, place, self.encode(page));
+    }
+
+    pub(super) fn file_page(&mut self, place: &[u8], at_ms: u64) {
+        self.txn.put(Table::PageExpiry, keys::timed(at_ms, place), Vec::new());
+    }
+
+    /// Frees the expired keys of the pages that are due, and files those pages under their next expiry.
+    pub(super) fn sweep_pages(&mut self) -> Result<(), StateError> {
+        let (end, mut freed) = (keys::after_time(self.now_ms), 0);
+        for (entry, _) in self.txn.scan(Table::PageExpiry, &[], Some(&end), SWEEP_PAGES_MAX)? {
+            let no_page = || damaged("an entry of page_expiry leads to no page");
+            let (_, place) = keys::split_timed(&entry).ok_or_else(no_page)?;
+            let page = self.view().lease_page(place)?.ok_or_else(no_page)?;
+            let (expired, held): (Vec<_>, Vec<_>) = page.leases.iter().partition(|lease| {
+                lease.expires_at_ms <= self.now_ms || planted(Bug::SweepTrustsItsProposer)
+            });
+            freed += expired.len();
+            if freed > SWEEP_KEYS_MAX {
+                break;
+            }
+            for PagedLease { backend_id: id, token, .. } in expired {
+                let of = self.view().known_backend(id)?.key;
+                let key = self.view().key(&of.namespace, &of.name)?.filter(|key| key.token == *token);
+                let key = key.ok_or_else(|| damaged(format!("backend {id} has a lease and no key")))?;
+                self.end_expired(&of.namespace, &of.name, &key)?;
+            }
+            match held.iter().map(|lease| lease.expires_at_ms).min() {
+                Some(at_ms) => self.file_page(place, at_ms),
+                None => self.txn.delete(Table::LeasePages, place.to_vec()),
+            }
+            self.txn.delete(Table::PageExpiry, entry);
+        }
+        Ok(())
+    }
+}
