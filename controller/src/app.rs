@@ -30,6 +30,9 @@ use tokio_util::task::TaskTracker;
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Acquisitions that this controller proposes at once. More would make renewals wait behind them.
 const ACQUISITIONS_MAX: usize = 256;
+/// Lists of backends that are compared with the state at once. When all drones connect again, a thread for each would leave no
+/// time to the one that applies entries.
+const LIST_COMPARISONS_MAX: usize = 2;
 /// Time for the proposal of an acquisition whose turn came late. With less, its outcome would often be unknown.
 const PROPOSE_DEADLINE_MIN: Duration = Duration::from_secs(1);
 /// Most readers of output that a client may have on one drone, which has 16 for all.
@@ -71,6 +74,8 @@ pub struct Shared {
     pub turns: Turns,
     /// See [`ACQUISITIONS_MAX`].
     acquisitions: Semaphore,
+    /// See [`LIST_COMPARISONS_MAX`].
+    pub list_comparisons: Arc<Semaphore>,
     cluster: OnceLock<ClusterRecord>,
 }
 
@@ -143,6 +148,7 @@ impl App {
             open: OpenRequests::default(),
             turns: Turns::default(),
             acquisitions: Semaphore::new(ACQUISITIONS_MAX),
+            list_comparisons: Arc::new(Semaphore::new(LIST_COMPARISONS_MAX)),
             cluster: OnceLock::new(),
         }))
     }
@@ -165,7 +171,13 @@ impl App {
     }
 
     async fn turn_to_acquire(&self) -> Result<SemaphorePermit<'_>, ProposeError> {
-        match tokio::time::timeout(PROPOSE_DEADLINE, self.acquisitions.acquire()).await {
+        let turn = async {
+            let turn = self.acquisitions.acquire().await;
+            // A key that is not renewed ends a backend. One that is not acquired only makes a client wait.
+            self.proposals.batcher.keeps_up().await;
+            turn
+        };
+        match tokio::time::timeout(PROPOSE_DEADLINE, turn).await {
             Ok(Ok(turn)) => Ok(turn),
             _ if self.store.leader().borrow().is_none() => Err(ProposeError::NoLeader),
             _ => Err(ProposeError::Overloaded),

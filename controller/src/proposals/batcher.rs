@@ -4,7 +4,8 @@
 //! So usually [`ENTRIES_MAX`] are in flight at most, and the commands that arrive meanwhile share the next one.
 //!
 //! That bounds the commands for each round of Raft, and other proposals can make a round long. Renewals would then fall ever
-//! further behind, until keys expire. So a command that is [`LATE`] goes into a further entry.
+//! further behind, until keys expire. So a command that is [`LATE`] goes into a further entry. If that is not enough,
+//! acquisitions [wait](Batcher::keeps_up).
 //!
 //! A command that is not urgent (an acknowledgement, most reports) also lingers for a moment, to share an entry with
 //! the commands that follow. Otherwise a lone connect would cause three more entries, and the next connect would wait
@@ -19,7 +20,7 @@ use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::ProposeError;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -33,6 +34,8 @@ const LATE: Duration = Duration::from_millis(50);
 /// Entries in flight, with those of late commands. They hold three times the reports that follow from the acquisitions which
 /// three controllers can have in flight.
 const ENTRIES_WITH_LATE_MAX: usize = 32;
+/// While a command has waited so long, the sessions ask for more than gets through.
+const BEHIND: Duration = Duration::from_millis(250);
 /// Items of one entry, unless a single command has more. A larger entry would delay everything behind it on every
 /// replica: a thousand renewals take milliseconds.
 pub const ITEMS_PER_ENTRY: usize = 512;
@@ -43,14 +46,25 @@ const LINGER: Duration = Duration::from_millis(2);
 type Answer = Result<Outcome, ProposeError>;
 
 /// Proposes the commands of drone sessions.
-pub struct Batcher(mpsc::Sender<Item>);
+pub struct Batcher {
+    items: mpsc::Sender<Item>,
+    is_behind: watch::Receiver<bool>,
+}
 
 impl Batcher {
     /// Starts the task that makes the entries. It ends when `stopping` is cancelled.
     pub fn start(proposer: Proposer, tasks: &TaskTracker, stopping: CancellationToken) -> Self {
         let (sender, items) = mpsc::channel(QUEUE_MAX);
-        tasks.spawn(run(proposer, items, stopping));
-        Self(sender)
+        let (behind, is_behind) = watch::channel(false);
+        tasks.spawn(run(proposer, items, behind, stopping));
+        Self { items: sender, is_behind }
+    }
+
+    /// Waits until no command is [`BEHIND`], or this controller stops.
+    pub async fn keeps_up(&self) {
+        if *self.is_behind.borrow() {
+            let _ = self.is_behind.clone().wait_for(|is_behind| !is_behind).await;
+        }
     }
 
     /// Proposes a command once. After `until` its outcome is not waited for and counts as unknown. `urgent`: someone
@@ -59,7 +73,7 @@ impl Batcher {
         let stopping = || ProposeError::Stopped("this controller is stopping".to_owned());
         let (answer, answered) = oneshot::channel();
         let outcome = async {
-            self.0.send(Item { command, urgent, answer }).await.map_err(|_| stopping())?;
+            self.items.send(Item { command, urgent, answer }).await.map_err(|_| stopping())?;
             answered.await.map_err(|_| stopping())?
         };
         match until {
@@ -128,6 +142,10 @@ impl Waiting {
         }
     }
 
+    fn is_behind(&self, now: Instant) -> bool {
+        self.queue.front().is_some_and(|(came, _)| *came + BEHIND <= now)
+    }
+
     /// Takes the commands of one entry, in order. Renewals that no one waits for any more are dropped: under overload they
     /// would take the place of their own repetitions.
     fn take(&mut self) -> (Vec<FromDrone>, Answers) {
@@ -167,7 +185,12 @@ fn answer(answers: Answers, outcome: Answer) {
     }
 }
 
-async fn run(proposer: Proposer, mut items: mpsc::Receiver<Item>, stopping: CancellationToken) {
+async fn run(
+    proposer: Proposer,
+    mut items: mpsc::Receiver<Item>,
+    behind: watch::Sender<bool>,
+    stopping: CancellationToken,
+) {
     let mut waiting = Waiting::default();
     let mut in_flight = FuturesUnordered::new();
     let mut received = Vec::new();
@@ -196,6 +219,8 @@ async fn run(proposer: Proposer, mut items: mpsc::Receiver<Item>, stopping: Canc
                 answer(answers, proposed.map(|answer| answer.outcome));
             });
         }
+        let is_behind = waiting.is_behind(Instant::now());
+        behind.send_if_modified(|was| std::mem::replace(was, is_behind) != is_behind);
         proposer.metrics.queued_commands.set(i64::try_from(waiting.queue.len()).unwrap_or(i64::MAX));
     }
 }
@@ -296,6 +321,9 @@ mod tests {
         queue.push(awaited(1, 1), now);
         assert_eq!(queue.due(ENTRIES_MAX), Some(now + LATE));
         assert_eq!(queue.due(ENTRIES_WITH_LATE_MAX), None);
+        assert!(!queue.is_behind(now + LATE) && queue.is_behind(now + BEHIND));
+        queue.take();
+        assert!(!queue.is_behind(now + BEHIND));
     }
 
     #[test]

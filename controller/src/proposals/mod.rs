@@ -63,6 +63,10 @@ impl Proposer {
         self.contact.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    fn leads(&self) -> bool {
+        self.store.leader().borrow().as_ref().is_some_and(|leader| leader.id == self.store.id())
+    }
+
     pub async fn propose(
         &self,
         command: Command,
@@ -75,6 +79,10 @@ impl Proposer {
             Ok(answer) => {
                 self.metrics.committed(kind, began.elapsed());
                 self.contact().answered(answer.index, Instant::now());
+            }
+            Err(ProposeError::OutcomeUnknown(_)) if self.leads() => {
+                let applied = self.store.local().applied;
+                self.contact().failed_as_leader(applied, Instant::now());
             }
             Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown(_) | ProposeError::Unfit(_)) => {
                 self.contact().failed(Instant::now());
@@ -114,6 +122,8 @@ impl Proposer {
 struct Contact {
     /// The first and the last failure since a proposal succeeded.
     failing: Option<(Instant, Instant)>,
+    /// What this replica had applied when a proposal last failed while it led.
+    applied_as_leader: u64,
     /// The newest log index that an answer named.
     newest: u64,
     /// An index that an answer named and that is not known to be applied here, and since when.
@@ -124,6 +134,15 @@ impl Contact {
     fn failed(&mut self, now: Instant) {
         let first = self.failing.map_or(now, |(first, _)| first);
         self.failing = Some((first, now));
+    }
+
+    /// A leader that still applies entries is only slow. No other controller would serve its drones better, and all of them
+    /// connecting again is much more work.
+    fn failed_as_leader(&mut self, applied: u64, now: Instant) {
+        if std::mem::replace(&mut self.applied_as_leader, applied) < applied {
+            self.failing = None;
+        }
+        self.failed(now);
     }
 
     /// The leader has applied `index`.
@@ -146,6 +165,17 @@ impl Contact {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_leader_is_failing_only_while_it_applies_nothing() {
+        let start = Instant::now();
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let mut contact = Contact::default();
+        for (applied, seconds, since) in [(10, 0, 0), (11, 2, 2), (11, 4, 2), (12, 6, 6)] {
+            contact.failed_as_leader(applied, at(seconds));
+            assert_eq!(contact.failing, Some((at(since), at(seconds))));
+        }
+    }
 
     #[test]
     fn a_replica_is_behind_only_while_it_lacks_an_entry_that_was_named() {

@@ -106,9 +106,12 @@ async fn compare(
     listing: Option<Listing>,
     page: BackendsPage,
 ) -> Result<Compared, End> {
+    let turn = app.list_comparisons.clone().acquire_owned().await.map_err(End::go_elsewhere)?;
     let view = app.store.local().view;
     let is_last = page.last;
     let compare = move || -> Result<Listing, End> {
+        // Also if the session ends meanwhile.
+        let _turn = turn;
         let mut listing = match listing {
             Some(listing) => listing,
             None => {

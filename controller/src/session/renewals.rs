@@ -2,6 +2,9 @@
 //!
 //! Plane's drones ask for each key by itself. Such requests must not cost an entry each, so an entry takes all that
 //! wait. Each is answered by itself, with deadlines from its own `local_time` (invariant 2 of the session).
+//!
+//! A drone asks again if the answer is late. An overloaded cluster that renewed each repetition would get ever more work, and
+//! never catch up. So a repetition is left to the answer to the first request.
 
 use super::drone::Drone;
 use crate::app::App;
@@ -18,12 +21,14 @@ use holdfast_core::limits::RENEWALS_PER_ENTRY_MAX;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::ProposeError;
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Keys that can wait for an entry. Beyond it the oldest requests are left unanswered, and the drone asks again.
 const QUEUED_KEYS_MAX: usize = 4 * RENEWALS_PER_ENTRY_MAX;
+/// A request for a key that has waited so long for its answer is a repetition. Drones ask again after 1 to 2 s.
+const REPETITION_AFTER: Duration = Duration::from_millis(900);
 /// Proposals in flight.
 pub const IN_FLIGHT_MAX: usize = 4;
 
@@ -59,6 +64,10 @@ pub struct Renewals {
     requests: VecDeque<Request>,
     keys: usize,
     in_flight: usize,
+    /// Since when the renewal of each backend's key waits or is in flight.
+    unanswered: HashMap<String, Instant>,
+    /// The leader for which they wait.
+    leader: Option<u64>,
 }
 
 /// Requests that were proposed.
@@ -68,7 +77,20 @@ pub struct Proposed {
 }
 
 impl Renewals {
-    pub fn push(&mut self, request: Request) {
+    /// `leader` is the one that this controller knows now.
+    pub fn push(&mut self, mut request: Request, leader: Option<u64>) {
+        // A request that went to a leader which fell silent takes long to fail. Its repetition reaches the next one sooner.
+        if std::mem::replace(&mut self.leader, leader) != leader {
+            self.unanswered.clear();
+        }
+        let (had_keys, now) = (!request.keys.is_empty(), request.received);
+        request.keys.retain(|key| {
+            let since = self.unanswered.entry(key.backend_id.clone()).or_insert(now);
+            now.saturating_duration_since(*since) < REPETITION_AFTER
+        });
+        if had_keys && request.keys.is_empty() {
+            return;
+        }
         // An empty request counts too, since it is answered.
         self.keys += request.keys.len().max(1);
         self.requests.push_back(request);
@@ -76,11 +98,22 @@ impl Renewals {
         while self.keys > QUEUED_KEYS_MAX && self.requests.len() > 1 {
             if let Some(oldest) = self.requests.pop_front() {
                 self.keys -= oldest.keys.len().max(1);
+                self.forget(&[oldest]);
                 dropped += 1;
             }
         }
         if dropped > 0 {
             tracing::warn!(dropped, "renewals are left unanswered: too many wait");
+        }
+    }
+
+    /// These requests are answered now or never.
+    fn forget(&mut self, requests: &[Request]) {
+        for key in requests.iter().flat_map(|request| &request.keys) {
+            self.unanswered.remove(&key.backend_id);
+        }
+        if self.unanswered.is_empty() {
+            self.unanswered.shrink_to_fit();
         }
     }
 
@@ -113,6 +146,7 @@ impl Renewals {
     /// Answers the requests. Returns the backends that the drone has although they hold no key.
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<Vec<String>, End> {
         self.in_flight -= 1;
+        self.forget(&proposed.requests);
         let outcomes = match proposed.answer {
             Ok(Outcome::Renewed(outcomes)) => outcomes,
             other => return drone.not_recorded("a renewal", other).map(|()| Vec::new()),
@@ -236,8 +270,8 @@ mod tests {
     fn requests_share_an_entry_and_are_answered_from_their_own_times() {
         let now = Instant::now();
         let mut queue = Renewals::default();
-        queue.push(single(100, "ba-x", now));
-        queue.push(batch(200, 2, now));
+        queue.push(single(100, "ba-x", now), Some(1));
+        queue.push(batch(200, 2, now), Some(1));
         let taken = queue.take();
         assert!(queue.requests.is_empty());
         let names = |range| keys(&taken, range).into_iter().map(|key| key.backend_id).collect::<Vec<_>>();
@@ -272,6 +306,25 @@ mod tests {
             ]
         );
         assert!(answers.unheld.is_empty());
+    }
+
+    #[test]
+    fn a_repetition_is_not_proposed_while_the_first_request_waits() {
+        let (mut queue, now) = (Renewals::default(), Instant::now());
+        let counts = |taken: &[Request]| taken.iter().map(|request| request.keys.len()).collect::<Vec<_>>();
+        queue.push(batch(1, 2, now), Some(1));
+        queue.push(batch(2, 2, now + REPETITION_AFTER / 2), Some(1));
+        let in_flight = queue.take();
+        assert_eq!(counts(&in_flight), [2, 2]);
+        queue.push(single(3, "ba-0", now + REPETITION_AFTER), Some(1));
+        queue.push(batch(4, 3, now + REPETITION_AFTER), Some(1));
+        let later = queue.take();
+        assert_eq!((counts(&later), later[0].keys[0].backend_id.as_str()), (vec![1], "ba-2"));
+        queue.forget(&in_flight);
+        queue.push(batch(5, 3, now + 2 * REPETITION_AFTER), Some(1));
+        assert_eq!(counts(&queue.take()), [2]);
+        queue.push(batch(6, 3, now + 3 * REPETITION_AFTER), Some(2));
+        assert_eq!(counts(&queue.take()), [3], "another leader");
     }
 
     #[test]
@@ -315,16 +368,16 @@ mod tests {
         let now = Instant::now();
         let mut queue = Renewals::default();
         for at in 0..6 {
-            queue.push(batch(at, RENEWALS_PER_ENTRY_MAX, now));
+            queue.push(batch(at, RENEWALS_PER_ENTRY_MAX, now), Some(1));
         }
         // The two oldest were dropped.
         assert_eq!(queue.take()[0].local_time_ms, 2);
-        queue.push(batch(9, 1, now));
+        queue.push(batch(9, 1, now), Some(1));
         assert_eq!(queue.take().len(), 1, "a second full one does not fit");
         while !queue.take().is_empty() {}
         assert_eq!(queue.keys, 0);
         for at in 0..2 * QUEUED_KEYS_MAX {
-            queue.push(batch(i64::try_from(at).unwrap(), 0, now));
+            queue.push(batch(i64::try_from(at).unwrap(), 0, now), Some(1));
         }
         assert_eq!(queue.requests.len(), QUEUED_KEYS_MAX);
     }

@@ -2,22 +2,41 @@
 //!
 //! openraft appends and replicates what it gets at once. Under load that is a few entries at a time, and each time costs a
 //! message to every follower, its answer, and a dozen context switches. A proposal that finds no group in flight does not wait.
+//!
+//! A log takes entries faster than the state does. Without a bound on those that wait to be applied, an overloaded leader would
+//! apply only entries whose proposers have timed out and proposed again. So proposals wait here, where they can still be dropped.
 
 use crate::raft::responder::ProposalResponder;
 use crate::raft::types::{Proposed, TypeConfig};
 use openraft::errors::ForwardToLeader;
 use openraft::raft::ClientWriteResult;
+use std::collections::VecDeque;
 use std::time::Duration;
+use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
-/// Proposals that can wait, and so the largest group. Further proposers wait for room.
+/// Proposals that can arrive during one group. Further proposers wait for room.
 const QUEUE_MAX: usize = 4096;
+/// A group ends once it is so large: about 5,000 renewals or 600 acquisitions. It must be applied long before proposers time out.
+const GROUP_BYTES: usize = 128 << 10;
 /// Longest time for which a group holds up the next. So groups overlap where commits are slow, and a leader that was deposed
 /// with a group in flight still refuses the next one.
 pub const GROUP_WAIT_MAX: Duration = Duration::from_millis(5);
 
 pub type Responder = ProposalResponder<ClientWriteResult<TypeConfig>>;
 type Queued = (Proposed, oneshot::Sender<ClientWriteResult<TypeConfig>>);
+
+/// A group that openraft has. Each channel is closed at that point.
+struct Written {
+    committed: oneshot::Receiver<()>,
+    applied: oneshot::Receiver<()>,
+}
+
+impl Written {
+    fn is_committed(&mut self) -> bool {
+        self.committed.try_recv() == Err(TryRecvError::Closed)
+    }
+}
 
 /// The proposers' end of the queue.
 pub struct ProposalQueue(mpsc::Sender<Queued>);
@@ -42,28 +61,53 @@ impl ProposalQueue {
 }
 
 impl Groups {
-    /// Passes all proposals to `write`, in order, until that returns `false`. `wait_max`: see [`GROUP_WAIT_MAX`].
+    /// Passes all proposals to `write`, in order, until that returns `false`. `wait_max`: see [`GROUP_WAIT_MAX`]. Unless this
+    /// replica `leads`, nothing waits for the state: openraft refuses the proposals, and they can go to the leader.
     pub async fn run<F: Future<Output = bool>>(
         mut self,
         wait_max: Duration,
+        leads: impl Fn() -> bool,
         mut write: impl FnMut(Proposed, Responder) -> F,
     ) {
-        let mut group = Vec::new();
-        while self.0.recv_many(&mut group, QUEUE_MAX).await > 0 {
+        let (mut waiting, mut written) = (Vec::new(), VecDeque::<Written>::new());
+        while !waiting.is_empty() || self.0.recv_many(&mut waiting, QUEUE_MAX).await > 0 {
+            waiting.extend(std::iter::from_fn(|| self.0.try_recv().ok()).take(QUEUE_MAX));
             // A proposer that has timed out no longer counts for the bound on bytes in flight.
-            group.retain(|(_, result)| !result.is_closed());
-            let Some(last) = group.len().checked_sub(1) else { continue };
-            let (until_commit, committed) = oneshot::channel();
-            let mut until_commit = Some(until_commit);
-            for (at, (proposed, result)) in group.drain(..).enumerate() {
-                let until_commit = until_commit.take_if(|_| at == last);
-                if !write(proposed, Responder { result, until_commit }).await {
+            waiting.retain(|(_, result)| !result.is_closed());
+            if !leads() {
+                written.clear();
+            }
+            // One committed group may be applied while the next is replicated. Applying depends on no other member.
+            if written.iter_mut().take(2).map(Written::is_committed).eq([true, true]) {
+                if tokio::time::timeout(wait_max, &mut written[0].applied).await.is_ok() {
+                    written.pop_front();
+                }
+                continue;
+            }
+            let Some(last) = last_of_group(&waiting) else { continue };
+            let ((until_commit, mut committed), (until_applied, applied)) =
+                (oneshot::channel(), oneshot::channel());
+            let mut signals = Some((until_commit, until_applied));
+            for (at, (proposed, result)) in waiting.drain(..=last).enumerate() {
+                let (until_commit, _until_applied) = signals.take_if(|_| at == last).unzip();
+                if !write(proposed, Responder { result, until_commit, _until_applied }).await {
                     return;
                 }
             }
-            let _ = tokio::time::timeout(wait_max, committed).await;
+            let _ = tokio::time::timeout(wait_max, &mut committed).await;
+            written.push_back(Written { committed, applied });
         }
     }
+}
+
+/// Where the next group ends, unless nothing waits.
+fn last_of_group(waiting: &[Queued]) -> Option<usize> {
+    let mut bytes = 0;
+    let fills = |(proposed, _): &Queued| {
+        bytes += proposed.bytes.len();
+        bytes >= GROUP_BYTES
+    };
+    waiting.iter().position(fills).or(waiting.len().checked_sub(1))
 }
 
 #[cfg(test)]
@@ -74,6 +118,7 @@ mod tests {
     use futures::FutureExt;
     use openraft::errors::ClientWriteError;
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicBool, Ordering};
     use tokio::task::JoinHandle;
 
     /// Longer than any test.
@@ -83,15 +128,19 @@ mod tests {
     struct Leader {
         queue: Arc<ProposalQueue>,
         written: mpsc::UnboundedReceiver<(Proposed, Responder)>,
+        is_deposed: Arc<AtomicBool>,
     }
 
     impl Leader {
         fn start(wait_max: Duration) -> Self {
             let ((queue, groups), (write, written)) = (proposal_queue(), mpsc::unbounded_channel());
-            tokio::spawn(groups.run(wait_max, move |proposed, responder| {
+            let is_deposed = Arc::new(AtomicBool::new(false));
+            let seen = is_deposed.clone();
+            let leads = move || !seen.load(Ordering::Relaxed);
+            tokio::spawn(groups.run(wait_max, leads, move |proposed, responder| {
                 std::future::ready(write.send((proposed, responder)).is_ok())
             }));
-            Self { queue: Arc::new(queue), written }
+            Self { queue: Arc::new(queue), written, is_deposed }
         }
 
         /// Returns once the proposal is queued, and the queue has done what it can. The task says whether there was a result.
@@ -126,8 +175,54 @@ mod tests {
         commit(&mut second);
         leader.propose(4).await;
         assert!(leader.next().now_or_never().is_none());
+        drop(first);
         commit(&mut third);
         assert_eq!((two, three, leader.next().await.0), (2, 3, 4));
+    }
+
+    #[tokio::test]
+    async fn proposals_wait_while_two_committed_groups_are_not_applied() {
+        let mut leader = Leader::start(NEVER);
+        let mut unapplied = Vec::new();
+        for number in 1..=2 {
+            leader.propose(number).await;
+            let (_, mut responder) = leader.next().await;
+            commit(&mut responder);
+            unapplied.push(responder);
+        }
+        let given_up = leader.propose(3).await;
+        given_up.abort();
+        assert!(given_up.await.is_err());
+        leader.propose(4).await;
+        assert!(leader.next().now_or_never().is_none());
+        drop(unapplied.remove(0));
+        assert_eq!(leader.next().await.0, 4);
+    }
+
+    #[tokio::test]
+    async fn a_deposed_leader_does_not_wait_for_its_state() {
+        let mut leader = Leader::start(GROUP_WAIT_MAX);
+        let mut unapplied = Vec::new();
+        for number in 1..=2 {
+            leader.propose(number).await;
+            let (_, mut responder) = leader.next().await;
+            commit(&mut responder);
+            unapplied.push(responder);
+        }
+        leader.propose(3).await;
+        leader.is_deposed.store(true, Ordering::Relaxed);
+        assert_eq!(leader.next().await.0, 3);
+    }
+
+    #[test]
+    fn a_group_ends_with_the_proposal_that_fills_it() {
+        let last = |sizes: &[usize]| {
+            let queued =
+                |size: &usize| (Proposed::decoded(Bytes::from(vec![0; *size]), None), oneshot::channel().0);
+            last_of_group(&sizes.iter().map(queued).collect::<Vec<_>>())
+        };
+        assert_eq!([last(&[]), last(&[1, 1]), last(&[1, GROUP_BYTES - 1, 1])], [None, Some(1), Some(1)]);
+        assert_eq!(last(&[2 * GROUP_BYTES, 1]), Some(0));
     }
 
     #[tokio::test]

@@ -10,6 +10,8 @@ pub struct ProposalResponder<T> {
     pub result: oneshot::Sender<T>,
     /// Dropped when the entry is committed, or when openraft has given it up.
     pub until_commit: Option<oneshot::Sender<()>>,
+    /// Dropped when the entry is applied, or given up.
+    pub _until_applied: Option<oneshot::Sender<()>>,
 }
 
 impl<C: RaftTypeConfig, T: OptionalSend + 'static> Responder<C, T> for ProposalResponder<T> {
