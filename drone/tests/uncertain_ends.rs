@@ -153,7 +153,8 @@ async fn a_guard_that_greets_late_is_waited_for_and_delays_nothing_else() {
     }
     kill(guard, Signal::SIGCONT).unwrap();
     let renewed = conn.renewal().await.keys;
-    assert_eq!(renewed.iter().map(|key| key.backend.as_str()).collect::<Vec<_>>(), ["ba-late"]);
+    // Its key is due, and takes the other one along.
+    assert_eq!(renewed.iter().map(|key| key.backend.as_str()).collect::<Vec<_>>(), ["ba-late", "ba-well"]);
     assert_eq!(pids("ba-late"), before, "it was not interrupted");
     refuse(&conn, "ba-late");
     refuse(&conn, "ba-well");
