@@ -3,6 +3,7 @@
 use crate::membership::naming::{Disk, DiskIdentity, Starts};
 use crate::raft::encoding::decode_entry;
 use crate::raft::types::LogEntry;
+use crate::rocksdb::database::Database;
 use crate::rocksdb::options::{db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
@@ -31,7 +32,7 @@ pub fn index_key(index: u64) -> [u8; 8] {
 }
 
 /// Opens the database, or makes an empty one.
-pub fn open_db(dir: &Path) -> io::Result<DB> {
+pub fn open_db(dir: &Path) -> io::Result<Database> {
     // A torn tail is what power loss leaves of an unsynced write. Any other damage must stop the replica.
     check_db(dir, Wal::Synced)?;
     let mut options = db_options(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
@@ -43,7 +44,8 @@ pub fn open_db(dir: &Path) -> io::Result<DB> {
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
         ColumnFamilyDescriptor::new(name, options)
     });
-    DB::open_cf_descriptors(&options, dir, cfs).map_err(|e| io_error(with_damaged_tables(dir, &e)))
+    let db = DB::open_cf_descriptors(&options, dir, cfs);
+    db.map(Database::from).map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
 /// Reads the disk's identity and starts; makes the identity if the database is new.

@@ -6,13 +6,14 @@ use crate::membership::naming::{Disk, Naming};
 use crate::raft::encoding::{WireLogId, WireVote};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogId, TypeConfig, Vote};
+use crate::rocksdb::database::Database;
 use crate::rocksdb::options::synced;
 use crate::system::files::io_error;
 use crate::system::io_timing::IoTimer;
 use holdfast_core::codec::encode;
 use holdfast_planted::{Bug, planted};
 use openraft::storage::IOFlushed;
-use rocksdb::{DB, WriteBatch, WriteOptions};
+use rocksdb::{WriteBatch, WriteOptions};
 use std::io;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
@@ -64,7 +65,7 @@ impl Op {
 
 /// What the writer and the callers of the log share.
 pub struct Shared {
-    pub db: DB,
+    pub db: Database,
     /// Bytes of entries appended since the start.
     pub appended_bytes: AtomicU64,
     pub tail: Mutex<Tail>,

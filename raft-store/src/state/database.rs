@@ -1,6 +1,7 @@
 //! One database of the state, with what was committed last in memory above it ([`crate::state::write_buffer`]).
 
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
+use crate::rocksdb::database::Database;
 use crate::rocksdb::options::{db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
@@ -38,7 +39,7 @@ pub fn read_error(error: impl std::fmt::Display) -> StateError {
 
 /// An open database.
 pub struct OpenDb {
-    pub db: DB,
+    pub db: Database,
     /// Default options. The crate would allocate them for each read.
     pub reads: ReadOptions,
     pub dir: PathBuf,
@@ -89,7 +90,7 @@ fn table_options(cache: &Cache, memory: StateMemory) -> Options {
     options
 }
 
-fn open_db(dir: &Path, memory: StateMemory) -> io::Result<DB> {
+fn open_db(dir: &Path, memory: StateMemory) -> io::Result<Database> {
     check_db(dir, Wal::Unsynced)?;
     // Whatever is wrong with the WAL of this database, recover what comes before it. The Raft log brings the rest again.
     let mut options = db_options(rocksdb::DBRecoveryMode::PointInTime);
@@ -104,7 +105,8 @@ fn open_db(dir: &Path, memory: StateMemory) -> io::Result<DB> {
     // Those that are missing are made.
     let cfs = known.into_iter().chain(unknown);
     let cfs = cfs.map(|name| ColumnFamilyDescriptor::new(name, table_options(&cache, memory)));
-    DB::open_cf_descriptors(&options, dir, cfs).map_err(|e| io_error(with_damaged_tables(dir, &e)))
+    let db = DB::open_cf_descriptors(&options, dir, cfs);
+    db.map(Database::from).map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
 impl OpenDb {

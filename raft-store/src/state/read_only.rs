@@ -3,6 +3,7 @@
 use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf};
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{SnapshotMeta, StoredMembership};
+use crate::rocksdb::database::Database;
 use crate::rocksdb::health::{check_tables, read_through};
 use crate::rocksdb::open_files;
 use crate::rocksdb::options::tables_of;
@@ -16,11 +17,12 @@ use std::io;
 use std::path::Path;
 
 #[track_caller]
-fn open_read_only(dir: &Path) -> io::Result<DB> {
+fn open_read_only(dir: &Path) -> io::Result<Database> {
     may_wait_for_disk();
     let mut options = Options::default();
     open_files::bound(&mut options);
     DB::open_cf_for_read_only(&options, dir, tables_of(dir)?, false)
+        .map(Database::from)
         .map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
 
