@@ -11,6 +11,7 @@ use crate::raft::types::LogId;
 use crate::replica::Replica;
 use crate::tasks::disk_watch::HAND_OVER_TIMEOUTS;
 use crate::transport::client::RpcError;
+use crate::transport::confirmations::Moment;
 use crate::transport::early_election::{Follower, witness};
 use crate::transport::leader_link::Leadership;
 use crate::transport::server::Forwarded;
@@ -152,11 +153,34 @@ async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
         let (applied, term) = (*replica.applied.borrow(), replica.metrics().current_term);
         return Some(ReadIndexReply { index: applied.index, term, now_ms: applied.cluster_time_ms });
     }
+    let number = replica.directory.confirmations.next_number();
     let linearizer = replica.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
     let log_id = *linearizer.read_log_id().log_id();
-    let term = replica.raft.metrics().borrow_watched().current_term;
+    let term = log_id.leader_id.term;
+    if !is_confirmed(replica, Moment { term, number }).await {
+        return None;
+    }
     let now_ms = replica.stamper.now_ms(term).unwrap_or(0).max(replica.applied.borrow().cluster_time_ms);
     Some(ReadIndexReply { index: log_id.index, term, now_ms })
+}
+
+/// Whether a quorum has accepted this leader after `since`. Mostly it has by the time that openraft says so.
+async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
+    let (term, membership) = {
+        let metrics = replica.raft.metrics();
+        let now = metrics.borrow_watched();
+        (now.current_term, now.membership_config.clone())
+    };
+    if term != since.term {
+        return false;
+    }
+    let (me, mut leader) = (replica.id(), replica.leader.subscribe());
+    tokio::select! {
+        biased;
+        () = replica.directory.confirmations.quorum(me, since, membership.get_joint_config()) => true,
+        _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != me)) => false,
+        () = tokio::time::sleep(Duration::from_millis(replica.config.election_timeout_ms)) => false,
+    }
 }
 
 /// Has the leader change the membership.

@@ -128,6 +128,7 @@ pub mod simulated {
     pub use crate::replica::{answer_to, has_answered, is_cut_off};
     pub use crate::state::entry::apply_entry;
     pub use crate::tasks::leader_duties::{due_ends, due_tick, needs_newer_snapshot};
+    pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
     pub use crate::transport::directory::Directory;
     pub use crate::transport::early_election::{Follower, run as elect_early, witness};

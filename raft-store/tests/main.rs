@@ -15,5 +15,6 @@ mod cluster;
 mod common;
 mod disks;
 mod format_level;
+mod reads;
 mod snapshots;
 mod tls;

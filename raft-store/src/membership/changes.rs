@@ -216,9 +216,9 @@ impl Present<'_> {
     }
 }
 
-/// Checks that the cluster can continue without `id`. Only answers to heartbeats that were sent after the request
-/// count. If a removal were begun with a voter that has just died, it could neither be completed nor taken back, and
-/// nothing else could be committed.
+/// Checks that the cluster can continue without `id`. Only answers that arrive after the request count. If a
+/// removal were begun with a voter that has just died, it could neither be completed nor taken back, and nothing else
+/// could be committed.
 pub async fn majority_remains(
     replica: &Replica,
     id: u64,

@@ -1,6 +1,7 @@
 //! What a member tells its peers and learns from them.
 
 use super::certificates;
+use super::confirmations::Confirmations;
 use super::hello::{KnownSender, judge, lacks_level};
 use super::leader_link::{LeaderLink, Leadership};
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
@@ -74,6 +75,8 @@ pub struct Directory {
     introduced: Mutex<BTreeMap<u64, (String, Versions)>>,
     /// The newest leader that sent anything, and whether it is still connected.
     pub leader: LeaderLink,
+    /// Who has accepted this member as its leader, and when.
+    pub confirmations: Confirmations,
     /// The newest start of each disk that was seen.
     seen: watch::Sender<BTreeMap<DiskIdentity, Start>>,
     /// Why the last hello in the name of each id was refused.
@@ -105,6 +108,7 @@ impl Directory {
             url,
             standing,
             checksums: Checksums::default(),
+            confirmations: Confirmations::default(),
             tls: None,
             told_addrs: Mutex::default(),
             knows_members: watch::Sender::new(false),

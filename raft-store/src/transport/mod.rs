@@ -14,6 +14,7 @@
 
 pub mod certificates;
 pub mod client;
+pub mod confirmations;
 pub mod contradiction;
 #[cfg(test)]
 mod contradiction_test;

@@ -1,6 +1,7 @@
 //! openraft's view of the peers.
 
 use super::client::{RpcClient, RpcClients, RpcError, connect};
+use super::confirmations::Moment;
 use super::directory::{Directory, Problem};
 use super::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay};
 use super::frames::{APPENDS_IN_FLIGHT_MAX, Frames};
@@ -116,6 +117,8 @@ impl PeerNetwork {
         let hurry = self.directory.hurry(self.target);
         let (directory, target) = (self.directory.clone(), self.target);
         let to_voter = move || directory.standing.is_voter(target);
+        let directory = self.directory.clone();
+        let next_number = move || directory.confirmations.next_number();
         let writer = AbortOnDropHandle::new(tokio::spawn(write_appends(
             input,
             sink,
@@ -123,6 +126,7 @@ impl PeerNetwork {
             hurry,
             EMPTY_APPEND_DELAY,
             to_voter,
+            next_number,
         )));
         let state = Pipeline {
             sent,
@@ -136,7 +140,7 @@ impl PeerNetwork {
             let mut state = state?;
             // When the input has ended and nothing is in flight, there are no more answers.
             let item = match state.sent.recv().await? {
-                Ok(term) => state.next_reply(term, timeout).await,
+                Ok(sent) => state.next_reply(sent, timeout).await,
                 Err(error) => Err(network(error)),
             };
             let continues = matches!(item, Ok(Ok(_)));
@@ -146,8 +150,8 @@ impl PeerNetwork {
 }
 
 struct Pipeline {
-    /// The term of each request that was sent, in order.
-    sent: mpsc::Receiver<Result<u64, String>>,
+    /// When each request was sent, in order.
+    sent: mpsc::Receiver<Result<Moment, String>>,
     replies: futures::stream::SplitStream<Frames>,
     directory: Arc<Directory>,
     target: u64,
@@ -155,7 +159,7 @@ struct Pipeline {
 }
 
 impl Pipeline {
-    async fn next_reply(&mut self, term: u64, timeout: Duration) -> StreamItem {
+    async fn next_reply(&mut self, sent: Moment, timeout: Duration) -> StreamItem {
         let reply: StreamReply = match tokio::time::timeout(timeout, self.replies.next()).await {
             Err(_) => {
                 let waited_ms = timeout.as_millis();
@@ -165,12 +169,16 @@ impl Pipeline {
             Ok(Some(Err(error))) => return Err(network(error)),
             Ok(Some(Ok(frame))) => decode(&frame).map_err(network)?,
         };
+        let term = sent.term;
         match &reply {
             StreamReply::Matching(Some(upto)) => self.directory.acknowledged(self.target, term, upto.index),
             StreamReply::Conflict(at) if self.directory.has_lost(self.target, term, at.index) => {
                 return Err(unreachable(Problem::LostAcknowledged));
             }
             _ => {}
+        }
+        if matches!(reply, StreamReply::Matching(_) | StreamReply::Conflict(_)) {
+            self.directory.confirmations.record(self.target, sent);
         }
         Ok(reply.into())
     }
@@ -191,10 +199,11 @@ enum Next {
 async fn write_appends<S>(
     mut input: S,
     mut sink: impl Sink<Bytes, Error = io::Error> + Unpin,
-    under_way: mpsc::Sender<Result<u64, String>>,
+    under_way: mpsc::Sender<Result<Moment, String>>,
     hurry: Arc<Notify>,
     hold_for: Duration,
     to_voter: impl Fn() -> bool,
+    next_number: impl Fn() -> u64,
 ) where
     S: Stream<Item = AppendEntriesRequest<C>> + Unpin,
 {
@@ -224,7 +233,7 @@ async fn write_appends<S>(
             held_long.as_mut().reset(Instant::now() + hold_for);
         }
         for request in &requests {
-            if let Err(why) = write_append(request, &mut sink, &under_way).await {
+            if let Err(why) = write_append(request, next_number(), &mut sink, &under_way).await {
                 // The reader of the answers may have ended already.
                 let _ = under_way.send(Err(why)).await;
                 return;
@@ -238,12 +247,13 @@ async fn write_appends<S>(
 
 async fn write_append(
     request: &AppendEntriesRequest<C>,
+    number: u64,
     sink: &mut (impl Sink<Bytes, Error = io::Error> + Unpin),
-    under_way: &mpsc::Sender<Result<u64, String>>,
+    under_way: &mpsc::Sender<Result<Moment, String>>,
 ) -> Result<(), String> {
     let encoded = encode(&Append::of(request).map_err(|e| e.to_string())?);
     under_way
-        .send(Ok(request.vote.leader_id.term))
+        .send(Ok(Moment { term: request.vote.leader_id.term, number }))
         .await
         .map_err(|_| "no one reads the answers".to_owned())?;
     sink.send(Bytes::from(encoded)).await.map_err(|e| e.to_string())
@@ -258,18 +268,21 @@ impl RaftNetworkV2<C> for PeerNetwork {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let request = Request::Append(Append::of(&rpc).map_err(network)?);
-        match self.ask(&request, option.hard_ttl()).await? {
-            // A heartbeat: its previous entry is the last one that this follower acknowledged.
-            Reply::Append(AppendReply::Conflict) => {
-                let (term, prev) = (rpc.vote.leader_id.term, rpc.prev_log_id.map_or(0, |prev| prev.index));
-                if self.directory.has_lost(self.target, term, prev) {
-                    return Err(unreachable(Problem::LostAcknowledged));
-                }
-                Ok(AppendReply::Conflict.into())
-            }
-            Reply::Append(reply) => Ok(reply.into()),
-            other => Err(network(format!("an append was answered with {other:?}"))),
+        let (term, confirmations) = (rpc.vote.leader_id.term, &self.directory.confirmations);
+        let sent = Moment { term, number: confirmations.next_number() };
+        let reply = match self.ask(&request, option.hard_ttl()).await? {
+            Reply::Append(reply) => reply,
+            other => return Err(network(format!("an append was answered with {other:?}"))),
+        };
+        // A heartbeat's previous entry is the last one that this follower acknowledged.
+        let prev = rpc.prev_log_id.map_or(0, |prev| prev.index);
+        if matches!(reply, AppendReply::Conflict) && self.directory.has_lost(self.target, term, prev) {
+            return Err(unreachable(Problem::LostAcknowledged));
         }
+        if !matches!(reply, AppendReply::HigherVote(_)) {
+            confirmations.record(self.target, sent);
+        }
+        Ok(reply.into())
     }
 
     fn stream_append<'s, S>(
@@ -368,7 +381,7 @@ mod tests {
         requests: UnboundedSender<AppendEntriesRequest<C>>,
         frames: UnboundedReceiver<Bytes>,
         hurry: Arc<Notify>,
-        _under_way: mpsc::Receiver<Result<u64, String>>,
+        _under_way: mpsc::Receiver<Result<Moment, String>>,
     }
 
     fn connection(hold_for: Duration) -> Connection {
@@ -381,7 +394,7 @@ mod tests {
         let (under_way, sent) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
         let hurry = Arc::new(Notify::new());
         let sink = sink.sink_map_err(io::Error::other);
-        tokio::spawn(write_appends(input, sink, under_way, hurry.clone(), hold_for, move || voter));
+        tokio::spawn(write_appends(input, sink, under_way, hurry.clone(), hold_for, move || voter, || 0));
         Connection { requests, frames, hurry, _under_way: sent }
     }
 

@@ -15,7 +15,7 @@ use crate::runtime::SimRuntime;
 use bytes::Bytes;
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
-    Directory, LogId, Member, ProposeRefusal, Proposed, ProposedReply, ReadIndexReply, Stamper, Vote,
+    Directory, LogId, Member, Moment, ProposeRefusal, Proposed, ProposedReply, ReadIndexReply, Stamper, Vote,
     answer_to, contradicts, is_cut_off, snapshot_contradicts, witness,
 };
 use openraft::ReadPolicy;
@@ -101,9 +101,15 @@ impl Controller {
                 (index_of(self.state.applied()), self.raft.metrics().borrow_watched().current_term);
             return Some(ReadIndexReply { index, term, now_ms: self.state.cluster_time_ms() });
         }
+        let confirmations = &self.directory.confirmations;
+        let number = confirmations.next_number();
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
-        let index = linearizer.read_log_id().log_id().index;
-        let term = self.raft.metrics().borrow_watched().current_term;
+        let log_id = *linearizer.read_log_id().log_id();
+        let (index, term) = (log_id.index, log_id.leader_id.term);
+        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        let quorum =
+            confirmations.quorum(self.owner.member, Moment { term, number }, membership.get_joint_config());
+        SimRuntime::timeout(Duration::from_millis(self.election_timeout_ms), quorum).await.ok()?;
         Some(ReadIndexReply { index, term, now_ms: self.now_ms() })
     }
 

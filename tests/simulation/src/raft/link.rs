@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
-    Directory, Leadership, LearnerGate, LogId, Member, ProposeRefusal, ProposedReply, ReadIndexReply,
+    Directory, Leadership, LearnerGate, LogId, Member, Moment, ProposeRefusal, ProposedReply, ReadIndexReply,
     TypeConfig, Vote, Witness,
 };
 use openraft::OptionalSend;
@@ -155,6 +155,7 @@ impl Link {
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let term = request.vote.leader_id.term;
         let (prev, last) = (request.prev_log_id, last_of(&request));
+        let sent = Moment { term, number: self.directory.confirmations.next_number() };
         match self.ask(Ask::Append(request), option.hard_ttl()).await? {
             Answer::Append(response) => {
                 match &response {
@@ -173,6 +174,9 @@ impl Link {
                         return Err(RPCError::Unreachable(Unreachable::from_string(why)));
                     }
                     _ => {}
+                }
+                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                    self.directory.confirmations.record(self.target, sent);
                 }
                 let refused = matches!(response, AppendEntriesResponse::Conflict);
                 let is_mistaken = refused && planted(Bug::RefusalCountsAsAcknowledgement);

@@ -1,0 +1,86 @@
+//! Proof that this member still led after a read began: a quorum has accepted appends that were sent later.
+//!
+//! openraft's ReadIndex does not prove that. It credits an answer to the newest request that ends at the answer's index, which
+//! may be an append without entries that was made after the answer. So a deposed leader could confirm a read by old answers.
+//! Here each answer counts for its own request alone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use tokio::sync::Notify;
+
+/// A moment of a leadership. A later one is greater.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Moment {
+    pub term: u64,
+    /// From [`Confirmations::next_number`].
+    pub number: u64,
+}
+
+/// The newest append that each member has accepted as one of its leader.
+#[derive(Debug, Default)]
+pub struct Confirmations {
+    numbers: AtomicU64,
+    accepted: Mutex<BTreeMap<u64, Moment>>,
+    changed: Notify,
+}
+
+impl Confirmations {
+    fn accepted(&self) -> MutexGuard<'_, BTreeMap<u64, Moment>> {
+        self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A number above all earlier ones. Take it before an append is sent, and before openraft is asked for a read index.
+    pub fn next_number(&self) -> u64 {
+        self.numbers.fetch_add(1, Ordering::SeqCst)
+    }
+
+    /// `member` knew of no higher vote when it got the append that was `sent` then. Its log need not have matched.
+    pub fn record(&self, member: u64, sent: Moment) {
+        self.accepted().entry(member).and_modify(|newest| *newest = sent.max(*newest)).or_insert(sent);
+        self.changed.notify_waiters();
+    }
+
+    fn has_quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) -> bool {
+        let accepted = self.accepted();
+        let confirms = |voter: &&u64| {
+            **voter == me || accepted.get(voter).is_some_and(|sent| sent.term == since.term && *sent > since)
+        };
+        voter_sets.iter().all(|voters| 2 * voters.iter().filter(confirms).count() > voters.len())
+    }
+
+    /// Waits until a majority of each set has accepted an append of the same term that was sent after `since`. The caller knows
+    /// that `me` led after `since`, and bounds the wait.
+    pub async fn quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) {
+        loop {
+            let changed = self.changed.notified();
+            if self.has_quorum(me, since, voter_sets) {
+                return;
+            }
+            changed.await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+
+    #[test]
+    fn only_later_appends_of_the_same_term_to_a_majority_of_each_set_confirm() {
+        let confirmations = Confirmations::default();
+        let now = |term| Moment { term, number: confirmations.next_number() };
+        let (earlier, read) = (now(7), now(7));
+        let joint = [BTreeSet::from([1, 2, 3]), BTreeSet::from([3, 4, 5])];
+        let mut quorum = Box::pin(confirmations.quorum(1, read, &joint));
+        for (member, sent) in [(2, now(7)), (2, earlier), (3, earlier), (3, now(8)), (4, now(7)), (6, now(7))]
+        {
+            confirmations.record(member, sent);
+            assert!((&mut quorum).now_or_never().is_none(), "after {sent:?} to {member}");
+        }
+        confirmations.record(5, now(7));
+        assert!(quorum.now_or_never().is_some());
+        assert!(confirmations.has_quorum(1, now(7), &[BTreeSet::from([1])]));
+    }
+}
