@@ -188,9 +188,6 @@ impl<F: Forwarded> PeerServer<F> {
     }
 
     async fn serve_rpc(self: &Arc<Self>, frames: Frames, from: u64) -> io::Result<()> {
-        let known = self.directory.standing.member(from).is_some();
-        // An invented id must not make this grow.
-        let hurry = if known { self.directory.hurry(from) } else { Default::default() };
         let (mut sink, mut stream) = frames.split();
         let (answers, mut answered) = mpsc::channel::<Bytes>(REQUESTS_IN_FLIGHT_MAX);
         let places = Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT_MAX));
@@ -213,12 +210,13 @@ impl<F: Forwarded> PeerServer<F> {
                 let id = u64::from_le_bytes(*id);
                 let request: Request = decode(body).map_err(io::Error::other)?;
                 let place = places.clone().acquire_owned().await.map_err(io::Error::other)?;
-                let (this, answers, hurry) = (self.clone(), answers.clone(), hurry.clone());
+                let (this, answers) = (self.clone(), answers.clone());
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request).await);
-                    if waits_to_apply {
-                        hurry.notify_one();
+                    // An invented id must not make the directory grow.
+                    if waits_to_apply && this.directory.standing.member(from).is_some() {
+                        this.directory.hurry(from).notify_one();
                     }
                     let mut frame = BytesMut::with_capacity(8 + body.len());
                     frame.put_u64_le(id);
