@@ -15,7 +15,7 @@ use std::time::Duration;
 use tokio::sync::oneshot::error::TryRecvError;
 use tokio::sync::{mpsc, oneshot};
 
-/// Proposals that can arrive during one group. Further proposers wait for room.
+/// Proposals that are taken in at once. [`crate::in_flight`] bounds those that wait.
 const QUEUE_MAX: usize = 4096;
 /// A group ends once it is so large: about 5,000 renewals or 600 acquisitions. It must be applied long before proposers time out.
 const GROUP_BYTES: usize = 128 << 10;
@@ -62,7 +62,7 @@ impl ProposalQueue {
 
 impl Groups {
     /// Passes all proposals to `write`, in order, until that returns `false`. `wait_max`: see [`GROUP_WAIT_MAX`]. Unless this
-    /// replica `leads`, nothing waits for the state: openraft refuses the proposals, and they can go to the leader.
+    /// replica `leads`, nothing waits for the state: if it is deposed, openraft refuses the proposals at once.
     pub async fn run<F: Future<Output = bool>>(
         mut self,
         wait_max: Duration,
@@ -155,6 +155,18 @@ mod tests {
             let (proposed, responder) = self.written.recv().await.unwrap();
             (proposed.bytes[0], responder)
         }
+
+        /// Each group is applied when its responder is dropped.
+        async fn commit_two_groups(&mut self) -> Vec<Responder> {
+            let mut unapplied = Vec::new();
+            for number in 1..=2 {
+                self.propose(number).await;
+                let (_, mut responder) = self.next().await;
+                commit(&mut responder);
+                unapplied.push(responder);
+            }
+            unapplied
+        }
     }
 
     fn commit(responder: &mut Responder) {
@@ -183,13 +195,7 @@ mod tests {
     #[tokio::test]
     async fn proposals_wait_while_two_committed_groups_are_not_applied() {
         let mut leader = Leader::start(NEVER);
-        let mut unapplied = Vec::new();
-        for number in 1..=2 {
-            leader.propose(number).await;
-            let (_, mut responder) = leader.next().await;
-            commit(&mut responder);
-            unapplied.push(responder);
-        }
+        let mut unapplied = leader.commit_two_groups().await;
         let given_up = leader.propose(3).await;
         given_up.abort();
         assert!(given_up.await.is_err());
@@ -202,13 +208,7 @@ mod tests {
     #[tokio::test]
     async fn a_deposed_leader_does_not_wait_for_its_state() {
         let mut leader = Leader::start(GROUP_WAIT_MAX);
-        let mut unapplied = Vec::new();
-        for number in 1..=2 {
-            leader.propose(number).await;
-            let (_, mut responder) = leader.next().await;
-            commit(&mut responder);
-            unapplied.push(responder);
-        }
+        let _unapplied = leader.commit_two_groups().await;
         leader.propose(3).await;
         leader.is_deposed.store(true, Ordering::Relaxed);
         assert_eq!(leader.next().await.0, 3);
