@@ -9,7 +9,7 @@ mod lease_page;
 
 pub use key::{KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
-pub use lease_page::{LeasePage, PagedLease};
+pub use lease_page::{LeasePage, PagedId, PagedLease};
 
 use crate::codec::OneVersion;
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};

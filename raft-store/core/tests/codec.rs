@@ -396,8 +396,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     line(&mut out, "record", "key", &key);
     let program = KeyHolder::Program { name: "cron on h1".to_owned(), expiry_ms: 30_000 };
     line(&mut out, "record", "locked_key", &KeyRecord { holder: program, ..key });
-    let lease =
-        PagedLease { backend_id: "b1".to_owned(), token: 77, expires_at_ms: 91_000, is_renewable: true };
+    let lease = PagedLease { backend_id: "b1".into(), token: 77, expires_at_ms: 91_000, is_renewable: true };
     line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease] });
     line(&mut out, "record", "backend", &backend());
     let mut drone = DroneRecord {

@@ -58,7 +58,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                     let doubt = if lease.is_renewable { "" } else { " not renewable" };
                     format!(
                         " {} token={} expires={}{doubt};",
-                        lease.backend_id,
+                        lease.backend_id.as_str(),
                         lease.token,
                         seconds(lease.expires_at_ms)
                     )

@@ -81,7 +81,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             if freed > SWEEP_KEYS_MAX {
                 break;
             }
-            for PagedLease { backend_id: id, token, .. } in expired {
+            for PagedLease { backend_id, token, .. } in expired {
+                let id = backend_id.as_str();
                 let of = self.view().known_backend(id)?.key;
                 let key = self.view().key(&of.namespace, &of.name)?.filter(|key| key.token == *token);
                 let key = key.ok_or_else(|| damaged(format!("backend {id} has a lease and no key")))?;

@@ -105,7 +105,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             Err(at) => {
                 let paged = PagedLease {
-                    backend_id: id.clone(),
+                    backend_id: id.as_str().into(),
                     token: key.token,
                     expires_at_ms,
                     is_renewable: true,

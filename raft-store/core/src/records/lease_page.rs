@@ -1,7 +1,12 @@
 //! The expiries of keys that a drone renews, many in one row.
 
 use crate::codec::OneVersion;
+use bincode::de::Decoder;
+use bincode::de::read::Reader;
+use bincode::enc::Encoder;
+use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
+use compact_str::CompactString;
 
 impl OneVersion for LeasePage {}
 
@@ -19,7 +24,7 @@ pub struct LeasePage {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct PagedLease {
     /// The holder.
-    pub backend_id: String,
+    pub backend_id: PagedId,
     pub token: u64,
     pub expires_at_ms: u64,
     /// The last renewal was granted, and nothing has happened since that forbids the next. Otherwise the records of backend and
@@ -31,5 +36,62 @@ impl LeasePage {
     /// Where a backend's lease is, or where it belongs.
     pub fn find(&self, backend_id: &str) -> Result<usize, usize> {
         self.leases.binary_search_by(|lease| lease.backend_id.as_str().cmp(backend_id))
+    }
+}
+
+/// A backend id that is stored like a `String`. A generated one needs no allocation, of which a page would take dozens.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub struct PagedId(CompactString);
+
+impl PagedId {
+    pub fn as_str(&self) -> &str {
+        &self.0
+    }
+}
+
+impl From<&str> for PagedId {
+    fn from(id: &str) -> Self {
+        Self(id.into())
+    }
+}
+
+impl Encode for PagedId {
+    fn encode<E: Encoder>(&self, encoder: &mut E) -> Result<(), EncodeError> {
+        self.as_str().encode(encoder)
+    }
+}
+
+/// Only from bytes in memory, as [`crate::codec`] decodes.
+impl<Context> Decode<Context> for PagedId {
+    fn decode<D: Decoder<Context = Context>>(decoder: &mut D) -> Result<Self, DecodeError> {
+        let length = usize::decode(decoder)?;
+        decoder.claim_bytes_read(length)?;
+        let bytes =
+            decoder.reader().peek_read(length).ok_or(DecodeError::UnexpectedEnd { additional: length })?;
+        let id = str::from_utf8(bytes).map_err(|inner| DecodeError::Utf8 { inner })?.into();
+        decoder.reader().consume(length);
+        Ok(id)
+    }
+}
+
+bincode::impl_borrow_decode!(PagedId);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec::{read_body, write_version};
+
+    #[test]
+    fn an_id_is_stored_and_refused_like_a_string() {
+        for text in ["", "ba-1", &"ä".repeat(200)] {
+            let (mut of_id, mut of_text) = (Vec::new(), Vec::new());
+            write_version(1, &PagedId::from(text), &mut of_id);
+            write_version(1, &text, &mut of_text);
+            assert_eq!(of_id, of_text);
+            assert_eq!(read_body(&of_id[1..]).unwrap(), (PagedId::from(text), 0));
+        }
+        for damaged in [&[2, b'a'][..], &[1, 0xff], &[253, 255, 255, 255, 255, 255, 255, 255, 255]] {
+            assert!(read_body::<PagedId>(damaged).is_err());
+        }
     }
 }

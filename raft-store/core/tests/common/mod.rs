@@ -266,7 +266,7 @@ pub fn tables_agree(state: &MemState) {
         assert!(page.leases.is_sorted_by(|a, b| a.backend_id < b.backend_id));
         for lease in page.leases {
             assert!(filed_pages[place] <= lease.expires_at_ms);
-            leases.insert((place.to_vec(), lease.backend_id.clone()), lease);
+            leases.insert((place.to_vec(), lease.backend_id.as_str().to_owned()), lease);
         }
     }
 
