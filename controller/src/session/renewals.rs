@@ -17,12 +17,12 @@ use holdfast_api::drone::{
     RenewedKey,
 };
 use holdfast_core::command::{FromDrone, Renew, RenewKey};
+use holdfast_core::kv::keys::page_number;
 use holdfast_core::limits::RENEWALS_PER_ENTRY_MAX;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::ProposeError;
 use std::collections::{HashMap, VecDeque};
-use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Keys that can wait for an entry. Beyond it the oldest requests are left unanswered, and the drone asks again.
@@ -109,7 +109,7 @@ impl Renewals {
 
     /// These requests are answered now or never.
     fn forget(&mut self, requests: &[Request]) {
-        for key in requests.iter().flat_map(|request| &request.keys) {
+        for key in keys(requests) {
             self.unanswered.remove(&key.backend_id);
         }
         if self.unanswered.is_empty() {
@@ -164,31 +164,55 @@ impl Renewals {
 /// change, while the leases can still be saved.
 async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
     let until = give_up_at(&requests, &lease).map(Into::into);
-    let pieces = pieces(&requests, ITEMS_PER_ENTRY).into_iter().map(|piece| {
-        let requests = &requests;
-        let command = move || FromDrone::Renew(Renew { drone_id, keys: keys(requests, piece.clone()) });
-        app.proposals.batcher.propose(command, true, until)
+    let answer = renew(&app, drone_id, &ByPage::of(&requests), until).await;
+    Proposed { requests, answer }
+}
+
+async fn renew(
+    app: &App,
+    drone_id: i32,
+    by_page: &ByPage<'_>,
+    until: Option<tokio::time::Instant>,
+) -> Result<Outcome, ProposeError> {
+    let proposals = by_page.0.chunks(ITEMS_PER_ENTRY).map(|piece| {
+        let keys = || piece.iter().map(|(_, key)| RenewKey::clone(key)).collect();
+        app.proposals.batcher.propose(move || FromDrone::Renew(Renew { drone_id, keys: keys() }), true, until)
     });
     let mut outcomes = Vec::new();
-    for answer in join_all(pieces).await {
-        match answer {
-            Ok(Outcome::Renewed(renewed)) => outcomes.extend(renewed),
-            answer => return Proposed { requests, answer },
+    for answer in join_all(proposals).await {
+        match answer? {
+            Outcome::Renewed(renewed) => outcomes.extend(renewed),
+            other => return Ok(other),
         }
     }
-    Proposed { requests, answer: Ok(Outcome::Renewed(outcomes)) }
+    Ok(Outcome::Renewed(by_page.as_asked(outcomes)))
 }
 
-/// Keys of some requests, in order: those at `range` of all of them.
-pub fn keys(requests: &[Request], range: Range<usize>) -> Vec<RenewKey> {
-    let all = requests.iter().flat_map(|request| &request.keys);
-    all.skip(range.start).take(range.len()).cloned().collect()
+/// Keys of some requests, in order.
+pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
+    requests.iter().flat_map(|request| &request.keys)
 }
 
-/// Where each piece of at most `size` keys begins and ends.
-fn pieces(requests: &[Request], size: usize) -> Vec<Range<usize>> {
-    let all: usize = requests.iter().map(|request| request.keys.len()).sum();
-    (0..all).step_by(size).map(|at| at..(at + size).min(all)).collect()
+/// Keys with their positions among those of their requests, in the order of their lease pages. Otherwise each entry of a round
+/// would read and write all pages of the drone.
+struct ByPage<'a>(Vec<(usize, &'a RenewKey)>);
+
+impl<'a> ByPage<'a> {
+    fn of(requests: &'a [Request]) -> Self {
+        let mut keys: Vec<_> = keys(requests).enumerate().collect();
+        keys.sort_by_cached_key(|(_, key)| page_number(&key.backend_id));
+        Self(keys)
+    }
+
+    /// Puts the outcomes of these keys into the order of the requests.
+    fn as_asked(&self, outcomes: Vec<RenewOutcome>) -> Vec<RenewOutcome> {
+        assert_eq!(outcomes.len(), self.0.len(), "each key has an outcome");
+        let mut asked = outcomes.clone();
+        for ((at, _), outcome) in self.0.iter().zip(outcomes) {
+            asked[*at] = outcome;
+        }
+        asked
+    }
 }
 
 /// Until when a renewal can still help, counted from the youngest request: a drone asks at `renew_at`, so the rest of
@@ -274,11 +298,7 @@ mod tests {
         queue.push(batch(200, 2, now), Some(1));
         let taken = queue.take();
         assert!(queue.requests.is_empty());
-        let names = |range| keys(&taken, range).into_iter().map(|key| key.backend_id).collect::<Vec<_>>();
-        assert_eq!(names(0..3), ["ba-x", "ba-0", "ba-1"]);
-        assert_eq!(pieces(&taken, 2), [0..2, 2..3]);
-        assert_eq!(names(2..3), ["ba-1"]);
-        assert!(pieces(&[], 2).is_empty());
+        assert!(keys(&taken).map(|key| &key.backend_id).eq(["ba-x", "ba-0", "ba-1"]));
         let lease = LeaseConfig::default();
         let outcomes = [RenewOutcome::Renewed, RenewOutcome::Renewed, RenewOutcome::Prevented];
         let answers = answers(&taken, &outcomes, &lease, now);
@@ -306,6 +326,21 @@ mod tests {
             ]
         );
         assert!(answers.unheld.is_empty());
+    }
+
+    #[test]
+    fn keys_are_proposed_page_by_page_and_answered_as_they_were_asked() {
+        let now = Instant::now();
+        let requests = [batch(1, 100, now), single(2, "ba-7", now), batch(3, 30, now)];
+        let outcome = |key: &RenewKey| match (key.token, key.backend_id.ends_with('7')) {
+            (None, _) => RenewOutcome::Prevented,
+            (_, true) => RenewOutcome::NotHolder,
+            (_, false) => RenewOutcome::Renewed,
+        };
+        let by_page = ByPage::of(&requests);
+        assert!(by_page.0.is_sorted_by_key(|(_, key)| page_number(&key.backend_id)));
+        let outcomes = by_page.0.iter().map(|(_, key)| outcome(key)).collect();
+        assert_eq!(by_page.as_asked(outcomes), keys(&requests).map(outcome).collect::<Vec<_>>());
     }
 
     #[test]

@@ -178,11 +178,10 @@ impl World {
                 self.record_heartbeat(owner, item);
             }
             MessageFromDrone::RenewKey(request) => {
-                self.renew(number, Request::single(request, self.instant(owner.host)), 1);
+                self.renew(number, Request::single(request, self.instant(owner.host)));
             }
             MessageFromDrone::RenewKeys(request) => {
-                let count = request.keys.len();
-                self.renew(number, Request::batch(request, self.instant(owner.host)), count);
+                self.renew(number, Request::batch(request, self.instant(owner.host)));
             }
             MessageFromDrone::BackendEvent(event) => {
                 session.events.push_back(event);
@@ -218,13 +217,13 @@ impl World {
         }
     }
 
-    fn renew(&mut self, number: u64, request: Request, count: usize) {
+    fn renew(&mut self, number: u64, request: Request) {
         let Some(session) = self.sessions.get(&number) else { return };
         let (host, drone_id) = (session.owner.host, session.drone_id);
         let now = self.instant(host);
         let requests = vec![request];
         let left = give_up_at(&requests, &self.lease).map_or(0, |until| (until - now).as_nanos() as u64);
-        let command = FromDrone::Renew(Renew { drone_id, keys: keys(&requests, 0..count) });
+        let command = FromDrone::Renew(Renew { drone_id, keys: keys(&requests).cloned().collect() });
         let then = move |world: &mut World, answer: Result<Outcome, ProposeError>| {
             if let Ok(Outcome::Renewed(outcomes)) = answer {
                 let now = world.instant(host);
