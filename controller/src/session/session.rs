@@ -27,8 +27,10 @@ use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
 
-/// How often a drone is pinged and unacknowledged actions are looked at.
+/// How often a drone hears of this controller, and unacknowledged actions are looked at.
 const TICK: Duration = Duration::from_secs(1);
+/// New actions and a new session wake the session. It reads the state unasked only at every so many ticks.
+const TICKS_PER_READ: u64 = 10;
 /// Sessions tick in so many groups. To wake a thread costs more than a tick, and all sessions at once would delay requests.
 const TICK_GROUPS: u32 = 20;
 /// What the ticks of all sessions count from.
@@ -61,6 +63,9 @@ pub struct Session {
     subscription: Subscription,
     clock: DroneClock,
     has_heartbeat: bool,
+    /// The drone has pinged since the last tick, and so has had a pong.
+    has_pinged: bool,
+    ticks: u64,
     renewals: Renewals,
     reports: Reports,
     acknowledgements: Acknowledgements,
@@ -103,6 +108,8 @@ impl Session {
             subscription,
             clock,
             has_heartbeat: false,
+            has_pinged: false,
+            ticks: 0,
             renewals: Renewals::default(),
             reports: Reports::default(),
             acknowledgements: Acknowledgements::default(),
@@ -177,7 +184,11 @@ impl Session {
                 Frame::Bad(reason) => Err(End::bad_message(reason)),
             },
             Message::Binary(_) => Err(End::bad_message("binary frames are not understood")),
-            Message::Ping(_) | Message::Pong(_) => Ok(()),
+            Message::Ping(_) => {
+                self.has_pinged = true;
+                Ok(())
+            }
+            Message::Pong(_) => Ok(()),
             Message::Close(_) => Err(End::Gone),
         }
     }
@@ -304,9 +315,14 @@ impl Session {
             tracing::warn!("the drone takes nothing of what is sent to it");
             return Err(End::Gone);
         }
-        self.ping()?;
+        if !std::mem::take(&mut self.has_pinged) {
+            self.ping()?;
+        }
         self.logs.tidy(&mut self.drone)?;
-        self.actions.send_new(&mut self.drone)?;
+        if self.ticks.is_multiple_of(TICKS_PER_READ) {
+            self.actions.send_new(&mut self.drone)?;
+        }
+        self.ticks += 1;
         self.actions.send_again(&mut self.drone)
     }
 }
