@@ -1,9 +1,9 @@
 //! A simulated drone that uses little CPU, because it shares the cores with the controllers: one socket, one task, and one
 //! flush for the answers to all frames that have arrived.
 //!
-//! Like a real drone it sends a heartbeat every 1.5 s, acknowledges each action, renews its keys, and repeats its reports until
-//! they are acknowledged. For a spawn it reports `loading`, `starting`, `waiting` and `ready` at once, because there is no
-//! process to start.
+//! Like a real drone it sends a heartbeat every 1.5 s and a ping every second, acknowledges each action, renews its keys, and
+//! repeats its reports until they are acknowledged. For a spawn it reports `loading`, `starting`, `waiting` and `ready` at once,
+//! because there is no process to start.
 
 use crate::problem::{During, Problem, Result, problem};
 use futures::{FutureExt, SinkExt, StreamExt};
@@ -26,6 +26,8 @@ use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 
 /// Interval of the heartbeats: a real drone's under the default lease.
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(1_500);
+/// Interval of the pings: a real drone's.
+const PING_EVERY: Duration = Duration::from_secs(1);
 /// Longest time for the answer to a handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// Time after which a report without acknowledgement is sent again, as by a real drone.
@@ -128,6 +130,7 @@ struct DeadlinesIn {
 pub struct Drone {
     socket: WebSocketStream<TcpStream>,
     heartbeat: Interval,
+    ping: Interval,
     /// The lease's time until a renewal, in milliseconds.
     renew_ms: i64,
     start: Instant,
@@ -210,11 +213,15 @@ impl Drone {
             Err(problem) => return Err((kept, problem)),
         };
         let renew_ms = answer.lease.unwrap_or_default().renew_ms;
-        let mut heartbeat = interval(HEARTBEAT_EVERY);
-        heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let [heartbeat, ping] = [HEARTBEAT_EVERY, PING_EVERY].map(|every| {
+            let mut ticks = interval(every);
+            ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+            ticks
+        });
         let mut drone = Self {
             socket,
             heartbeat,
+            ping,
             renew_ms: i64::try_from(renew_ms).unwrap_or(i64::MAX),
             start,
             // Event ids begin at 1.
@@ -314,6 +321,7 @@ impl Drone {
                 self.feed(beat).await?;
                 self.repeat_reports().await?;
             }
+            _ = self.ping.tick() => self.socket.feed(Message::Ping(Vec::new().into())).await.during("a ping")?,
             () = tokio::time::sleep_until(end.unwrap_or_else(Instant::now).into()), if end.is_some() => {}
         }
         self.flush().await?;
