@@ -37,8 +37,8 @@ const ENTRIES_WITH_LATE_MAX: usize = 32;
 /// While a command has waited so long, the sessions ask for more than gets through.
 const BEHIND: Duration = Duration::from_millis(250);
 /// Items of one entry, unless a single command has more. A larger entry would delay everything behind it on every
-/// replica: a thousand renewals take milliseconds.
-pub const ITEMS_PER_ENTRY: usize = 512;
+/// replica. A smaller one would take two rounds of Raft for the renewals of a drone with a thousand backends.
+pub const ITEMS_PER_ENTRY: usize = 1024;
 const _: () = assert!(ITEMS_PER_ENTRY <= BATCH_ITEMS_MAX);
 /// How long a command lingers that is not urgent. A drone does not notice it; a reader at another controller may.
 const LINGER: Duration = Duration::from_millis(2);
