@@ -31,7 +31,7 @@ const QUEUE_MAX: usize = 8192;
 const ENTRIES_MAX: usize = 2;
 /// A command that has waited so long does not wait for those entries.
 const LATE: Duration = Duration::from_millis(50);
-/// Entries in flight, with those of late commands. They hold three times the reports that follow from the acquisitions which
+/// Entries in flight, with those of late commands. They hold six times the reports that follow from the acquisitions which
 /// three controllers can have in flight.
 const ENTRIES_WITH_LATE_MAX: usize = 32;
 /// While a command has waited so long, the sessions ask for more than gets through.
