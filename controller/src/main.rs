@@ -13,9 +13,9 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Most memory here is allocated by one thread and freed by another, such as a request's answer. The C library's allocator is
-/// slow at that: it took about a fifth of a loaded controller's CPU time.
+/// slow at that: it took about a fifth of a loaded controller's CPU time. `docs/performance.md` compares others.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Exit code of wrong use.
 const WRONG_USE: u8 = 2;

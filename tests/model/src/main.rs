@@ -15,7 +15,7 @@ use holdfast_model::{Explored, Holdfast, Limits, Outcome, check, leases, levels}
 
 /// Each step copies a state.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// Explores the models of the membership and of the leases. Without bounds of its own: all scenarios.
 #[derive(Parser)]

@@ -40,7 +40,7 @@ mod world;
 
 /// A simulation allocates much and on one thread.
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 pub use campaign::Campaign;
 pub use controller::Connected;
