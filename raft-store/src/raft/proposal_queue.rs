@@ -23,6 +23,9 @@ const GROUP_BYTES: usize = 128 << 10;
 /// with a group in flight still refuses the next one.
 pub const GROUP_WAIT_MAX: Duration = Duration::from_millis(5);
 
+/// A group of so many proposals shows that there is load, so that more are likely on their way.
+const BUSY_GROUP_PROPOSALS: usize = 5;
+
 pub type Responder = ProposalResponder<ClientWriteResult<TypeConfig>>;
 type Queued = (Proposed, oneshot::Sender<ClientWriteResult<TypeConfig>>);
 
@@ -96,8 +99,18 @@ impl Groups {
             }
             let _ = tokio::time::timeout(wait_max, &mut committed).await;
             written.push_back(Written { committed, applied });
+            if last + 1 >= BUSY_GROUP_PROPOSALS {
+                yield_to_proposers().await;
+            }
         }
     }
+}
+
+/// Lets openraft pass on what it has committed, and then lets threads run that wait for this core. If cores are scarce, they
+/// have proposals that would just miss the next group. With a free core this returns at once.
+async fn yield_to_proposers() {
+    tokio::task::yield_now().await;
+    std::thread::yield_now();
 }
 
 /// Where the next group ends, unless nothing waits.
