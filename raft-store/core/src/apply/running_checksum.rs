@@ -6,8 +6,10 @@ use crate::limits::{CHECKSUM_EVERY, CHECKSUM_LEVEL_FACTOR, CHECKSUM_LEVELS, CHEC
 use crate::records::ProgressRecord;
 use xxhash_rust::xxh3::xxh3_64;
 
+/// Enough for the writes of an acquisition.
+const HASHED_BYTES: usize = 2048;
+
 /// The bytes that are hashed.
-#[derive(Default)]
 struct Hashed(Vec<u8>);
 
 impl Hashed {
@@ -36,7 +38,7 @@ fn advance(index: u64, writes: &Writes, progress: &ProgressRecord) -> u64 {
         last_drone_id,
         key_events,
     } = progress;
-    let mut hashed = Hashed::default();
+    let mut hashed = Hashed(Vec::with_capacity(HASHED_BYTES));
     let numbers = [cluster_time_ms, keys_held, idempotency_records, supplied_ids, key_events];
     for number in [checksum, &index].into_iter().chain(numbers) {
         hashed.number(*number);
