@@ -50,7 +50,7 @@ pub struct Shared {
     pub wakeups: Wakeups,
     pub proposals: Proposals,
     /// Drones that may take a backend.
-    pub drones: DroneCache,
+    pub drones: Arc<DroneCache>,
     pub sessions: LiveSessions,
     pub clocks: DroneClocks,
     pub metrics: Metrics,
@@ -136,7 +136,7 @@ impl App {
             settings,
             wakeups,
             proposals,
-            drones: DroneCache::default(),
+            drones: Arc::default(),
             sessions: LiveSessions::default(),
             clocks: DroneClocks::default(),
             metrics,

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
-use tokio::sync::{Mutex, MutexGuard};
+use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
 /// How long a list of drones is used before it is read again. Far below any sensible half of `renew`, after which a
@@ -132,8 +132,8 @@ struct Known {
 #[derive(Debug, Default)]
 pub struct DroneCache {
     known: RwLock<Option<Known>>,
-    /// Held by the request that reads a new list. Others use the older one meanwhile.
-    reading: Mutex<()>,
+    /// Held while a new list is read. Requests use the older one meanwhile.
+    reading: Arc<Mutex<()>>,
 }
 
 impl DroneCache {
@@ -143,18 +143,27 @@ impl DroneCache {
 
     /// A list that is [still valid](DroneList::valid_for), or an older one while another request reads a new one. `state`
     /// returns a state and its cluster time in milliseconds.
+    ///
+    /// In the last quarter of that time the next list is read ahead. Otherwise one connect would wait for each read, which
+    /// takes milliseconds with a thousand drones.
     pub async fn get<R: ReadState + Send + 'static>(
-        &self,
+        self: &Arc<Self>,
         state: impl FnOnce() -> (View<R>, u64),
     ) -> Result<Arc<DroneList>, StateError> {
         let valid = |known: &Known| known.at.elapsed() <= known.valid_for;
         let reading = match self.known() {
-            Some(known) if valid(&known) => return Ok(known.list),
-            Some(known) => match self.reading.try_lock() {
+            Some(known) if known.at.elapsed() <= known.valid_for * 3 / 4 => return Ok(known.list),
+            Some(known) => match self.reading.clone().try_lock_owned() {
+                Ok(reading) if valid(&known) => {
+                    let (cache, state) = (self.clone(), state());
+                    // After an error the list expires, and the request that reads then gets the error.
+                    tokio::spawn(async move { cache.read(&reading, state).await });
+                    return Ok(known.list);
+                }
                 Ok(reading) => reading,
                 Err(_) => return Ok(known.list),
             },
-            None => self.reading.lock().await,
+            None => self.reading.clone().lock_owned().await,
         };
         match self.known() {
             // Another request has just read it.
@@ -170,7 +179,7 @@ impl DroneCache {
         asked: Instant,
         state: (View<R>, u64),
     ) -> Result<Arc<DroneList>, StateError> {
-        let reading = self.reading.lock().await;
+        let reading = self.reading.clone().lock_owned().await;
         let known = self.known();
         if let Some(known) = &known {
             if known.at >= asked {
@@ -183,7 +192,7 @@ impl DroneCache {
 
     async fn read<R: ReadState + Send + 'static>(
         &self,
-        _reading: &MutexGuard<'_, ()>,
+        _reading: &OwnedMutexGuard<()>,
         (view, now_ms): (View<R>, u64),
     ) -> Result<Arc<DroneList>, StateError> {
         let at = Instant::now();
@@ -201,6 +210,7 @@ impl DroneCache {
 mod tests {
     use super::*;
     use crate::test_records::{self, heartbeat};
+    use futures::FutureExt;
     use holdfast_core::codec::encode;
     use holdfast_core::kv::{MemState, Row, Table, Writes, keys};
     use holdfast_core::records::ClusterRecord;
@@ -299,7 +309,7 @@ mod tests {
     #[tokio::test]
     async fn many_requests_share_one_read_of_the_drones() {
         let counted = Counted(Arc::new((state(3), AtomicU32::new(0))));
-        let cache = DroneCache::default();
+        let cache = Arc::new(DroneCache::default());
         let start = Instant::now();
         let most = || 1 + u32::try_from(start.elapsed().as_millis() / LIST_VALID.as_millis()).unwrap();
         let reads = || counted.0.1.load(Ordering::SeqCst);
@@ -404,11 +414,25 @@ mod tests {
     }
 
     #[tokio::test]
+    async fn no_request_waits_for_a_list_that_is_read_ahead() {
+        let cache = Arc::new(DroneCache::default());
+        let drones = |list: &DroneList| list.pools.values().flatten().count();
+        cache.get(|| (View(state(1)), 100)).await.unwrap();
+        let mut aged = cache.known().unwrap();
+        (aged.at, aged.valid_for) = (Instant::now() - Duration::from_secs(40), Duration::from_secs(52));
+        *cache.known.write().unwrap() = Some(aged);
+        let list = cache.get(|| (View(state(2)), 100)).now_or_never().unwrap().unwrap();
+        assert_eq!(drones(&list), 1);
+        drop(cache.reading.lock().await);
+        assert_eq!(drones(&cache.known().unwrap().list), 2);
+    }
+
+    #[tokio::test]
     async fn a_long_list_is_read_less_often() {
         for (drones, age, reads) in
             [(3, 2 * LIST_VALID, 1), (2_500, 2 * LIST_VALID, 0), (2_500, LIST_VALID_MAX, 1)]
         {
-            let (cache, read_again) = (DroneCache::default(), AtomicU32::new(0));
+            let (cache, read_again) = (Arc::new(DroneCache::default()), AtomicU32::new(0));
             cache.get(|| (View(state(drones)), 100)).await.unwrap();
             cache.known.write().unwrap().as_mut().unwrap().at =
                 Instant::now() - age - Duration::from_millis(1);
