@@ -1,14 +1,16 @@
 //! `bench compare`: Holdfast, etcd, ZooKeeper and PostgreSQL in turn, in one run.
 //!
 //! Every measurement has a fresh cluster, so that none inherits another's keys, caches or compactions, and only one system
-//! runs at a time. Rows of one kind are measured directly after each other, so that a machine that becomes slower during a
+//! runs at a time. Rows that are compared are measured after each other, so that a machine that becomes slower during a
 //! run does so for all systems.
 
+use crate::holdfast::LockRequest;
 use crate::load::{self, Measured, Span};
 use crate::place::Place;
 use crate::problem::{During, Result, write_json};
 use crate::report::{self, Operation, Row, System};
 use crate::summary::{self, first_line};
+use crate::usage::Steal;
 use crate::{etcd, holdfast, postgres, zookeeper};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -171,6 +173,12 @@ async fn acquire(system: System, clients: usize, options: &Options, dir: &Path) 
     }
 }
 
+async fn lock(request: LockRequest, clients: usize, options: &Options) -> Result<Measured> {
+    let cluster = options.cluster().await?;
+    let load = cluster.lockers(clients, options.holdfast_place, request).await?;
+    Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
+}
+
 async fn renew(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
     let span = options.span();
     match system {
@@ -216,6 +224,8 @@ async fn measure(
     let dir = options.temp_dir()?;
     match operation {
         Operation::Acquire => acquire(system, clients, options, dir.path()).await,
+        Operation::Lock => lock(LockRequest::Acquire, clients, options).await,
+        Operation::EmptyWrite => lock(LockRequest::Release, clients, options).await,
         Operation::Renew => renew(system, clients, options, dir.path()).await,
         Operation::RenewBatched => renew_batched(clients, options).await,
     }
@@ -230,13 +240,13 @@ pub async fn run(options: &Options) -> Result<()> {
         WARM_UP.as_secs(),
         options.repeat,
     );
-    let mut facts = options.facts()?;
+    let (mut facts, steal) = (options.facts()?, Steal::read()?);
     println!("{}", report::head());
     let mut rows = Vec::new();
-    for &operation in &options.operations {
-        for &clients in &options.clients {
-            let mut repeated = Vec::new();
-            for _ in 0..options.repeat {
+    for &clients in &options.clients {
+        let mut repeated = Vec::new();
+        for _ in 0..options.repeat {
+            for &operation in &options.operations {
                 for &system in options.systems.iter().filter(|system| operation.is_of(**system)) {
                     let measured = measure(system, operation, clients, options)
                         .await
@@ -246,7 +256,11 @@ pub async fn run(options: &Options) -> Result<()> {
                     repeated.push(row);
                 }
             }
-            rows.extend(options.systems.iter().filter_map(|system| report::middle(*system, &repeated)));
+        }
+        for &operation in &options.operations {
+            rows.extend(
+                options.systems.iter().filter_map(|system| report::middle(*system, operation, &repeated)),
+            );
         }
     }
     println!("\nratios of Holdfast to the others:");
@@ -256,5 +270,6 @@ pub async fn run(options: &Options) -> Result<()> {
     write_json(&options.json, &rows)?;
     let Some(page) = &options.page else { return Ok(()) };
     facts.push(format!("load average after the run: {}", summary::load_average()));
+    facts.push(format!("CPU time stolen by the host: {:.0} %", Steal::read()?.percent_since(steal)));
     summary::write(page, &facts, &rows)
 }

@@ -15,7 +15,7 @@ use crate::load::{Times, float};
 use crate::place::Place;
 use crate::plot;
 use crate::problem::{During, Result, problem, write_json};
-use crate::usage::{self, Memory};
+use crate::usage::{self, Memory, Steal};
 use holdfast_api::http::KeyPage;
 use serde::Serialize;
 use std::collections::HashMap;
@@ -125,6 +125,8 @@ pub struct Holding {
     pub resident_bytes: u64,
     /// Bytes that reached the disk per second.
     pub written_bytes_per_s: f64,
+    /// See [`Steal`].
+    pub stolen_percent: f64,
 }
 
 /// The state of the cluster at one moment.
@@ -145,6 +147,8 @@ pub struct Look {
     /// The same without mapped files.
     anonymous_bytes: Vec<u64>,
     term: u64,
+    /// See [`Steal`]; since the last look.
+    stolen_percent: f64,
 }
 
 /// What followed the kill of the leader.
@@ -228,6 +232,7 @@ struct Looker<'a> {
     fleet: &'a Fleet,
     begin: Instant,
     renewed: u64,
+    steal: Steal,
     looks: Vec<Look>,
 }
 
@@ -238,7 +243,7 @@ impl Looker<'_> {
         if memory.len() < self.cluster.addrs.len() {
             return problem("a controller has ended");
         }
-        let times = times(samples);
+        let (times, steal) = (times(samples), Steal::read()?);
         let look = Look {
             at_s: self.begin.elapsed().as_secs_f64(),
             held: published.held,
@@ -249,10 +254,11 @@ impl Looker<'_> {
             resident_bytes: memory.iter().map(|memory| memory.resident_bytes).collect(),
             anonymous_bytes: memory.iter().map(|memory| memory.anonymous_bytes).collect(),
             term: self.cluster.inner.info().await.term,
+            stolen_percent: steal.percent_since(self.steal),
         };
-        self.renewed = published.counts.renewed;
+        (self.renewed, self.steal) = (published.counts.renewed, steal);
         println!(
-            "{:>7.0} s {:>9} held {:>8} renewed {:>7} connects p50 {:>8.2} p99 {:>8.2} ms  rss {} MiB  term {}  refused {} gap {:.0} s",
+            "{:>7.0} s {:>9} held {:>8} renewed {:>7} connects p50 {:>8.2} p99 {:>8.2} ms  rss {} MiB  term {}  refused {} gap {:.0} s  stolen {:.0} %",
             look.at_s,
             look.held,
             look.renewed,
@@ -263,6 +269,7 @@ impl Looker<'_> {
             look.term,
             published.counts.refused,
             published.counts.longest_gap.as_secs_f64(),
+            look.stolen_percent,
         );
         self.looks.push(look);
         Ok(())
@@ -321,7 +328,7 @@ async fn hold(
     let servers = looker.cluster.servers();
     let (cpu_s, written) = (servers.cpu_s()?, servers.written_bytes()?);
     let (own, renewed) = (usage::own_cpu_s(std::process::id())?, looker.fleet.published().counts.renewed);
-    let begin = Instant::now();
+    let (begin, steal) = (Instant::now(), Steal::read()?);
     let end = begin + Duration::from_secs_f64(seconds);
     let mut all = Vec::new();
     let first_look = looker.looks.len();
@@ -355,14 +362,16 @@ async fn hold(
         driver_cpu: driver / took,
         resident_bytes: resident.copied().unwrap_or_default(),
         written_bytes_per_s: float(written) / took,
+        stolen_percent: Steal::read()?.percent_since(steal),
     };
     println!(
-        "held {keys} keys for {took:.0} s: {:.0} renewals/s, {:.0} connects/s, p50 {p50_ms:.2} p99 {p99_ms:.2} max {max_ms:.0} ms, controllers {:.2} cores, driver {:.2}, {:.1} MB/s written",
+        "held {keys} keys for {took:.0} s: {:.0} renewals/s, {:.0} connects/s, p50 {p50_ms:.2} p99 {p99_ms:.2} max {max_ms:.0} ms, controllers {:.2} cores, driver {:.2}, {:.1} MB/s written, {:.0} % stolen",
         holding.renewals_per_s,
         holding.connects_per_s,
         holding.controllers_cpu,
         holding.driver_cpu,
         holding.written_bytes_per_s / 1e6,
+        holding.stolen_percent,
     );
     Ok((holding, failed))
 }
@@ -376,7 +385,7 @@ async fn kill_leader(cluster: &mut Cluster, fleet: &Fleet, options: &Options) ->
     cluster.leader = cluster.inner.leader_other_than(old).await;
     cluster.inner.restart_controller(old);
     let renewed = fleet.published().counts.renewed;
-    let mut looker = Looker { cluster, fleet, begin: killed, renewed, looks: vec![] };
+    let mut looker = Looker { cluster, fleet, begin: killed, renewed, steal: Steal::read()?, looks: vec![] };
     let (holding, failed_connects) =
         hold(&mut looker, options.keys, AFTER_KILL_S, options, "probe-killed").await?;
     let arrivals = Arrivals::new(killed, &fleet.sessions());
@@ -410,8 +419,8 @@ pub async fn run(options: &Options) -> Result<()> {
     let rounds = Rounds { every: Duration::from_secs(options.round_seconds), batch: options.batch };
     let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
     cluster.wait_ready("", options.place).await?;
-    let mut looker =
-        Looker { cluster: &cluster, fleet: &fleet, begin: Instant::now(), renewed: 0, looks: vec![] };
+    let (begin, steal) = (Instant::now(), Steal::read()?);
+    let mut looker = Looker { cluster: &cluster, fleet: &fleet, begin, renewed: 0, steal, looks: vec![] };
     let first_term = cluster.inner.info().await.term;
     let (mut fills, mut holds, mut failed) = (Vec::new(), Vec::new(), 0);
     let fill_notes = Arc::new(Notes::default());
@@ -532,6 +541,7 @@ mod tests {
             driver_cpu: 1.0,
             resident_bytes: 1,
             written_bytes_per_s: 1.0,
+            stolen_percent: 0.0,
         };
         let mut report = Report {
             keys: 1,

@@ -23,6 +23,8 @@ pub enum System {
 #[value(rename_all = "snake_case")]
 pub enum Operation {
     Acquire,
+    Lock,
+    EmptyWrite,
     Renew,
     RenewBatched,
 }
@@ -50,11 +52,11 @@ impl System {
 
 impl Operation {
     /// All operations, in the order of the table.
-    pub const ALL: [Self; 3] = [Self::Acquire, Self::Renew, Self::RenewBatched];
+    pub const ALL: [Self; 5] = [Self::Acquire, Self::Lock, Self::EmptyWrite, Self::Renew, Self::RenewBatched];
 
-    /// Returns whether a system has this operation: only Holdfast renews in batches.
+    /// Returns whether a system has this operation.
     pub fn is_of(self, system: System) -> bool {
-        self != Self::RenewBatched || system == System::Holdfast
+        matches!(self, Self::Acquire | Self::Renew) || system == System::Holdfast
     }
 }
 
@@ -105,9 +107,10 @@ impl Row {
     }
 }
 
-/// Returns the row of a system whose rate is the middle one of its repetitions.
-pub fn middle(system: System, rows: &[Row]) -> Option<Row> {
-    let mut rows: Vec<&Row> = rows.iter().filter(|row| row.system == system).collect();
+/// Returns the row whose rate is the middle one of its repetitions.
+pub fn middle(system: System, operation: Operation, rows: &[Row]) -> Option<Row> {
+    let mut rows: Vec<&Row> =
+        rows.iter().filter(|row| (row.system, row.operation) == (system, operation)).collect();
     rows.sort_by(|a, b| a.ops_per_s.total_cmp(&b.ops_per_s));
     rows.get(rows.len() / 2).copied().cloned()
 }
@@ -157,7 +160,8 @@ fn bar(operation: Operation, clients: usize, value: &str) -> Option<Bar> {
 
 /// Pairs each row of Holdfast with the same row of each other system.
 ///
-/// `renew_batched` is paired with `renew`, but not with ZooKeeper's, where one ping renews any number of keys.
+/// `lock` and `empty_write` are paired with `acquire`. `renew_batched` is paired with `renew`, but not with ZooKeeper's, where
+/// one ping renews any number of keys.
 pub fn pairs(rows: &[Row]) -> Vec<(&Row, &Row)> {
     let mut pairs = Vec::new();
     for ours in rows.iter().filter(|row| row.system == System::Holdfast) {
@@ -166,6 +170,7 @@ pub fn pairs(rows: &[Row]) -> Vec<(&Row, &Row)> {
                 Operation::RenewBatched => {
                     theirs.operation == Operation::Renew && theirs.system != System::Zookeeper
                 }
+                Operation::Lock | Operation::EmptyWrite => theirs.operation == Operation::Acquire,
                 operation => theirs.operation == operation,
             };
             if comparable && theirs.clients == ours.clients {
@@ -193,7 +198,7 @@ pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
             });
         };
         add("ops/s", ours.ops_per_s / theirs.ops_per_s);
-        if ours.operation == compared {
+        if ours.operation != Operation::RenewBatched {
             add("p50", float(ours.p50_us) / float(theirs.p50_us.max(1)));
             add("p99", float(ours.p99_us) / float(theirs.p99_us.max(1)));
         }
@@ -316,9 +321,21 @@ mod tests {
     }
 
     #[test]
+    fn locks_are_compared_with_acquisitions_and_have_no_bar() {
+        let rows = [
+            row(System::Holdfast, Operation::Lock, 900.0, 30),
+            row(System::Etcd, Operation::Acquire, 100.0, 100),
+            row(System::Etcd, Operation::Renew, 50.0, 100),
+        ];
+        let values: Vec<_> = ratios(&rows).into_iter().map(|ratio| (ratio.value, ratio.bar)).collect();
+        assert_eq!(values, [(9.0, None), (1.0, None), (0.3, None)]);
+    }
+
+    #[test]
     fn the_middle_of_repetitions_is_taken() {
         let rows = [3.0, 1.0, 2.0].map(|rate| row(System::Etcd, Operation::Renew, rate, 1));
-        assert_eq!(middle(System::Etcd, &rows).unwrap().ops_per_s, 2.0);
-        assert!(middle(System::Holdfast, &rows).is_none());
+        assert_eq!(middle(System::Etcd, Operation::Renew, &rows).unwrap().ops_per_s, 2.0);
+        assert!(middle(System::Holdfast, Operation::Renew, &rows).is_none());
+        assert!(middle(System::Etcd, Operation::Acquire, &rows).is_none());
     }
 }

@@ -78,7 +78,7 @@ fn measurements(rows: &[Row]) -> String {
 fn ratios(rows: &[Row]) -> String {
     let lines = report::pairs(rows).into_iter().map(|(ours, theirs)| {
         let time = |our_us: u64, their_us: u64| {
-            if ours.operation == theirs.operation {
+            if ours.operation != Operation::RenewBatched {
                 format!("{:.2}", float(our_us) / float(their_us.max(1)))
             } else {
                 "–".to_owned()

@@ -55,6 +55,35 @@ impl Servers {
     }
 }
 
+/// Steal time: how long the cores of a virtual machine had work, and its host ran something else. No process is charged for it,
+/// and every request waits for it.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Steal {
+    stolen_ticks: u64,
+    all_ticks: u64,
+}
+
+impl Steal {
+    /// Reads the counters of `/proc/stat`.
+    pub fn read() -> Result<Self> {
+        let text = std::fs::read_to_string("/proc/stat").during("/proc/stat")?;
+        Self::parse(&text).during("the steal time in /proc/stat")
+    }
+
+    fn parse(text: &str) -> Option<Self> {
+        // User, nice, system, idle, iowait, irq, softirq, steal. The fields after them repeat parts of the first two.
+        let fields = text.lines().next()?.split_whitespace().skip(1).take(8);
+        let ticks: Vec<u64> = fields.map(|field| field.parse().ok()).collect::<Option<_>>()?;
+        Some(Self { stolen_ticks: *ticks.get(7)?, all_ticks: ticks.iter().sum() })
+    }
+
+    /// Returns the part of all cores' time that was stolen since `earlier`, in percent.
+    pub fn percent_since(self, earlier: Self) -> f64 {
+        let stolen = self.stolen_ticks.saturating_sub(earlier.stolen_ticks);
+        100.0 * float(stolen) / float(self.all_ticks.saturating_sub(earlier.all_ticks).max(1))
+    }
+}
+
 /// One line of `/proc/PID/stat`.
 #[derive(Debug, Clone, Copy, PartialEq)]
 struct Stat {
@@ -157,6 +186,14 @@ pub fn memory(pid: u32) -> Option<Memory> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn steal_is_a_part_of_all_time_with_that_of_guests_counted_once() {
+        let earlier = Steal::parse("cpu  10 0 10 10 0 0 0 10 0 0\ncpu0 1").unwrap();
+        let later = Steal::parse("cpu  60 0 20 25 0 0 0 35 50 0\ncpu0 1").unwrap();
+        assert_eq!(later.percent_since(earlier), 25.0);
+        assert_eq!(Steal::parse("cpu  1 2 3 4"), None);
+    }
 
     #[test]
     fn a_stat_line_is_read_whatever_the_name() {

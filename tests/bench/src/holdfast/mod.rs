@@ -4,6 +4,9 @@
 //!
 //! - *acquire*: `POST /ctrl/connect` to a free key, with one request in flight for each client. Meanwhile the drones
 //!   acknowledge the spawns and report four states of each backend, which are written, replicated and synced too.
+//! - *lock*: `POST /ctrl/key/acquire` of a free key. No backend is started.
+//! - *empty_write*: `POST /ctrl/key/release` of a free key: a request and a log entry that change no key. This is the limit for
+//!   any write.
 //! - *renew*: a frame for one key (`RenewKey`). Each client is the session of a drone, with one frame in flight.
 //! - *renew_batched*: a frame for all keys of a drone (`RenewKeys`), with one frame in flight for each drone. An operation is
 //!   one key; a time is that of a frame.
@@ -168,6 +171,16 @@ impl Cluster {
         Ok(clients)
     }
 
+    /// Returns clients that send that request.
+    pub async fn lockers(&self, count: usize, place: Place, request: LockRequest) -> Result<Vec<Locker>> {
+        let mut clients = Vec::with_capacity(count);
+        for client in 0..count {
+            let http = HttpClient::open(self.addr(client, place)).await?;
+            clients.push(Locker { http, request, client, number: 0 });
+        }
+        Ok(clients)
+    }
+
     /// Returns `count` drones that hold `keys` keys each.
     pub async fn holders(&self, count: usize, keys: usize, place: Place) -> Result<Vec<Drone>> {
         let pool = |at: usize| format!("p{at}");
@@ -259,6 +272,36 @@ impl Client for Acquirer {
         let body = connect_body(&self.cluster, "", &format!("{}-{}", self.prefix, self.number));
         connect(&mut self.http, &body, |_| ()).await?;
         Ok(1)
+    }
+}
+
+/// What a [`Locker`] asks for.
+#[derive(Debug, Clone, Copy)]
+pub enum LockRequest {
+    Acquire,
+    Release,
+}
+
+/// Sends a program's request for one free key after another.
+pub struct Locker {
+    http: HttpClient,
+    request: LockRequest,
+    client: usize,
+    number: u64,
+}
+
+impl Client for Locker {
+    async fn once(&mut self) -> Result<u64> {
+        self.number += 1;
+        let (path, field) = match self.request {
+            LockRequest::Acquire => ("/ctrl/key/acquire", r#""holder":"bench""#),
+            LockRequest::Release => ("/ctrl/key/release", r#""token":1"#),
+        };
+        let body = format!(r#"{{"name":"load-{}-{}",{field}}}"#, self.client, self.number);
+        match self.http.post(path, &body).await? {
+            (200, _) => Ok(1),
+            (status, answer) => problem(format!("{path}: {status}: {}", String::from_utf8_lossy(answer))),
+        }
     }
 }
 
