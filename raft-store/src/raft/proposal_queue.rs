@@ -97,9 +97,9 @@ impl Groups {
                     return;
                 }
             }
-            let _ = tokio::time::timeout(wait_max, &mut committed).await;
+            let is_in_time = tokio::time::timeout(wait_max, &mut committed).await.is_ok();
             written.push_back(Written { committed, applied });
-            if last + 1 >= BUSY_GROUP_PROPOSALS {
+            if is_in_time && waiting.is_empty() && last + 1 >= BUSY_GROUP_PROPOSALS {
                 yield_to_proposers().await;
             }
         }
@@ -107,7 +107,8 @@ impl Groups {
 }
 
 /// Lets openraft pass on what it has committed, and then lets threads run that wait for this core. If cores are scarce, they
-/// have proposals that would just miss the next group. With a free core this returns at once.
+/// have proposals that would just miss the next group. With a free core this returns at once. Beside threads that never
+/// block it takes a turn of the scheduler.
 async fn yield_to_proposers() {
     tokio::task::yield_now().await;
     std::thread::yield_now();
