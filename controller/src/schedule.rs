@@ -144,15 +144,15 @@ impl DroneCache {
     /// A list that is [still valid](DroneList::valid_for), or an older one while another request reads a new one. `state`
     /// returns a state and its cluster time in milliseconds.
     ///
-    /// In the last quarter of that time the next list is read ahead. Otherwise one connect would wait for each read, which
-    /// takes milliseconds with a thousand drones.
+    /// A long list is read ahead in the last quarter of that time. Otherwise one connect would wait for each read, which takes
+    /// milliseconds with a thousand drones.
     pub async fn get<R: ReadState + Send + 'static>(
         self: &Arc<Self>,
         state: impl FnOnce() -> (View<R>, u64),
     ) -> Result<Arc<DroneList>, StateError> {
         let valid = |known: &Known| known.at.elapsed() <= known.valid_for;
         let reading = match self.known() {
-            Some(known) if known.at.elapsed() <= known.valid_for * 3 / 4 => return Ok(known.list),
+            Some(known) if known.at.elapsed() <= (known.valid_for * 3 / 4).max(LIST_VALID) => return Ok(known.list),
             Some(known) => match self.reading.clone().try_lock_owned() {
                 Ok(reading) if valid(&known) => {
                     let (cache, state) = (self.clone(), state());
