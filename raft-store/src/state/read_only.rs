@@ -20,6 +20,9 @@ use std::path::Path;
 fn open_read_only(dir: &Path) -> io::Result<Database> {
     may_wait_for_disk();
     let mut options = Options::default();
+    // As when it was written. Otherwise RocksDB crashes if the manifest names a WAL file (facebook/rocksdb#13235), as it does in
+    // a checkpoint that was made while a write buffer filled.
+    options.set_track_and_verify_wals_in_manifest(true);
     open_files::bound(&mut options);
     DB::open_cf_for_read_only(&options, dir, tables_of(dir)?, false)
         .map(Database::from)
@@ -53,4 +56,64 @@ pub fn scrub_dir(dir: &Path, mut pause: impl FnMut() -> bool) -> io::Result<()> 
         read_through(&db, cf, &mut pause).map_err(io_error)?;
     }
     check_tables(&db, dir, &mut pause)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::state::database::OpenDb;
+    use crate::state::handle::StateHandle;
+    use crate::state::memory::StateMemory;
+    use holdfast_core::kv::{ReadState, Writes};
+    use std::sync::Arc;
+
+    #[test]
+    fn a_database_whose_manifest_names_a_wal_file_can_be_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = OpenDb::open(dir.path(), 1, StateMemory::default(), Arc::default()).unwrap();
+        for index in 1..=2 {
+            let writes = Writes::from([((Table::Keys, b"k".to_vec()), Some(Vec::new()))]);
+            db.layers_mut().fresh.absorb(writes, WireLogId { term: 1, index }.into(), None);
+            db.flush().unwrap();
+            // This begins the next WAL file. The table `meta` still needs the last one.
+            db.db.flush_cf(cf(&db.db, Table::Keys).unwrap()).unwrap();
+        }
+        let path = db.dir.clone();
+        drop(db);
+        assert_eq!(read_meta(&path).unwrap().last_log_id.unwrap().index, 2);
+        scrub_dir(&path, || true).unwrap();
+    }
+
+    #[test]
+    #[ignore = "writes as fast as the disk can: make soak"]
+    fn checkpoints_that_are_made_while_write_buffers_fill_can_be_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let memory = StateMemory::new(StateMemory::BYTES_MIN).unwrap();
+        let open = |name: &str| StateHandle::open(&dir.path().join(name), memory).unwrap();
+        let (source, target) = (open("source"), open("target"));
+        let write = |index: u64| {
+            // A table that is written seldom keeps an older WAL file alive.
+            let writes = Writes::from([
+                ((Table::Keys, b"index".to_vec()), Some(index.to_be_bytes().to_vec())),
+                (
+                    (Table::ALL[index as usize % Table::ALL.len()], b"large".to_vec()),
+                    Some(vec![0; memory.write_buffers_bytes() / 2]),
+                ),
+            ]);
+            source.commit(writes, WireLogId { term: 1, index }.into(), None).unwrap();
+            source.make_durable().unwrap();
+        };
+        write(1);
+        std::thread::scope(|scope| {
+            let copying = scope.spawn(|| {
+                for number in 0..10 {
+                    let copy = dir.path().join(format!("copy-{number}"));
+                    let index = source.checkpoint(&copy).unwrap().last_log_id.unwrap().index;
+                    target.replace(&copy).unwrap();
+                    assert_eq!(target.get(Table::Keys, b"index").unwrap().unwrap(), index.to_be_bytes());
+                }
+            });
+            (2..).take_while(|_| !copying.is_finished()).for_each(write);
+        });
+    }
 }
