@@ -152,7 +152,9 @@ impl DroneCache {
     ) -> Result<Arc<DroneList>, StateError> {
         let valid = |known: &Known| known.at.elapsed() <= known.valid_for;
         let reading = match self.known() {
-            Some(known) if known.at.elapsed() <= (known.valid_for * 3 / 4).max(LIST_VALID) => return Ok(known.list),
+            Some(known) if known.at.elapsed() <= (known.valid_for * 3 / 4).max(LIST_VALID) => {
+                return Ok(known.list);
+            }
             Some(known) => match self.reading.clone().try_lock_owned() {
                 Ok(reading) if valid(&known) => {
                     let (cache, state) = (self.clone(), state());

@@ -17,6 +17,7 @@ use crate::plot;
 use crate::problem::{During, Result, problem, write_json};
 use crate::usage::{self, Memory, Steal};
 use holdfast_api::http::KeyPage;
+use holdfast_tests::harness::Process;
 use serde::Serialize;
 use std::collections::HashMap;
 use std::path::PathBuf;
@@ -39,6 +40,8 @@ const CONTROLLERS_CPU_MAX: f64 = 0.8;
 const EXPIRY: Duration = Duration::from_secs(60);
 /// How long keys are held after the leader was killed, in seconds. A key that is not renewed expires in this time.
 const AFTER_KILL_S: f64 = 90.0;
+/// How much of the log of a controller that has ended is shown.
+const LOG_END_BYTES: usize = 4096;
 
 /// What to do.
 #[derive(Debug, Clone, clap::Args)]
@@ -226,6 +229,16 @@ fn filled(samples: &[Sample], begin: Instant, first: u64, keys: u64) -> Vec<Fill
     rows
 }
 
+/// The error has the end of the controller's log, which is deleted with the cluster.
+fn memory_of(controller: &Process) -> Result<Memory> {
+    if let Some(memory) = controller.pid().and_then(usage::memory) {
+        return Ok(memory);
+    }
+    let log = controller.log();
+    let end = &log[log.floor_char_boundary(log.len().saturating_sub(LOG_END_BYTES))..];
+    problem(format!("a controller has ended (see dmesg too); its log ends with:\n{end}"))
+}
+
 /// Looks at cluster and drones, and prints a line each time.
 struct Looker<'a> {
     cluster: &'a Cluster,
@@ -239,10 +252,7 @@ struct Looker<'a> {
 impl Looker<'_> {
     async fn look(&mut self, samples: &[Sample]) -> Result<()> {
         let published = self.fleet.published();
-        let memory: Vec<Memory> = self.cluster.pids().into_iter().filter_map(usage::memory).collect();
-        if memory.len() < self.cluster.addrs.len() {
-            return problem("a controller has ended");
-        }
+        let memory = self.cluster.inner.controllers.iter().map(memory_of).collect::<Result<Vec<_>>>()?;
         let (times, steal) = (times(samples), Steal::read()?);
         let look = Look {
             at_s: self.begin.elapsed().as_secs_f64(),
