@@ -30,6 +30,9 @@ const PAGE: usize = 4096;
 /// Fewer zeroes than this could be data.
 const ZEROES_MIN: usize = 16;
 
+/// Most bytes of the records that RocksDB adds to a manifest under one sync: one of a few hundred bytes for each table.
+const MANIFEST_GROUP_BYTES_MAX: usize = 2 * PAGE;
+
 const FULL: u8 = 1;
 const FIRST: u8 = 2;
 const MIDDLE: u8 = 3;
@@ -174,12 +177,26 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     Ok(Found::Torn(record))
 }
 
+/// As [`examine`], but the last write may have been several records: whole ones can follow a lost page at the end of a block.
+fn examine_manifest(content: &[u8]) -> Result<Found, String> {
+    examine(content).or_else(|what| {
+        let blocks = &content[..content.len() / BLOCK * BLOCK];
+        let is_lost = |at: usize| blocks[at..].iter().rev().take(PAGE).all(|byte| *byte == 0);
+        match examine(blocks) {
+            Ok(Found::Torn(at)) if content.len() - at <= MANIFEST_GROUP_BYTES_MAX && is_lost(at) => {
+                Ok(Found::Torn(at))
+            }
+            _ => Err(what),
+        }
+    })
+}
+
 fn damage(file: &Path, what: impl Into<String>) -> Damage {
     Damage { file: file.to_owned(), what: what.into() }
 }
 
 /// Examines a file; cuts a torn end off if it may have one.
-fn check(file: &Path, may_be_torn: bool) -> io::Result<()> {
+fn check(file: &Path, examine: fn(&[u8]) -> Result<Found, String>, may_be_torn: bool) -> io::Result<()> {
     let content = fs::read(file)?;
     match examine(&content).map_err(|what| damage(file, what))? {
         Found::Whole => Ok(()),
@@ -239,7 +256,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
         let also = if manifests { ", though there are others" } else { "" };
         return Err(damage(&manifest, format!("it is missing{also}; CURRENT names it")).into());
     }
-    check(&manifest, true)?;
+    check(&manifest, examine_manifest, true)?;
     if wals.is_empty()
         && named.trim_start_matches("MANIFEST-").parse::<u64>().is_ok_and(|n| n > FIRST_MANIFEST)
     {
@@ -250,7 +267,7 @@ pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     if wal == Wal::Synced {
         let newest = wals.len().saturating_sub(1);
         for (at, (_, file)) in wals.iter().enumerate() {
-            check(file, at == newest)?;
+            check(file, examine, at == newest)?;
         }
     }
     Ok(())
@@ -321,6 +338,27 @@ mod tests {
             assert_eq!(examine(&content[..end]), Ok(Found::Torn(before)), "cut at {end}");
         }
         assert_eq!(examine(&content[..before]), Ok(Found::Whole));
+    }
+
+    #[test]
+    fn a_group_of_a_manifest_may_lose_its_first_page_but_no_bit() {
+        let synced = BLOCK - 250;
+        let manifest =
+            |group: usize| write(&[vec![vec![9; synced - HEADER]], vec![vec![9; 100]; group]].concat());
+        let lose_page = |mut content: Vec<u8>| {
+            content[synced..BLOCK].fill(0);
+            examine_manifest(&content)
+        };
+        assert_eq!(lose_page(manifest(5)), Ok(Found::Torn(synced)));
+        assert!(lose_page(manifest(200)).is_err(), "so much is not one write");
+        let mut content = manifest(5);
+        content[BLOCK - ZEROES_MIN..BLOCK].fill(0);
+        assert!(examine_manifest(&content).is_err(), "no lost page leaves so few zeroes");
+        for at in synced..BLOCK + 200 {
+            let mut content = manifest(5);
+            content[at] ^= 4;
+            assert!(examine_manifest(&content).is_err(), "at {at}");
+        }
     }
 
     #[test]
@@ -403,8 +441,8 @@ mod tests {
         let file = dir.path().join("000004.log");
         let content = write(&records());
         fs::write(&file, &content[..content.len() - 1]).unwrap();
-        assert!(check(&file, false).is_err());
-        check(&file, true).unwrap();
+        assert!(check(&file, examine, false).is_err());
+        check(&file, examine, true).unwrap();
         assert_eq!(examine(&fs::read(&file).unwrap()), Ok(Found::Whole));
         assert_eq!(fs::read(&file).unwrap(), write(&records()[..4]));
     }
