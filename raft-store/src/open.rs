@@ -108,11 +108,14 @@ async fn start(
     let lock = lock_whole_dir(&dir)?;
     let checksums = Checksums::open(&dir)?;
     let stamper = Arc::new(Stamper::default());
-    let (log, state, snapshots) = open_databases(&config, &stamper)?;
+    let (mut log, state, snapshots) = open_databases(&config, &stamper)?;
     let naming =
         log.naming().ok_or_else(|| storage("opening the log", &dir.join("log"))("this disk has no name"))?;
     let is_pristine = log.is_pristine();
     let is_formed = check_databases(&dir, &naming.cluster_id, &log, &state, &snapshots)?;
+    if let Some(held) = snapshots.current().and_then(|(meta, _)| meta.last_log_id) {
+        log.finish_install(held).await.map_err(storage("opening the log", &dir.join("log")))?;
+    }
     let listener = TcpListener::bind(config.peer_listen)
         .await
         .map_err(|error| OpenError::Listen { addr: config.peer_listen, error })?;

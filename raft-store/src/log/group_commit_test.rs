@@ -15,30 +15,30 @@ use tempfile::TempDir;
 
 const DEADLINE: Duration = Duration::from_secs(20);
 
-fn open(dir: &TempDir, before_purge: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> LogStore {
+pub fn open(dir: &TempDir, before_purge: impl Fn() -> io::Result<()> + Send + Sync + 'static) -> LogStore {
     let stamper = Arc::new(Stamper::default());
     LogStore::open(&dir.path().join("log"), stamper, Box::new(before_purge)).unwrap()
 }
 
-fn id(index: u64) -> LogId {
+pub fn id(index: u64) -> LogId {
     LogId { leader_id: CommittedLeader::new(1), index }
 }
 
-fn entry(index: u64, bytes: usize) -> LogEntry {
+pub fn entry(index: u64, bytes: usize) -> LogEntry {
     let stamp = Stamp { cluster_time_ms: index, own_term_only: false };
     let proposed = Proposed::decoded(Bytes::from(vec![7; bytes]), Some(stamp));
     LogEntry { log_id: id(index), payload: Payload::Normal(proposed) }
 }
 
-type Flushed = openraft::type_config::alias::OneshotReceiverOf<TypeConfig, Result<(), io::Error>>;
+pub type Flushed = openraft::type_config::alias::OneshotReceiverOf<TypeConfig, Result<(), io::Error>>;
 
-async fn append(log: &mut LogStore, index: u64, bytes: usize) -> Flushed {
+pub async fn append(log: &mut LogStore, index: u64, bytes: usize) -> Flushed {
     let (tx, rx) = TypeConfig::oneshot();
     log.append([entry(index, bytes)], IOFlushed::signal(tx)).await.unwrap();
     rx
 }
 
-async fn flushed(rx: Flushed) -> io::Result<()> {
+pub async fn flushed(rx: Flushed) -> io::Result<()> {
     tokio::time::timeout(DEADLINE, rx).await.unwrap().unwrap()
 }
 

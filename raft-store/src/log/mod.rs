@@ -2,6 +2,8 @@
 
 #[cfg(test)]
 mod group_commit_test;
+#[cfg(test)]
+mod purge_test;
 mod storage;
 pub mod store;
 mod tables;

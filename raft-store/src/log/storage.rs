@@ -1,6 +1,7 @@
 //! The log as openraft uses it.
 
 use super::store::LogStore;
+use super::tables::delete_purged_files;
 use super::tail::TailEntry;
 use super::writer::Op;
 use crate::raft::encoding::encode_entry;
@@ -21,13 +22,36 @@ const READ_ENTRIES_MAX: u64 = 1024;
 /// Most bytes that one replication read returns (a single larger entry still goes alone).
 const READ_BYTES_MAX: usize = 4 << 20;
 
+fn writer_stopped<E>(_: E) -> io::Error {
+    io_error("the log's writer has stopped")
+}
+
 impl LogStore {
     fn send(&self, op: Op) -> io::Result<()> {
-        self.shared.queue.send(op).map_err(|_| io_error("the log's writer has stopped"))
+        self.shared.queue.send(op).map_err(writer_stopped)
     }
 
     async fn wait(done: oneshot::Receiver<io::Result<()>>) -> io::Result<()> {
-        done.await.map_err(|_| io_error("the log's writer has stopped"))?
+        done.await.map_err(writer_stopped)?
+    }
+
+    /// Makes the state durable, which the entries could rebuild, and then the purge point. Blocks.
+    fn write_purge_point(&self, upto: LogId) -> io::Result<()> {
+        (self.shared.before_purge)()
+            .map_err(|error| io_error(format!("making the state durable failed: {error}")))?;
+        let (done, written) = oneshot::channel();
+        self.send(Op::Purge { upto, done })?;
+        written.blocking_recv().map_err(writer_stopped)?
+    }
+
+    /// Ends a purge that a crash has interrupted after the snapshot at `held` was installed. openraft does that itself, unless
+    /// the last entry is of a later term than the snapshot: it compares log ids, and would append behind a hole.
+    pub async fn finish_install(&mut self, held: LogId) -> io::Result<()> {
+        let last = self.shared.tail().last;
+        if last.is_some_and(|last| last > held && last.index < held.index) {
+            self.purge(held).await?;
+        }
+        Ok(())
     }
 }
 
@@ -200,7 +224,10 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             if tail.entries.is_empty() {
                 tail.first = tail.first.max(log_id.index + 1);
             }
-            tail.last = tail.last.max(Some(log_id));
+            if !continues {
+                // Not the greater of both: the last entry may be of a later term, and was never committed.
+                tail.last = Some(log_id);
+            }
             if tail.last == tail.purged {
                 // Nothing is left; the stamp of an entry that was never committed must not outlive it. What a snapshot
                 // brought counts through the state's cluster time.
@@ -208,11 +235,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
             continues
         };
-        // The state must be durable before the entries that could rebuild it are deleted. This runs on a thread of
-        // its own: votes and entries wait for the writer, and heartbeats wait for the task that calls this.
+        // On a thread of its own: votes and entries wait for the writer, and heartbeats wait for the task that calls this.
         let this = self.clone();
         let (done, purged) = oneshot::channel();
-        let (now, later) = if continues { (None, Some(done)) } else { (Some(done), None) };
         {
             let mut purger = self.shared.purger();
             let earlier = purger.take();
@@ -221,20 +246,21 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 if let Some(earlier) = earlier {
                     let _ = earlier.join();
                 }
-                let op = match (this.shared.before_purge)() {
-                    Ok(()) => Op::Purge { upto: log_id, done: now },
-                    Err(error) => Op::Failed { why: format!("making the state durable failed: {error}") },
-                };
-                // It fails only while the log is being closed.
-                let _ = this.send(op);
+                let written = this.write_purge_point(log_id);
+                let _ = done.send(written.as_ref().map(|_| ()).map_err(io_error));
+                if let Err(error) = written.and_then(|()| delete_purged_files(&this.shared.db, log_id.index))
+                {
+                    // It fails only while the log is being closed.
+                    let _ = this.send(Op::Failed { why: error.to_string() });
+                }
             })?;
             *purger = Some(thread);
         }
-        if later.is_some() {
+        if continues {
             // No one has to wait for it: a crash before it is done only finds more of the log.
             return Ok(());
         }
-        // A snapshot took the place of the whole log: entries that follow must not be written before the old ones are gone.
+        // A snapshot took the place of the whole log: entries that follow must not be written before the purge point.
         Self::wait(purged).await
     }
 }

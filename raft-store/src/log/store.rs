@@ -66,7 +66,7 @@ impl LogStore {
             .map_err(io_error)?
             .map(|b| decode::<WireVote>(&b).map(Vote::from).map_err(io_error))
             .transpose()?;
-        let last = last_on_disk(&db)?.map(|entry| entry.log_id);
+        let last = last_on_disk(&db, purged)?.map(|entry| entry.log_id);
         let last = last.max(purged);
         let next = last.map_or(0, |id| id.index + 1);
         if let Some(purged) = purged
@@ -230,7 +230,7 @@ impl LogStore {
     ) -> io::Result<(Range<u64>, Vec<LogEntry>)> {
         let end = end.min(start.saturating_add(entries_max));
         let tail = self.shared.tail();
-        let start = tail.purged.map_or(start, |purged| start.max(purged.index + 1));
+        let start = tail.first_unpurged(start);
         let from = start.max(tail.first);
         let mut bytes = 0;
         let mut entries = Vec::new();
@@ -277,17 +277,28 @@ impl LogStore {
     }
 
     /// Reads `[start, disk_end)` from disk, and says whether the bound in bytes let it come to the end.
-    fn read_disk(&self, start: u64, disk_end: u64, bytes_max: usize) -> io::Result<(Vec<LogEntry>, bool)> {
+    pub(super) fn read_disk(
+        &self,
+        start: u64,
+        disk_end: u64,
+        bytes_max: usize,
+    ) -> io::Result<(Vec<LogEntry>, bool)> {
         may_wait_for_disk();
         let cf = self.shared.db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is gone"))?;
         let mut entries = Vec::new();
         let mut bytes = 0;
         let mut expected = None;
-        for row in self.shared.db.iterator_cf(cf, IteratorMode::From(&index_key(start), Direction::Forward)) {
+        let rows = self.shared.db.iterator_cf(cf, IteratorMode::From(&index_key(start), Direction::Forward));
+        // The iterator keeps the files that there are now. A purge point that is read after that covers every file that it lacks.
+        let first = self.shared.tail().first_unpurged(start);
+        for row in rows {
             let (key, value) = row.map_err(io_error)?;
             let index = u64::from_be_bytes(key.as_ref().try_into().map_err(io_error)?);
             if index >= disk_end {
                 break;
+            }
+            if index < first {
+                continue;
             }
             if expected.is_some_and(|expected| expected != index) {
                 return Err(io_error(format!("the log has a hole before index {index}")));

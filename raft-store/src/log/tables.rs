@@ -2,7 +2,7 @@
 
 use crate::membership::naming::{Disk, DiskIdentity, Starts};
 use crate::raft::encoding::decode_entry;
-use crate::raft::types::LogEntry;
+use crate::raft::types::{LogEntry, LogId};
 use crate::rocksdb::database::Database;
 use crate::rocksdb::options::{db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
@@ -14,8 +14,13 @@ use rocksdb::{ColumnFamilyDescriptor, DB, Direction, IteratorMode, Options};
 use std::io;
 use std::path::Path;
 
-/// Entries that RocksDB keeps in memory before it writes a table file. A second buffer fills meanwhile.
-const WRITE_BUFFER_BYTES: usize = 32 << 20;
+/// Entries that RocksDB keeps in memory before it writes a table file. Few, because all replicas write theirs at the same entry.
+const WRITE_BUFFER_BYTES: usize = 4 << 20;
+/// Most such buffers. All but one are for bursts: they wait to be written.
+const WRITE_BUFFERS_MAX: i32 = 16;
+/// Size of the write-ahead logs at which the meta table is written too, so that they can be deleted. Deleting much at once
+/// delays syncs where the file system discards the blocks.
+const WAL_BYTES_MAX: u64 = 8 << 20;
 
 pub const CF_LOG: &str = "log";
 pub const CF_META: &str = "meta";
@@ -35,13 +40,16 @@ pub fn index_key(index: u64) -> [u8; 8] {
 pub fn open_db(dir: &Path) -> io::Result<Database> {
     // A torn tail is what power loss leaves of an unsynced write. Any other damage must stop the replica.
     check_db(dir, Wal::Synced)?;
-    let mut options = db_options(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords);
-    options.set_max_total_wal_size(256 << 20);
+    let mut options = db_options(rocksdb::DBRecoveryMode::TolerateCorruptedTailRecords)?;
+    options.set_max_total_wal_size(WAL_BYTES_MAX);
     let mut tables = tables_of(dir)?;
     tables.retain(|name| ![CF_LOG, CF_META].contains(&name.as_str()));
     let cfs = [CF_LOG, CF_META].map(str::to_owned).into_iter().chain(tables).map(|name| {
         let mut options = Options::default();
         options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+        options.set_max_write_buffer_number(WRITE_BUFFERS_MAX);
+        // Files can be deleted only below level 0. Those of entries overlap only after a truncation, so they are just moved.
+        options.set_level_zero_file_num_compaction_trigger(1);
         ColumnFamilyDescriptor::new(name, options)
     });
     let db = DB::open_cf_descriptors(&options, dir, cfs);
@@ -63,16 +71,28 @@ pub fn read_disk(db: &DB) -> io::Result<Disk> {
     Ok(Disk { identity, starts })
 }
 
-pub fn last_on_disk(db: &DB) -> io::Result<Option<LogEntry>> {
+/// Deletes the table files that hold nothing after the index `purged`, which must be durable as the purge point. Files that
+/// RocksDB has yet to move or compact are left for the next purge.
+///
+/// A range tombstone would be flushed with the newest entries. That file would overlap all others, and RocksDB would write the
+/// whole log again. So rows up to the purge point may remain, with holes, and even rows that a truncation had deleted. They are
+/// not entries, and nothing may read them.
+pub fn delete_purged_files(db: &DB, purged: u64) -> io::Result<()> {
     let cf = db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is missing"))?;
-    match db.iterator_cf(cf, IteratorMode::End).next() {
-        None => Ok(None),
-        Some(row) => {
-            let (key, value) = row.map_err(io_error)?;
-            let index = u64::from_be_bytes(key.as_ref().try_into().map_err(io_error)?);
-            Ok(Some(decode_entry(index, &Bytes::from(value)).map_err(io_error)?))
-        }
+    db.delete_file_in_range_cf(cf, index_key(0), index_key(purged))
+        .map_err(|error| io_error(format!("deleting the log's files up to index {purged} failed: {error}")))
+}
+
+/// The last entry, unless everything is purged.
+pub fn last_on_disk(db: &DB, purged: Option<LogId>) -> io::Result<Option<LogEntry>> {
+    let cf = db.cf_handle(CF_LOG).ok_or_else(|| io_error("the log table is missing"))?;
+    let Some(row) = db.iterator_cf(cf, IteratorMode::End).next() else { return Ok(None) };
+    let (key, value) = row.map_err(io_error)?;
+    let index = u64::from_be_bytes(key.as_ref().try_into().map_err(io_error)?);
+    if purged.is_some_and(|purged| index <= purged.index) {
+        return Ok(None);
     }
+    decode_entry(index, &Bytes::from(value)).map(Some).map_err(io_error)
 }
 
 /// Checks that the log continues right after its purged part.

@@ -30,6 +30,11 @@ pub struct Tail {
 }
 
 impl Tail {
+    /// The first index from `start` on that is not purged.
+    pub fn first_unpurged(&self, start: u64) -> u64 {
+        self.purged.map_or(start, |purged| start.max(purged.index + 1))
+    }
+
     /// The index that the next entry gets.
     pub fn next_index(&self) -> u64 {
         self.first + self.entries.len() as u64

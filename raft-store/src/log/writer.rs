@@ -43,11 +43,12 @@ pub enum Op {
         from: u64,
         done: oneshot::Sender<io::Result<()>>,
     },
+    /// Moves the purge point. The rows stay: see [`super::tables::delete_purged_files`].
     Purge {
         upto: LogId,
-        done: Option<oneshot::Sender<io::Result<()>>>,
+        done: oneshot::Sender<io::Result<()>>,
     },
-    /// What had to come before a purge failed: the replica must stop.
+    /// A step of a purge failed: the replica must stop.
     Failed {
         why: String,
     },
@@ -146,10 +147,10 @@ pub fn write_batch(
                 }
                 callback.io_completed(outcome());
             }
-            Op::Vote { done, .. } | Op::Truncate { done, .. } | Op::Purge { done: Some(done), .. } => {
+            Op::Vote { done, .. } | Op::Truncate { done, .. } | Op::Purge { done, .. } => {
                 let _ = done.send(outcome());
             }
-            Op::Purge { done: None, .. } | Op::Failed { .. } => {}
+            Op::Failed { .. } => {}
             Op::Stop => go_on = false,
         }
     }
@@ -181,7 +182,6 @@ fn commit(shared: &Shared, ops: &[Op]) -> io::Result<()> {
             Op::Purge { upto, .. } => {
                 sync = true;
                 batch.put_cf(meta, KEY_PURGED, encode(&WireLogId::from(*upto)));
-                batch.delete_range_cf(log, index_key(0), index_key(upto.index + 1));
             }
             Op::Failed { why } => return Err(io_error(why)),
             Op::Stop => {}

@@ -2,7 +2,7 @@
 
 /// One database keeps at most this fraction of the limit open for its tables ...
 const TABLES_FRACTION: u64 = 32;
-/// ... and within these bounds. RocksDB takes no fewer. A table holds about 64 MiB.
+/// ... and within these bounds. RocksDB takes no fewer. A table of the state holds up to 64 MiB, one of the log 4 MiB.
 const TABLES_MIN: u64 = 20;
 const TABLES_MAX: u64 = 1024;
 /// Databases that may be open at once: the log, the state, the state that replaces it, a snapshot that is checked.

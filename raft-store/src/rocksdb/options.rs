@@ -5,22 +5,37 @@ use rocksdb::{DB, Options, WriteOptions};
 use std::io;
 use std::path::Path;
 
-/// Step in which the disk gets a file while it is written. All at once at its end would delay the syncs of the log.
-const WRITE_BACK_BYTES: u64 = 1 << 20;
+/// Step in which the disk gets a table file while it is written, except for its last MiB. Each step waits for the one before, so
+/// a sync of the log finds little ahead of it. Without `sync_file_range`, as on ZFS, each step is a sync of that file.
+const WRITE_BACK_BYTES: usize = 256 << 10;
+/// Size at which RocksDB begins another `LOG`, its file of notes.
+const NOTES_BYTES_MAX: usize = 8 << 20;
+/// Such files that a database keeps.
+const NOTES_FILES_MAX: usize = 4;
+/// Size at which RocksDB begins another manifest. Every flush adds to it, and a start reads all of it.
+const MANIFEST_BYTES_MAX: usize = 16 << 20;
 
 /// Options that both databases of a replica share.
-pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> Options {
+pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     let mut options = Options::default();
     options.create_if_missing(true);
     options.create_missing_column_families(true);
     options.set_wal_recovery_mode(recovery);
     options.set_track_and_verify_wals_in_manifest(true);
     options.set_paranoid_checks(true);
-    options.set_keep_log_file_num(4);
-    options.set_max_background_jobs(2);
-    options.set_bytes_per_sync(WRITE_BACK_BYTES);
+    options.set_max_log_file_size(NOTES_BYTES_MAX);
+    options.set_keep_log_file_num(NOTES_FILES_MAX);
+    options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
+    // A database has one flush and one compaction at a time. The process gets one thread for flushes and two for compactions:
+    // the log's files must leave level 0 even while the state compacts for long.
+    options.increase_parallelism(2);
+    options.set_bytes_per_sync(WRITE_BACK_BYTES as u64);
+    options.set_writable_file_max_buffer_size(WRITE_BACK_BYTES as u64);
+    // The crate has no setter for it.
+    let mut options =
+        options.get_options_from_string("strict_bytes_per_sync=true").map_err(io::Error::other)?;
     open_files::bound(&mut options);
-    options
+    Ok(options)
 }
 
 /// The tables of the database in `dir`, those that this program does not know included: one of a newer version may have made
@@ -37,4 +52,24 @@ pub fn synced() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(true);
     options
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_notes_of_rocksdb_are_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = DB::open(&db_options(rocksdb::DBRecoveryMode::PointInTime).unwrap(), dir.path()).unwrap();
+        // With nothing to flush, RocksDB writes only two notes, of about 200 bytes together.
+        for _ in 0..(NOTES_FILES_MAX + 2) * NOTES_BYTES_MAX / 200 {
+            db.flush().unwrap();
+        }
+        let files = std::fs::read_dir(dir.path()).unwrap().map(Result::unwrap);
+        let notes = files.filter(|file| file.file_name().to_string_lossy().starts_with("LOG"));
+        let sizes: Vec<_> = notes.map(|file| file.metadata().unwrap().len()).collect();
+        assert_eq!(sizes.len(), NOTES_FILES_MAX, "{sizes:?}");
+        assert!(sizes.iter().all(|bytes| *bytes < NOTES_BYTES_MAX as u64 + 4096), "{sizes:?}");
+    }
 }

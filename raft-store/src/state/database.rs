@@ -93,7 +93,7 @@ fn table_options(cache: &Cache, memory: StateMemory) -> Options {
 fn open_db(dir: &Path, memory: StateMemory) -> io::Result<Database> {
     check_db(dir, Wal::Unsynced)?;
     // Whatever is wrong with the WAL of this database, recover what comes before it. The Raft log brings the rest again.
-    let mut options = db_options(rocksdb::DBRecoveryMode::PointInTime);
+    let mut options = db_options(rocksdb::DBRecoveryMode::PointInTime)?;
     // A batch touches several tables: they must reach the disk together even when memtables are flushed.
     options.set_atomic_flush(true);
     options.set_db_write_buffer_size(memory.write_buffers_bytes());

@@ -18,7 +18,7 @@ fn write(state: &StateHandle, index: u64, table: Table, key: &[u8], value: &[u8]
 
 /// Changes the tables of a closed state.
 fn change_tables(dir: &Path, change: impl FnOnce(&mut DB)) {
-    let options = db_options(DBRecoveryMode::PointInTime);
+    let options = db_options(DBRecoveryMode::PointInTime).unwrap();
     let tables = DB::list_cf(&Options::default(), dir).unwrap();
     change(&mut DB::open_cf(&options, dir, tables).unwrap());
 }
