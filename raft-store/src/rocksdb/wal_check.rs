@@ -14,7 +14,7 @@
 //! a page that did not reach the disk reads as zeroes. A record that is all there and whose checksum does not fit is
 //! damaged, and so is one whose length is wrong (some shorter length fits the checksum). This works only if every
 //! write but the last is synced, which the log ensures. A file that was cut at the end of a record *after* its sync
-//! looks whole: that is a disk that lies about what it has stored.
+//! looks whole: that is a disk that lies about what it has stored. The last write of a manifest may be several records.
 //!
 //! The format (RocksDB, `db/log_format.h`): blocks of 32 KiB; in them fragments of a masked CRC-32C over type and payload,
 //! a length of two bytes, and a type (whole, first, middle, last); up to six bytes at the end of a block are unused.

@@ -24,8 +24,8 @@ const TICK_AFTER_MS: u64 = 1_000;
 /// so that what was written last is compared too.
 const COMPARE_AFTER_MS: u64 = 10_000;
 /// Most bytes of log entries between two snapshots. The log keeps at most two such intervals; while a snapshot is
-/// being sent, one more and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`]; and what RocksDB has not compacted
-/// yet.
+/// being sent, one more and [`crate::snapshot::transfers::HELD_LOG_BYTES_MAX`]; and the files that the last purge
+/// has left.
 const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
 /// Most steps in a row that sweep or end what is due, before everything else is checked again.
 const IN_A_ROW_MAX: usize = 64;
