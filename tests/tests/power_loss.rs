@@ -348,3 +348,36 @@ async fn nothing_acknowledged_is_lost_when_the_power_fails() {
 async fn thousands_of_power_failures_lose_nothing_acknowledged() {
     power_loss(Size { parts: 16, cuts: 3_000, starts: 100 }, seed()).await;
 }
+
+/// A process that is killed may leave a rename without its sync. If the next one deleted the older snapshot or state, or purged
+/// the log, a power loss could then take the only name of the newer one.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_start_syncs_the_names_that_it_finds_before_it_deletes_any() {
+    let dir = tempfile::tempdir_in(target_tmp()).unwrap();
+    let (data, journal) = (node_dir(dir.path(), 0), dir.path().join("journal"));
+    fs::create_dir_all(&data).unwrap();
+    let env = Shim::new(&data, &dir.path().join("control")).journal(&journal, 1).env();
+    let mut cluster =
+        Cluster::builder().controllers(1).drones(0).controller_disk(0, &data, env).start().await;
+    let stop = async |cluster: &mut Cluster| {
+        cluster.controllers[0].signal(Signal::SIGTERM);
+        assert!(cluster.controllers[0].wait(LONG).await.success());
+    };
+    stop(&mut cluster).await;
+    fs::remove_file(&journal).unwrap();
+    let leftovers = [("snapshots", "arrived-9"), ("state", "db-9")];
+    for (root, name) in leftovers {
+        fs::create_dir(data.join(root).join(name)).unwrap();
+    }
+    cluster.restart_controller(0);
+    cluster.wait_controller(0).await;
+    stop(&mut cluster).await;
+
+    let ops: Vec<Op> = Journal::read(&journal).records.into_iter().map(|record| record.op).collect();
+    for (root, name) in leftovers {
+        let deleted =
+            ops.iter().position(|op| *op == Op::RemoveDir { path: format!("{root}/{name}") }).unwrap();
+        let is_sync = |op: &Op| matches!(op, Op::DirSyncEnd { path, .. } if path == root);
+        assert!(ops[..deleted].iter().any(is_sync), "{root} was not synced");
+    }
+}

@@ -74,6 +74,8 @@ pub struct Snapshots {
 /// Deletes everything below `root` except the newest complete snapshot, whose path it returns, and what has arrived
 /// of the next one if `keep_incoming`.
 pub fn tidy(root: &Path, keep_incoming: bool) -> io::Result<Option<PathBuf>> {
+    // A process may have died between a rename and its sync. The caller is going to rely on the name that it finds.
+    sync_dir(root)?;
     let mut complete = Vec::new();
     for entry in std::fs::read_dir(root)? {
         let entry = entry?;

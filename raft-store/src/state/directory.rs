@@ -7,7 +7,7 @@
 //! ```
 
 use crate::rocksdb::wal_check::Damage;
-use crate::system::files::remove_dir_if_there;
+use crate::system::files::{remove_dir_if_there, sync_dir};
 use std::io;
 use std::path::Path;
 
@@ -37,6 +37,8 @@ fn databases(root: &Path) -> io::Result<Vec<u64>> {
 /// Deletes every database below `root` but the one that is current, and gives the number of that; `None` if there never was
 /// one.
 pub fn tidy(root: &Path) -> io::Result<Option<u64>> {
+    // A process may have died before it synced a new pointer. A power loss must not bring back one to a deleted database.
+    sync_dir(root)?;
     let pointer = root.join(POINTER);
     let there = databases(root)?;
     let number = match std::fs::read_to_string(&pointer) {
