@@ -369,3 +369,47 @@ async fn a_member_whose_state_was_ahead_of_its_log_brings_others_up_to_date() {
     cluster.store(2).wait_applied(applied + 1, DEADLINE).await.unwrap();
     cluster.stop_all().await;
 }
+
+/// What a crash during an install leaves: a snapshot beside a log that ends before it, but in a later term. One member lives
+/// through two histories to make them.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_start_replaces_a_shorter_log_of_a_later_term_by_the_snapshot() {
+    let mut cluster = Cluster::plan_members(1, 100);
+    cluster.form().await;
+    cluster.stop(1).await;
+    let (data, copy) = (cluster.data_dir(1), cluster.dir.path().join("copy"));
+    let first_state = cluster.dir.path().join("state");
+    for (from, to) in [(&data, &copy), (&data.join("state"), &first_state)] {
+        assert!(std::process::Command::new("cp").arg("-r").args([from, to]).status().unwrap().success());
+    }
+    let mut live = async |ticks: usize| {
+        cluster.open(1).await;
+        for _ in 0..ticks {
+            propose(cluster.store(1), Command::Tick).await;
+        }
+        let is_built = |index: &u64| ticks < 100 || *index > 0;
+        let snapshot = common::eventually(|| cluster.store(1).status().snapshot, is_built).await;
+        cluster.stop(1).await;
+        snapshot
+    };
+    let snapshot = live(110).await;
+    let longer = data.with_extension("longer");
+    std::fs::rename(&data, &longer).unwrap();
+    std::fs::rename(&copy, &data).unwrap();
+    // Each start begins a term.
+    for _ in 0..3 {
+        live(1).await;
+    }
+    // As if these entries had never been committed, and a leader had sent the snapshot.
+    std::fs::remove_dir_all(data.join("state")).unwrap();
+    std::fs::rename(first_state, data.join("state")).unwrap();
+    let log = rocksdb::DB::open_cf(&Default::default(), data.join("log"), ["log", "meta"]).unwrap();
+    log.delete_cf(log.cf_handle("meta").unwrap(), "committed").unwrap();
+    drop(log);
+    std::fs::rename(longer.join("snapshots"), data.join("snapshots")).unwrap();
+
+    cluster.open(1).await;
+    assert_eq!(cluster.store(1).log_begins_at(), snapshot + 1);
+    cluster.store(1).wait_applied(snapshot + 1, DEADLINE).await.unwrap();
+    cluster.stop_all().await;
+}

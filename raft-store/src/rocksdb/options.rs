@@ -29,6 +29,7 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     // A database has one flush and one compaction at a time. The process gets one thread for flushes and two for compactions:
     // the log's files must leave level 0 even while the state compacts for long.
     options.increase_parallelism(2);
+    // No rate limiter: it waits for a time of the wall clock, so a clock that is set back would stop flushes for that long.
     options.set_bytes_per_sync(WRITE_BACK_BYTES as u64);
     options.set_writable_file_max_buffer_size(WRITE_BACK_BYTES as u64);
     // The crate has no setter for it.
@@ -71,5 +72,21 @@ mod tests {
         let sizes: Vec<_> = notes.map(|file| file.metadata().unwrap().len()).collect();
         assert_eq!(sizes.len(), NOTES_FILES_MAX, "{sizes:?}");
         assert!(sizes.iter().all(|bytes| *bytes < NOTES_BYTES_MAX as u64 + 4096), "{sizes:?}");
+    }
+
+    #[test]
+    fn the_manifest_is_bounded() {
+        let dir = tempfile::tempdir().unwrap();
+        let db = DB::open(&db_options(rocksdb::DBRecoveryMode::PointInTime).unwrap(), dir.path()).unwrap();
+        // The manifest gets the first and the last key of each file.
+        let key = vec![7; 128 << 10];
+        for _ in 0..MANIFEST_BYTES_MAX / key.len() {
+            db.put(&key, []).unwrap();
+            db.flush().unwrap();
+            db.wait_for_compact(&rocksdb::WaitForCompactOptions::default()).unwrap();
+        }
+        let current = std::fs::read_to_string(dir.path().join("CURRENT")).unwrap();
+        let bytes = dir.path().join(current.trim()).metadata().unwrap().len();
+        assert!(bytes < (MANIFEST_BYTES_MAX + 4 * key.len()) as u64, "{bytes}");
     }
 }
