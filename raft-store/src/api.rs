@@ -328,8 +328,24 @@ pub struct MemberStatus {
     pub voter: bool,
     /// Whether it has answered this replica lately, if this one leads.
     pub answers: Option<bool>,
+    /// The median round trip from this replica; none if the member does not answer it.
+    pub round_trip: Option<Duration>,
     /// Last log index known to be on it (of all members on the leader, of itself elsewhere).
     pub last_log: Option<u64>,
+}
+
+/// Why a replica knows no leader that it can use.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NoLeader {
+    /// One of [`Self::CAUSES`].
+    pub cause: &'static str,
+    /// A sentence for the operator, which says who answers and how fast.
+    pub detail: String,
+}
+
+impl NoLeader {
+    /// Too few voters answer; they answer, but too slowly; enough answer, and an election or a hand-over is due.
+    pub const CAUSES: [&str; 3] = ["no_majority", "slow_majority", "electing"];
 }
 
 /// This replica and its cluster.
@@ -341,6 +357,8 @@ pub struct ReplicaStatus {
     pub term: u64,
     /// The leader, if known.
     pub leader: Option<LeaderInfo>,
+    /// Why there is no `leader`.
+    pub no_leader: Option<NoLeader>,
     /// Whether this replica leads.
     pub is_leader: bool,
     /// Last log index here.

@@ -215,6 +215,7 @@ impl Store {
                 format_level_max: versions.map(|versions| versions.format_level_max),
                 voter: shown.contains(member),
                 answers: is_leader.then(|| replica.is_in_touch(&metrics, *member)),
+                round_trip: (*member == id).then_some(Duration::ZERO),
                 last_log: if *member == id {
                     metrics.last_log_index
                 } else {
@@ -229,6 +230,7 @@ impl Store {
             id,
             term: metrics.current_term,
             leader,
+            no_leader: None,
             is_leader,
             last_log: metrics.last_log_index.unwrap_or(0),
             applied: replica.applied.borrow().index,
