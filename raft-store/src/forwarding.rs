@@ -4,15 +4,15 @@
 
 use crate::api::{LeaderInfo, MemberChange, MemberChanged, MemberError};
 use crate::checksums::accept::accept_here;
+use crate::election::run::Elector;
 use crate::in_flight::InFlight;
 use crate::membership::changes::change_here;
 use crate::membership::format_level::raise_here;
 use crate::raft::types::LogId;
-use crate::replica::Replica;
-use crate::tasks::disk_watch::HAND_OVER_TIMEOUTS;
+use crate::replica::{Replica, until_acknowledged};
 use crate::transport::client::RpcError;
 use crate::transport::confirmations::Moment;
-use crate::transport::early_election::{Follower, witness};
+use crate::transport::early_election::witness;
 use crate::transport::leader_link::Leadership;
 use crate::transport::server::Forwarded;
 use crate::transport::wire::{ProposeRefusal, ProposedReply, ReadIndexReply, Reply, Request, Witness};
@@ -81,12 +81,8 @@ pub fn refused_before(replica: &Replica, command: &Command) -> Option<ProposedRe
 /// all the time that this takes; or `left`, the time to wait, is over and its own disk is the likely reason.
 pub fn no_use_waiting(replica: &Replica, left: Duration) -> Option<String> {
     let why = replica.disk.unfit()?;
-    let patience = Duration::from_millis(replica.config.election_timeout_ms * HAND_OVER_TIMEOUTS * 2);
-    let leads = {
-        let metrics = replica.raft.metrics();
-        let now = metrics.borrow_watched();
-        now.current_leader == Some(replica.id()) && replica.directory.leader_after(now.current_term).is_none()
-    };
+    let leads = replica.election.leader() == Some(replica.id());
+    let patience = replica.election.timing.lease();
     (left.is_zero() || (leads && replica.disk.unfit_for() > patience)).then(|| why.to_string())
 }
 
@@ -103,12 +99,24 @@ pub async fn propose_at(
     let Some(client) = replica.client(leader) else { return Err(ProposeRefusal::NotLeader) };
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Propose { proposal: proposal.to_vec(), deadline_ms };
-    match client.request(&request, deadline).await {
+    let answer = tokio::select! {
+        biased;
+        answer = client.request(&request, deadline) => answer,
+        () = until_replaced(replica, leader) => Err(RpcError::NoAnswer("the leader fell silent and was replaced".into())),
+    };
+    match answer {
         Ok(Reply::Proposed(result)) => result,
         Ok(other) => Err(ProposeRefusal::Unknown(format!("the leader answered {other:?}"))),
         Err(RpcError::NotSent(_)) => Err(ProposeRefusal::NotLeader),
         Err(RpcError::NoAnswer(why)) => Err(ProposeRefusal::Unknown(why)),
     }
+}
+
+/// Resolves when `leader` is silent and another leads. One that has handed over still answers what it was asked.
+async fn until_replaced(replica: &Replica, leader: u64) {
+    let mut outlook = replica.election.outlook();
+    // The sender lives as long as the replica.
+    let _ = outlook.wait_for(|now| now.leader.is_some() && !now.heard.contains(&leader)).await;
 }
 
 /// Proposes here, if this replica leads.
@@ -121,10 +129,11 @@ async fn propose_here(
     if !replica.formed.load(Ordering::Acquire)
         || !replica.disk.may_lead()
         || replica.directory.checksums.is_stopped()
-        || replica.is_cut_off(&replica.raft.metrics().borrow_watched())
+        || !replica.takes_proposals()
     {
         return Err(ProposeRefusal::NotLeader);
     }
+    until_acknowledged(replica, deadline).await;
     if replica.directory.checksums.refusal().is_some()
         && let Ok(decoded) = decode::<Proposal>(&proposal)
         && let Some(refused) = refused_before(replica, &decoded.command)
@@ -139,14 +148,21 @@ pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) ->
     if leader == replica.id() {
         return read_index_here(replica).await;
     }
-    match replica.client(leader)?.request(&Request::ReadIndex, timeout).await {
-        Ok(Reply::ReadIndex(at)) => at,
-        _ => None,
+    let client = replica.client(leader)?;
+    tokio::select! {
+        biased;
+        answer = client.request(&Request::ReadIndex, timeout) => match answer {
+            Ok(Reply::ReadIndex(at)) => at,
+            _ => None,
+        },
+        () = until_replaced(replica, leader) => None,
     }
 }
 
 async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
-    if replica.disk.is_stuck() || replica.directory.checksums.is_stopped() {
+    // A read makes openraft send heartbeats, which a leader that gives way must not.
+    let leads = replica.election.leader() == Some(replica.id());
+    if !leads || replica.disk.is_stuck() || replica.directory.checksums.is_stopped() {
         return None;
     }
     if planted(Bug::ReadsAskNoMajority) {
@@ -179,7 +195,7 @@ async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
         biased;
         () = replica.directory.confirmations.quorum(me, since, membership.get_joint_config()) => true,
         _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != me)) => false,
-        () = tokio::time::sleep(Duration::from_millis(replica.config.election_timeout_ms)) => false,
+        () = tokio::time::sleep(replica.election.timing.response()) => false,
     }
 }
 
@@ -310,8 +326,8 @@ impl Forwarded for PeerRequests {
         self.replica.may_lead()
     }
 
-    async fn witness(&self, leader: Leadership) -> Option<Witness> {
-        witness(&*self.replica, leader).await
+    fn witness(&self, leader: Leadership) -> Option<Witness> {
+        witness(&*self.replica, leader)
     }
 
     fn committed(&self) -> Option<LogId> {

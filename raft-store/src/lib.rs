@@ -27,6 +27,7 @@
 //! | `tasks`, `membership`, `checksums` | what a running replica does by itself, or when the leader is asked |
 //! | `replica` | a running replica, as all of the above share it |
 //! | `transport` | connections between members |
+//! | `election` | who leads: pulses between members, elections and hand-overs |
 //! | `snapshot`, `state`, `log` | what is on disk |
 //! | `data_dir` | the data directory of a replica that does not run |
 //! | `api` | the types of the handle |
@@ -50,6 +51,7 @@ mod api;
 mod backup;
 mod checksums;
 mod data_dir;
+mod election;
 mod forwarding;
 mod in_flight;
 mod log;
@@ -115,6 +117,10 @@ pub mod fuzzed {
 /// What a replica decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {
+    pub use crate::election::pulse::Pulse;
+    pub use crate::election::run::{Elector, hand_over, run as elect};
+    pub use crate::election::shared::Election;
+    pub use crate::election::timing::Timing;
     pub use crate::membership::changes::check_removal;
     pub use crate::membership::duties::next_of;
     pub use crate::membership::naming::{Disk, Me, Naming, Starts};
@@ -125,17 +131,18 @@ pub mod simulated {
         LeaderId, LogEntry, LogId, Member, Payload, Proposed, Response, SnapshotMeta, StoredMembership,
         TypeConfig, Vote,
     };
-    pub use crate::replica::{answer_to, has_answered, is_cut_off};
+    pub use crate::replica::{answer_to, has_answered, leads_with_quorum, until_acknowledged};
     pub use crate::state::entry::apply_entry;
     pub use crate::tasks::leader_duties::{due_ends, due_tick, needs_newer_snapshot};
     pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
     pub use crate::transport::directory::Directory;
-    pub use crate::transport::early_election::{Follower, run as elect_early, witness};
+    pub use crate::transport::early_election::{Follower, run as elect_early};
+    pub use crate::transport::known_prefix::skip_known;
     pub use crate::transport::leader_link::{Incoming, LeaderLink, Leadership};
     pub use crate::transport::learner_gate::LearnerGate;
     pub use crate::transport::wire::{
-        Mode, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Refusal, Versions, Witness,
+        Mode, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Refusal, Versions,
     };
 }
 

@@ -5,6 +5,9 @@ use crate::checksums::compare;
 use crate::checksums::known::Checksums;
 use crate::data_dir::inspect::check_ends;
 use crate::data_dir::lock::lock_whole_dir;
+use crate::election;
+use crate::election::shared::Election;
+use crate::election::timing::Timing;
 use crate::forwarding::PeerRequests;
 use crate::in_flight::InFlight;
 use crate::log::store::LogStore;
@@ -12,16 +15,17 @@ use crate::membership::duties;
 use crate::membership::naming::{DiskIdentity, Founding, Me};
 use crate::membership::standing::Standing;
 use crate::membership::waiting::Waiting;
-use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, proposal_queue};
+use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, Responder, proposal_queue};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::Member;
-use crate::replica::{Replica, Storage};
+use crate::replica::{Replica, Storage, leads_with_quorum};
 use crate::snapshot::receive::{SnapshotReceiver, Turns};
 use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
 use crate::state::machine::{AppliedTo, Raft, StateMachine};
 use crate::state::wakeups::Wakeups;
 use crate::store::Store;
+use crate::system::boot_clock::boot_ms;
 use crate::system::disk_fitness::DiskFitness;
 use crate::system::lifetime::Lifetime;
 use crate::system::raft_thread::RaftThread;
@@ -32,10 +36,11 @@ use crate::transport::early_election;
 use crate::transport::network::PeerFactory;
 use crate::transport::opening::Openings;
 use crate::transport::server::PeerServer;
+use crate::transport::spares::Spares;
 use futures::future::BoxFuture;
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::errors::{InitializeError, RaftError};
+use openraft::errors::{ForwardToLeader, InitializeError, RaftError};
 use openraft::{Config, SnapshotPolicy};
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -137,11 +142,15 @@ async fn start(
     tracing::info!(id, cluster = %me.cluster_id, disk = %me.disk.identity, start = me.disk.starts.last().number, "this is a member");
     let directory = Directory::new(me, config.advertise_url.clone(), Standing::new(members));
     let directory = Arc::new(directory.with_checksums(checksums).with_tls(config.peer_tls.clone()));
+    let timing = Timing::from_ms(config.election_timeout_ms);
+    let election = Arc::new(Election::new(id, directory.me.disk.starts.last().number, timing, boot_ms));
+    let (election_clients, spares) = (Arc::new(RpcClients::new(directory.clone())), Arc::<Spares>::default());
     let network = PeerFactory {
         directory: directory.clone(),
         snapshots: snapshots.clone(),
-        elections: RpcClients::new(directory.clone()),
-        append_timeout: Duration::from_millis((config.election_timeout_ms * 4).max(1000)),
+        elections: election_clients.clone(),
+        spares: spares.clone(),
+        election: election.clone(),
     };
     let raft = Raft::new(id, raft_config, network, log.clone(), machine)
         .await
@@ -154,6 +163,8 @@ async fn start(
         proposals,
         storage: Storage { log, state, snapshots: snapshots.clone(), _lock: lock },
         clients: RpcClients::new(directory.clone()),
+        election_clients,
+        election: election.clone(),
         directory: directory.clone(),
         stamper: stamper.clone(),
         disk: Arc::new(DiskFitness::default()),
@@ -168,6 +179,7 @@ async fn start(
         directory,
         naming: naming.clone(),
         raft: raft.clone(),
+        election,
         forwarded: Arc::new(PeerRequests { replica: replica.clone(), in_flight }),
         receiver: SnapshotReceiver {
             turns: Turns::default(),
@@ -182,9 +194,8 @@ async fn start(
     tasks.spawn(async move { server.run(listener, cancel).await });
     tasks.spawn(write_proposals(replica.clone(), groups));
     tasks.spawn(watch_leader(replica.clone()));
-    tasks.spawn(elect_early(replica.clone()));
+    tasks.spawn(elect(replica.clone(), spares));
     tasks.spawn(duties::run(replica.clone()));
-    tasks.spawn(duties::greet(replica.clone()));
     if let Some(members) = naming.founding.as_ref().and_then(initial_membership).filter(|_| is_pristine) {
         match raft.initialize(members).await {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
@@ -244,15 +255,17 @@ fn check_databases(
 
 /// openraft's settings.
 pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
-    let timeout = config.election_timeout_ms;
+    let timing = Timing::from_ms(config.election_timeout_ms);
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
     let raft = Config {
         cluster_name: "holdfast".into(),
-        // Counted from the end of the leader's lease, which is the maximum. So no member stands for election within
-        // 160 % of the time-out. The range is wide because two members that stand within a round trip and a sync of
-        // each other both fail.
-        election_timeout_min: timeout * 2 / 5,
-        election_timeout_max: timeout * 6 / 5,
-        heartbeat_interval: (timeout / 4).max(1),
+        // `crate::election` sends the heartbeats and begins the elections. To openraft these three are also the wait for a
+        // heartbeat's response, the wait for a vote, and the leader lease. Its own election, after the sum of the last two, is a
+        // backstop.
+        enable_heartbeat: false,
+        heartbeat_interval: ms(timing.response()),
+        election_timeout_min: ms(timing.response()) + 1,
+        election_timeout_max: ms(timing.lease()),
         max_payload_entries: 1024,
         snapshot_policy: SnapshotPolicy::LogsSinceLast(config.snapshot_every),
         // A follower that is further behind than a snapshot's worth gets a snapshot.
@@ -282,16 +295,45 @@ fn initial_membership(founding: &Founding) -> Option<BTreeMap<u64, Member>> {
 }
 
 async fn write_proposals(replica: Arc<Replica>, groups: Groups) {
-    let raft = &replica.raft;
-    let write =
-        |proposed, responder| async move { raft.client_write_ff(proposed, Some(responder)).await.is_ok() };
+    let (raft, election) = (&replica.raft, &replica.election);
+    let write = |proposed, responder: Responder| async move {
+        if election.is_handing_over() {
+            // The proposer may have timed out.
+            let _ = responder.result.send(Err(ForwardToLeader::empty().into()));
+            return true;
+        }
+        raft.client_write_ff(proposed, Some(responder)).await.is_ok()
+    };
     let leads = || replica.leader.borrow().as_ref().is_some_and(|leader| leader.id == replica.id());
     replica.life.cancel.run_until_cancelled(groups.run(GROUP_WAIT_MAX, leads, write)).await;
 }
 
-async fn elect_early(replica: Arc<Replica>) {
-    let timeout = Duration::from_millis(replica.config.election_timeout_ms);
-    replica.life.cancel.run_until_cancelled(early_election::run(&*replica, replica.id(), timeout)).await;
+async fn elect(replica: Arc<Replica>, spares: Arc<Spares>) {
+    let all = async {
+        tokio::join!(
+            election::run::run(&*replica),
+            early_election::run(&*replica),
+            keep_spares(&replica, &spares)
+        )
+    };
+    replica.life.cancel.run_until_cancelled(all).await;
+}
+
+async fn keep_spares(replica: &Replica, spares: &Spares) {
+    loop {
+        let (metrics, links) = (replica.metrics(), replica.election.links());
+        let membership = metrics.membership_config.membership();
+        let linked = membership.voter_ids().filter(|id| links.contains_key(id));
+        let voters = linked.filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
+        spares.keep(&replica.directory, voters.collect()).await;
+        #[cfg(feature = "next-format")]
+        for client in links.keys().filter_map(|id| replica.client(*id)) {
+            let answer =
+                client.request(&crate::transport::wire::Request::Program, Duration::from_millis(100)).await;
+            tracing::debug!(?answer, "asked for the version of a member");
+        }
+        tokio::time::sleep(replica.election.timing.silent_interval()).await;
+    }
 }
 
 /// Publishes the leader as this replica knows it, and notices when openraft has failed.
@@ -302,6 +344,7 @@ async fn watch_leader(replica: Arc<Replica>) {
     let mut server = replica.raft.server_metrics();
     let mut urls = replica.directory.changes();
     let mut fitness = replica.disk.changes();
+    let mut outlook = replica.election.outlook();
     loop {
         {
             let _seen = server.borrow_and_update();
@@ -314,15 +357,13 @@ async fn watch_leader(replica: Arc<Replica>) {
                 }
                 return;
             }
-            // A leader that no one answers can do nothing, so callers look for another instead of waiting for it.
-            let usable = !replica.is_cut_off(&now) && !replica.disk.is_stuck();
-            let leader = now.current_leader.filter(|id| *id != replica.id() || usable);
-            // A replica whose disk is stuck can't record a new leader, but it still receives messages from one.
-            let leader = replica.directory.leader_after(now.current_term).or(leader);
+            let followed = outlook.borrow_and_update().leader;
+            // A leader whose disk is stuck can do nothing, so callers look for another instead of waiting for it.
+            let leader = followed.filter(|id| *id != replica.id() || !replica.disk.is_stuck());
             // A removed member is no longer contacted by leaders, so what it knew is out of date.
             let leader = leader.filter(|_| replica.removed().is_none());
             let info = leader.map(|id| LeaderInfo { id, url: replica.directory.url_of(id) });
-            if now.current_leader == Some(replica.id()) && !replica.is_cut_off(&now) {
+            if leads_with_quorum(&now, &replica.election) {
                 replica.stamper.term_began(now.current_term);
                 replica.stamper.heard_of_leader();
             }
@@ -334,6 +375,7 @@ async fn watch_leader(replica: Arc<Replica>) {
         }
         tokio::select! {
             changed = server.changed() => if changed.is_err() && replica.life.cancel.is_cancelled() { return },
+            _ = outlook.changed() => {}
             _ = urls.changed() => {}
             _ = fitness.changed() => {}
             () = tokio::time::sleep(Duration::from_millis(replica.config.election_timeout_ms)) => {}

@@ -1,11 +1,14 @@
 //! A running replica, as its tasks, the requests of its peers and its handle ([`crate::store::Store`]) share it.
 
 use crate::api::{LeaderInfo, StoreConfig};
+use crate::election::pulse::Pulse;
+use crate::election::run::Elector;
+use crate::election::shared::Election;
 use crate::log::store::LogStore;
 use crate::membership::naming::Naming;
 use crate::raft::proposal_queue::ProposalQueue;
 use crate::raft::stamper::Stamper;
-use crate::raft::types::{Proposed, Response, TypeConfig};
+use crate::raft::types::{Member, Proposed, Response, TypeConfig};
 use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
 use crate::state::machine::{AppliedTo, Raft, StateMachine};
@@ -14,14 +17,15 @@ use crate::system::lifetime::Lifetime;
 use crate::transport::client::{RpcClient, RpcClients};
 use crate::transport::directory::Directory;
 use crate::transport::early_election::Follower;
-use crate::transport::leader_link::{LeaderLink, Leadership};
-use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request, Witness};
+use crate::transport::leader_link::LeaderLink;
+use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
 use bytes::Bytes;
 use holdfast_planted::{Bug, planted};
 use openraft::async_runtime::instant::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};
-use openraft::raft::ClientWriteResponse;
+use openraft::raft::{ClientWriteResponse, TransferLeaderRequest};
+use openraft::type_config::TypeConfigExt;
 use openraft::{RaftMetrics, RaftTypeConfig};
 use std::fs::File;
 use std::sync::Arc;
@@ -29,8 +33,8 @@ use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// A leader that no quorum has answered for this many election time-outs is taken to be cut off.
-const CUT_OFF_TIMEOUTS: u64 = 4;
+/// A member that has acknowledged nothing for so many times as long as it should is out of touch.
+const IN_TOUCH_FACTOR: u32 = 4;
 
 /// What openraft says of itself.
 pub type Metrics = RaftMetrics<TypeConfig>;
@@ -58,6 +62,9 @@ pub struct Replica {
     pub directory: Arc<Directory>,
     /// For requests to its peers.
     pub clients: RpcClients,
+    /// For pulses, votes and heartbeats, which must not wait behind proposals.
+    pub election_clients: Arc<RpcClients>,
+    pub election: Arc<Election>,
     /// Gives entries their time.
     pub stamper: Arc<Stamper>,
     /// Whether the disk is good enough to lead.
@@ -73,21 +80,47 @@ pub struct Replica {
     pub life: Lifetime,
 }
 
-/// Whether no quorum has answered the leader with these metrics for long. Shared with the simulation, as the next two.
-pub fn is_cut_off<C: RaftTypeConfig>(metrics: &RaftMetrics<C>, election_timeout_ms: u64) -> bool {
-    let alone = metrics.membership_config.membership().voter_ids().count() <= 1;
-    let limit = Duration::from_millis(election_timeout_ms * CUT_OFF_TIMEOUTS);
-    !alone && metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() > limit)
-}
-
-/// Whether that member has answered a heartbeat of the leader with these metrics, sent no longer ago than that.
-pub fn has_answered<C: RaftTypeConfig<NodeId = u64>>(
+/// Whether that member has answered a heartbeat of the leader with these metrics, sent no longer ago than that. Shared with
+/// the simulation, as the next three.
+pub fn has_answered<C: RaftTypeConfig<NodeId = u64, Term = u64>>(
     metrics: &RaftMetrics<C>,
+    directory: &Directory,
     id: u64,
     recent: Duration,
 ) -> bool {
     let at = metrics.heartbeat.as_ref().and_then(|beats| beats.get(&id).copied().flatten());
     at.is_some_and(|at| at.into_inner().elapsed() <= recent)
+        && directory.confirmations.has_accepted(id, metrics.current_term)
+}
+
+/// Whether this member leads now. Its outlook alone may be that from before a long pause of the process.
+pub fn leads_with_quorum<C: RaftTypeConfig<NodeId = u64>>(
+    metrics: &RaftMetrics<C>,
+    election: &Election,
+) -> bool {
+    let is_recent =
+        metrics.last_quorum_acked.is_none_or(|at| at.into_inner().elapsed() <= election.timing.lease());
+    let is_alone = metrics.membership_config.voter_ids().count() <= 1;
+    [metrics.current_leader, election.leader()] == [Some(election.me); 2] && (is_recent || is_alone)
+}
+
+/// Waits until a quorum has acknowledged the leader that has just been elected here. openraft refuses proposals until then, and
+/// a follower's second attempt would cost another round trip.
+pub async fn until_acknowledged<E: Elector>(elector: &E, within: Duration) {
+    let is_settled = |now: &RaftMetrics<E::Config>| {
+        now.last_quorum_acked.is_some()
+            || !now.state.is_leader()
+            || now.membership_config.voter_ids().count() <= 1
+    };
+    let mut metrics = elector.raft().metrics();
+    if !is_settled(&metrics.borrow_watched()) {
+        // Either way openraft decides about the proposal.
+        let _ = E::Config::timeout(
+            within.min(elector.election().timing.response()),
+            metrics.wait_until(is_settled),
+        )
+        .await;
+    }
 }
 
 /// What openraft's answer to a proposal means for its proposer.
@@ -128,26 +161,24 @@ impl Replica {
         metrics.current_leader == Some(self.id()) && metrics.state.is_leader()
     }
 
-    /// Whether this replica leads and no quorum has answered it for long.
-    pub fn is_cut_off(&self, metrics: &Metrics) -> bool {
-        is_cut_off(metrics, self.config.election_timeout_ms)
+    /// Whether this replica leads, a quorum follows it, and it is not handing over.
+    pub fn takes_proposals(&self) -> bool {
+        self.election.leader() == Some(self.id()) && !self.election.is_handing_over()
     }
 
     /// Whether that member has answered a heartbeat lately. Only a leader knows.
     pub fn answers(&self, metrics: &Metrics, id: u64) -> bool {
-        self.answers_within(metrics, id, Duration::from_millis(self.config.election_timeout_ms))
+        self.answers_within(metrics, id, self.election.recent(id))
     }
 
     /// Whether that member has answered a heartbeat that was sent no longer ago than that.
     pub fn answers_within(&self, metrics: &Metrics, id: u64, recent: Duration) -> bool {
-        id == self.id() || has_answered(metrics, id, recent)
+        id == self.id() || has_answered(metrics, &self.directory, id, recent)
     }
 
-    /// Whether that member is in touch with this leader: it has answered within the time after which a leader without answers
-    /// counts as cut off.
+    /// Whether that member is in touch with this leader, although it may have stalled for a moment.
     pub fn is_in_touch(&self, metrics: &Metrics, id: u64) -> bool {
-        let recent = Duration::from_millis(self.config.election_timeout_ms * CUT_OFF_TIMEOUTS);
-        self.answers_within(metrics, id, recent)
+        self.answers_within(metrics, id, self.election.recent(id) * IN_TOUCH_FACTOR)
     }
 
     /// Why this member serves no one any more, if it was removed.
@@ -169,14 +200,13 @@ impl Replica {
         self.life.cancel.is_cancelled().then(|| "it is stopping".to_owned())
     }
 
+    fn node(&self, member: u64) -> Option<Member> {
+        self.raft.metrics().borrow_watched().membership_config.membership().get_node(&member).cloned()
+    }
+
     /// For requests to a member of the membership in force.
     pub fn client(&self, target: u64) -> Option<Arc<RpcClient>> {
-        let node = {
-            let metrics = self.raft.metrics();
-            let metrics = metrics.borrow_watched();
-            metrics.membership_config.membership().get_node(&target)?.clone()
-        };
-        Some(self.clients.get(target, node))
+        Some(self.clients.get(target, self.node(target)?))
     }
 
     /// Proposes here, whether or not that is of use, and waits until the entry is applied. `anchor_ms` is where cluster time
@@ -221,7 +251,7 @@ impl Replica {
     }
 }
 
-impl Follower for Replica {
+impl Elector for Replica {
     type Config = TypeConfig;
     type Machine = StateMachine;
 
@@ -229,23 +259,35 @@ impl Follower for Replica {
         &self.raft
     }
 
-    fn link(&self) -> &LeaderLink {
-        &self.directory.leader
+    fn election(&self) -> &Election {
+        &self.election
     }
 
     fn may_lead(&self) -> bool {
         self.disk.may_lead() && self.stopped().is_none()
     }
 
-    async fn is_refused_by(&self, member: u64, within: Duration) -> bool {
-        let Some(client) = self.client(member) else { return false };
-        tokio::time::timeout(within, client.is_refused()).await.unwrap_or(false)
+    async fn exchange(&self, member: u64, pulse: Pulse) -> Option<Pulse> {
+        let client = self.election_clients.get(member, self.node(member)?);
+        client.exchange(pulse, self.election.timing.response()).await
     }
 
-    async fn ask_witness(&self, member: u64, leader: Leadership, within: Duration) -> Option<Witness> {
-        match self.client(member)?.request(&Request::LeaderGone(leader), within).await {
-            Ok(Reply::LeaderGone(witness)) => witness,
-            _ => None,
-        }
+    async fn ask_to_lead(&self, request: TransferLeaderRequest<TypeConfig>) -> bool {
+        let to = *request.to_node_id();
+        let Some(node) = self.node(to) else { return false };
+        let (client, within) = (self.election_clients.get(to, node), self.election.timing.response());
+        matches!(client.request(&Request::from(&request), within).await, Ok(Reply::Transferred(Ok(()))))
+    }
+}
+
+impl Follower for Replica {
+    fn link(&self) -> &LeaderLink {
+        &self.directory.leader
+    }
+
+    async fn is_refused_by(&self, member: u64, within: Duration) -> bool {
+        let Some(node) = self.node(member) else { return false };
+        let client = self.election_clients.get(member, node);
+        tokio::time::timeout(within, client.is_refused()).await.unwrap_or(false)
     }
 }

@@ -1,6 +1,8 @@
 //! What a replica says of itself and its cluster: for its controller's `/metrics`, `/ctrl/ready` and `/ctrl/cluster`.
 
 use crate::api::{ChecksumStatus, MemberStatus, ReplicaStatus};
+use crate::election::decide::Voters;
+use crate::election::explain::no_leader;
 use crate::in_flight::InFlightNow;
 use crate::membership::changes::settled_voters;
 use crate::membership::init::InitError;
@@ -176,6 +178,8 @@ impl Store {
         let is_leader = metrics.current_leader == Some(id);
         let voters: Vec<u64> = metrics.membership_config.membership().voter_ids().collect();
         let leader = replica.leader.borrow().clone();
+        let (links, sets) =
+            (replica.election.links(), metrics.membership_config.membership().get_joint_config());
         // Without a leader, what matters is whose votes can elect one.
         let shown = match leader {
             Some(_) => settled_voters(
@@ -215,7 +219,9 @@ impl Store {
                 format_level_max: versions.map(|versions| versions.format_level_max),
                 voter: shown.contains(member),
                 answers: is_leader.then(|| replica.is_in_touch(&metrics, *member)),
-                round_trip: (*member == id).then_some(Duration::ZERO),
+                round_trip: (*member == id)
+                    .then_some(Duration::ZERO)
+                    .or(links.get(member).map(|link| link.round_trip)),
                 last_log: if *member == id {
                     metrics.last_log_index
                 } else {
@@ -229,8 +235,8 @@ impl Store {
         ReplicaStatus {
             id,
             term: metrics.current_term,
+            no_leader: leader.is_none().then(|| no_leader(id, &Voters(sets.clone()), &links)),
             leader,
-            no_leader: None,
             is_leader,
             last_log: metrics.last_log_index.unwrap_or(0),
             applied: replica.applied.borrow().index,

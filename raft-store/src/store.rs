@@ -24,8 +24,6 @@ use tokio::sync::{Semaphore, watch};
 
 /// Longest proposal in bytes.
 pub const PROPOSAL_BYTES_MAX: usize = 4 << 20;
-/// How long one confirmation of a read may take before it is requested again.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1000);
 
 /// A running replica. Cloning it is cheap. When the last clone is dropped without [`Store::stop`], the replica ends as
 /// in a crash.
@@ -98,7 +96,7 @@ impl Store {
             if left.is_zero() {
                 return Err(ReadError::NoLeader);
             }
-            let timeout = left.min(READ_INDEX_TIMEOUT);
+            let timeout = left.min(replica.election.timing.lease());
             let known = search.known();
             let confirm = async { forwarding::read_index_at(replica, known?, timeout).await };
             let Some(at) = tokio::time::timeout(timeout, confirm).await.ok().flatten() else {

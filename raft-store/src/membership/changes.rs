@@ -226,7 +226,7 @@ pub async fn majority_remains(
 ) -> Result<(), MemberError> {
     let mut watched = replica.raft.metrics();
     let asked = Instant::now();
-    let until = asked + Duration::from_millis(replica.config.election_timeout_ms);
+    let until = asked + replica.election.timing.response();
     loop {
         let now = watched.borrow_and_update().clone();
         // While checksums differ no unconfirmed snapshot is sent. A voter that needs one answers, but can acknowledge

@@ -1,13 +1,8 @@
-//! What a member does about the membership by itself: the leader promotes learners and completes joint memberships;
-//! every member greets those that it does not know.
+//! What a member does about the membership by itself: the leader promotes learners and completes joint memberships.
 
 use super::changes::write;
 use crate::raft::types::Member;
 use crate::replica::Replica;
-use crate::system::boot_clock::boot_ms;
-use crate::transport::client::connect;
-use crate::transport::wire::Mode;
-use futures::future::join_all;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, RaftMetrics, RaftTypeConfig};
 use std::collections::BTreeSet;
@@ -19,8 +14,6 @@ use std::time::Duration;
 const PROMOTE_LAG_MAX: u64 = 256;
 /// How often the leader checks whether a learner has caught up. Other changes wake it.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// How often members are connected to whose URL is not known, or all of them while no leader is known.
-const GREET_EVERY: Duration = Duration::from_secs(1);
 
 /// What a leader does next about the membership. Pure.
 #[derive(Debug, PartialEq, Eq)]
@@ -165,42 +158,6 @@ async fn lead(replica: &Replica) {
     let Some(change) = step.change() else { return };
     if let Err(error) = write(replica, change, *metrics.membership_config.log_id()).await {
         tracing::debug!(%error, ?step, "the membership was not changed; the leader looks again");
-    }
-}
-
-/// Connects to members whose URL is not known, which exchanges URLs. While no leader is known it connects to all
-/// members, because one of them may know that this member was removed.
-pub async fn greet(replica: Arc<Replica>) {
-    let mut server = replica.raft.server_metrics();
-    loop {
-        let now = server.borrow_and_update().clone();
-        let heard_ms = replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire);
-        let leaderless = now.current_leader != Some(replica.id())
-            && boot_ms().saturating_sub(heard_ms) > 2 * replica.config.election_timeout_ms;
-        let strangers = now.membership_config.membership().nodes().filter(|(id, _)| {
-            **id != replica.id() && (leaderless || replica.directory.url_of(**id).is_none())
-        });
-        let hellos = strangers.map(|(id, node)| {
-            let (replica, id, node) = (replica.clone(), *id, node.clone());
-            async move { connect(&replica.directory, id, &node, Mode::Rpc).await.map(drop) }
-        });
-        #[cfg(feature = "next-format")]
-        for (id, _) in now.membership_config.membership().nodes().filter(|(id, _)| **id != replica.id()) {
-            if let Some(client) = replica.client(*id) {
-                let answer = client.request(&crate::transport::wire::Request::Program, LOOK_EVERY).await;
-                tracing::debug!(id, ?answer, "asked for the version of a member");
-            }
-        }
-        let hellos: Vec<_> = hellos.collect();
-        for answer in join_all(hellos).await {
-            if let Err(why) = answer {
-                tracing::debug!(%why, "a member was not greeted");
-            }
-        }
-        tokio::select! {
-            () = tokio::time::sleep(GREET_EVERY) => {}
-            () = replica.life.cancel.cancelled() => return,
-        }
     }
 }
 

@@ -1,58 +1,52 @@
-//! Hands leadership over.
+//! Hands leadership over on request.
 
+use crate::election::run;
 use crate::replica::{Metrics, Replica};
 use openraft::async_runtime::watch::WatchReceiver;
 use std::collections::BTreeSet;
 use std::time::Duration;
-use tokio::time::Instant;
 
-/// The most advanced voter that answers, or `wanted` if that one qualifies.
-fn successor(replica: &Replica, metrics: &Metrics, wanted: Option<u64>) -> Option<u64> {
-    let me = replica.id();
-    let differing = replica.directory.checksums.status().differing;
+/// The voters that could take over now, the most advanced first.
+fn successors(replica: &Replica, metrics: &Metrics) -> Vec<u64> {
+    let (differing, links) = (replica.directory.checksums.status().differing, replica.election.links());
+    let matched = |id: &u64| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
+    let is_linked = |id: &u64| links.get(id).is_some_and(|link| link.pulse.quorum.is_some());
     let voters = metrics.membership_config.membership().voter_ids();
-    let voters: BTreeSet<u64> = voters.filter(|voter| !differing.contains(voter)).collect();
-    // A voter that has just died can have the longest log. Handing over to it would leave the cluster without a
-    // leader.
-    metrics.replication.as_ref().and_then(|matched| {
-        matched
-            .iter()
-            .filter(|(id, at)| {
-                **id != me && voters.contains(id) && at.is_some() && replica.answers(metrics, **id)
-            })
-            .filter(|(id, _)| wanted.is_none_or(|wanted| wanted == **id))
-            .max_by_key(|(_, at)| at.map(|at| at.index))
-            .map(|(id, _)| *id)
-    })
+    let mut voters: Vec<u64> =
+        voters.filter(|id| is_linked(id) && !differing.contains(id) && matched(id).is_some()).collect();
+    voters.sort_by_key(|id| std::cmp::Reverse((matched(id), *id)));
+    voters
 }
 
 /// If this replica leads, hands leadership to `wanted`, or to the most advanced follower, and waits for the change, at
 /// most `deadline`. Returns whether it no longer leads.
 pub async fn hand_over(replica: &Replica, wanted: Option<u64>, deadline: Duration) -> bool {
     let me = replica.id();
-    let mut watched = replica.raft.metrics();
-    let until = Instant::now() + deadline;
-    loop {
-        let now = watched.borrow_watched().clone();
-        if now.current_leader != Some(me) {
-            return true;
-        }
-        if now.membership_config.membership().voter_ids().all(|voter| voter == me) {
-            return false;
-        }
-        // A follower whose heartbeat is only late may qualify in a moment.
-        let Some(to) = successor(replica, &now, wanted) else {
-            let left = until.saturating_duration_since(Instant::now());
-            if left.is_zero() || tokio::time::timeout(left, watched.changed()).await.is_err() {
+    let attempts = async {
+        // Each is asked once, because writes pause meanwhile.
+        let mut asked = BTreeSet::new();
+        loop {
+            let now = replica.metrics();
+            if now.current_leader != Some(me) {
+                return true;
+            }
+            let is_left =
+                |id: &u64| *id != me && !asked.contains(id) && wanted.is_none_or(|wanted| wanted == *id);
+            if !now.membership_config.membership().voter_ids().any(|id| is_left(&id)) {
                 return false;
             }
-            continue;
-        };
-        if replica.raft.trigger().transfer_leader(to).await.is_err() {
-            return false;
+            // A follower that is only late may qualify in a moment.
+            let Some(to) = successors(replica, &now).into_iter().find(is_left) else {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+                continue;
+            };
+            asked.insert(to);
+            if run::hand_over(replica, to).await {
+                let mut server = replica.raft.server_metrics();
+                let elected = server.wait_until(|now| now.current_leader.is_some()).await;
+                return elected.is_ok_and(|now| now.current_leader != Some(me));
+            }
         }
-        let changed = watched.wait_until(|now| now.current_leader.is_some_and(|leader| leader != me));
-        let left = until.saturating_duration_since(Instant::now());
-        return tokio::time::timeout(left, changed).await.is_ok_and(|changed| changed.is_ok());
-    }
+    };
+    tokio::time::timeout(deadline, attempts).await.unwrap_or(false)
 }

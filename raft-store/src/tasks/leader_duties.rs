@@ -31,7 +31,7 @@ const LOG_BYTES_PER_SNAPSHOT: u64 = 256 << 20;
 const IN_A_ROW_MAX: usize = 64;
 /// A replica whose disk is not fit to lead stands for election all the same once it has heard of no leader for so many
 /// election time-outs: it may have entries that the others lack, and then no one else can win. It brings them to the others
-/// and hands over ([`crate::tasks::disk_watch`]).
+/// and gives way ([`crate::tasks::disk_watch`]).
 const UNFIT_STANDS_TIMEOUTS: u64 = 10;
 /// How long after a request for a snapshot that came to nothing another one is made, as while checksums differ.
 const SNAPSHOT_AGAIN_MS: u64 = 60_000;
@@ -67,7 +67,7 @@ pub async fn run(replica: Arc<Replica>) {
     }
 }
 
-/// Whether this replica may stand for election.
+/// Whether this replica may stand when openraft's own timer, the backstop of [`crate::election`], runs out.
 fn may_stand(replica: &Replica, began_boot_ms: u64) -> bool {
     let heard_boot_ms = replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire).max(began_boot_ms);
     let patience_ms = replica.config.election_timeout_ms * UNFIT_STANDS_TIMEOUTS;

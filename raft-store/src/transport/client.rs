@@ -4,7 +4,9 @@ use super::certificates;
 use super::directory::{Directory, Problem};
 use super::frames::{Frames, HELLO_TIMEOUT};
 use super::opening::{OpenError, open};
+use super::protocol_1;
 use super::wire::{Bind, Greeting, Mode, Opening, OpeningReply, Refusal, Reply, Request, Versions};
+use crate::election::pulse::Pulse;
 use crate::membership::address::host;
 use crate::membership::naming::{DiskIdentity, Naming};
 use crate::raft::types::Member;
@@ -195,6 +197,18 @@ impl RpcClient {
         }
     }
 
+    /// Sends a pulse, and returns the response. A member of protocol 1 knows no pulses, and a pre-vote shows as much of it.
+    pub async fn exchange(&self, pulse: Pulse, timeout: Duration) -> Option<Pulse> {
+        let (me, request) = (self.directory.me.id, Request::Pulse(pulse));
+        let protocol = tokio::time::timeout(timeout, self.live()).await.ok()?.ok()?.protocol;
+        let request = if protocol >= request.protocol() { request } else { protocol_1::question(me) };
+        match self.request(&request, timeout).await.ok()? {
+            Reply::Pulse(pulse) => Some(pulse),
+            Reply::Vote(reply) => Some(protocol_1::pulse(me, self.target, &reply)),
+            _ => None,
+        }
+    }
+
     /// Whether the connection is closed and the peer's host refuses a new one: no process listens there, or a firewall says so.
     pub async fn is_refused(&self) -> bool {
         if self.live.lock().await.as_ref().is_some_and(|live| !live.closed.load(Ordering::Acquire)) {
@@ -342,7 +356,7 @@ mod tests {
     use tokio::net::TcpListener;
     use tokio::sync::watch;
 
-    /// For how long a candidate waits for a vote, by the default election time-out.
+    /// For how long the first request waits.
     const PATIENCE: Duration = Duration::from_millis(80);
 
     fn disk() -> Disk {

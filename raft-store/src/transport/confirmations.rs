@@ -4,6 +4,7 @@
 //! may be an append without entries that was made after the answer. So a deposed leader could confirm a read by old answers.
 //! Here each answer counts for its own request alone.
 
+use crate::raft::types::LogId;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,6 +24,8 @@ pub struct Confirmations {
     numbers: AtomicU64,
     accepted: Mutex<BTreeMap<u64, Moment>>,
     changed: Notify,
+    /// The last term in which each member has voted for this one, and where its log ended then.
+    votes: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
 }
 
 impl Confirmations {
@@ -39,6 +42,22 @@ impl Confirmations {
     pub fn record(&self, member: u64, sent: Moment) {
         self.accepted().entry(member).and_modify(|newest| *newest = sent.max(*newest)).or_insert(sent);
         self.changed.notify_waiters();
+    }
+
+    /// Whether `member` has accepted any append of `term`. openraft also counts those that [`super::known_prefix`] answers.
+    pub fn has_accepted(&self, member: u64, term: u64) -> bool {
+        self.accepted().get(&member).is_some_and(|sent| sent.term == term)
+    }
+
+    /// `member` has granted its vote in `term`.
+    pub fn record_vote(&self, member: u64, term: u64, last_log_id: Option<LogId>) {
+        self.votes.lock().unwrap_or_else(PoisonError::into_inner).insert(member, (term, last_log_id));
+    }
+
+    /// The end of that member's log when it granted its vote in `term`.
+    pub fn log_of_voter(&self, member: u64, term: u64) -> Option<LogId> {
+        let votes = self.votes.lock().unwrap_or_else(PoisonError::into_inner);
+        votes.get(&member).filter(|(voted_in, _)| *voted_in == term)?.1
     }
 
     fn has_quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) -> bool {

@@ -422,13 +422,16 @@ impl Directory {
         }
     }
 
+    /// Whether a follower has acknowledged `index` while this node led `term`.
+    pub fn has_acknowledged(&self, id: u64, term: u64, index: u64) -> bool {
+        locked(&self.acknowledged).get(&id).is_some_and(|(in_term, upto)| *in_term == term && *upto >= index)
+    }
+
     /// Whether a follower that lacks `index` has acknowledged it in this same term. No other leader can have had it
     /// removed in between, so the follower has lost it and does not count in this term. The next leader starts afresh
     /// with it.
     pub fn has_lost(&self, id: u64, term: u64, index: u64) -> bool {
-        let lost = locked(&self.acknowledged)
-            .get(&id)
-            .is_some_and(|(in_term, upto)| *in_term == term && *upto >= index);
+        let lost = self.has_acknowledged(id, term, index);
         if lost {
             locked(&self.contacts).entry(id).or_default().set(id, Some(Problem::LostAcknowledged));
         }
@@ -438,14 +441,6 @@ impl Directory {
     /// Records a message of a leader.
     pub fn heard_leader(&self, term: u64, id: u64) {
         self.leader.heard(Leadership { term, id });
-    }
-
-    /// The leader of a later term than `term`, if one has sent anything.
-    pub fn leader_after(&self, term: u64) -> Option<u64> {
-        self.leader
-            .newest()
-            .filter(|leader| leader.term > term && leader.id != self.me.id)
-            .map(|leader| leader.id)
     }
 
     /// Notified when the connection that appends to a member must send the commit index at once. Call it for members

@@ -15,10 +15,10 @@ use tokio_util::codec::{Framed, LengthDelimitedCodec};
 pub const FRAME_BYTES_MAX: usize = 64 << 20;
 /// Longest first frame of a connection, in bytes. Its sender is not known yet.
 pub const OPENING_BYTES_MAX: usize = 64 << 10;
-/// Time to connect, which takes the peer's kernel only. It is short, so that a line that works again is noticed soon.
-pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time to connect and say hello. It is long, so that members on overloaded machines still find each other.
-pub const HELLO_TIMEOUT: Duration = Duration::from_millis(1_500);
+/// Time to connect, which takes the peer's kernel only. It is short, so that a link that works again is noticed soon.
+pub const CONNECT_TIMEOUT: Duration = Duration::from_millis(800);
+/// Time to connect and say hello, which takes three round trips with TLS, also between overloaded machines.
+pub const HELLO_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// AppendEntries in flight on one append connection.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 64;
 

@@ -5,7 +5,7 @@
 //! ([`crate::membership::waiting`]):
 //!
 //! ```text
-//! rpc       requests with ids, answered in any order: votes, heartbeats, forwarded proposals, read confirmations
+//! rpc       requests with ids, answered in any order: pulses, votes, heartbeats, forwarded proposals, read confirmations
 //! append    AppendEntries in order, answered in order, many in flight
 //! snapshot  one snapshot: header, checksummed chunks, one answer
 //! ```
@@ -23,9 +23,12 @@ pub mod early_election;
 mod empty_append_delay;
 pub mod frames;
 pub mod hello;
+pub mod known_prefix;
 pub mod leader_link;
 pub mod learner_gate;
 pub mod network;
 pub mod opening;
+mod protocol_1;
 pub mod server;
+pub mod spares;
 pub mod wire;

@@ -5,14 +5,17 @@ use super::confirmations::Moment;
 use super::directory::{Directory, Problem};
 use super::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay};
 use super::frames::{APPENDS_IN_FLIGHT_MAX, Frames};
+use super::known_prefix::skip_known;
 use super::learner_gate::{LearnerGate, PROMOTION_POLL};
+use super::spares::Spares;
 use super::wire::{Append, AppendReply, Mode, Reply, Request, StreamReply, VoteAsk};
+use crate::election::shared::Election;
 use crate::raft::types::{Member, TypeConfig, Vote};
 use crate::snapshot::build::SnapshotOf;
 use crate::snapshot::send::SnapshotSender;
 use crate::snapshot::store::{SnapshotData, Snapshots};
 use bytes::Bytes;
-use futures::{Sink, SinkExt, Stream, StreamExt};
+use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use holdfast_core::codec::{decode, encode};
 use openraft::OptionalSend;
 use openraft::base::{BoxFuture, BoxStream};
@@ -39,28 +42,23 @@ pub struct PeerFactory {
     pub directory: Arc<Directory>,
     /// Records the progress of snapshots on their way to peers.
     pub snapshots: Arc<Snapshots>,
-    /// For votes, pre-votes and transfers. openraft makes a client for each request and waits for its answer only 40 % of the
-    /// election time-out, so connections outlive the clients.
-    pub elections: RpcClients,
-    /// An append without an answer for this long means a broken connection.
-    pub append_timeout: Duration,
+    /// For pulses, votes and heartbeats. openraft makes a client for each vote and each term; the pulses keep these connected.
+    pub elections: Arc<RpcClients>,
+    pub spares: Arc<Spares>,
+    pub election: Arc<Election>,
 }
 
 impl PeerFactory {
     fn client(&self, target: u64, node: &Member, pipelined: bool) -> PeerNetwork {
-        let rpc = if pipelined {
-            self.elections.get(target, node.clone())
-        } else {
-            Arc::new(RpcClient::new(self.directory.clone(), target, node.clone()))
-        };
         PeerNetwork {
-            rpc,
+            rpc: self.elections.get(target, node.clone()),
             directory: self.directory.clone(),
             snapshots: self.snapshots.clone(),
+            spares: self.spares.clone(),
+            election: self.election.clone(),
             target,
             node: node.clone(),
             pipelined,
-            append_timeout: self.append_timeout,
         }
     }
 }
@@ -82,10 +80,11 @@ pub struct PeerNetwork {
     rpc: Arc<RpcClient>,
     directory: Arc<Directory>,
     snapshots: Arc<Snapshots>,
+    spares: Arc<Spares>,
+    election: Arc<Election>,
     target: u64,
     node: Member,
     pipelined: bool,
-    append_timeout: Duration,
 }
 
 fn network(error: impl ToString) -> RPCError<C> {
@@ -106,13 +105,18 @@ impl PeerNetwork {
         }
     }
 
-    async fn pipeline<'s, S>(&'s self, input: S) -> Result<BoxStream<'s, StreamItem>, RPCError<C>>
+    async fn pipeline<'s, S>(&'s self, mut input: S) -> Result<BoxStream<'s, StreamItem>, RPCError<C>>
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
-        let connection =
-            connect(&self.directory, self.target, &self.node, Mode::Append).await.map_err(unreachable)?;
-        let (sink, replies) = connection.frames.split();
+        let Some(mut first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
+        if let Some(known) = skip_known(&mut first, self.target, &self.election, &self.directory) {
+            return Ok(Box::pin(stream::iter([Ok(known)])));
+        }
+        let input = stream::iter([first]).chain(input);
+        let node = self.directory.standing.member(self.target).unwrap_or_else(|| self.node.clone());
+        let frames = self.spares.take(&self.directory, self.target, &node).await.map_err(unreachable)?;
+        let (sink, replies) = frames.split();
         let (under_way, sent) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
         let hurry = self.directory.hurry(self.target);
         let (directory, target) = (self.directory.clone(), self.target);
@@ -128,23 +132,23 @@ impl PeerNetwork {
             to_voter,
             next_number,
         )));
-        let state = Pipeline {
-            sent,
-            replies,
-            directory: self.directory.clone(),
-            target: self.target,
-            _writer: writer,
-        };
-        let timeout = self.append_timeout;
-        Ok(Box::pin(futures::stream::unfold(Some(state), move |state| async move {
-            let mut state = state?;
-            // When the input has ended and nothing is in flight, there are no more answers.
-            let item = match state.sent.recv().await? {
+        let state =
+            Pipeline { sent, replies, directory: self.directory.clone(), target: self.target, writer };
+        let timeout = self.election.timing.lease();
+        Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
+            let (mut state, node) = state?;
+            let Some(sent) = state.sent.recv().await else {
+                // The input has ended and nothing is in flight. After a probe the next stream follows at once.
+                let frames = state.replies.reunite(state.writer.await.ok()??).ok()?;
+                self.spares.put(self.target, node, frames);
+                return None;
+            };
+            let item = match sent {
                 Ok(sent) => state.next_reply(sent, timeout).await,
                 Err(error) => Err(network(error)),
             };
             let continues = matches!(item, Ok(Ok(_)));
-            Some((item, continues.then_some(state)))
+            Some((item, continues.then_some((state, node))))
         })))
     }
 }
@@ -152,10 +156,10 @@ impl PeerNetwork {
 struct Pipeline {
     /// When each request was sent, in order.
     sent: mpsc::Receiver<Result<Moment, String>>,
-    replies: futures::stream::SplitStream<Frames>,
+    replies: stream::SplitStream<Frames>,
     directory: Arc<Directory>,
     target: u64,
-    _writer: AbortOnDropHandle<()>,
+    writer: AbortOnDropHandle<Option<stream::SplitSink<Frames, Bytes>>>,
 }
 
 impl Pipeline {
@@ -195,17 +199,20 @@ enum Next {
     LookAgain,
 }
 
-/// Writes requests until they end. `hold_for` and `hurry`: see [`EmptyAppendDelay`]; `to_voter`: see [`LearnerGate`].
-async fn write_appends<S>(
+/// Writes requests until they end, and returns the sink unless it has failed. `hold_for` and `hurry`: see
+/// [`EmptyAppendDelay`]; `to_voter`: see [`LearnerGate`].
+async fn write_appends<S, W>(
     mut input: S,
-    mut sink: impl Sink<Bytes, Error = io::Error> + Unpin,
+    mut sink: W,
     under_way: mpsc::Sender<Result<Moment, String>>,
     hurry: Arc<Notify>,
     hold_for: Duration,
     to_voter: impl Fn() -> bool,
     next_number: impl Fn() -> u64,
-) where
+) -> Option<W>
+where
     S: Stream<Item = AppendEntriesRequest<C>> + Unpin,
+    W: Sink<Bytes, Error = io::Error> + Unpin,
 {
     let (mut gate, mut hold) = (LearnerGate::default(), EmptyAppendDelay::default());
     let mut held_long = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
@@ -236,11 +243,11 @@ async fn write_appends<S>(
             if let Err(why) = write_append(request, next_number(), &mut sink, &under_way).await {
                 // The reader of the answers may have ended already.
                 let _ = under_way.send(Err(why)).await;
-                return;
+                return None;
             }
         }
         if ended {
-            return;
+            return Some(sink);
         }
     }
 }
@@ -302,8 +309,16 @@ impl RaftNetworkV2<C> for PeerNetwork {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
-        match self.ask(&Request::Vote(VoteAsk::from(&rpc)), option.hard_ttl()).await? {
-            Reply::Vote(reply) => Ok(reply.into()),
+        // A candidate knows that a quorum has lost its leader, or was asked by the leader. So no lease must hold it up.
+        let ask = VoteAsk { leadership_transfer: true, ..VoteAsk::from(&rpc) };
+        match self.ask(&Request::Vote(ask.clone()), option.hard_ttl()).await? {
+            Reply::Vote(reply) => {
+                if reply.granted {
+                    let last_log_id = reply.last_log_id.map(Into::into);
+                    self.directory.confirmations.record_vote(self.target, ask.vote.term, last_log_id);
+                }
+                Ok(reply.into())
+            }
             other => Err(network(format!("a vote was answered with {other:?}"))),
         }
     }
@@ -338,11 +353,10 @@ impl RaftNetworkV2<C> for PeerNetwork {
                 .map_err(|e| StreamingError::Unreachable(Unreachable::from_string(e)))?;
             let transfers = &self.snapshots.transfers;
             let sender = SnapshotSender { target: self.target, directory: &self.directory, transfers };
-            sender
-                .send(connection.frames, vote, &snapshot)
-                .await
-                .map(SnapshotResponse::new)
-                .map_err(|e| StreamingError::Network(NetworkError::from_string(e)))
+            let sent = sender.send(connection.frames, vote, &snapshot).await;
+            let its_vote = sent.map_err(|e| StreamingError::Network(NetworkError::from_string(e)))?;
+            self.directory.acknowledged(self.target, vote.leader_id.term, index);
+            Ok(SnapshotResponse::new(its_vote))
         };
         tokio::select! {
             sent = send => sent,
@@ -355,12 +369,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
         req: TransferLeaderRequest<C>,
         option: RPCOption,
     ) -> Result<TransferLeaderResponse<C>, RPCError<C>> {
-        let request = Request::Transfer {
-            from: (*req.from_leader()).into(),
-            to: *req.to_node_id(),
-            last_log_id: req.last_log_id().map(|id| (*id).into()),
-        };
-        match self.ask(&request, option.hard_ttl()).await? {
+        match self.ask(&Request::from(&req), option.hard_ttl()).await? {
             Reply::Transferred(Ok(())) => Ok(Ok(())),
             Reply::Transferred(Err(why)) => Err(network(why)),
             other => Err(network(format!("a transfer was answered with {other:?}"))),

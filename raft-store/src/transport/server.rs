@@ -5,11 +5,13 @@ use super::directory::Directory;
 use super::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply};
 use super::leader_link::Leadership;
 use super::opening::Openings;
+use super::protocol_1;
 use super::wire::{
     Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Reply,
     Request, StreamReply, Witness,
 };
 use crate::api::{MemberChange, MemberChanged, MemberError};
+use crate::election::shared::Election;
 use crate::membership::naming::Naming;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogId, TypeConfig, Vote};
@@ -22,7 +24,7 @@ use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode, encode};
 use holdfast_core::command::Proposal;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest};
+use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use openraft::storage::Snapshot;
 use std::future::Future;
 use std::io;
@@ -69,7 +71,7 @@ pub trait Forwarded: Send + Sync + 'static {
     fn may_lead(&self) -> bool;
 
     /// Says whether this replica has evidence that the process of that leader has ended.
-    fn witness(&self, leader: Leadership) -> impl Future<Output = Option<Witness>> + Send;
+    fn witness(&self, leader: Leadership) -> Option<Witness>;
 
     /// The last entry that this replica knows to be committed.
     fn committed(&self) -> Option<LogId>;
@@ -83,6 +85,7 @@ pub struct PeerServer<F> {
     pub directory: Arc<Directory>,
     pub naming: Naming,
     pub raft: Raft,
+    pub election: Arc<Election>,
     pub forwarded: Arc<F>,
     /// Where snapshots arrive.
     pub receiver: SnapshotReceiver,
@@ -213,7 +216,7 @@ impl<F: Forwarded> PeerServer<F> {
                 let (this, answers) = (self.clone(), answers.clone());
                 tokio::spawn(async move {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
-                    let body = encode(&this.handle(request).await);
+                    let body = encode(&this.handle(request, from).await);
                     // An invented id must not make the directory grow.
                     if waits_to_apply && this.directory.standing.member(from).is_some() {
                         this.directory.hurry(from).notify_one();
@@ -233,7 +236,7 @@ impl<F: Forwarded> PeerServer<F> {
         }
     }
 
-    async fn handle(&self, request: Request) -> Reply {
+    async fn handle(&self, request: Request, from: u64) -> Reply {
         match request {
             Request::Append(append) => {
                 self.directory.heard_leader(append.vote.term, append.vote.node);
@@ -254,14 +257,25 @@ impl<F: Forwarded> PeerServer<F> {
                     Err(error) => Reply::Failed(error.to_string()),
                 }
             }
-            Request::Vote(ask) => match self.raft.vote(ask.into()).await {
-                Ok(response) => Reply::Vote(response.into()),
-                Err(error) => Reply::Failed(error.to_string()),
-            },
-            Request::PreVote(ask) => match self.raft.pre_vote(ask.into()).await {
-                Ok(response) => Reply::Vote(response.into()),
-                Err(error) => Reply::Failed(error.to_string()),
-            },
+            Request::Vote(mut ask) => {
+                ask.leadership_transfer |= self.election.is_free();
+                match self.raft.vote(ask.into()).await {
+                    Ok(response) => Reply::Vote(response.into()),
+                    Err(error) => Reply::Failed(error.to_string()),
+                }
+            }
+            Request::PreVote(ask) => {
+                let request = VoteRequest::from(ask);
+                match self.raft.pre_vote(request.clone()).await {
+                    Ok(mut response) => {
+                        if self.election.is_free() {
+                            protocol_1::disregard_lease(&request, &mut response);
+                        }
+                        Reply::Vote(response.into())
+                    }
+                    Err(error) => Reply::Failed(error.to_string()),
+                }
+            }
             // openraft would stand for election at once, even if this replica must not lead.
             Request::Transfer { .. } if !self.forwarded.may_lead() => {
                 Reply::Transferred(Err("this replica must not lead".to_owned()))
@@ -287,7 +301,8 @@ impl<F: Forwarded> PeerServer<F> {
                 Reply::MembersChanged(self.forwarded.change_members_here(change).await)
             }
             Request::MayLead => Reply::MayLead(self.forwarded.may_lead()),
-            Request::LeaderGone(leader) => Reply::LeaderGone(self.forwarded.witness(leader).await),
+            Request::LeaderGone(leader) => Reply::LeaderGone(self.forwarded.witness(leader)),
+            Request::Pulse(pulse) => Reply::Pulse(self.election.respond(from, pulse)),
             Request::Checksums { from, published } => {
                 Reply::Checksums(self.directory.checksums.exchange(from, published))
             }

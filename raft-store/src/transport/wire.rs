@@ -12,6 +12,7 @@
 
 use super::leader_link::Leadership;
 use crate::api::{MemberChange, MemberChanged, MemberError};
+use crate::election::pulse::Pulse;
 use crate::membership::naming::{DiskIdentity, Naming, Starts};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry, encode_entry};
 use crate::raft::types::{LogEntry, TypeConfig};
@@ -22,15 +23,15 @@ use holdfast_core::kv::StateError;
 use holdfast_core::outcome::Outcome;
 use holdfast_planted::{Bug, planted};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult, VoteRequest,
-    VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use std::{fmt, io};
 
 /// Oldest protocol that this program speaks.
 pub const PROTOCOL_MIN: u32 = 1;
 /// Newest protocol that this program speaks.
-pub const PROTOCOL: u32 = if cfg!(feature = "next-format") { 2 } else { 1 };
+pub const PROTOCOL: u32 = if cfg!(feature = "next-format") { 3 } else { 2 };
 
 /// What a program says of itself at the start of every connection, in each direction.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -190,7 +191,7 @@ pub enum Request {
     },
     ReadIndex,
     ChangeMembers(MemberChange),
-    /// Asked by a leader that wants to hand over.
+    /// Asked by a leader of protocol 1 that wants to hand over.
     MayLead,
     /// The sender's published checksums; asks for the receiver's.
     Checksums {
@@ -206,9 +207,11 @@ pub enum Request {
     RaiseFormatLevel {
         level: u32,
     },
-    /// Asks whether the receiver has evidence of its own that the process of this leader has ended.
+    /// A member of protocol 1 asks whether the receiver has evidence of its own that the process of this leader has ended.
     LeaderGone(Leadership),
-    /// Asks for the version of the program. In protocol 2.
+    /// In protocol 2.
+    Pulse(Pulse),
+    /// Asks for the version of the program. In protocol 3.
     #[cfg(feature = "next-format")]
     Program,
 }
@@ -229,8 +232,9 @@ impl Request {
             | Self::AcceptChecksum { .. }
             | Self::RaiseFormatLevel { .. }
             | Self::LeaderGone(_) => 1,
+            Self::Pulse(_) => 2,
             #[cfg(feature = "next-format")]
-            Self::Program => 2,
+            Self::Program => 3,
         }
     }
 }
@@ -258,6 +262,7 @@ pub enum Reply {
     FormatLevelRaised(Result<bool, MemberError>),
     /// None if the peer has no such evidence.
     LeaderGone(Option<Witness>),
+    Pulse(Pulse),
     #[cfg(feature = "next-format")]
     Program(String),
 }
@@ -405,6 +410,16 @@ impl From<StreamReply> for StreamAppendResult<TypeConfig> {
             StreamReply::Conflict(id) if planted(Bug::RefusalCountsAsAcknowledgement) => Ok(Some(id.into())),
             StreamReply::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
             StreamReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+        }
+    }
+}
+
+impl From<&TransferLeaderRequest<TypeConfig>> for Request {
+    fn from(request: &TransferLeaderRequest<TypeConfig>) -> Self {
+        Self::Transfer {
+            from: (*request.from_leader()).into(),
+            to: *request.to_node_id(),
+            last_log_id: request.last_log_id().map(|id| (*id).into()),
         }
     }
 }

@@ -8,8 +8,10 @@ use std::time::{Duration, Instant};
 
 /// What a follower logs when it has the evidence.
 const WITNESS: &str = "the leader has closed its connections and refuses new ones";
-/// What it logs when it stands without waiting for the time-out.
-const STANDS: &str = "the leader is gone: standing at once";
+/// What it logs when it stands.
+const STANDS: &str = "a majority has no leader: standing for election";
+/// Less than a follower waits for a silent leader, with the election time-out of [`Hosts::calm`].
+const SILENCE: Duration = Duration::from_secs(3);
 /// Longer than any member waits before it stands, with the election time-out of [`Hosts::calm`].
 const NO_ELECTION_FOR: Duration = Duration::from_secs(6);
 const ALL: [usize; 3] = [0, 1, 2];
@@ -50,7 +52,9 @@ async fn a_killed_leader_is_replaced_without_a_time_out() {
     let (leader, followers, before) = roles(&hosts).await;
     let held = hosts.connect(leader, KEY, 0).await;
     hosts.members[leader].process.kill9();
+    let killed = Instant::now();
     wait_logged(&hosts, &followers, STANDS).await;
+    assert!(killed.elapsed() < SILENCE, "the followers have waited for the leader's silence");
     let next = hosts.leader_of(&followers).await;
     assert_eq!(term(&hosts, next).await, before + 1, "the vote was split");
     assert_eq!(hosts.connect(next, KEY, 0).await, held);

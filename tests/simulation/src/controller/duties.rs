@@ -10,7 +10,7 @@ use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode};
 use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::StateError;
 use holdfast_raft_store::simulated::{
-    due_ends, due_tick, has_answered, is_cut_off, needs_newer_snapshot, next_of,
+    due_ends, due_tick, has_answered, leads_with_quorum, needs_newer_snapshot, next_of,
 };
 use openraft::Precondition;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -40,7 +40,7 @@ pub async fn watch(controller: Arc<Controller>) {
             let now = metrics.borrow_watched();
             let leads = now.current_leader == Some(controller.owner.member) && now.state.is_leader();
             controller.directory.keep_current(&in_force, leads);
-            if leads && !is_cut_off(&now, controller.election_timeout_ms) {
+            if leads_with_quorum(&now, &controller.election) {
                 controller.stamper.term_began(now.current_term);
                 controller.stamper.heard_of_leader();
             }
@@ -120,8 +120,10 @@ async fn write(controller: &Controller, command: Command, anchor_ms: Option<u64>
 /// Takes a joint membership to its end, and makes a learner that has caught up a voter.
 async fn change_members(controller: &Controller) {
     let metrics = controller.raft.metrics().borrow_watched().clone();
-    let recent = Duration::from_millis(controller.election_timeout_ms);
-    let answers = |id: u64| id == controller.owner.member || has_answered(&metrics, id, recent);
+    let answers = |id: u64| {
+        id == controller.owner.member
+            || has_answered(&metrics, &controller.directory, id, controller.election.recent(id))
+    };
     let Some(change) = next_of(&metrics, &answers).change() else { return };
     let last_membership_log_id = *metrics.membership_config.log_id();
     let precondition = Precondition::LastMembershipLogId { last_membership_log_id };

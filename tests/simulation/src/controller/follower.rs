@@ -1,11 +1,18 @@
-//! What the early election of `raft-store` needs of a controller.
+//! What the elections of `raft-store` need of a controller.
 
 use super::Controller;
 use crate::raft::{Answer, Ask, AskError, REFUSED, Raft, Simulated, StateMachine, ask};
-use holdfast_raft_store::simulated::{Follower, LeaderLink, Leadership, Witness};
+use holdfast_raft_store::simulated::{Election, Elector, Follower, LeaderLink, Pulse};
+use openraft::raft::TransferLeaderRequest;
 use std::time::Duration;
 
-impl Follower for Controller {
+impl Controller {
+    async fn ask(&self, member: u64, request: Ask) -> Option<Answer> {
+        ask(self.owner, member, &self.node(member)?, request, self.election.timing.response()).await.ok()
+    }
+}
+
+impl Elector for Controller {
     type Config = Simulated;
     type Machine = StateMachine;
 
@@ -13,24 +20,37 @@ impl Follower for Controller {
         &self.raft
     }
 
-    fn link(&self) -> &LeaderLink {
-        &self.directory.leader
+    fn election(&self) -> &Election {
+        &self.election
     }
 
     fn may_lead(&self) -> bool {
         self.stopped().is_none()
     }
 
+    async fn exchange(&self, member: u64, pulse: Pulse) -> Option<Pulse> {
+        match self.ask(member, Ask::Pulse(self.owner.member, pulse)).await? {
+            Answer::Pulse(response) => Some(response),
+            _ => None,
+        }
+    }
+
+    async fn ask_to_lead(&self, request: TransferLeaderRequest<Simulated>) -> bool {
+        matches!(
+            self.ask(*request.to_node_id(), Ask::Transfer(request)).await,
+            Some(Answer::Transferred(true))
+        )
+    }
+}
+
+impl Follower for Controller {
+    fn link(&self) -> &LeaderLink {
+        &self.directory.leader
+    }
+
     async fn is_refused_by(&self, member: u64, within: Duration) -> bool {
         let Some(node) = self.node(member) else { return false };
         let answer = ask(self.owner, member, &node, Ask::Connect, within).await;
         matches!(answer, Err(AskError::NotSent(why)) if why == REFUSED)
-    }
-
-    async fn ask_witness(&self, member: u64, leader: Leadership, within: Duration) -> Option<Witness> {
-        match ask(self.owner, member, &self.node(member)?, Ask::LeaderGone(leader), within).await {
-            Ok(Answer::LeaderGone(witness)) => witness,
-            _ => None,
-        }
     }
 }

@@ -15,9 +15,7 @@ use std::time::Duration;
 /// The first wait for another leader; it doubles.
 const LEADER_POLL_MIN: Duration = Duration::from_millis(10);
 /// The longest.
-const LEADER_POLL: Duration = Duration::from_millis(200);
-/// How long one confirmation of a read may take before it is requested again.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1000);
+const LEADER_POLL: Duration = Duration::from_millis(50);
 
 /// Looks for the leader until a deadline.
 struct Search {
@@ -103,7 +101,7 @@ pub async fn read(controller: &Controller, within: Duration) -> Option<ReadIndex
         if left.is_zero() || controller.stopped().is_some() {
             return None;
         }
-        let within = left.min(READ_INDEX_TIMEOUT);
+        let within = left.min(controller.election.timing.lease());
         match SimRuntime::timeout(within, confirm(controller, within)).await {
             Ok(Some(at)) => {
                 observe(|it| it.read_confirmed(at.index, at_least));

@@ -15,8 +15,8 @@ use crate::runtime::SimRuntime;
 use bytes::Bytes;
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
-    Directory, LogId, Member, Moment, ProposeRefusal, Proposed, ProposedReply, ReadIndexReply, Stamper, Vote,
-    answer_to, contradicts, is_cut_off, snapshot_contradicts, witness,
+    Directory, Election, LogId, Member, Moment, ProposeRefusal, Proposed, ProposedReply, ReadIndexReply,
+    Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
 };
 use openraft::ReadPolicy;
 use openraft::async_runtime::AsyncRuntime;
@@ -32,18 +32,13 @@ pub struct Controller {
     pub state: SharedState,
     pub directory: Arc<Directory>,
     pub stamper: Arc<Stamper>,
-    pub election_timeout_ms: u64,
+    pub election: Arc<Election>,
 }
 
 impl Controller {
-    /// The leader, as this member knows it. One that no one answers can do nothing, so it looks for another.
+    /// The leader that this member follows, or is.
     pub fn leader(&self) -> Option<u64> {
-        let metrics = self.raft.metrics();
-        let now = metrics.borrow_watched();
-        let is_usable = !is_cut_off(&now, self.election_timeout_ms);
-        let leader = now.current_leader.filter(|id| *id != self.owner.member || is_usable);
-        let later = self.directory.leader_after(now.current_term);
-        later.or(leader).filter(|_| !self.directory.standing.dismissed())
+        self.election.leader().filter(|_| !self.directory.standing.dismissed())
     }
 
     /// Whether this member leads and can do so.
@@ -79,6 +74,9 @@ impl Controller {
         anchor_ms: Option<u64>,
         within: Duration,
     ) -> Result<ProposedReply, ProposeRefusal> {
+        if self.election.is_handing_over() {
+            return Err(ProposeRefusal::NotLeader);
+        }
         let proposed = Proposed::new(proposal, self.stamper.clone(), anchor_ms);
         match SimRuntime::timeout(within, self.raft.client_write(proposed)).await {
             Err(_) if planted(Bug::TimeoutCalledNotDone) => Err(ProposeRefusal::NotLeader),
@@ -88,14 +86,17 @@ impl Controller {
     }
 
     async fn propose_here(&self, proposal: Bytes, within: Duration) -> Result<ProposedReply, ProposeRefusal> {
-        let cut_off = is_cut_off(&self.raft.metrics().borrow_watched(), self.election_timeout_ms);
-        if !self.state.is_formed() || cut_off {
+        if !self.state.is_formed() || !self.leads() {
             return Err(ProposeRefusal::NotLeader);
         }
+        until_acknowledged(self, within).await;
         self.write(proposal, None, within).await
     }
 
     async fn read_index_here(&self) -> Option<ReadIndexReply> {
+        if !self.leads() {
+            return None;
+        }
         if planted(Bug::ReadsAskNoMajority) {
             let (index, term) =
                 (index_of(self.state.applied()), self.raft.metrics().borrow_watched().current_term);
@@ -109,7 +110,7 @@ impl Controller {
         let membership = self.raft.metrics().borrow_watched().membership_config.clone();
         let quorum =
             confirmations.quorum(self.owner.member, Moment { term, number }, membership.get_joint_config());
-        SimRuntime::timeout(Duration::from_millis(self.election_timeout_ms), quorum).await.ok()?;
+        SimRuntime::timeout(self.election.timing.response(), quorum).await.ok()?;
         Some(ReadIndexReply { index, term, now_ms: self.now_ms() })
     }
 
@@ -151,7 +152,7 @@ impl Controller {
             Ask::Snapshot(vote, snapshot) => self.install(vote, Snapshot::clone(&snapshot)).await,
             Ask::Propose(proposal, within) => Answer::Proposed(self.propose_here(proposal, within).await),
             Ask::Connect => Answer::Connected,
-            Ask::LeaderGone(leader) => Answer::LeaderGone(witness(self, leader).await),
+            Ask::Pulse(from, pulse) => Answer::Pulse(self.election.respond(from, pulse)),
             Ask::ReadIndex => Answer::ReadIndex(self.read_index_here().await),
         }
     }

@@ -9,8 +9,8 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt};
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
-    Directory, Leadership, LearnerGate, LogId, Member, Moment, ProposeRefusal, ProposedReply, ReadIndexReply,
-    TypeConfig, Vote, Witness,
+    Directory, Election, LearnerGate, LogId, Member, Moment, ProposeRefusal, ProposedReply, Pulse,
+    ReadIndexReply, TypeConfig, Vote, skip_known,
 };
 use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, Select2};
@@ -43,7 +43,7 @@ pub enum Ask {
     ReadIndex,
     /// Only opens a connection.
     Connect,
-    LeaderGone(Leadership),
+    Pulse(u64, Pulse),
 }
 
 /// The answer to it.
@@ -57,7 +57,7 @@ pub enum Answer {
     Proposed(Result<ProposedReply, ProposeRefusal>),
     ReadIndex(Option<ReadIndexReply>),
     Connected,
-    LeaderGone(Option<Witness>),
+    Pulse(Pulse),
     /// The peer could not handle it.
     Failed(String),
 }
@@ -100,6 +100,7 @@ type C = Simulated;
 pub struct Links {
     pub owner: Owner,
     pub directory: Arc<Directory>,
+    pub election: Arc<Election>,
     /// Whether a follower that lacks what it has acknowledged is dismissed.
     pub notices_losses: bool,
 }
@@ -111,6 +112,7 @@ impl RaftNetworkFactory<C> for Links {
         Link {
             owner: self.owner,
             directory: self.directory.clone(),
+            election: self.election.clone(),
             notices_losses: self.notices_losses,
             target,
             node: node.clone(),
@@ -121,6 +123,7 @@ impl RaftNetworkFactory<C> for Links {
 pub struct Link {
     owner: Owner,
     directory: Arc<Directory>,
+    election: Arc<Election>,
     notices_losses: bool,
     target: u64,
     node: Member,
@@ -245,7 +248,11 @@ async fn append_next<S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send>(
     pipeline: Option<Pipeline<'_, S>>,
 ) -> Option<(Item, Option<Pipeline<'_, S>>)> {
     let mut pipeline = pipeline?;
-    let request = pipeline.next().await?;
+    let mut request = pipeline.next().await?;
+    let Link { target, election, directory, .. } = pipeline.link;
+    if let Some(known) = skip_known(&mut request, *target, election, directory) {
+        return Some((Ok(known), None));
+    }
     let (prev, last) = (request.prev_log_id, last_of(&request));
     match pipeline.link.append(request, &pipeline.option).await {
         Ok(response) => {
@@ -293,8 +300,15 @@ impl RaftNetworkV2<C> for Link {
         request: VoteRequest<C>,
         option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
+        let request = VoteRequest { leadership_transfer: true, ..request };
+        let term = request.vote.leader_id.term;
         match self.ask(Ask::Vote(request), option.hard_ttl()).await? {
-            Answer::Vote(response) => Ok(response),
+            Answer::Vote(response) => {
+                if response.vote_granted {
+                    self.directory.confirmations.record_vote(self.target, term, response.last_log_id);
+                }
+                Ok(response)
+            }
             other => Err(unexpected(&other)),
         }
     }
@@ -317,9 +331,14 @@ impl RaftNetworkV2<C> for Link {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _option: RPCOption,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
+        let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
+        let term = vote.leader_id.term;
         let sending = self.ask(Ask::Snapshot(vote, Arc::new(snapshot)), SNAPSHOT_TIMEOUT);
         match SimRuntime::select2(sending, cancel).await {
-            Select2::First(Ok(Answer::Installed(vote))) => Ok(SnapshotResponse::new(vote)),
+            Select2::First(Ok(Answer::Installed(vote))) => {
+                self.directory.acknowledged(self.target, term, index);
+                Ok(SnapshotResponse::new(vote))
+            }
             Select2::First(Ok(other)) => Err(unexpected(&other).into()),
             Select2::First(Err(error)) => Err(error.into()),
             Select2::Second(closed) => Err(StreamingError::Closed(closed)),

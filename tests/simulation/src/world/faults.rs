@@ -314,11 +314,11 @@ impl World {
         let (Some(target), Some(running)) = (target, &self.hosts[leader].running) else { return false };
         let Some(controller) = running.controller.clone().filter(|_| to != leader) else { return false };
         spawn_in(running.process, async move {
-            // As in `hand_over`: a transfer can't be taken back, and only a voter can take over.
+            // As in `hand_over`: only a voter can take over.
             let in_force = controller.raft.metrics().borrow_watched().membership_config.clone();
             let is_voter = in_force.membership().voter_ids().any(|voter| voter == target);
             if is_voter {
-                let _ = controller.raft.trigger().transfer_leader(target).await;
+                holdfast_raft_store::simulated::hand_over(&*controller, target).await;
             }
         });
         true

@@ -6,12 +6,12 @@ use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
 use holdfast_raft_store::simulated::{
-    Directory, Disk as DiskName, Me, Member, Naming, Stamper, Standing, elect_early, raft_config,
+    Directory, Disk as DiskName, Election, Me, Member, Naming, Stamper, Standing, Timing, elect, elect_early,
+    raft_config,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Duration;
 
 /// Name of the cluster.
 const CLUSTER: &str = "simulated";
@@ -143,24 +143,25 @@ impl World {
             let directory = Arc::new(Directory::new(me, format!("http://h{host}"), standing));
             let state = SharedState::open(owner, &disk, stamper.clone(), members);
             let log = LogStore::open(owner.member, &disk, state.clone(), stamper.clone());
-            let links = Links { owner, directory: directory.clone(), notices_losses: checks };
+            let start = directory.me.disk.starts.last().number;
+            let election = Arc::new(Election::new(owner.member, start, Timing::from_ms(timeout_ms), boot_ms));
+            let links = Links {
+                owner,
+                directory: directory.clone(),
+                election: election.clone(),
+                notices_losses: checks,
+            };
             let machine = StateMachine(state.clone());
             let raft = Raft::new(owner.member, Arc::new(config), links, log.clone(), machine).await;
             // The disk fails. If a log and a state did not fit together, the cluster would not heal.
             let Ok(raft) = raft else { return super::later(move |world| world.has_failed(owner)) };
-            let controller = Arc::new(Controller {
-                owner,
-                raft: raft.clone(),
-                log,
-                state,
-                directory,
-                stamper,
-                election_timeout_ms: timeout_ms,
-            });
+            let controller =
+                Arc::new(Controller { owner, raft: raft.clone(), log, state, directory, stamper, election });
             let started = controller.clone();
             super::later(move |world| world.started(started));
-            let (follower, timeout) = (controller.clone(), Duration::from_millis(timeout_ms));
-            spawn_in(process, async move { elect_early(&*follower, owner.member, timeout).await });
+            let (elector, follower) = (controller.clone(), controller.clone());
+            spawn_in(process, async move { elect(&*elector).await });
+            spawn_in(process, async move { elect_early(&*follower).await });
             spawn_in(process, watch(controller.clone()));
             spawn_in(process, lead(controller, lease, sweep_pause_ms));
             if let Some(members) = initialises {

@@ -129,8 +129,10 @@ impl World {
             }
             let remaining: BTreeSet<u64> = voters.iter().copied().filter(|voter| *voter != id).collect();
             let recent = Duration::from_millis(self.election_timeout_ms);
-            let answers =
-                |voter: &u64| *voter == controller.owner.member || has_answered(&metrics, *voter, recent);
+            let answers = |voter: &u64| {
+                *voter == controller.owner.member
+                    || has_answered(&metrics, &controller.directory, *voter, recent)
+            };
             let answering = enter(process, || remaining.iter().copied().filter(answers).collect());
             if check_removal(id, &remaining, &answering).is_err() {
                 return;
@@ -138,7 +140,7 @@ impl World {
             if id == controller.owner.member {
                 let Some(successor) = answering.first().copied() else { return };
                 return spawn_in(process, async move {
-                    let _ = controller.raft.trigger().transfer_leader(successor).await;
+                    holdfast_raft_store::simulated::hand_over(&*controller, successor).await;
                 });
             }
             self.counts.members_removed += 1;

@@ -1,0 +1,299 @@
+//! A member's role, and when it stands or hands over. Pure; times count from the machine's boot.
+
+use super::peers::{Link, Links};
+use super::pulse::{Pulse, Role};
+use super::timing::{NEAR, Timing};
+use crate::raft::encoding::WireLogId;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A member that needs less than this to reach a quorum is never called slow …
+const SLOW: Duration = Duration::from_millis(50);
+/// … nor is one that needs less than so many times as long as another.
+const SLOW_FACTOR: u32 = 4;
+/// The leader's own links count up to this round trip, so that one of about [`NEAR`] moves no leadership back and forth.
+const NEAR_FOR_LEADER: Duration = Duration::from_secs(1);
+/// For how long a member that was slow only while it led is not chosen for its speed.
+const WAS_SLOW_FOR: Duration = Duration::from_secs(3_600);
+/// The wait for the result of an election grows with each one that has none, up to this factor: disks may be slow.
+const PATIENCE_FACTOR_MAX: u32 = 4;
+/// After a hand-over that was not taken up, the next waits for so many times [`Timing::steady`]. Each pauses writes.
+const HAND_OVER_AGAIN: u32 = 10;
+
+/// The sets of voters of which each must have a majority: two while the membership is joint.
+#[derive(Debug, Clone, Default)]
+pub struct Voters(pub Vec<BTreeSet<u64>>);
+
+impl Voters {
+    pub fn contains(&self, id: u64) -> bool {
+        self.0.iter().any(|set| set.contains(&id))
+    }
+
+    pub fn is_quorum(&self, counts: impl Fn(u64) -> bool) -> bool {
+        let is_majority = |set: &BTreeSet<u64>| 2 * set.iter().filter(|id| counts(**id)).count() > set.len();
+        !self.0.is_empty() && self.0.iter().all(is_majority)
+    }
+
+    /// See [`Pulse::quorum`].
+    pub fn round_trip(&self, me: u64, links: &Links) -> Option<Duration> {
+        let suffices = |limit: &Duration| {
+            self.is_quorum(|id| id == me || links.get(&id).is_some_and(|link| link.round_trip <= *limit))
+        };
+        links.values().map(|link| link.round_trip).chain([Duration::ZERO]).filter(suffices).min()
+    }
+}
+
+/// What a member knows of itself.
+#[derive(Debug, Clone, Default)]
+pub struct Own {
+    pub id: u64,
+    pub term: u64,
+    /// Whether Raft has elected it in this term.
+    pub is_elected: bool,
+    /// If so, the age of the newest append that a quorum has acknowledged; none before the first.
+    pub acknowledged: Option<Duration>,
+    /// If so, the index up to which each member has its log.
+    pub matched: BTreeMap<u64, u64>,
+    pub last_log: Option<WireLogId>,
+    pub committed: u64,
+    /// Up to where its log is purged. A member whose log ends before that needs a snapshot.
+    pub purged: u64,
+    pub voters: Voters,
+    /// Whether it votes in the membership in force or in the committed one.
+    pub is_voter: bool,
+    /// Whether its disk and its state are fit for a leader.
+    pub is_fit: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Send a heartbeat in each interval. A leader that gives way sends none, because members of protocol 1 wait for silence.
+    Heartbeat,
+    Stand,
+    HandOver {
+        to: u64,
+        is_faster: bool,
+    },
+}
+
+#[derive(Debug)]
+pub struct Decision {
+    /// Without `number`, `stable_index` and `hears`, which are not decided here.
+    pub pulse: Pulse,
+    pub leader: Option<u64>,
+    pub action: Option<Action>,
+}
+
+/// What a member remembers between two decisions.
+pub struct Decider {
+    timing: Timing,
+    /// The term, and when it was first seen.
+    term: Option<(u64, Duration)>,
+    /// Terms that have begun since there was a leader.
+    elections: u32,
+    electing_until: Duration,
+    /// Until then it lets others stand: its own election has failed, or it has stalled and its view may be old.
+    rests_until: Duration,
+    /// How far the commit index and the members behind it have come, and since when an entry waits there.
+    progress: Option<(u64, Duration)>,
+    /// Since when it could win an election.
+    electable: Option<Duration>,
+    /// Since when another voter would be the better leader, and the end of the log then.
+    outranked: Option<(Duration, u64)>,
+    /// The term of its last hand-over, and when that began.
+    handed_over: Option<(u64, Duration)>,
+    /// When it handed over for being slow, and how slow it was, unless it stayed as slow afterwards.
+    was_slow: Option<(Duration, Duration)>,
+}
+
+/// Whether a member that reaches a quorum in `one` is a far better leader than one that needs `other`.
+fn is_far_faster(one: Option<Duration>, other: Option<Duration>) -> bool {
+    let (Some(one), Some(other)) = (one, other) else { return one.is_some() };
+    other >= SLOW && (other >= one.saturating_mul(SLOW_FACTOR) || (one <= NEAR && other > NEAR_FOR_LEADER))
+}
+
+/// See [`Pulse::reach`]. `quorum` is this member's, and round trips up to `near` count.
+fn reach(own: &Own, quorum: Option<Duration>, links: &Links, near: Duration) -> usize {
+    let serves = |link: &Link| link.round_trip <= near && link.pulse.quorum.is_some_and(|its| its <= NEAR);
+    let others = links.iter().filter(|(id, link)| own.voters.contains(**id) && serves(link)).count();
+    others + usize::from(quorum.is_some_and(|quorum| quorum <= near))
+}
+
+/// The linked voters that could lead.
+fn candidates<'a>(own: &'a Own, links: &'a Links) -> impl Iterator<Item = (u64, &'a Link)> {
+    let could_lead = |link: &Link| link.pulse.may_lead && link.pulse.quorum.is_some();
+    links
+        .iter()
+        .map(|(id, link)| (*id, link))
+        .filter(move |(id, link)| own.voters.contains(*id) && could_lead(link))
+}
+
+impl Decider {
+    pub fn new(timing: Timing) -> Self {
+        Self {
+            timing,
+            term: None,
+            elections: 0,
+            electing_until: Duration::ZERO,
+            rests_until: Duration::ZERO,
+            progress: None,
+            electable: None,
+            outranked: None,
+            handed_over: None,
+            was_slow: None,
+        }
+    }
+
+    /// This member has not run for a while. The pulses that have waited for it may be out of date.
+    pub fn stalled(&mut self, now: Duration) {
+        self.rests_until = self.rests_until.max(now + self.timing.interval() * 2);
+    }
+
+    pub fn decide(&mut self, now: Duration, own: &Own, links: &Links) -> Decision {
+        let term_began = self.note_term(now, own, links);
+        let quorum = own.voters.round_trip(own.id, links);
+        let leading =
+            links.iter().filter(|(_, link)| link.pulse.role == Role::Leading && link.pulse.term >= own.term);
+        let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
+        let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
+        let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
+        let waited = own.acknowledged.unwrap_or(now - term_began).max(self.commit_wait(now, own, links));
+        let is_followed = waited <= self.timing.lease();
+        let (role, leader) = match other_leader {
+            Some(_) => (Role::Following, other_leader),
+            None if tries_to_lead && is_followed => (Role::Leading, Some(own.id)),
+            None if now < self.electing_until => (Role::Electing, None),
+            None => (Role::Free, None),
+        };
+        if leader.is_some() {
+            (self.elections, self.electing_until) = (0, Duration::ZERO);
+            self.rests_until = self.rests_until.min(now + self.timing.interval() * 2);
+        }
+        let mut pulse = Pulse {
+            term: own.term,
+            role,
+            may_lead: own.is_fit
+                && own.is_voter
+                && !own.is_elected
+                && (role != Role::Free || now >= self.rests_until),
+            was_slow: self.was_slow(now, quorum),
+            last_log: own.last_log,
+            quorum,
+            reach: reach(own, quorum, links, NEAR),
+            ..Pulse::default()
+        };
+        let mut action =
+            self.hand_over(now, own, &pulse, links).or(tries_to_lead.then_some(Action::Heartbeat));
+        if self.stands(now, own, &pulse, links) {
+            self.electing_until = now + self.patience(own, links);
+            self.rests_until = self.electing_until + self.patience(own, links);
+            (pulse.role, action) = (Role::Electing, Some(Action::Stand));
+        }
+        Decision { pulse, leader, action }
+    }
+
+    /// Returns when the term began. A new one, and a start, give a leader time to make itself known.
+    fn note_term(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
+        match self.term {
+            Some((term, began)) if term == own.term => return began,
+            _ if own.voters.is_quorum(|id| id == own.id) => {}
+            Some(_) => {
+                self.elections += 1;
+                self.electing_until = now + self.patience(own, links);
+            }
+            None => self.electing_until = now + self.timing.silence(),
+        }
+        self.term = Some((own.term, now));
+        now
+    }
+
+    /// For how long an entry of this leader has waited without any progress towards its commit. Heartbeats can pass where entries
+    /// do not, as on a link that drops large packets. Another leader would only begin a snapshot again.
+    fn commit_wait(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
+        let end = |log: Option<WireLogId>| log.map_or(0, |id| id.index);
+        let needs_snapshot =
+            |(id, link): (&u64, &Link)| own.voters.contains(*id) && end(link.pulse.last_log) < own.purged;
+        if !own.is_elected || end(own.last_log) <= own.committed || links.iter().any(needs_snapshot) {
+            self.progress = None;
+            return Duration::ZERO;
+        }
+        let reached =
+            own.matched.values().fold(own.committed, |sum, at| sum.wrapping_add(own.committed.min(*at)));
+        self.progress.take_if(|(earlier, _)| *earlier != reached);
+        now - self.progress.get_or_insert((reached, now)).1
+    }
+
+    /// How long an election may take.
+    fn patience(&self, own: &Own, links: &Links) -> Duration {
+        let trips = links.iter().filter(|(id, _)| own.voters.contains(**id)).map(|(_, link)| link.latest);
+        (trips.max().unwrap_or_default() + self.timing.0) * self.elections.clamp(1, PATIENCE_FACTOR_MAX)
+    }
+
+    /// Whether a quorum would vote for this member, and those with a better claim have had their turn.
+    fn stands(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> bool {
+        let would_vote = |link: &Link| link.pulse.role == Role::Free && link.pulse.log() <= mine.log();
+        let would_win = own.voters.is_quorum(|id| id == own.id || links.get(&id).is_some_and(would_vote));
+        if mine.role != Role::Free || !mine.may_lead || !would_win {
+            self.electable = None;
+            return false;
+        }
+        let claim = |id: u64, pulse: &Pulse| (pulse.log(), pulse.term, Reverse(id));
+        let turn = |(id, link): (u64, &Link)| {
+            let (its, interval) = (&link.pulse, self.timing.interval());
+            let outranks = is_far_faster(its.quorum, mine.quorum) || claim(id, its) > claim(own.id, mine);
+            match its.role {
+                _ if is_far_faster(mine.quorum, its.quorum) => Duration::ZERO,
+                Role::Free if !outranks => Duration::ZERO,
+                // It may be about to lose the leader too, and its log may have grown since its last pulse.
+                Role::Following | Role::Leading => link.latest / 2 + interval,
+                Role::Free | Role::Electing => link.latest + interval * 2,
+            }
+        };
+        let wait: Duration = candidates(own, links).map(turn).sum();
+        now >= *self.electable.get_or_insert(now) + wait
+    }
+
+    /// A successor reaches more voters, or as many and far sooner. So a lasting fault moves the leadership in no circle.
+    fn hand_over(&mut self, now: Duration, own: &Own, mine: &Pulse, links: &Links) -> Option<Action> {
+        let own_reach = reach(own, mine.quorum, links, NEAR_FOR_LEADER);
+        let is_better = |its: &Pulse| {
+            let is_faster =
+                its.reach >= mine.reach && !its.was_slow && is_far_faster(its.quorum, mine.quorum);
+            mine.role == Role::Leading && its.role == Role::Following && (its.reach > own_reach || is_faster)
+        };
+        let better: Vec<_> = candidates(own, links).filter(|(_, link)| is_better(&link.pulse)).collect();
+        if better.is_empty() {
+            self.outranked = None;
+            return None;
+        }
+        let steady = self.timing.steady();
+        let (since, index) = *self.outranked.get_or_insert((now, own.last_log.map_or(0, |id| id.index)));
+        let has_just_tried = self
+            .handed_over
+            .is_some_and(|(term, at)| term == own.term && now < at + steady * HAND_OVER_AGAIN);
+        if now < since + steady || has_just_tried {
+            return None;
+        }
+        self.outranked = None;
+        let keeping_up =
+            better.into_iter().filter(|(id, _)| own.matched.get(id).is_some_and(|at| *at >= index));
+        let (to, link) = keeping_up.max_by_key(|(_, link)| (link.pulse.reach, Reverse(link.pulse.quorum)))?;
+        let is_faster = link.pulse.reach <= own_reach;
+        self.handed_over = Some((own.term, now));
+        if is_faster {
+            self.was_slow = mine.quorum.map(|quorum| (now, quorum));
+        }
+        Some(Action::HandOver { to, is_faster })
+    }
+
+    /// See [`Pulse::was_slow`]. Load follows the leader, so without this an overload would pass the leadership around forever.
+    fn was_slow(&mut self, now: Duration, quorum: Option<Duration>) -> bool {
+        let steady = self.timing.steady();
+        self.was_slow.take_if(|(at, slow)| {
+            let stayed_slow = quorum.is_none_or(|quorum| quorum > *slow / 2);
+            now > *at + WAS_SLOW_FOR || ((*at + steady..*at + steady * 2).contains(&now) && stayed_slow)
+        });
+        self.was_slow.is_some()
+    }
+}

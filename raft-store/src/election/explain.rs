@@ -1,0 +1,27 @@
+//! Tells the operator why a member has no leader. Pure.
+
+use super::decide::Voters;
+use super::peers::Links;
+use super::pulse::Role;
+use super::timing::NEAR;
+use crate::api::NoLeader;
+use std::collections::BTreeSet;
+
+/// For member `me`, which has these links and no leader.
+pub fn no_leader(me: u64, voters: &Voters, links: &Links) -> NoLeader {
+    let [no_majority, slow_majority, electing] = NoLeader::CAUSES;
+    let is_followed = links.values().any(|link| link.pulse.role == Role::Following);
+    let (cause, what) = match voters.round_trip(me, links) {
+        None => (no_majority, "reaches no majority of the voters"),
+        Some(quorum) if quorum > NEAR => (slow_majority, "reaches a majority of the voters only slowly"),
+        Some(_) if is_followed => (electing, "does not reach the leader that others follow"),
+        Some(_) => (electing, "reaches a majority of the voters, and an election is due"),
+    };
+    let others: BTreeSet<u64> = voters.0.iter().flatten().copied().filter(|id| *id != me).collect();
+    let each = others.into_iter().map(|id| match links.get(&id) {
+        Some(link) => format!("member {id} responds in {:.1} ms", link.round_trip.as_secs_f64() * 1e3),
+        None => format!("member {id} does not respond"),
+    });
+    let parts: Vec<String> = std::iter::once(format!("member {me} {what}")).chain(each).collect();
+    NoLeader { cause, detail: parts.join("; ") }
+}

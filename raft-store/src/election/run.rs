@@ -1,0 +1,233 @@
+//! The task that exchanges pulses and carries out what [`super::decide`] decides. Shared with the simulation.
+
+use super::decide::{Action, Decider, Decision, Own, Voters};
+use super::explain::no_leader;
+use super::peers::Links;
+use super::pulse::Pulse;
+use super::shared::{Election, Outlook};
+use crate::raft::types::{LeaderId, LogId, Vote};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt, StreamExt};
+use openraft::async_runtime::instant::Instant as _;
+use openraft::async_runtime::watch::WatchReceiver;
+use openraft::raft::TransferLeaderRequest;
+use openraft::storage::RaftStateMachine;
+use openraft::type_config::TypeConfigExt;
+use openraft::{Raft, RaftTypeConfig};
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+/// A round trip is logged again once it has doubled or halved, and changed by at least this much.
+const LOGGED_CHANGE: Duration = Duration::from_millis(20);
+
+/// What elections need of a replica, or of a controller of the simulation.
+pub trait Elector: Sync {
+    type Config: RaftTypeConfig<NodeId = u64, Term = u64, LeaderId = LeaderId, Vote = Vote>;
+    type Machine: RaftStateMachine<Self::Config>;
+
+    fn raft(&self) -> &Raft<Self::Config, Self::Machine>;
+
+    fn election(&self) -> &Election;
+
+    /// Whether this member would be a good leader.
+    fn may_lead(&self) -> bool;
+
+    /// Sends a pulse to `member`, and returns its response.
+    fn exchange(&self, member: u64, pulse: Pulse) -> impl Future<Output = Option<Pulse>> + Send;
+
+    /// Asks the member that the request names to stand for election. Returns whether it has agreed.
+    fn ask_to_lead(&self, request: TransferLeaderRequest<Self::Config>) -> impl Future<Output = bool> + Send;
+}
+
+/// What openraft says of this member, and the other members. Nothing here waits for openraft, which may wait for a disk.
+fn own(elector: &impl Elector) -> (Own, Vec<u64>) {
+    let (id, is_fit) = (elector.election().me, elector.may_lead());
+    let last_log = elector.raft().data_metrics().borrow_watched().last_log.map(Into::into);
+    let metrics = elector.raft().metrics();
+    let now = metrics.borrow_watched();
+    let membership = now.membership_config.membership();
+    let voters = Voters(membership.get_joint_config().clone());
+    let is_alone = voters.is_quorum(|voter| voter == id);
+    let acknowledged = now.last_quorum_acked.map(|at| at.into_inner().elapsed());
+    let own = Own {
+        id,
+        term: now.current_term,
+        is_elected: now.current_leader == Some(id) && now.state.is_leader(),
+        acknowledged: if is_alone { Some(Duration::ZERO) } else { acknowledged },
+        matched: now
+            .replication
+            .iter()
+            .flatten()
+            .filter_map(|(id, at)| Some((*id, at.as_ref()?.index)))
+            .collect(),
+        last_log,
+        committed: now.local_committed.map_or(0, |id| id.index),
+        purged: now.purged.map_or(0, |id| id.index),
+        is_voter: voters.contains(id) || now.committed_membership_config.voter_ids().any(|voter| voter == id),
+        voters,
+        is_fit,
+    };
+    (own, membership.nodes().map(|(member, _)| *member).filter(|member| *member != id).collect())
+}
+
+/// See [`Pulse::stable_index`]; 0 if it is not known now. Of two entries of one term, the later one implies the earlier.
+fn stable_index(elector: &impl Elector) -> u64 {
+    let committed: Option<LogId> = elector.raft().data_metrics().borrow_watched().local_committed;
+    let durable = elector.raft().watch_log_progress().get().and_then(|flushed| flushed.last_log_id);
+    let both = committed.zip(durable).filter(|(committed, durable)| committed.leader_id == durable.leader_id);
+    both.map_or(0, |(committed, durable)| committed.index.min(durable.index))
+}
+
+/// Never returns.
+pub async fn run<E: Elector>(elector: &E) {
+    let (election, raft) = (elector.election(), elector.raft());
+    let (timing, mut server) = (election.timing, raft.server_metrics());
+    let (mut decider, mut log, mut in_flight) =
+        (Decider::new(timing), Log::default(), FuturesUnordered::new());
+    let (mut due, mut silent_due, mut known) = (election.now(), election.now(), Vec::new());
+    loop {
+        server.borrow_and_update();
+        let (now, (own, others)) = (election.now(), own(elector));
+        let stalled = Some(now.saturating_sub(due)).filter(|late| *late > timing.interval());
+        if stalled.is_some() {
+            decider.stalled(now);
+        }
+        election.peers().expire(now, stalled.unwrap_or_default());
+        let links = election.links();
+        let Decision { pulse, leader, action } = decider.decide(now, &own, &links);
+        let heard = election.peers().pulses().map(|(id, _)| id).collect();
+        let outlook = Outlook { role: pulse.role, leader, heard };
+        let (pulse, is_news) = publish(elector, pulse, &outlook);
+        log.note(&own, &links, leader);
+
+        let (is_due, is_silent_due) = (now >= due, now >= silent_due);
+        for member in others.iter().copied() {
+            let is_heard = outlook.heard.contains(&member);
+            if (is_heard && (is_due || is_news)) || (!is_heard && is_silent_due) || !known.contains(&member) {
+                in_flight.push(exchange(elector, member, pulse.clone()).boxed());
+            }
+        }
+        match action {
+            Some(Action::Heartbeat) if is_due || is_news => {
+                // It fails only if openraft has stopped, or is far behind with its messages.
+                let _ = raft.trigger().heartbeat().now_or_never();
+            }
+            Some(Action::Stand) => in_flight.push(stand(elector, own.term).boxed()),
+            Some(Action::HandOver { to, is_faster }) => {
+                let why =
+                    if is_faster { "it reaches a majority far sooner" } else { "it reaches more voters" };
+                let its = links.get(&to).and_then(|link| link.pulse.quorum);
+                tracing::warn!(to, own_round_trip = ?pulse.quorum, its_round_trip = ?its, "handing leadership over: {why}");
+                in_flight.push(hand_over(elector, to).map(drop).boxed());
+            }
+            Some(Action::Heartbeat) | None => {}
+        }
+        known = others;
+        if is_due {
+            due = now + timing.interval();
+        }
+        if is_silent_due {
+            silent_due = now + timing.silent_interval();
+        }
+        let work = async {
+            while in_flight.next().await.is_some() {}
+            std::future::pending::<()>().await;
+        };
+        tokio::select! {
+            biased;
+            () = work => {}
+            () = election.news.notified() => {}
+            Ok(()) = server.changed() => {}
+            () = E::Config::sleep(due - now) => {}
+        }
+    }
+}
+
+/// Completes this member's pulse, and makes it and the outlook known here. Returns whether either is news.
+fn publish(elector: &impl Elector, mut pulse: Pulse, outlook: &Outlook) -> (Pulse, bool) {
+    let election = elector.election();
+    let earlier = election.own().clone();
+    pulse.number = (earlier.number.0, earlier.number.1 + 1);
+    pulse.stable_index = earlier.stable_index.max(stable_index(elector));
+    pulse.hears = election.peers().hears(election.now());
+    *election.own() = pulse.clone();
+    let has_changed =
+        election.outlook.send_if_modified(|known| std::mem::replace(known, outlook.clone()) != *outlook);
+    let is_news = has_changed || pulse.is_news(&earlier);
+    (pulse, is_news)
+}
+
+async fn exchange<E: Elector>(elector: &E, member: u64, pulse: Pulse) {
+    let (election, sent) = (elector.election(), E::Config::now());
+    match elector.exchange(member, pulse).await {
+        Some(response) => election.hear(member, response, Some(sent.elapsed())),
+        None => election.peers().fail(member, election.now()),
+    }
+}
+
+/// Stands for election, unless this member has voted in a later term than `term` meanwhile.
+async fn stand(elector: &impl Elector, term: u64) {
+    let raft = elector.raft();
+    if raft.with_raft_state(move |state| state.vote_ref().leader_id.term == term).await.unwrap_or(false) {
+        tracing::info!(term, "a majority has no leader: standing for election");
+        // It fails only if openraft has stopped.
+        let _ = raft.trigger().elect(false).await;
+    }
+}
+
+/// Pauses writes, and asks `to` to stand for election once it has the whole log. Returns whether a later term has begun; if not,
+/// writes continue. openraft's own transfer is not used, because it can't be taken back.
+pub async fn hand_over<E: Elector>(elector: &E, to: u64) -> bool {
+    let (election, raft) = (elector.election(), elector.raft());
+    let _pause = election.pause_writes();
+    let attempt = async {
+        let read = raft.with_raft_state(|state| (*state.vote_ref(), state.log_ids.last().copied()));
+        let (vote, last_log_id) = read.await.ok()?;
+        if vote.leader_id.voted_for != election.me {
+            return Some(());
+        }
+        elector.ask_to_lead(TransferLeaderRequest::new(vote, to, last_log_id)).await.then_some(())?;
+        raft.server_metrics().wait_until(|now| now.current_leader != Some(election.me)).await.ok().map(drop)
+    };
+    matches!(E::Config::timeout(election.timing.response(), attempt).await, Ok(Some(())))
+}
+
+/// What was logged last, so that only changes are.
+#[derive(Default)]
+struct Log {
+    round_trips: BTreeMap<u64, Duration>,
+    has_had_leader: bool,
+    /// The causes that were logged since there was a leader.
+    causes: BTreeSet<&'static str>,
+}
+
+impl Log {
+    fn note(&mut self, own: &Own, links: &Links, leader: Option<u64>) {
+        self.round_trips.retain(|member, _| {
+            let is_linked = links.contains_key(member);
+            if !is_linked {
+                tracing::info!(member, "a member does not respond");
+            }
+            is_linked
+        });
+        for (member, link) in links {
+            let now = link.round_trip;
+            let is_alike = |was: &Duration| was.abs_diff(now) < now.min(*was).max(LOGGED_CHANGE);
+            if !self.round_trips.get(member).is_some_and(is_alike) {
+                tracing::info!(member, round_trip = ?now, "a member responds");
+                self.round_trips.insert(*member, now);
+            }
+        }
+        if leader.is_some() {
+            self.has_had_leader = true;
+            self.causes.clear();
+        } else if own.is_voter {
+            let why = no_leader(own.id, &own.voters, links);
+            match self.causes.insert(why.cause) {
+                true if self.has_had_leader => tracing::warn!(cause = why.cause, "no leader: {}", why.detail),
+                true => tracing::info!(cause = why.cause, "no leader yet: {}", why.detail),
+                false => {}
+            }
+        }
+    }
+}
