@@ -1,6 +1,6 @@
 //! Deterministic simulation: the real controller and drone code in virtual time.
 //!
-//! One seed gives a cluster of 3 or 5 controllers, drones, clients, and everything that goes wrong with them. The same seed
+//! One seed gives a cluster of 3 to 5 controllers, drones, clients, and everything that goes wrong with them. The same seed
 //! gives the same run, to the last message.
 //!
 //! ```text
@@ -48,4 +48,4 @@ pub use invariants::Violation;
 pub use options::{MINUTES_DEFAULT, Options};
 pub use report::Counts;
 pub use run::{Outcome, run};
-pub use world::{Failure, Fault, Operation};
+pub use world::{Failure, Fault, Lasting, Operation};

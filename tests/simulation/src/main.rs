@@ -3,7 +3,9 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this program talks to a person")]
 
 use clap::{Parser, ValueEnum};
-use holdfast_simulation::{Campaign, Connected, Fault, MINUTES_DEFAULT, Operation, Options, Outcome, run};
+use holdfast_simulation::{
+    Campaign, Connected, Fault, Lasting, MINUTES_DEFAULT, Operation, Options, Outcome, run,
+};
 use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -13,6 +15,8 @@ use std::time::Instant;
 
 /// Lines of the event log that are shown of a failure.
 const LINES_SHOWN: usize = 40;
+/// One of so many seeds has a lasting fault, unless faults are named.
+const SEEDS_PER_LASTING: u64 = 3;
 
 /// Simulates clusters with everything that goes wrong, one for each seed.
 #[derive(Parser)]
@@ -33,10 +37,13 @@ struct Arguments {
     /// Cause only these kinds of faults.
     #[arg(long, value_delimiter = ',')]
     faults: Vec<Fault>,
+    /// Give every seed a lasting fault of one of these kinds, or of any kind if none is named.
+    #[arg(long, value_delimiter = ',', num_args = 0..)]
+    lasting: Option<Vec<Lasting>>,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
     #[arg(long)]
     only_exclusion: bool,
-    /// Simulated minutes of each seed.
+    /// Simulated minutes of each seed. A lasting fault lasts a fifth of them.
     #[arg(long, default_value_t = MINUTES_DEFAULT)]
     minutes: u64,
     /// Seeds that run at the same time.
@@ -77,9 +84,18 @@ impl Arguments {
             checks_identity: usual.checks_identity && !self.without_identity_check,
             disks_lie: usual.disks_lie || self.disks_lie,
             faults: self.faults.clone(),
+            lasting: self.lasting(seed),
             only_exclusion: self.only_exclusion,
             ..usual
         }
+    }
+
+    fn lasting(&self, seed: u64) -> Option<Lasting> {
+        if let Some(kinds) = &self.lasting {
+            return Some(Lasting::in_turn(kinds, seed));
+        }
+        let has_one = self.faults.is_empty() && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
+        has_one.then(|| Lasting::in_turn(&[], seed / SEEDS_PER_LASTING))
     }
 
     /// The command that runs a seed again.
@@ -97,6 +113,9 @@ impl Arguments {
         }
         for fault in self.faults.iter().filter_map(Fault::to_possible_value) {
             command += &format!(" --faults {}", fault.get_name());
+        }
+        if let Some(lasting) = self.lasting(seed).filter(|_| self.lasting.is_some()) {
+            command += &format!(" --lasting {}", lasting.name());
         }
         command
     }

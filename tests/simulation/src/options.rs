@@ -1,6 +1,6 @@
 //! What a run is asked to be.
 
-use crate::world::Fault;
+use crate::world::{Fault, Lasting};
 use holdfast_planted::{Bug, planted};
 
 /// Settings of a run. Everything else follows from the seed.
@@ -15,6 +15,10 @@ pub struct Options {
     pub disks_lie: bool,
     /// The kinds of faults. If it is empty, the seed draws them for each phase.
     pub faults: Vec<Fault>,
+    /// A fault that lasts, in place of the phases of random faults.
+    pub lasting: Option<Lasting>,
+    /// The election timeout while it does.
+    pub lasting_election_timeout_ms: u64,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
     pub only_exclusion: bool,
     /// Keep the event log.
@@ -28,6 +32,9 @@ pub struct Options {
 /// Simulated minutes of a run.
 pub const MINUTES_DEFAULT: u64 = 10;
 
+/// The default of `--election-timeout`.
+const ELECTION_TIMEOUT_MS_DEFAULT: u64 = 200;
+
 impl Options {
     /// A run of this seed, with all checks.
     pub fn new(seed: u64) -> Self {
@@ -37,6 +44,8 @@ impl Options {
             checks_identity: !planted(Bug::IdentityNotChecked),
             disks_lie: planted(Bug::LogNotSynced),
             faults: Vec::new(),
+            lasting: None,
+            lasting_election_timeout_ms: ELECTION_TIMEOUT_MS_DEFAULT,
             only_exclusion: false,
             logs: false,
             keeps_history: false,

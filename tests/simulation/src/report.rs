@@ -2,6 +2,7 @@
 
 use crate::controller::Connected;
 use crate::invariants::Invariants;
+use crate::invariants::progress::Measured;
 use crate::world::{Fault, SECOND};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -13,6 +14,10 @@ pub struct Counts {
     pub runs: u64,
     pub simulated_s: u64,
     pub faults: BTreeMap<Fault, u64>,
+    /// Each phase with a lasting fault, by the name of the fault.
+    pub lasting: BTreeMap<String, Vec<Measured>>,
+    /// How many of them began in each kind of membership.
+    pub lasting_memberships: BTreeMap<String, u64>,
     pub acquired: u64,
     pub found: u64,
     pub refused: u64,
@@ -84,6 +89,12 @@ impl Counts {
         for (fault, count) in &other.faults {
             *self.faults.entry(*fault).or_default() += count;
         }
+        for (name, phases) in &other.lasting {
+            self.lasting.entry(name.clone()).or_default().extend_from_slice(phases);
+        }
+        for (membership, count) in &other.lasting_memberships {
+            *self.lasting_memberships.entry(membership.clone()).or_default() += count;
+        }
         self.heal_s_max = self.heal_s_max.max(other.heal_s_max);
         for (sum, count) in self.numbers().into_iter().zip(other.clone().numbers()) {
             *sum.1 += *count.1;
@@ -133,6 +144,42 @@ impl fmt::Display for Counts {
         for (fault, count) in &self.faults {
             writeln!(f, "{count:>12} × {fault:?}")?;
         }
-        Ok(())
+        for (membership, count) in &self.lasting_memberships {
+            writeln!(f, "{count:>12} lasting faults with {membership}")?;
+        }
+        if !self.lasting.is_empty() {
+            writeln!(f, "{:53}{:^35}", "", "ms to the next write")?;
+            write_row(f, "lasting fault", LASTING_COLUMNS.map(str::to_owned))?;
+        }
+        self.lasting.iter().try_for_each(|(name, phases)| write_row(f, name, lasting_row(phases)))
     }
+}
+
+const LASTING_COLUMNS: [&str; 9] =
+    ["count", "failed", "median", "worst", "never", "member", "changes", "stayed", "ended"];
+
+fn write_row(f: &mut fmt::Formatter<'_>, name: &str, cells: [String; 9]) -> fmt::Result {
+    write!(f, "{name:<36}")?;
+    cells.iter().try_for_each(|cell| write!(f, "{cell:>9}"))?;
+    writeln!(f)
+}
+
+/// The [`LASTING_COLUMNS`] of one kind of fault, which `docs/testing.md` explains.
+fn lasting_row(phases: &[Measured]) -> [String; 9] {
+    let mut waits: Vec<u64> = phases.iter().filter_map(|it| it.wait_ms).collect();
+    waits.sort_unstable();
+    let wait = |rank: usize| waits.get(rank).map_or("never".to_owned(), u64::to_string);
+    let sum = |of: fn(&Measured) -> u64| phases.iter().map(of).sum::<u64>().to_string();
+    let worst = |of: fn(&Measured) -> u64| phases.iter().map(of).max().unwrap_or(0).to_string();
+    [
+        sum(|_| 1),
+        sum(|it| u64::from(!it.holds)),
+        wait(phases.len() / 2),
+        wait(phases.len().saturating_sub(1)),
+        sum(|it| u64::from(it.wait_ms.is_none())),
+        worst(|it| it.member_wait_ms),
+        worst(|it| it.leader_changes),
+        sum(|it| u64::from(it.slow_leader_stayed)),
+        sum(|it| it.backends_ended),
+    ]
 }

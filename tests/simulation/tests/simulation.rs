@@ -2,7 +2,8 @@
 
 #![allow(clippy::unwrap_used, clippy::panic, reason = "these are tests")]
 
-use holdfast_simulation::{Fault, Options, run};
+use clap::ValueEnum;
+use holdfast_simulation::{Fault, Lasting, Options, run};
 use std::process::Command;
 
 /// Runs the program. Returns whether all seeds passed, and what it printed.
@@ -15,9 +16,10 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
 
+/// Of these seeds 42 have random faults, and the others have every kind of lasting fault.
 #[test]
 fn all_invariants_hold_in_simulated_clusters() {
-    let (passed, printed) = simulate(&["--seeds", "0..40"]);
+    let (passed, printed) = simulate(&["--seeds", "0..63"]);
     assert!(passed, "{printed}");
     for event in
         ["early elections", "snapshots installed", "members added", "keys taken over after their expiry"]
@@ -25,6 +27,19 @@ fn all_invariants_hold_in_simulated_clusters() {
         let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
         assert_ne!(count.trim(), "0", "{event}");
     }
+    for kind in Lasting::value_variants() {
+        assert!(printed.contains(&format!("\n{}", kind.name())), "{kind:?}: {printed}");
+    }
+}
+
+/// The cluster does recover, and everything would heal, so no other invariant notices this.
+#[test]
+fn a_failover_that_takes_too_long_breaks_progress() {
+    let lasting = Some(Lasting::LeaderPause);
+    let options = Options { lasting, lasting_election_timeout_ms: 4_000, ..Options::new(0) };
+    let violation = run(&options).result.unwrap_err().violation;
+    assert_eq!(violation.invariant, "progress");
+    assert!(violation.what.contains("no write through the core was acknowledged"), "{}", violation.what);
 }
 
 /// A member whose disk was lost votes again under its old id. Random schedules of lost disks and cuts must break this
@@ -76,8 +91,8 @@ fn a_campaign_continues_from_its_journal() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for seed in [1, 2, 3] {
-        let options = Options { logs: true, minutes: 4, ..Options::new(seed) };
+    for (seed, lasting) in [(1, None), (2, None), (3, None), (4, Some(Lasting::AfterChaos))] {
+        let options = Options { logs: true, minutes: 4, lasting, ..Options::new(seed) };
         let (first, second) = (run(&options), run(&options));
         assert_eq!(first.log, second.log);
         assert_eq!(first.digest, second.digest);

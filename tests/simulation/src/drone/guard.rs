@@ -122,6 +122,7 @@ impl World {
                 TimelineStep::Term { by_deadline } => {
                     if by_deadline {
                         self.counts.soft_deadlines += 1;
+                        self.reached_soft_deadline(machine, backend);
                         self.guard_says(machine, backend, Report::SoftDeadline);
                     }
                     // Some backends ignore it.

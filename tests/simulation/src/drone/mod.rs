@@ -1,5 +1,6 @@
 //! The machines of drones: the real agent and the real timelines of guards, on simulated disks, processes and sessions.
 
+mod discovery;
 mod effects;
 mod guard;
 mod process;

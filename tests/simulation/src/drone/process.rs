@@ -1,6 +1,7 @@
 //! The process of a drone: the agent, when it wakes, and its session with a controller.
 
 use super::Machine;
+use super::discovery::ASK_NS;
 use crate::invariants::observe;
 use crate::runtime::EXACT_PPM;
 use crate::world::{Handshake, Job, MS, Moment, SECOND, World};
@@ -10,6 +11,8 @@ use std::collections::BTreeMap;
 
 /// Longest time between two heartbeats, in milliseconds. Short leases shorten it.
 const HEARTBEAT_MS_MAX: u64 = 5_000;
+/// The same in production, and in runs with a lasting fault.
+const PRODUCTION_HEARTBEAT_MS_MAX: u64 = 1_500;
 /// Longest pause between two attempts to connect.
 const BACKOFF_MAX_NS: u64 = SECOND;
 /// How far a wall clock may be stepped between two starts, in milliseconds: by years, or so little that deadlines of the earlier
@@ -27,6 +30,10 @@ pub struct DroneProcess {
     sessions: u64,
     /// Number of the attempt to connect that is awaited.
     attempt: Option<u64>,
+    /// The host of its latest attempt or session.
+    pub host: usize,
+    /// Until when it tries other hosts before each of these, in real time.
+    pub avoided: BTreeMap<usize, u64>,
     /// What is wanted of each backend by now.
     pub wanted: BTreeMap<String, Desired>,
     /// When the agent is woken next, in real time.
@@ -72,6 +79,8 @@ impl World {
             session: None,
             sessions: 0,
             attempt: None,
+            host: 0,
+            avoided: BTreeMap::new(),
             wanted: BTreeMap::new(),
             wakes_ns: u64::MAX,
             deferred: None,
@@ -173,7 +182,11 @@ impl World {
             let leader = world.leading_host();
             // It asks the controllers which one leads. Some do not know, or are wrong.
             let random = world.dice.index(world.hosts.len());
-            let host = leader.filter(|_| world.dice.chance(700)).unwrap_or(random);
+            let host = match world.options.lasting {
+                Some(_) => world.discover(machine),
+                None => leader.filter(|_| world.dice.chance(700)),
+            };
+            let host = host.unwrap_or(random);
             let attempt = world.number();
             let it = &mut world.machines[machine];
             let (name, data_id) = (it.name.clone(), it.data_id.clone());
@@ -181,7 +194,7 @@ impl World {
             if drone.session.is_some() {
                 return;
             }
-            drone.attempt = Some(attempt);
+            (drone.attempt, drone.host) = (Some(attempt), host);
             let incarnation = drone.incarnation.clone();
             world.drone_connects(host, Handshake { machine, start, attempt, name, incarnation, data_id });
         });
@@ -201,7 +214,16 @@ impl World {
         if let Some(drone) = self.machines[machine].drone(start) {
             drone.attempt = None;
         }
-        let pause_ns = if waits { BACKOFF_MAX_NS } else { self.dice.within(20 * MS..=BACKOFF_MAX_NS) };
+        self.reconnect(machine, start, waits);
+    }
+
+    fn reconnect(&mut self, machine: usize, start: u64, waits: bool) {
+        self.avoid_controller(machine);
+        let pause_ns = match self.options.lasting {
+            _ if waits => BACKOFF_MAX_NS,
+            Some(_) => ASK_NS,
+            None => self.dice.within(20 * MS..=BACKOFF_MAX_NS),
+        };
         self.after(pause_ns, move |world| world.connect_drone(machine, start));
     }
 
@@ -225,6 +247,9 @@ impl World {
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
             world.drone_learns(machine, start, Input::Connected { session, handshake });
+            if world.options.lasting.is_some() {
+                world.follow_leader(machine, number);
+            }
         });
     }
 
@@ -239,7 +264,9 @@ impl World {
             }
             let local_time = drone.clock.of_boot_ms(boot_ms);
             world.drone_says(number, MessageFromDrone::Heartbeat(Heartbeat { local_time }));
-            let every_ms = (world.lease.renew_ms / 6).min(HEARTBEAT_MS_MAX);
+            let every_ms_max =
+                if world.options.lasting.is_some() { PRODUCTION_HEARTBEAT_MS_MAX } else { HEARTBEAT_MS_MAX };
+            let every_ms = (world.lease.renew_ms / 6).min(every_ms_max);
             world.after(every_ms * MS * EXACT_PPM / speed_ppm, move |world| {
                 world.beat(machine, start, number)
             });
@@ -269,8 +296,7 @@ impl World {
             let Some(drone) = world.machines[machine].drone(start) else { return };
             let Some((_, session)) = drone.session.take_if(|(session, _)| *session == number) else { return };
             world.drone_learns(machine, start, Input::Lost { session });
-            let pause_ns = if waits { BACKOFF_MAX_NS } else { world.dice.within(20 * MS..=BACKOFF_MAX_NS) };
-            world.after(pause_ns, move |world| world.connect_drone(machine, start));
+            world.reconnect(machine, start, waits);
         });
     }
 }

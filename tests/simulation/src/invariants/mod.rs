@@ -1,6 +1,6 @@
 //! What must hold at every moment, one file for each. Whatever happens that could break an invariant is reported to it at
-//! once, so the first step that breaks one ends the run. (The last invariant, that everything heals, is a matter of time:
-//! see `world::heals`.)
+//! once, so the first step that breaks one ends the run. (Two invariants are a matter of time: `progress` while a
+//! fault lasts, and that everything heals afterwards, in `world::heals`.)
 //!
 //! The invariants look at what *is*, not at what some controller believes: at the processes that run on the machines, at
 //! the entries that are on the disks, at real time.
@@ -15,6 +15,7 @@ mod no_early_expiry;
 pub mod no_early_kill;
 mod no_resurrection;
 mod one_leader_per_term;
+pub mod progress;
 mod replicas_agree;
 pub mod runs_under_its_key;
 mod tokens_grow;
@@ -69,6 +70,8 @@ pub struct Invariants {
     pub runs_under_its_key: runs_under_its_key::RunsUnderItsKey,
     pub intentions_survive: intentions_survive::IntentionsSurvive,
     pub newest_session_counts: newest_session_counts::NewestSessionCounts,
+    /// While a fault lasts.
+    pub progress: Option<progress::Progress>,
     /// See [`crate::Options::only_exclusion`].
     pub only_exclusion: bool,
     /// Terms in which a member stood without waiting for the time-out, because the leader seemed to have ended.
@@ -134,6 +137,9 @@ impl Invariants {
     pub fn leads(&mut self, term: u64, member: u64) {
         let leads = self.one_leader_per_term.leads(term, member);
         self.check("one_leader_per_term", leads);
+        if let (Some(progress), Some((_, newest))) = (&mut self.progress, self.one_leader_per_term.newest()) {
+            progress.leads(newest);
+        }
     }
 
     /// An entry was applied by a member. `checksum` is that of its state after the entry.

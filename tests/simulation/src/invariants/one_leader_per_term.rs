@@ -15,6 +15,11 @@ impl OneLeaderPerTerm {
         }
     }
 
+    /// The newest term that has a leader, and that leader.
+    pub fn newest(&self) -> Option<(u64, u64)> {
+        self.leaders.last_key_value().map(|(term, member)| (*term, *member))
+    }
+
     /// How often another member has become the leader.
     pub fn changes(&self) -> u64 {
         let leaders = self.leaders.values();

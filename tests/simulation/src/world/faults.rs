@@ -151,7 +151,7 @@ impl World {
                 let lasts_ns = self.lasts(40_000);
                 let slow_us = self.dice.within(20_000..=2_000_000);
                 self.hosts[host].disk().sync_us = (1_000, slow_us);
-                self.after(lasts_ns, move |world| world.hosts[host].disk().mend());
+                self.after(lasts_ns, move |world| world.mend_disk(host));
             }
             Fault::FailingDisk => {
                 let lasts_ns = self.lasts(30_000);
@@ -159,7 +159,7 @@ impl World {
                 // A replica that can't write stops for good, and its supervisor starts it again.
                 self.after(2 * SECOND, move |world| world.kill_host(host));
                 self.after(2 * SECOND + lasts_ns, move |world| {
-                    world.hosts[host].disk().mend();
+                    world.mend_disk(host);
                     world.start_host(host, None);
                 });
             }

@@ -1,5 +1,5 @@
-//! Everything heals: once faults have stopped, the cluster serves every key again, by itself and before long. This is the one
-//! invariant about time, so it is looked at again and again, and fails at the end.
+//! Everything heals: once faults have stopped, the cluster serves every key again, by itself and before long. This invariant
+//! is about time, so it is polled, and fails at the end.
 
 use super::clients::key_names;
 use super::plan::Plan;
@@ -39,22 +39,29 @@ impl World {
         self.plan = Plan::default();
         self.heals_since = Some(self.now_ns());
         self.served.clear();
-        for host in 0..self.hosts.len() {
-            let fails = std::mem::take(&mut self.hosts[host].disk().fails);
-            self.hosts[host].disk().mend();
-            if fails {
-                self.kill_host(host);
-            }
-            self.resume_host(host);
-            self.start_host(host, None);
+        (0..self.hosts.len()).for_each(|host| self.heal_host(host));
+        self.heal_machines();
+        let until_ns = self.now_ns() + HEAL_NS_MAX;
+        self.after(LOOK_NS, move |world| world.look_whether_healed(until_ns));
+    }
+
+    pub(super) fn heal_host(&mut self, host: usize) {
+        let fails = std::mem::take(&mut self.hosts[host].disk().fails);
+        self.mend_disk(host);
+        if fails {
+            self.kill_host(host);
         }
+        self.hosts[host].starved_ns = 0;
+        self.resume_host(host);
+        self.start_host(host, None);
+    }
+
+    pub(super) fn heal_machines(&mut self) {
         for machine in 0..self.machines.len() {
             self.machines[machine].is_full = false;
             self.resume_drone(machine);
             self.start_drone(machine);
         }
-        let until_ns = self.now_ns() + HEAL_NS_MAX;
-        self.after(LOOK_NS, move |world| world.look_whether_healed(until_ns));
     }
 
     fn look_whether_healed(&mut self, until_ns: u64) {

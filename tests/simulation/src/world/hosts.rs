@@ -23,6 +23,8 @@ pub struct Host {
     pub clock: Clock,
     pub disk: SharedDisk,
     pub running: Option<Running>,
+    /// How long its process waits for a CPU between two slices.
+    pub starved_ns: u64,
 }
 
 /// A controller's process.
@@ -78,10 +80,14 @@ impl Host {
 impl World {
     /// The hosts, of which the first few form the cluster.
     pub(super) fn make_hosts(&mut self) {
-        let members = if self.dice.chance(650) { 3 } else { 5 };
+        let members = match self.options.lasting {
+            Some(kind) => kind.hosts(&mut self.dice),
+            None if self.dice.chance(650) => 3,
+            None => 5,
+        };
         for _ in 0..members {
             let (clock, dice) = (random_clock(&mut self.dice), Dice::new(self.dice.roll()));
-            let host = Host { clock, disk: shared(dice), running: None };
+            let host = Host { clock, disk: shared(dice), running: None, starved_ns: 0 };
             host.disk().lies = self.options.disks_lie;
             self.hosts.push(host);
         }
@@ -105,7 +111,7 @@ impl World {
 
     /// Starts the controller of a host. `initialises`: the first membership, if it has to write that.
     pub fn start_host(&mut self, host: usize, initialises: Option<BTreeMap<u64, Member>>) {
-        if self.hosts[host].running.is_some() {
+        if self.hosts[host].running.is_some() || self.stays_faulty(host) {
             return;
         }
         let start = self.number();
@@ -229,7 +235,16 @@ impl World {
         self.host_is_silent(host);
     }
 
+    pub(super) fn mend_disk(&mut self, host: usize) {
+        if !self.stays_faulty(host) {
+            self.hosts[host].disk().mend();
+        }
+    }
+
     pub fn resume_host(&mut self, host: usize) {
+        if self.stays_faulty(host) {
+            return;
+        }
         let Some(running) = &mut self.hosts[host].running else { return };
         let Some(deferred) = running.deferred.take() else { return };
         runtime::resume(running.process);

@@ -3,9 +3,12 @@
 
 mod clients;
 mod describe;
+mod dials;
 mod faults;
 mod heals;
 mod hosts;
+mod lasting;
+mod liveness;
 mod net;
 mod operator;
 mod peers;
@@ -18,6 +21,7 @@ mod sessions;
 pub use clients::{Client, Operation};
 pub use faults::Fault;
 pub use hosts::Host;
+pub use lasting::Lasting;
 pub use plan::Moment;
 pub use registration::Handshake;
 
@@ -71,6 +75,8 @@ pub struct World {
     /// Pause between two sweeps. With many keys the sweep lags, and other commands meet keys that have expired.
     sweep_pause_ms: u64,
     plan: Plan,
+    /// While the lasting fault of this run lasts.
+    phase: Option<liveness::Phase>,
     events: BTreeMap<(u64, u64), Job>,
     event_count: u64,
     /// Events that have happened.
@@ -86,6 +92,8 @@ pub struct World {
     waiting: BTreeMap<u64, Vec<Waiting>>,
     /// Connections between controllers' processes, by the numbers of both.
     connected: BTreeMap<(u64, u64), Incoming>,
+    /// When each of their connections is open, or will be.
+    dialled: BTreeMap<dials::Connection, u64>,
     /// Processes, sessions and proposals that there were so far: each has a number of its own.
     numbers: u64,
     pub counts: Counts,
@@ -138,6 +146,7 @@ impl World {
             snapshot_every: dice.within(50..=400),
             sweep_pause_ms: if dice.chance(500) { 0 } else { 30_000 },
             plan: Plan::default(),
+            phase: None,
             events: BTreeMap::new(),
             event_count: 0,
             step: 0,
@@ -148,6 +157,7 @@ impl World {
             sessions: BTreeMap::new(),
             waiting: BTreeMap::new(),
             connected: BTreeMap::new(),
+            dialled: BTreeMap::new(),
             numbers: 0,
             counts: Counts::default(),
             epoch: Instant::now(),
@@ -162,19 +172,26 @@ impl World {
             dice,
             options,
         };
+        if world.options.lasting.is_some() {
+            world.lease = LeaseConfig::default();
+            world.election_timeout_ms = world.options.lasting_election_timeout_ms;
+        }
         world.make_hosts();
         world.make_machines();
         world.make_clients();
         world.make_program();
         world.net = Net::new(world.hosts.len() + world.machines.len() + world.clients.len());
         world.begin_operator();
-        world.begin_faults();
+        match world.options.lasting {
+            Some(kind) => world.begin_liveness(kind),
+            None => world.begin_faults(),
+        }
         world
     }
 
-    /// When the last faults end, in real time. The run ends when everything has healed after them.
+    /// Until when phases of random faults come, in real time. The run ends when everything has healed after them.
     fn end_ns(&self) -> u64 {
-        self.options.minutes * 60 * SECOND
+        if self.options.lasting.is_some() { 0 } else { self.options.minutes * 60 * SECOND }
     }
 
     pub fn now_ns(&self) -> u64 {

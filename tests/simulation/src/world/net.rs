@@ -11,6 +11,8 @@ pub struct Net {
     cuts: Vec<u32>,
     /// When the last request of each sender arrives at each receiver.
     latest_ns: Vec<u64>,
+    /// The constant round trip of each pair, which takes the place of `latency_us`; 0 if it has none.
+    round_trips_ns: Vec<u64>,
     /// Time that a message takes at least and at most, in microseconds.
     pub latency_us: (u64, u64),
     /// Messages that are lost, in thousandths.
@@ -33,6 +35,7 @@ impl Net {
             size,
             cuts: vec![0; pairs],
             latest_ns: vec![0; pairs],
+            round_trips_ns: vec![0; pairs],
             latency_us: LATENCY_US,
             loss: 0,
             duplicates: 0,
@@ -48,9 +51,26 @@ impl Net {
     /// How long a message takes, in nanoseconds; `None` if it never arrives.
     pub fn trip(&self, dice: &mut Dice, from: usize, to: usize) -> Option<u64> {
         let (min_us, max_us) = self.latency_us;
-        let trip_ns = dice.within(min_us..=max_us) * MS / 1_000;
+        let trip_ns = match self.round_trip_ns(from, to) {
+            0 => dice.within(min_us..=max_us) * MS / 1_000,
+            round_trip_ns => round_trip_ns / 2,
+        };
         let is_lost = self.is_cut(from, to) || dice.chance(self.loss);
         (!is_lost).then_some(trip_ns)
+    }
+
+    pub fn round_trip_ns(&self, a: usize, b: usize) -> u64 {
+        self.round_trips_ns[a * self.size + b]
+    }
+
+    pub fn set_round_trip(&mut self, a: usize, b: usize, round_trip_ns: u64) {
+        self.round_trips_ns[a * self.size + b] = round_trip_ns;
+        self.round_trips_ns[b * self.size + a] = round_trip_ns;
+    }
+
+    /// Whether messages pass in both directions.
+    pub fn connects(&self, a: usize, b: usize) -> bool {
+        a == b || !(self.is_cut(a, b) || self.is_cut(b, a) || self.rejected.contains(&(a, b)))
     }
 
     /// Whether a request that arrives then arrives before an earlier one.
@@ -76,6 +96,16 @@ impl Net {
     pub fn join(&mut self, from: usize, to: usize) {
         let cuts = &mut self.cuts[from * self.size + to];
         *cuts = cuts.saturating_sub(1);
+    }
+
+    /// The links among some machines work again. Other links stay cut, and lose their random delay and loss.
+    pub fn mend_among(&mut self, machines: &[usize]) {
+        let faulty = std::mem::replace(self, Self::new(self.size));
+        (self.cuts, self.rejected) = (faulty.cuts, faulty.rejected);
+        for (from, to) in machines.iter().flat_map(|from| machines.iter().map(move |to| (*from, *to))) {
+            self.cuts[from * self.size + to] = 0;
+            self.rejected.remove(&(from, to));
+        }
     }
 
     /// Everything works again.

@@ -35,7 +35,7 @@ impl World {
 
     /// Every membership that an election may still have to satisfy: the newest one that is known to be committed, and all later
     /// ones, those on the disks of stopped members included.
-    fn possible_memberships(&self) -> Vec<Membership<u64, Member>> {
+    pub(super) fn possible_memberships(&self) -> Vec<Membership<u64, Member>> {
         let controllers = self.hosts.iter().filter_map(|host| host.controller());
         let metrics: Vec<_> = controllers.map(|it| it.raft.metrics().borrow_watched().clone()).collect();
         let Some(committed) = metrics.iter().map(|it| *it.committed_membership_config.log_id()).max() else {
@@ -99,7 +99,20 @@ impl World {
         may
     }
 
+    /// Has a leader begin to remove a voter.
+    pub(super) fn remove_voter(&mut self, leader: usize, voter: u64) {
+        let Some(running) = &self.hosts[leader].running else { return };
+        let Some(controller) = running.controller.clone() else { return };
+        let in_force = *controller.raft.metrics().borrow_watched().membership_config.log_id();
+        let change = ChangeMembers::RemoveVoters(BTreeSet::from([voter]));
+        spawn_in(running.process, change_members(controller, change, in_force));
+    }
+
     fn operate(&mut self) {
+        // After another change the core of a lasting fault might be no majority.
+        if self.phase.is_some() {
+            return;
+        }
         let Some(leader) = self.leading_host() else { return };
         let Some(running) = &self.hosts[leader].running else { return };
         let (process, Some(controller)) = (running.process, running.controller.clone()) else { return };

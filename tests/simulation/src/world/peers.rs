@@ -1,12 +1,14 @@
 //! Requests between controllers: whether they arrive, and whether the connection is accepted. The hello is judged by the code
 //! of `raft-store` on both sides.
 
+use super::dials::Purpose;
 use super::hosts::host_at;
 use super::{MS, Moment, SECOND, World};
 use crate::raft::{Answer, Ask, AskError, Owner, REFUSED, Reply};
 use crate::runtime::spawn_in;
 use holdfast_raft_store::simulated::{Member, Mode, OpeningReply, Versions};
 use openraft::entry::RaftEntry;
+use openraft::raft::AppendEntriesResponse;
 use tokio::sync::oneshot;
 
 /// A connection on which nothing arrives for this long is given up, in nanoseconds.
@@ -30,6 +32,29 @@ impl World {
         }
         let node = sender.directory.standing.member(target).unwrap_or(node);
         let to = host_at(&node.peer_addr);
+        match self.dial(from, to, &ask) {
+            Ok(0) => self.send_to_peer((from, to), target, node, ask, reply),
+            Ok(open_ns) => self.after(open_ns, move |world| {
+                // A request that was given up meanwhile is not sent.
+                if !reply.is_closed() {
+                    world.send_to_peer((from, to), target, node, ask, reply);
+                }
+            }),
+            Err(fails_ns) => {
+                let timed_out = AskError::NotSent("connecting took too long".to_owned());
+                self.after(fails_ns, move |_| drop(reply.send(Err(timed_out))));
+            }
+        }
+    }
+
+    fn send_to_peer(
+        &mut self,
+        (from, to): (Owner, usize),
+        target: u64,
+        node: Member,
+        ask: Ask,
+        reply: Reply,
+    ) {
         let Some(trip_ns) = self.net.trip(&mut self.dice, from.host, to) else {
             self.counts.messages_lost += 1;
             return self.after(SILENCE_NS, move |_| drop(reply));
@@ -89,9 +114,17 @@ impl World {
             }
             _ => {}
         }
+        let purpose = Purpose::of(&ask);
         spawn_in(process, async move {
             let answer = receiver.handle(ask).await;
-            super::later(move |world| world.answer_peer(to, from, Ok(answer), reply));
+            super::later(move |world| {
+                if let Some(entries @ Purpose::Entries { .. }) = purpose
+                    && matches!(answer, Answer::Append(AppendEntriesResponse::Conflict))
+                {
+                    world.dialled.remove(&(from.start, start, entries));
+                }
+                world.answer_peer(to, from, Ok(answer), reply);
+            });
         });
     }
 

@@ -69,10 +69,14 @@ impl World {
         // What would be left for another phase is added to this one.
         let is_last = left_ns < lasts_ns + PHASE_NS_MIN;
         let until_ns = self.now_ns() + if is_last { left_ns } else { lasts_ns };
+        self.cause_faults_until(until_ns);
+        self.at(until_ns, Self::heal);
+    }
+
+    pub(super) fn cause_faults_until(&mut self, until_ns: u64) {
         self.plan = Plan::draw(&mut self.dice, &self.options.faults);
         let first_ns = if self.heal_count == 0 { FIRST_FAULT_NS } else { SECOND };
         self.after(first_ns, move |world| world.next_fault(until_ns));
-        self.at(until_ns, Self::heal);
     }
 
     fn next_fault(&mut self, until_ns: u64) {

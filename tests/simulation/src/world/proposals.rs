@@ -117,6 +117,10 @@ impl World {
         match answer {
             Ok(_) => running.failing_since = None,
             Err(ProposeError::NoLeader) => drop(running.failing_since.get_or_insert(now_ns)),
+            // As in production. Other runs keep such sessions, so that their proposals arrive late.
+            Err(ProposeError::OutcomeUnknown(_)) if self.options.lasting.is_some() => {
+                running.failing_since.get_or_insert(now_ns);
+            }
             Err(_) => {}
         }
     }
@@ -124,9 +128,15 @@ impl World {
     /// Records a heartbeat, together with others.
     pub(super) fn record_heartbeat(&mut self, owner: Owner, heartbeat: HeartbeatItem) {
         self.after(COLLECT_NS, move |world| {
-            if world.controller(owner).is_some() {
-                world.propose_and_forget(owner.host, Command::Heartbeats(vec![heartbeat]));
-            }
+            let Some(controller) = world.controller(owner) else { return };
+            let Some(running) = &world.hosts[owner.host].running else { return };
+            let notes_contact = world.options.lasting.is_some();
+            spawn_in(running.process, async move {
+                let answer = propose(&controller, Command::Heartbeats(vec![heartbeat]), DEADLINE).await;
+                if notes_contact {
+                    super::later(move |world| world.note_contact(owner, &answer));
+                }
+            });
         });
     }
 }

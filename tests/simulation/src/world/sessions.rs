@@ -17,6 +17,8 @@ use std::collections::{BTreeSet, VecDeque};
 
 /// How often a session looks at itself and at actions that are not acknowledged.
 const TICK_NS: u64 = 2 * SECOND;
+/// The same in production, and in runs with a lasting fault.
+const PRODUCTION_TICK_NS: u64 = SECOND;
 /// A drone that sends nothing for so long is gone.
 const SILENCE_MAX_NS: u64 = 8 * SECOND;
 /// A drone gives up a connection on which nothing arrives for so long.
@@ -106,6 +108,16 @@ impl World {
         });
     }
 
+    /// Breaks the sessions whose pings are not answered, which are not simulated one by one.
+    pub(super) fn break_silent_sessions(&mut self) {
+        let silent = self
+            .sessions
+            .iter()
+            .filter(|(_, it)| !self.answers(it.owner.host, self.hosts.len() + it.machine));
+        let numbers: Vec<u64> = silent.map(|(number, _)| *number).collect();
+        numbers.into_iter().for_each(|number| self.break_session(number));
+    }
+
     /// Nothing arrives on a session's connection any more. Both sides notice it by the silence.
     pub fn break_session(&mut self, number: u64) {
         let Some(session) = self.sessions.get_mut(&number).filter(|session| !session.is_broken) else {
@@ -121,7 +133,7 @@ impl World {
     }
 
     /// The controller closes a session, or its process has ended.
-    fn end_session(&mut self, number: u64, waits: bool) {
+    pub fn end_session(&mut self, number: u64, waits: bool) {
         let Some(session) = self.sessions.remove(&number) else { return };
         let (machine, start) = (session.machine, session.drone_start);
         let to = self.hosts.len() + machine;
@@ -375,7 +387,8 @@ impl World {
 
     /// Looks at a session from time to time.
     pub(super) fn watch_session(&mut self, number: u64) {
-        self.after(TICK_NS, move |world| {
+        let tick_ns = if self.options.lasting.is_some() { PRODUCTION_TICK_NS } else { TICK_NS };
+        self.after(tick_ns, move |world| {
             let Some(host) = world.sessions.get(&number).map(|session| session.owner.host) else { return };
             world.defers(host, move |world| world.tick(number));
         });

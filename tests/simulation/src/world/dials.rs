@@ -1,0 +1,68 @@
+//! What it costs to open a connection between controllers that are far apart: one round trip for TCP and one for the hello,
+//! within production's timeouts. As in `raft-store/src/transport`, each purpose has a connection of its own.
+
+use super::World;
+use crate::raft::{Ask, Owner};
+use holdfast_raft_store::simulated::{CONNECT_TIMEOUT, HELLO_TIMEOUT};
+
+/// What a connection is for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Purpose {
+    Elections,
+    /// A leader opens it in each term.
+    Heartbeats {
+        term: u64,
+    },
+    /// A leader opens it in each term, and again after each conflict.
+    Entries {
+        term: u64,
+    },
+    /// It carries one snapshot.
+    Snapshot,
+    Requests,
+}
+
+impl Purpose {
+    /// `None` for what only asks the peer's kernel.
+    pub fn of(ask: &Ask) -> Option<Self> {
+        Some(match ask {
+            Ask::Connect => return None,
+            Ask::Vote(_) | Ask::PreVote(_) | Ask::Transfer(_) => Self::Elections,
+            Ask::Append(it) if it.entries.is_empty() => Self::Heartbeats { term: it.vote.leader_id.term },
+            Ask::Append(it) => Self::Entries { term: it.vote.leader_id.term },
+            Ask::Snapshot(..) => Self::Snapshot,
+            _ => Self::Requests,
+        })
+    }
+}
+
+/// The numbers of two processes, and what one has connected to the other for.
+pub type Connection = (u64, u64, Purpose);
+
+impl World {
+    /// How long a request waits for its connection, or as an error how long until connecting has timed out.
+    pub(super) fn dial(&mut self, from: Owner, to: usize, ask: &Ask) -> Result<u64, u64> {
+        let (Some(purpose), Some(running)) = (Purpose::of(ask), &self.hosts[to].running) else {
+            return Ok(0);
+        };
+        let (connection, now_ns) = ((from.start, running.start, purpose), self.now_ns());
+        if !self.net.connects(from.host, to) {
+            // The connection is given up. The network decides what becomes of the request, which may still arrive.
+            self.dialled.remove(&connection);
+            return Ok(0);
+        }
+        if let Some(open_ns) = self.dialled.get(&connection) {
+            return Ok(open_ns.saturating_sub(now_ns));
+        }
+        let round_trip_ns = self.net.round_trip_ns(from.host, to);
+        for (takes_ns, timeout) in [(round_trip_ns, CONNECT_TIMEOUT), (2 * round_trip_ns, HELLO_TIMEOUT)] {
+            if u128::from(takes_ns) >= timeout.as_nanos() {
+                return Err(timeout.as_nanos() as u64);
+            }
+        }
+        if purpose != Purpose::Snapshot {
+            self.dialled.insert(connection, now_ns + 2 * round_trip_ns);
+        }
+        Ok(2 * round_trip_ns)
+    }
+}
