@@ -17,24 +17,21 @@ use crate::wakeups::Wakeups;
 use holdfast_api::ApiErrorKind;
 use holdfast_core::command::{Command, Idempotency};
 use holdfast_core::records::ClusterRecord;
-use holdfast_raft_store::{Answer, ProposeError, ReadError, ReadPoint, Store};
+use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
 use reqwest::redirect::Policy;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
-use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, SemaphorePermit};
+use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// How long a request's proposal may take before it is answered with `NoLeader` or `OutcomeUnknown`.
+/// How long a request's proposal may take before it is answered with `NoLeader` or `OutcomeUnknown`. After half of
+/// it in a full lane the answer is `Overloaded`.
 const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
-/// Acquisitions that this controller proposes at once. More would make renewals wait behind them.
-const ACQUISITIONS_MAX: usize = 256;
 /// Lists of backends that are compared with the state at once. When all drones connect again, a thread for each would leave no
 /// time to the one that applies entries.
 const LIST_COMPARISONS_MAX: usize = 2;
-/// Time for the proposal of an acquisition whose turn came late. With less, its outcome would often be unknown.
-const PROPOSE_DEADLINE_MIN: Duration = Duration::from_secs(1);
 /// Most readers of output that a client may have on one drone, which has 16 for all.
 const LOG_READERS_MAX: usize = 4;
 /// How long a linearizable read may take before it is answered with `NoLeader`.
@@ -72,8 +69,6 @@ pub struct Shared {
     pub log_readers: ClientLimit,
     /// Programs that wait for keys.
     pub turns: Turns,
-    /// See [`ACQUISITIONS_MAX`].
-    acquisitions: Semaphore,
     /// See [`LIST_COMPARISONS_MAX`].
     pub list_comparisons: Arc<Semaphore>,
     cluster: OnceLock<ClusterRecord>,
@@ -147,7 +142,6 @@ impl App {
             tasks,
             open: OpenRequests::default(),
             turns: Turns::default(),
-            acquisitions: Semaphore::new(ACQUISITIONS_MAX),
             list_comparisons: Arc::new(Semaphore::new(LIST_COMPARISONS_MAX)),
             cluster: OnceLock::new(),
         }))
@@ -164,24 +158,7 @@ impl App {
         command: Command,
         idempotency: Option<Idempotency>,
     ) -> Result<Answer, Failure> {
-        let began = Instant::now();
-        let _turn = if command.acquires() { Some(self.turn_to_acquire().await?) } else { None };
-        let left = PROPOSE_DEADLINE.saturating_sub(began.elapsed()).max(PROPOSE_DEADLINE_MIN);
-        Ok(self.proposals.proposer.propose(command, idempotency, left).await?)
-    }
-
-    async fn turn_to_acquire(&self) -> Result<SemaphorePermit<'_>, ProposeError> {
-        let turn = async {
-            let turn = self.acquisitions.acquire().await;
-            // A key that is not renewed ends a backend. One that is not acquired only makes a client wait.
-            self.proposals.batcher.keeps_up().await;
-            turn
-        };
-        match tokio::time::timeout(PROPOSE_DEADLINE, turn).await {
-            Ok(Ok(turn)) => Ok(turn),
-            _ if self.store.leader().borrow().is_none() => Err(ProposeError::NoLeader),
-            _ => Err(ProposeError::Overloaded),
-        }
+        Ok(self.proposals.proposer.propose(command, idempotency, PROPOSE_DEADLINE).await?)
     }
 
     pub async fn read(&self, consistency: Consistency) -> Result<ReadPoint, Failure> {

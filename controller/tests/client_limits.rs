@@ -14,30 +14,6 @@ fn assert_overloaded((status, answer): (StatusCode, Value), what: &str) {
     assert!(answer["message"].as_str().unwrap().contains(what), "{answer}");
 }
 
-/// Without a leader each proposal stays in flight until its deadline.
-#[tokio::test]
-async fn only_so_many_acquisitions_are_proposed_at_once() {
-    let server = Server::start_without_leader(Access::Open).await;
-    let mut asking = tokio::task::JoinSet::new();
-    for number in 0..300 {
-        let (server, lock) = (server.clone(), json!({"name": format!("job-{number}"), "holder": "h"}));
-        asking.spawn(async move { server.post("/ctrl/key/acquire", &lock).await });
-    }
-    let mut most = 0;
-    let mut look = tokio::time::interval(std::time::Duration::from_millis(20));
-    loop {
-        tokio::select! {
-            _ = look.tick() => most = most.max(server.store.metrics().in_flight.proposals),
-            answered = asking.join_next() => match answered {
-                Some(answered) => assert_eq!(answered.unwrap().1["code"], "NoLeader"),
-                None => break,
-            },
-        }
-    }
-    // The controller may have a few proposals of its own.
-    assert!((1..260).contains(&most), "{most}");
-}
-
 #[tokio::test]
 async fn acquisitions_and_status_streams_are_counted_for_each_client() {
     let server = Server::start_with(Access::Open, |settings| settings.connects_per_client = 1).await;

@@ -4,10 +4,11 @@
 
 use crate::api::{LeaderInfo, MemberChange, MemberChanged, MemberError};
 use crate::checksums::accept::accept_here;
-use crate::in_flight::InFlight;
+use crate::in_flight::{Admitted, InFlight, forward, replaced};
 use crate::membership::changes::change_here;
 use crate::membership::format_level::raise_here;
-use crate::raft::types::LogId;
+use crate::raft::lanes::{Lane, Slot};
+use crate::raft::types::{LogId, Proposed};
 use crate::replica::Replica;
 use crate::tasks::disk_watch::HAND_OVER_TIMEOUTS;
 use crate::transport::client::RpcError;
@@ -95,15 +96,19 @@ pub async fn propose_at(
     replica: &Replica,
     leader: u64,
     proposal: &Bytes,
+    admitted: &Admitted<'_>,
     deadline: Duration,
 ) -> Result<ProposedReply, ProposeRefusal> {
+    let (slot, deadline) =
+        admitted.slot((replica.id(), leader), replica.leader.subscribe(), deadline).await?;
     if leader == replica.id() {
-        return propose_here(replica, proposal.clone(), deadline).await;
+        return propose_here(replica, proposal.clone(), slot, deadline).await;
     }
     let Some(client) = replica.client(leader) else { return Err(ProposeRefusal::NotLeader) };
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Propose { proposal: proposal.to_vec(), deadline_ms };
-    match client.request(&request, deadline).await {
+    let request = async move { client.request(&request, deadline).await };
+    match forward(slot, replaced(replica.leader.subscribe(), leader), request).await? {
         Ok(Reply::Proposed(result)) => result,
         Ok(other) => Err(ProposeRefusal::Unknown(format!("the leader answered {other:?}"))),
         Err(RpcError::NotSent(_)) => Err(ProposeRefusal::NotLeader),
@@ -115,6 +120,7 @@ pub async fn propose_at(
 async fn propose_here(
     replica: &Replica,
     proposal: Bytes,
+    slot: Slot,
     deadline: Duration,
 ) -> Result<ProposedReply, ProposeRefusal> {
     // The first command of a cluster forms it, and anchors its time; nothing may come before.
@@ -131,7 +137,7 @@ async fn propose_here(
     {
         return Ok(refused);
     }
-    replica.write_entry(proposal, None, deadline).await
+    replica.write_in(Some(slot), Proposed::new(proposal, replica.stamper.clone(), None), deadline).await
 }
 
 /// Has that leader confirm a read, be it this replica or another.
@@ -286,8 +292,9 @@ impl Forwarded for PeerRequests {
         proposal: Bytes,
         deadline: Duration,
     ) -> Result<ProposedReply, ProposeRefusal> {
-        let _place = self.in_flight.enter(proposal.len()).ok_or(ProposeRefusal::Overloaded)?;
-        propose_here(&self.replica, proposal, deadline).await
+        let lane = decode::<Proposal>(&proposal).map_or(Lane::Requests, |decoded| Lane::of(&decoded.command));
+        let admitted = self.in_flight.enter(lane, proposal.len()).ok_or(ProposeRefusal::Overloaded)?;
+        propose_at(&self.replica, self.replica.id(), &proposal, &admitted, deadline).await
     }
 
     async fn accept_checksum_here(&self, index: u64, value: u64) -> Result<bool, MemberError> {

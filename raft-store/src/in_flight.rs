@@ -1,20 +1,30 @@
-//! Bounds the number and the bytes of the proposals that a replica has in memory: its own until they are answered,
-//! and those that other members forward to it.
+//! Admits the proposals of a replica to their [lanes](crate::raft::lanes): its own, and those that other members forward to it.
 //!
-//! Proposals beyond the bounds are refused at once. Votes, heartbeats, replication and the leader's own proposals are
-//! not counted.
+//! A proposal first takes memory, or is refused at once. Then it waits for a slot in its lane's window. Votes, heartbeats,
+//! replication and the leader's own proposals, of which there is one of a kind at a time, take neither.
 
-use tokio::sync::{Semaphore, SemaphorePermit};
+use crate::api::LeaderInfo;
+use crate::raft::lanes::{Budget, Lane, Slot, WINDOWS_KIB};
+use crate::transport::wire::ProposeRefusal;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
 
-/// Proposals at once.
-const PROPOSALS_MAX: usize = 16_384;
-/// Their size together, in KiB. A proposal is copied up to three times on its way, so memory may hold four times as much.
-const PROPOSALS_KIB_MAX: usize = 128 << 10;
+/// Size of the unanswered proposals of each lane, in KiB. A proposal is copied up to three times on its way, so memory may
+/// hold four times as much.
+const MEMORY_KIB: [u32; 5] = [16 << 10, 8 << 10, 32 << 10, 8 << 10, 64 << 10];
 
-/// Places for proposals.
+type Leader = watch::Receiver<Option<LeaderInfo>>;
+
+/// The proposals that a replica has not answered yet.
 pub struct InFlight {
-    count: Semaphore,
-    kib: Semaphore,
+    memory: Budget,
+    /// Has one more owner for each proposal.
+    count: Arc<()>,
+    /// The windows of this replica's log, while it leads.
+    appended: Budget,
+    /// The same windows for what it forwards. All lanes share one connection, which a flood must not fill.
+    forwarded: Budget,
 }
 
 /// What is in flight.
@@ -26,53 +36,149 @@ pub struct InFlightNow {
     pub bytes: usize,
 }
 
-/// The place of one proposal, until it is dropped.
-pub struct Place<'a> {
-    _count: SemaphorePermit<'a>,
-    _kib: SemaphorePermit<'a>,
+/// The memory of one proposal, until it is dropped.
+pub struct Admitted<'a> {
+    in_flight: &'a InFlight,
+    lane: Lane,
+    bytes: usize,
+    _memory: (Slot, Arc<()>),
 }
 
 impl Default for InFlight {
     fn default() -> Self {
-        Self { count: Semaphore::new(PROPOSALS_MAX), kib: Semaphore::new(PROPOSALS_KIB_MAX) }
+        let [memory, appended, forwarded] = [MEMORY_KIB, WINDOWS_KIB, WINDOWS_KIB].map(Budget::new);
+        Self { memory, count: Arc::default(), appended, forwarded }
     }
 }
 
 impl InFlight {
-    /// A place for a proposal of this size, if there is one.
-    pub fn enter(&self, bytes: usize) -> Option<Place<'_>> {
-        let kib = u32::try_from(bytes.div_ceil(1024)).ok()?;
-        Some(Place { _count: self.count.try_acquire().ok()?, _kib: self.kib.try_acquire_many(kib).ok()? })
+    /// Admits a proposal of this size, if its lane has memory left.
+    pub fn enter(&self, lane: Lane, bytes: usize) -> Option<Admitted<'_>> {
+        let _memory = (self.memory.try_take(lane, bytes)?, self.count.clone());
+        Some(Admitted { in_flight: self, lane, bytes, _memory })
     }
 
     pub fn now(&self) -> InFlightNow {
-        InFlightNow {
-            proposals: PROPOSALS_MAX.saturating_sub(self.count.available_permits()),
-            bytes: PROPOSALS_KIB_MAX.saturating_sub(self.kib.available_permits()) * 1024,
-        }
+        InFlightNow { proposals: Arc::strong_count(&self.count) - 1, bytes: self.memory.taken_bytes() }
     }
+}
+
+impl Admitted<'_> {
+    /// Waits for a slot on the way from member `from` to the leader `to`. Returns it with what is left of `deadline`. An error
+    /// means that nothing was done.
+    ///
+    /// It waits for half of the deadline at most. Otherwise every proposal of a long queue would enter the log just before it
+    /// times out, and be proposed again.
+    pub async fn slot(
+        &self,
+        (from, to): (u64, u64),
+        leader: Leader,
+        deadline: Duration,
+    ) -> Result<(Slot, Duration), ProposeRefusal> {
+        let began = tokio::time::Instant::now();
+        let windows = if from == to { &self.in_flight.appended } else { &self.in_flight.forwarded };
+        let slot = tokio::select! {
+            biased;
+            slot = windows.take(self.lane, self.bytes) => slot,
+            () = replaced(leader, to) => return Err(ProposeRefusal::NotLeader),
+            () = tokio::time::sleep(deadline / 2) => None,
+        };
+        Ok((slot.ok_or(ProposeRefusal::Overloaded)?, deadline.saturating_sub(began.elapsed())))
+    }
+}
+
+/// Completes when member `id` is no longer known as the leader.
+pub async fn replaced(mut leader: Leader, id: u64) {
+    let _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != id)).await;
+}
+
+/// Runs a forwarded request to its end, and holds its slot even if the caller hangs up: the leader still has the proposal.
+/// Requests to a leader that fell silent must not hold up those to the next one, so `replaced` frees the slot.
+pub async fn forward<T: Send + 'static>(
+    slot: Slot,
+    replaced: impl Future<Output = ()> + Send + 'static,
+    request: impl Future<Output = T> + Send + 'static,
+) -> Result<T, ProposeRefusal> {
+    let task = tokio::spawn(async move {
+        let mut request = std::pin::pin!(request);
+        tokio::select! {
+            reply = &mut request => return reply,
+            () = replaced => drop(slot),
+        }
+        request.await
+    });
+    task.await.map_err(|error| ProposeRefusal::Unknown(error.to_string()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::store::PROPOSAL_BYTES_MAX;
+    use futures::FutureExt;
+    use std::future::pending;
+    use tokio::sync::oneshot;
+
+    /// Longer than any test.
+    const NEVER: Duration = Duration::from_secs(3600);
+    const LANES: [Lane; 5] = [Lane::Renewals, Lane::Lists, Lane::Reports, Lane::LockRenewals, Lane::Requests];
+
+    fn led_by(id: u64) -> Option<LeaderInfo> {
+        Some(LeaderInfo { id, url: Default::default() })
+    }
 
     #[test]
     fn proposals_in_flight_are_bounded_in_number_and_in_bytes() {
-        let small = InFlight::default();
-        let places: Vec<_> = (0..PROPOSALS_MAX).map(|_| small.enter(100).unwrap()).collect();
-        assert!(small.enter(100).is_none());
-        assert_eq!(small.now(), InFlightNow { proposals: PROPOSALS_MAX, bytes: PROPOSALS_MAX * 1024 });
-        drop(places);
-        assert_eq!(small.now(), InFlightNow { proposals: 0, bytes: 0 });
-        assert!(small.enter(100).is_some());
+        for (bytes, proposals) in [(100, 128 << 10), (PROPOSAL_BYTES_MAX, 32)] {
+            let in_flight = InFlight::default();
+            let fill = |lane| std::iter::from_fn(|| in_flight.enter(lane, bytes)).collect::<Vec<_>>();
+            let admitted = LANES.map(fill);
+            assert!(admitted.iter().all(|lane| !lane.is_empty()), "a full lane leaves room in the others");
+            assert_eq!(in_flight.now(), InFlightNow { proposals, bytes: 128 << 20 });
+            drop(admitted);
+            assert_eq!(in_flight.now(), InFlightNow { proposals: 0, bytes: 0 });
+        }
+    }
 
-        let large = InFlight::default();
-        let count = PROPOSALS_KIB_MAX * 1024 / PROPOSAL_BYTES_MAX;
-        let mut places: Vec<_> = (0..count).map(|_| large.enter(PROPOSAL_BYTES_MAX).unwrap()).collect();
-        assert!(large.enter(1).is_none());
-        places.pop();
-        assert!(large.enter(PROPOSAL_BYTES_MAX).is_some());
+    #[tokio::test]
+    async fn a_proposal_waits_for_its_own_lane_only() {
+        let (in_flight, leader) = (InFlight::default(), watch::Sender::new(led_by(1)));
+        let mut full = Vec::new();
+        for way in [(1, 1), (2, 1)] {
+            for lane in LANES.into_iter().rev() {
+                let large = in_flight.enter(lane, PROPOSAL_BYTES_MAX).unwrap();
+                full.push(large.slot(way, leader.subscribe(), NEVER).now_or_never().unwrap().unwrap());
+                let small = in_flight.enter(lane, 1).unwrap();
+                let refused = small.slot(way, leader.subscribe(), Duration::ZERO).await;
+                assert_eq!(refused.unwrap_err(), ProposeRefusal::Overloaded, "it is certainly not done");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_proposal_does_not_wait_for_the_window_of_a_former_leader() {
+        let (in_flight, leader) = (InFlight::default(), watch::Sender::new(led_by(1)));
+        let large = in_flight.enter(Lane::Requests, PROPOSAL_BYTES_MAX).unwrap();
+        let _stuck = large.slot((1, 1), leader.subscribe(), NEVER).await.unwrap();
+        let mut waiting = large.slot((1, 1), leader.subscribe(), NEVER).boxed();
+        assert!((&mut waiting).now_or_never().is_none());
+        leader.send_replace(led_by(2));
+        assert_eq!(waiting.await.unwrap_err(), ProposeRefusal::NotLeader);
+        assert!(large.slot((1, 2), leader.subscribe(), NEVER).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn a_forwarded_proposal_keeps_its_slot_when_its_caller_hangs_up() {
+        let (windows, leader) = (Budget::new([1; 5]), watch::Sender::new(led_by(1)));
+        let slot = windows.try_take(Lane::Requests, 1).unwrap();
+        let (answer, answered) = oneshot::channel::<()>();
+        assert!(forward(slot, pending(), answered).now_or_never().is_none());
+        tokio::task::yield_now().await;
+        assert!(windows.try_take(Lane::Requests, 1).is_none());
+        answer.send(()).unwrap();
+        let slot = windows.take(Lane::Requests, 1).await.unwrap();
+
+        assert!(forward(slot, replaced(leader.subscribe(), 1), pending::<()>()).now_or_never().is_none());
+        leader.send_replace(None);
+        assert!(windows.take(Lane::Requests, 1).await.is_some());
     }
 }

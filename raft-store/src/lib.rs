@@ -74,6 +74,7 @@ pub use membership::init::{InitError, InitRequest, Initialised};
 pub use membership::naming::{DiskIdentity, MEMBERS_MAX};
 pub use membership::waiting::{Waiting, WeakWaiting};
 pub use open::Opened;
+pub use raft::lanes::Lane;
 pub use state::handle::{DatedState, StateHandle};
 pub use state::memory::StateMemory;
 pub use state::wakeups::RenewalsWanted;

@@ -285,8 +285,7 @@ async fn write_proposals(replica: Arc<Replica>, groups: Groups) {
     let raft = &replica.raft;
     let write =
         |proposed, responder| async move { raft.client_write_ff(proposed, Some(responder)).await.is_ok() };
-    let leads = || replica.leader.borrow().as_ref().is_some_and(|leader| leader.id == replica.id());
-    replica.life.cancel.run_until_cancelled(groups.run(GROUP_WAIT_MAX, leads, write)).await;
+    replica.life.cancel.run_until_cancelled(groups.run(GROUP_WAIT_MAX, write)).await;
 }
 
 async fn elect_early(replica: Arc<Replica>) {

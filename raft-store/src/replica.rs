@@ -3,6 +3,7 @@
 use crate::api::{LeaderInfo, StoreConfig};
 use crate::log::store::LogStore;
 use crate::membership::naming::Naming;
+use crate::raft::lanes::Slot;
 use crate::raft::proposal_queue::ProposalQueue;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{Proposed, Response, TypeConfig};
@@ -187,8 +188,17 @@ impl Replica {
         anchor_ms: Option<u64>,
         deadline: Duration,
     ) -> Result<ProposedReply, ProposeRefusal> {
-        let proposed = Proposed::new(proposal, self.stamper.clone(), anchor_ms);
-        match tokio::time::timeout(deadline, self.proposals.propose(proposed)).await {
+        self.write_in(None, Proposed::new(proposal, self.stamper.clone(), anchor_ms), deadline).await
+    }
+
+    /// As [`Self::write_entry`]. The entry holds `slot` until it is applied.
+    pub async fn write_in(
+        &self,
+        slot: Option<Slot>,
+        proposed: Proposed,
+        deadline: Duration,
+    ) -> Result<ProposedReply, ProposeRefusal> {
+        match tokio::time::timeout(deadline, self.proposals.propose(proposed, slot)).await {
             Err(_) if planted(Bug::TimeoutCalledNotDone) => Err(ProposeRefusal::NotLeader),
             Err(_) => {
                 Err(ProposeRefusal::Unknown(format!("it was not applied within {} ms", deadline.as_millis())))

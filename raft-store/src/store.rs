@@ -5,8 +5,9 @@ use crate::api::{
     ReadPoint,
 };
 use crate::forwarding::{self, LeaderSearch};
-use crate::in_flight::InFlight;
+use crate::in_flight::{InFlight, replaced};
 use crate::membership::hand_over::hand_over;
+use crate::raft::lanes::Lane;
 use crate::replica::Replica;
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
 use crate::system::background::Background;
@@ -24,8 +25,8 @@ use tokio::sync::{Semaphore, watch};
 
 /// Longest proposal in bytes.
 pub const PROPOSAL_BYTES_MAX: usize = 4 << 20;
-/// How long one confirmation of a read may take before it is requested again.
-const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(1000);
+/// How long one confirmation of a read may take before the same leader is asked again. At a follower it takes two round trips.
+const READ_INDEX_TIMEOUT: Duration = Duration::from_millis(2000);
 
 /// A running replica. Cloning it is cheap. When the last clone is dropped without [`Store::stop`], the replica ends as
 /// in a crash.
@@ -57,7 +58,8 @@ impl Store {
         }
         let replica = &*self.replica;
         // Held also while it waits for a leader.
-        let _place = self.in_flight.enter(bytes.len()).ok_or(ProposeError::Overloaded)?;
+        let admitted =
+            self.in_flight.enter(Lane::of(&proposal.command), bytes.len()).ok_or(ProposeError::Overloaded)?;
         let mut search = LeaderSearch::new(replica, deadline);
         loop {
             if let Some(why) = replica.stopped() {
@@ -74,7 +76,7 @@ impl Store {
                 return Err(ProposeError::NoLeader);
             }
             let proposed = match search.known() {
-                Some(leader) => forwarding::propose_at(replica, leader, &bytes, left).await,
+                Some(leader) => forwarding::propose_at(replica, leader, &bytes, &admitted, left).await,
                 None => Err(ProposeRefusal::NotLeader),
             };
             match proposed {
@@ -100,7 +102,14 @@ impl Store {
             }
             let timeout = left.min(READ_INDEX_TIMEOUT);
             let known = search.known();
-            let confirm = async { forwarding::read_index_at(replica, known?, timeout).await };
+            let confirm = async {
+                let leader = known?;
+                tokio::select! {
+                    biased;
+                    at = forwarding::read_index_at(replica, leader, timeout) => at,
+                    () = replaced(self.leader(), leader) => None,
+                }
+            };
             let Some(at) = tokio::time::timeout(timeout, confirm).await.ok().flatten() else {
                 search.changed().await;
                 continue;

@@ -106,7 +106,7 @@ async fn proposals_that_wait_for_a_leader_are_bounded_in_bytes() {
     });
     let answers = futures::future::join_all(proposals).await;
     let refused = answers.iter().filter(|answer| **answer == Err(ProposeError::Overloaded)).count();
-    assert!((1..=8).contains(&refused), "128 MiB are allowed: {refused} of 40 were refused");
+    assert_eq!(refused, 32, "the lane of reports holds 32 MiB");
     cluster.stop(1).await;
 }
 

@@ -33,6 +33,7 @@ mod limits;
 mod members;
 mod monitoring;
 mod operating;
+mod overload;
 mod plane;
 mod power_loss;
 mod proxy;

@@ -1,6 +1,7 @@
 //! openraft as this crate configures it, and the bytes of its types.
 
 pub mod encoding;
+pub mod lanes;
 pub mod proposal_queue;
 pub mod responder;
 pub mod stamper;

@@ -1,5 +1,6 @@
 //! How openraft answers a proposal.
 
+use crate::raft::lanes::Slot;
 use openraft::raft::responder::Responder;
 use openraft::type_config::alias::LogIdOf;
 use openraft::{OptionalSend, RaftTypeConfig};
@@ -10,8 +11,8 @@ pub struct ProposalResponder<T> {
     pub result: oneshot::Sender<T>,
     /// Dropped when the entry is committed, or when openraft has given it up.
     pub until_commit: Option<oneshot::Sender<()>>,
-    /// Dropped when the entry is applied, or given up.
-    pub _until_applied: Option<oneshot::Sender<()>>,
+    /// Held until the entry is applied or given up, even if its proposer has hung up.
+    pub _slot: Option<Slot>,
 }
 
 impl<C: RaftTypeConfig, T: OptionalSend + 'static> Responder<C, T> for ProposalResponder<T> {

@@ -1,0 +1,134 @@
+//! Proposals travel in lanes, and a proposal waits only for those of its own lane.
+//!
+//! Each lane has a *window*: the bytes that may be in the leader's log and not yet applied. So no flood puts more than one window
+//! ahead of a renewal, and no lane starves. Slow commits lower the rate of a lane, and refuse nothing by themselves.
+
+use holdfast_core::command::{Command, FromDrone};
+use std::sync::Arc;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+/// The kinds of proposals that do not wait for each other.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Lane {
+    /// Renewals, heartbeats and registrations of drones, and the few commands of proxies and operators.
+    Renewals,
+    /// What decides whether a drone gets backends: its list of backends, and that it is stopping.
+    Lists,
+    /// States and activity of backends, and acknowledgements of actions.
+    Reports,
+    /// Renewals of keys without a drone. Clients can flood them, so they are kept apart from those of drones.
+    LockRenewals,
+    /// Everything else that the role `connect` can propose.
+    Requests,
+}
+
+/// The window of each lane, in KiB. Applying all of them must take well under a second, except the first, which must hold the
+/// renewals of a million keys for a second.
+pub const WINDOWS_KIB: [u32; 5] = [1024, 64, 128, 256, 256];
+
+impl Lane {
+    /// A batch that mixes lanes, as those of earlier versions do, takes the first of them.
+    pub fn of(command: &Command) -> Self {
+        match command {
+            Command::Acquire(_) | Command::Lock(_) | Command::Unlock(_) | Command::Terminate { .. } => {
+                Self::Requests
+            }
+            Command::RenewLock(_) => Self::LockRenewals,
+            Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
+            _ => Self::Renewals,
+        }
+    }
+
+    /// The lane of a command in a batch.
+    pub fn of_drone(command: &FromDrone) -> Self {
+        match command {
+            FromDrone::Renew(_) => Self::Renewals,
+            FromDrone::Listed(_) | FromDrone::Stopping { .. } => Self::Lists,
+            FromDrone::ReportStates(_) | FromDrone::AckActions { .. } | FromDrone::Activity { .. } => {
+                Self::Reports
+            }
+        }
+    }
+}
+
+/// A proposal's part of a [`Budget`], until it is dropped.
+pub type Slot = OwnedSemaphorePermit;
+
+/// A number of KiB for each lane. A proposal takes at least one, and at most all of its lane.
+pub struct Budget([(Arc<Semaphore>, u32); 5]);
+
+impl Budget {
+    pub fn new(kib: [u32; 5]) -> Self {
+        Self(kib.map(|kib| (Arc::new(Semaphore::new(kib as usize)), kib)))
+    }
+
+    fn part(&self, lane: Lane, bytes: usize) -> (Arc<Semaphore>, u32) {
+        let (free, all) = &self.0[lane as usize];
+        (free.clone(), u32::try_from(bytes.div_ceil(1024)).unwrap_or(*all).clamp(1, *all))
+    }
+
+    pub fn try_take(&self, lane: Lane, bytes: usize) -> Option<Slot> {
+        let (free, kib) = self.part(lane, bytes);
+        free.try_acquire_many_owned(kib).ok()
+    }
+
+    /// Waits for room, in the order of arrival.
+    pub async fn take(&self, lane: Lane, bytes: usize) -> Option<Slot> {
+        let (free, kib) = self.part(lane, bytes);
+        free.acquire_many_owned(kib).await.ok()
+    }
+
+    /// Bytes that are taken, of all lanes.
+    pub fn taken_bytes(&self) -> usize {
+        self.0.iter().map(|(free, all)| (*all as usize).saturating_sub(free.available_permits()) * 1024).sum()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt;
+    use holdfast_core::command::{Acquire, Listed, Lock, LockToken, Renew};
+    use holdfast_types::{KeyConfig, TerminationKind, TerminationReason};
+
+    #[test]
+    fn nothing_that_a_client_proposes_shares_the_lane_of_renewals() {
+        let (key, held) =
+            (KeyConfig::default(), LockToken { namespace: "".into(), name: "k".into(), token: 1 });
+        let (kind, reason) = (TerminationKind::Soft, TerminationReason::External);
+        for command in [
+            Command::Acquire(Box::new(Acquire { key: key.clone(), is_generated: false, spawn: None })),
+            Command::Lock(Lock { key, holder: "h".into(), expiry_ms: None }),
+            Command::Unlock(held.clone()),
+            Command::Terminate { backend_id: "b".into(), kind, reason },
+        ] {
+            assert_eq!(Lane::of(&command), Lane::Requests, "{command:?}");
+        }
+        assert_eq!(Lane::of(&Command::RenewLock(held)), Lane::LockRenewals);
+        assert_eq!(Lane::of(&Command::Heartbeats(Vec::new())), Lane::Renewals);
+        assert_eq!(Lane::of(&Command::RevokeAccessToken { name: "flood".into() }), Lane::Renewals);
+    }
+
+    #[test]
+    fn a_mixed_batch_takes_the_lane_of_its_most_pressing_command() {
+        let ack = FromDrone::AckActions { drone_id: 1, session: "s".into(), action_ids: Vec::new() };
+        let mut batch = vec![ack];
+        assert_eq!(Lane::of(&Command::Batch(batch.clone())), Lane::Reports);
+        batch.push(FromDrone::Listed(Listed::default()));
+        assert_eq!(Lane::of(&Command::Batch(batch.clone())), Lane::Lists);
+        batch.push(FromDrone::Renew(Renew { drone_id: 1, keys: Vec::new() }));
+        assert_eq!(Lane::of(&Command::Batch(batch)), Lane::Renewals);
+    }
+
+    #[test]
+    fn small_proposals_do_not_overtake_one_that_is_larger_than_the_window() {
+        let windows = Budget::new(WINDOWS_KIB);
+        let first = windows.try_take(Lane::Requests, 0).unwrap();
+        let mut large = windows.take(Lane::Requests, 4 << 20).boxed();
+        assert!((&mut large).now_or_never().is_none());
+        assert!(windows.try_take(Lane::Requests, 1).is_none());
+        drop(first);
+        let _large = large.now_or_never().unwrap().unwrap();
+        assert_eq!(windows.taken_bytes(), 256 << 10);
+    }
+}
