@@ -165,16 +165,7 @@ async fn propose(
     session: &str,
     end: Instant,
 ) -> Result<(i32, u64), End> {
-    // A linearizable read: with an older record this controller could take a live drone's name.
-    let point = app.store.linearizable(remaining(end)).await.map_err(End::go_elsewhere)?;
-    let old = point.view.drone_by_name(&origin.cluster, &handshake.name)?.map(|(_, drone)| drone);
-    let take_over = match (earlier(old.as_ref(), &incarnation, app.store.id()), &old) {
-        // No drone of a new name is known to be dead.
-        (_, None) | (Earlier::Elsewhere, _) => false,
-        (Earlier::Own, _) => true,
-        (Earlier::Here, Some(old)) => !app.sessions.answers(&old.session.id).await,
-    };
-    let command = Command::RegisterDrone(RegisterDrone {
+    let mut register = RegisterDrone {
         cluster: origin.cluster,
         name: handshake.name,
         pool: origin.pool,
@@ -183,15 +174,31 @@ async fn propose(
         address: origin.address,
         session: session.to_owned(),
         controller: app.store.id(),
-        take_over,
+        take_over: false,
         offer: handshake.offer,
         version: handshake.version.version,
         git_hash: handshake.version.git_hash,
-    });
+    };
     // Never repeated: a late copy would make this session the newest again after a later process has registered. Its late
     // reports would then count, and could free the key of a backend that the later process runs.
-    let answer =
-        app.proposals.proposer.propose(command, None, remaining(end)).await.map_err(End::go_elsewhere)?;
+    let propose =
+        |register| app.proposals.proposer.propose(Command::RegisterDrone(register), None, remaining(end));
+    // No read comes first. Between distant controllers the drone would not wait for both.
+    let mut answer = propose(register.clone()).await.map_err(End::go_elsewhere)?;
+    if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
+        // With an older record this controller could take a live drone's name.
+        app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::go_elsewhere)?;
+        let old =
+            app.store.local().view.drone_by_name(&register.cluster, &register.name)?.map(|(_, drone)| drone);
+        register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
+            (_, None) | (Earlier::Elsewhere, _) => false,
+            (Earlier::Own, _) => true,
+            (Earlier::Here, Some(old)) => !app.sessions.answers(&old.session.id).await,
+        };
+        if register.take_over {
+            answer = propose(register).await.map_err(End::go_elsewhere)?;
+        }
+    }
     match answer.outcome {
         Outcome::Registered { drone_id } => Ok((drone_id, answer.index)),
         Outcome::Refused(refusal @ Refusal::NameTaken) => Err(End::name_taken(refusal)),
