@@ -45,7 +45,7 @@ pub struct Metrics {
     renewals: Family<Label, Counter>,
     ready_after: Histogram,
     failed_starts: Family<Label, Counter>,
-    /// Commands of drone sessions that wait for an entry.
+    /// Commands of drone sessions that wait for their outcome.
     pub queued_commands: Gauge,
     /// Held by the scrape that reads the state.
     pub reading_state: Arc<Mutex<()>>,

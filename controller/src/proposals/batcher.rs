@@ -1,41 +1,35 @@
 //! One entry for the commands of many drone sessions: renewals, reports, acknowledgements.
 //!
 //! An entry costs much the same whatever it holds: a place in the logs of three machines, a sync, a round of messages.
-//! So usually [`ENTRIES_MAX`] are in flight at most, and the commands that arrive meanwhile share the next one.
-//!
-//! That bounds the commands for each round of Raft, and other proposals can make a round long. Renewals would then fall ever
-//! further behind, until keys expire. So a command that is [`LATE`] goes into a further entry. If that is not enough,
-//! acquisitions [wait](Batcher::keeps_up).
+//! So while [`ENTRIES_MAX`] are in flight, the commands that arrive share the next one, for [`COLLECT_MAX`] at most. Each
+//! [`Lane`] has its own entries, and sends about as many items at a time as its window at the leader holds.
 //!
 //! A command that is not urgent (an acknowledgement, most reports) also lingers for a moment, to share an entry with
 //! the commands that follow. Otherwise a lone connect would cause three more entries, and the next connect would wait
 //! for their syncs.
 
-use super::{DEADLINE, Proposer, RETRY_PAUSE};
+use super::{Proposer, RETRY_PAUSE};
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_core::command::{Command, FromDrone};
 use holdfast_core::limits::BATCH_ITEMS_MAX;
 use holdfast_core::outcome::Outcome;
-use holdfast_raft_store::ProposeError;
+use holdfast_raft_store::{Lane, ProposeError};
+use prometheus_client::metrics::gauge::Gauge;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// Commands that wait for an entry. A session that finds the queue full waits for room.
-const QUEUE_MAX: usize = 8192;
 /// Entries in flight: one is being made durable while the other is written, sent or answered.
 const ENTRIES_MAX: usize = 2;
-/// A command that has waited so long does not wait for those entries.
-const LATE: Duration = Duration::from_millis(50);
-/// Entries in flight, with those of late commands. They hold six times the reports that follow from the acquisitions which
-/// three controllers can have in flight.
-const ENTRIES_WITH_LATE_MAX: usize = 32;
-/// While a command has waited so long, the sessions ask for more than gets through.
-const BEHIND: Duration = Duration::from_millis(250);
+/// Longest wait for one of those entries. So more are in flight where commits are slow.
+const COLLECT_MAX: Duration = Duration::from_millis(50);
+/// How long an entry may take under one leader. It is long, because repeating an entry that is only slow adds to the load.
+const DEADLINE: Duration = Duration::from_secs(10);
 /// Items of one entry, unless a single command has more. A larger entry would delay everything behind it on every
 /// replica. A smaller one would take two rounds of Raft for the renewals of a drone with a thousand backends.
 pub const ITEMS_PER_ENTRY: usize = 1024;
@@ -47,24 +41,39 @@ type Answer = Result<Outcome, ProposeError>;
 
 /// Proposes the commands of drone sessions.
 pub struct Batcher {
-    items: mpsc::Sender<Item>,
-    is_behind: watch::Receiver<bool>,
+    renewals: Queue,
+    lists: Queue,
+    reports: Queue,
+    queued: Gauge,
+}
+
+/// The commands of one lane.
+struct Queue {
+    /// A permit for each item that may be in `items` or in flight. Other commands wait for theirs in the order of arrival.
+    room: Arc<Semaphore>,
+    items_max: usize,
+    items: mpsc::UnboundedSender<Item>,
+}
+
+/// Counts a command as queued until it is dropped.
+struct Counted(Gauge);
+
+impl Drop for Counted {
+    fn drop(&mut self) {
+        self.0.dec();
+    }
 }
 
 impl Batcher {
-    /// Starts the task that makes the entries. It ends when `stopping` is cancelled.
+    /// Starts the tasks that make the entries. They end when `stopping` is cancelled.
     pub fn start(proposer: Proposer, tasks: &TaskTracker, stopping: CancellationToken) -> Self {
-        let (sender, items) = mpsc::channel(QUEUE_MAX);
-        let (behind, is_behind) = watch::channel(false);
-        tasks.spawn(run(proposer, items, behind, stopping));
-        Self { items: sender, is_behind }
-    }
-
-    /// Waits until no command is [`BEHIND`], or this controller stops.
-    pub async fn keeps_up(&self) {
-        if *self.is_behind.borrow() {
-            let _ = self.is_behind.clone().wait_for(|is_behind| !is_behind).await;
-        }
+        let [renewals, lists, reports] = [32, 2, 4].map(|entries| {
+            let (items, received) = mpsc::unbounded_channel();
+            tasks.spawn(stopping.clone().run_until_cancelled_owned(run(proposer.clone(), received)));
+            let items_max = entries * ITEMS_PER_ENTRY;
+            Queue { room: Arc::new(Semaphore::new(items_max)), items_max, items }
+        });
+        Self { renewals, lists, reports, queued: proposer.metrics.queued_commands }
     }
 
     /// Proposes a command once. After `until` its outcome is not waited for and counts as unknown. `urgent`: someone
@@ -72,8 +81,17 @@ impl Batcher {
     pub async fn propose_once(&self, command: FromDrone, urgent: bool, until: Option<Instant>) -> Answer {
         let stopping = || ProposeError::Stopped("this controller is stopping".to_owned());
         let (answer, answered) = oneshot::channel();
+        let queue = match Lane::of_drone(&command) {
+            Lane::Renewals => &self.renewals,
+            Lane::Lists => &self.lists,
+            _ => &self.reports,
+        };
         let outcome = async {
-            self.items.send(Item { command, urgent, answer }).await.map_err(|_| stopping())?;
+            self.queued.inc();
+            let _counted = Counted(self.queued.clone());
+            let items = u32::try_from(command.items().min(queue.items_max)).unwrap_or(u32::MAX);
+            let room = queue.room.clone().acquire_many_owned(items).await.map_err(|_| stopping())?;
+            queue.items.send(Item { command, urgent, answer: (answer, room) }).map_err(|_| stopping())?;
             answered.await.map_err(|_| stopping())?
         };
         match until {
@@ -93,12 +111,13 @@ impl Batcher {
         until: Option<Instant>,
     ) -> Answer {
         loop {
+            let again_at = Instant::now() + RETRY_PAUSE;
             let answer = self.propose_once(command(), urgent, until).await;
             match &answer {
                 Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown(_) | ProposeError::Overloaded)
                     if until.is_none_or(|until| Instant::now() + RETRY_PAUSE < until) =>
                 {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep_until(again_at).await;
                 }
                 _ => return answer,
             }
@@ -110,10 +129,11 @@ impl Batcher {
 struct Item {
     command: FromDrone,
     urgent: bool,
-    answer: oneshot::Sender<Answer>,
+    answer: Awaited,
 }
 
-type Answers = Vec<oneshot::Sender<Answer>>;
+/// Where the outcome of a command goes, and its room in the [`Queue`].
+type Awaited = (oneshot::Sender<Answer>, OwnedSemaphorePermit);
 
 /// Commands that wait for an entry, with the times at which they came.
 #[derive(Default)]
@@ -131,76 +151,67 @@ impl Waiting {
         self.queue.push_back((now, item));
     }
 
-    /// When to propose the next entry beside those in flight; `None` if nothing waits, or only after the end of one.
+    /// When to propose the next entry beside those in flight; `None` if nothing waits.
     fn due(&self, in_flight: usize) -> Option<Instant> {
         let (came, _) = self.queue.front()?;
-        let lingers = self.urgent == 0 && self.items < ITEMS_PER_ENTRY;
-        match in_flight {
-            ..ENTRIES_MAX => Some(if lingers { *came + LINGER } else { *came }),
-            ENTRIES_MAX..ENTRIES_WITH_LATE_MAX => Some(*came + LATE),
-            _ => None,
-        }
+        Some(match in_flight {
+            _ if self.items >= ITEMS_PER_ENTRY => *came,
+            ENTRIES_MAX.. => *came + COLLECT_MAX,
+            _ if self.urgent == 0 => *came + LINGER,
+            _ => *came,
+        })
     }
 
-    fn is_behind(&self, now: Instant) -> bool {
-        self.queue.front().is_some_and(|(came, _)| *came + BEHIND <= now)
-    }
-
-    /// Takes the commands of one entry, in order. Renewals that no one waits for any more are dropped: under overload they
-    /// would take the place of their own repetitions.
-    fn take(&mut self) -> (Vec<FromDrone>, Answers) {
-        let (mut commands, mut answers) = (Vec::new(), Vec::new());
-        let mut items = 0;
-        while let Some((_, next)) = self.queue.front() {
-            if items + next.command.items() > ITEMS_PER_ENTRY && !commands.is_empty() {
-                break;
-            }
-            if let Some((_, Item { command, urgent, answer })) = self.queue.pop_front() {
-                self.urgent -= usize::from(urgent);
-                self.items -= command.items();
-                if !(matches!(command, FromDrone::Renew(_)) && answer.is_closed()) {
-                    items += command.items();
-                    commands.push(command);
-                    answers.push(answer);
-                }
-            }
+    /// Takes the commands of one entry, in order.
+    fn take(&mut self) -> (Vec<FromDrone>, Vec<Awaited>) {
+        let (mut taken, mut items) = ((Vec::new(), Vec::new()), 0);
+        while let Some((_, Item { command, urgent, answer })) =
+            self.queue.pop_front_if(|(_, next)| items == 0 || items + next.command.items() <= ITEMS_PER_ENTRY)
+        {
+            self.urgent -= usize::from(urgent);
+            self.items -= command.items();
+            items += command.items();
+            taken.extend([(command, answer)]);
         }
-        (commands, answers)
+        taken
     }
 }
 
 /// Gives each command its outcome. A session that has ended does not need it.
-fn answer(answers: Answers, outcome: Answer) {
+fn answer(answers: Vec<Awaited>, outcome: Answer) {
     match outcome {
         Ok(Outcome::Batch(outcomes)) if outcomes.len() == answers.len() => {
-            for (answer, outcome) in answers.into_iter().zip(outcomes) {
+            for ((answer, _), outcome) in answers.into_iter().zip(outcomes) {
                 let _ = answer.send(Ok(outcome));
             }
         }
         other => {
-            for answer in answers {
+            for (answer, _) in answers {
                 let _ = answer.send(other.clone());
             }
         }
     }
 }
 
-async fn run(
-    proposer: Proposer,
-    mut items: mpsc::Receiver<Item>,
-    behind: watch::Sender<bool>,
-    stopping: CancellationToken,
-) {
-    let mut waiting = Waiting::default();
-    let mut in_flight = FuturesUnordered::new();
-    let mut received = Vec::new();
+/// Proposes one entry. A leader that fell silent would answer only at the deadline, so its successor ends the wait.
+async fn propose(proposer: &Proposer, (commands, answers): (Vec<FromDrone>, Vec<Awaited>)) {
+    let outcome = tokio::select! {
+        biased;
+        proposed = proposer.propose(Command::Batch(commands), None, DEADLINE) => proposed.map(|answer| answer.outcome),
+        () = proposer.leader_replaced() => Err(ProposeError::OutcomeUnknown("the leader has changed".to_owned())),
+    };
+    answer(answers, outcome);
+}
+
+async fn run(proposer: Proposer, mut items: mpsc::UnboundedReceiver<Item>) {
+    let (mut waiting, mut in_flight, mut received) =
+        (Waiting::default(), FuturesUnordered::new(), Vec::new());
     loop {
         let due = waiting.due(in_flight.len());
         tokio::select! {
-            () = stopping.cancelled() => return,
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
-            count = items.recv_many(&mut received, QUEUE_MAX), if waiting.queue.len() < QUEUE_MAX => {
+            count = items.recv_many(&mut received, ITEMS_PER_ENTRY) => {
                 if count == 0 {
                     return;
                 }
@@ -209,39 +220,27 @@ async fn run(
             }
         }
         while waiting.due(in_flight.len()).is_some_and(|due| due <= Instant::now()) {
-            let (commands, answers) = waiting.take();
-            if commands.is_empty() {
-                break;
-            }
-            let proposer = &proposer;
-            in_flight.push(async move {
-                let proposed = proposer.propose(Command::Batch(commands), None, DEADLINE).await;
-                answer(answers, proposed.map(|answer| answer.outcome));
-            });
+            in_flight.push(propose(&proposer, waiting.take()));
         }
-        let is_behind = waiting.is_behind(Instant::now());
-        behind.send_if_modified(|was| std::mem::replace(was, is_behind) != is_behind);
-        proposer.metrics.queued_commands.set(i64::try_from(waiting.queue.len()).unwrap_or(i64::MAX));
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt;
     use holdfast_core::command::{Renew, RenewKey};
 
     fn item(drone_id: i32, keys: usize) -> (Item, oneshot::Receiver<Answer>) {
         let (answer, answered) = oneshot::channel();
         let key = RenewKey { backend_id: "b".into(), token: None };
         let command = FromDrone::Renew(Renew { drone_id, keys: vec![key; keys] });
-        (Item { command, urgent: true, answer }, answered)
+        let room = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
+        (Item { command, urgent: true, answer: (answer, room) }, answered)
     }
 
-    /// A command that is waited for until the test ends.
     fn awaited(drone_id: i32, keys: usize) -> Item {
-        let (item, answered) = item(drone_id, keys);
-        std::mem::forget(answered);
-        item
+        item(drone_id, keys).0
     }
 
     fn waiting(items: impl IntoIterator<Item = Item>) -> Waiting {
@@ -302,35 +301,38 @@ mod tests {
         assert_eq!(second.try_recv().unwrap(), Err(ProposeError::NoLeader));
     }
 
-    /// A flood of connects makes each round of Raft take 200 ms, and causes reports of its own.
     #[test]
     fn commands_do_not_pile_up_when_rounds_are_long() {
-        const ROUND: Duration = Duration::from_millis(200);
-        let (mut queue, mut now) = (Waiting::default(), Instant::now());
-        for _ in 0..20 {
-            (0..256).for_each(|drone| queue.push(awaited(drone, 6), now));
-            (0..14).for_each(|drone| queue.push(awaited(drone, 500), now));
-            now += ROUND;
-            let mut in_flight = 0;
-            while queue.due(in_flight).is_some_and(|due| due < now) {
-                queue.take();
-                in_flight += 1;
-            }
-            assert_eq!(queue.items, 0);
-        }
+        let (mut queue, now) = (Waiting::default(), Instant::now());
         queue.push(awaited(1, 1), now);
-        assert_eq!(queue.due(ENTRIES_MAX), Some(now + LATE));
-        assert_eq!(queue.due(ENTRIES_WITH_LATE_MAX), None);
-        assert!(!queue.is_behind(now + LATE) && queue.is_behind(now + BEHIND));
-        queue.take();
-        assert!(!queue.is_behind(now + BEHIND));
+        assert_eq!([ENTRIES_MAX, 1_000].map(|entries| queue.due(entries)), [Some(now + COLLECT_MAX); 2]);
+        queue.push(awaited(2, ITEMS_PER_ENTRY), now);
+        assert_eq!(queue.due(1_000), Some(now));
     }
 
-    #[test]
-    fn a_renewal_that_was_given_up_takes_no_room() {
-        let given_up = item(2, ITEMS_PER_ENTRY / 2).0;
-        let mut queue = waiting([awaited(1, 1), given_up, awaited(3, ITEMS_PER_ENTRY / 2)]);
-        assert_eq!(drones(&queue.take().0), [1, 3]);
-        assert_eq!((queue.items, queue.urgent), (0, 0));
+    /// A mass end while no entry is answered. The test takes the place of the tasks that make the entries.
+    #[tokio::test]
+    async fn reports_without_room_hold_up_no_renewal_and_leave_when_given_up() {
+        let [(renewals, mut renewed), (lists, _listed), (reports, mut reported)] = [(); 3].map(|()| {
+            let (items, received) = mpsc::unbounded_channel();
+            (Queue { room: Arc::new(Semaphore::new(2)), items_max: 2, items }, received)
+        });
+        let batcher = Batcher { renewals, lists, reports, queued: Gauge::default() };
+        let ack = |drone_id| FromDrone::AckActions {
+            drone_id,
+            session: "s".into(),
+            action_ids: vec!["a".into(); 5],
+        };
+        let propose = |command| Box::pin(batcher.propose_once(command, true, None));
+        let mut all = vec![propose(ack(1)), propose(ack(2)), propose(ack(3)), propose(awaited(4, 1).command)];
+        assert!(all.iter_mut().all(|proposal| proposal.now_or_never().is_none()));
+        let in_flight = reported.try_recv().unwrap();
+        assert!(reported.is_empty() && renewed.try_recv().is_ok());
+        assert_eq!(batcher.queued.get(), 4);
+        drop((all.remove(1), in_flight));
+        assert!((&mut all[1]).now_or_never().is_none());
+        assert_eq!(reported.try_recv().unwrap().command, ack(3));
+        drop(all);
+        assert_eq!(batcher.queued.get(), 0);
     }
 }

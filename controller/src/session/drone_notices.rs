@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 /// Activity messages of one session that wait for an entry.
 const QUEUED_MAX: usize = 4;
-/// How long a notice may wait for its outcome.
-const TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a notice may wait for its outcome. At a follower that takes two round trips.
+const TIMEOUT: Duration = Duration::from_secs(3);
 const _: () = assert!(ACTIVITIES_MAX <= ACTIVITIES_PER_ENTRY_MAX);
 
 #[derive(Debug, Default)]

@@ -19,7 +19,8 @@
 //!    them has passed.
 //! 3. State reports are proposed one batch at a time, in the order in which they came, and acknowledged after they are
 //!    applied.
-//! 4. Every queue is bounded. A message that does not fit is left unanswered, and the drone sends it again.
+//! 4. Every queue is bounded. A message that does not fit is left unanswered, and the drone sends it again. A
+//!    repetition of a renewal or report that still waits is dropped.
 //! 5. A spawn goes only to the incarnation for which it was made or, if the drone is Plane's, once to the session.
 //! 6. One of our drones gets no action before its list of backends has taken effect (`holdfast_core::listing`).
 

@@ -66,8 +66,6 @@ pub struct Renewals {
     in_flight: usize,
     /// Since when the renewal of each backend's key waits or is in flight.
     unanswered: HashMap<String, Instant>,
-    /// The leader for which they wait.
-    leader: Option<u64>,
 }
 
 /// Requests that were proposed.
@@ -77,12 +75,7 @@ pub struct Proposed {
 }
 
 impl Renewals {
-    /// `leader` is the one that this controller knows now.
-    pub fn push(&mut self, mut request: Request, leader: Option<u64>) {
-        // A request that went to a leader which fell silent takes long to fail. Its repetition reaches the next one sooner.
-        if std::mem::replace(&mut self.leader, leader) != leader {
-            self.unanswered.clear();
-        }
+    pub fn push(&mut self, mut request: Request) {
         let (had_keys, now) = (!request.keys.is_empty(), request.received);
         request.keys.retain(|key| {
             let since = self.unanswered.entry(key.backend_id.clone()).or_insert(now);
@@ -294,8 +287,8 @@ mod tests {
     fn requests_share_an_entry_and_are_answered_from_their_own_times() {
         let now = Instant::now();
         let mut queue = Renewals::default();
-        queue.push(single(100, "ba-x", now), Some(1));
-        queue.push(batch(200, 2, now), Some(1));
+        queue.push(single(100, "ba-x", now));
+        queue.push(batch(200, 2, now));
         let taken = queue.take();
         assert!(queue.requests.is_empty());
         assert!(keys(&taken).map(|key| &key.backend_id).eq(["ba-x", "ba-0", "ba-1"]));
@@ -347,19 +340,17 @@ mod tests {
     fn a_repetition_is_not_proposed_while_the_first_request_waits() {
         let (mut queue, now) = (Renewals::default(), Instant::now());
         let counts = |taken: &[Request]| taken.iter().map(|request| request.keys.len()).collect::<Vec<_>>();
-        queue.push(batch(1, 2, now), Some(1));
-        queue.push(batch(2, 2, now + REPETITION_AFTER / 2), Some(1));
+        queue.push(batch(1, 2, now));
+        queue.push(batch(2, 2, now + REPETITION_AFTER / 2));
         let in_flight = queue.take();
         assert_eq!(counts(&in_flight), [2, 2]);
-        queue.push(single(3, "ba-0", now + REPETITION_AFTER), Some(1));
-        queue.push(batch(4, 3, now + REPETITION_AFTER), Some(1));
+        queue.push(single(3, "ba-0", now + REPETITION_AFTER));
+        queue.push(batch(4, 3, now + REPETITION_AFTER));
         let later = queue.take();
         assert_eq!((counts(&later), later[0].keys[0].backend_id.as_str()), (vec![1], "ba-2"));
         queue.forget(&in_flight);
-        queue.push(batch(5, 3, now + 2 * REPETITION_AFTER), Some(1));
+        queue.push(batch(5, 3, now + 2 * REPETITION_AFTER));
         assert_eq!(counts(&queue.take()), [2]);
-        queue.push(batch(6, 3, now + 3 * REPETITION_AFTER), Some(2));
-        assert_eq!(counts(&queue.take()), [3], "another leader");
     }
 
     #[test]
@@ -403,16 +394,16 @@ mod tests {
         let now = Instant::now();
         let mut queue = Renewals::default();
         for at in 0..6 {
-            queue.push(batch(at, RENEWALS_PER_ENTRY_MAX, now), Some(1));
+            queue.push(batch(at, RENEWALS_PER_ENTRY_MAX, now));
         }
         // The two oldest were dropped.
         assert_eq!(queue.take()[0].local_time_ms, 2);
-        queue.push(batch(9, 1, now), Some(1));
+        queue.push(batch(9, 1, now));
         assert_eq!(queue.take().len(), 1, "a second full one does not fit");
         while !queue.take().is_empty() {}
         assert_eq!(queue.keys, 0);
         for at in 0..2 * QUEUED_KEYS_MAX {
-            queue.push(batch(i64::try_from(at).unwrap(), 0, now), Some(1));
+            queue.push(batch(i64::try_from(at).unwrap(), 0, now));
         }
         assert_eq!(queue.requests.len(), QUEUED_KEYS_MAX);
     }

@@ -1,4 +1,7 @@
 //! The drone's reports of its backends' states.
+//!
+//! A drone repeats a report every 2 s until it is acknowledged. A repetition of one that waits is dropped, so late
+//! acknowledgements cause no further entries.
 
 use super::drone::Drone;
 use super::renewals::Answers;
@@ -11,7 +14,7 @@ use holdfast_core::command::{FromDrone, ReportStates, StateReport};
 use holdfast_core::limits::REPORTS_PER_ENTRY_MAX;
 use holdfast_core::outcome::{Outcome, ReportOutcome};
 use holdfast_raft_store::ProposeError;
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
 
 /// Reports that wait for an entry. One that does not fit is not acknowledged, and the drone sends it again.
@@ -20,6 +23,8 @@ const QUEUED_MAX: usize = 8192;
 #[derive(Default)]
 pub struct Reports {
     queue: VecDeque<BackendEvent>,
+    /// Event ids of the reports that are queued or in flight.
+    unanswered: HashSet<i64>,
     is_in_flight: bool,
 }
 
@@ -31,7 +36,7 @@ pub struct Proposed {
 
 impl Reports {
     pub fn push(&mut self, event: BackendEvent) {
-        if self.queue.len() < QUEUED_MAX {
+        if self.queue.len() < QUEUED_MAX && self.unanswered.insert(event.event_id) {
             self.queue.push_back(event);
         }
     }
@@ -41,15 +46,25 @@ impl Reports {
         if self.is_in_flight || self.queue.is_empty() || drone.outbox.is_busy() {
             return None;
         }
+        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), self.take()))
+    }
+
+    fn take(&mut self) -> Vec<BackendEvent> {
         self.is_in_flight = true;
-        let count = self.queue.len().min(REPORTS_PER_ENTRY_MAX);
-        let events = self.queue.drain(..count).collect();
-        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), events))
+        self.queue.drain(..self.queue.len().min(REPORTS_PER_ENTRY_MAX)).collect()
+    }
+
+    /// These reports are acknowledged now, or only after a repetition.
+    fn forget(&mut self, events: &[BackendEvent]) {
+        self.is_in_flight = false;
+        for event in events {
+            self.unanswered.remove(&event.event_id);
+        }
     }
 
     /// Acknowledges the reports. Returns the backends that the drone has although they hold no key.
     pub fn finish(&mut self, proposed: Proposed, drone: &mut Drone) -> Result<Vec<String>, End> {
-        self.is_in_flight = false;
+        self.forget(&proposed.events);
         let outcomes = match proposed.answer {
             Ok(Outcome::Reported(outcomes)) => outcomes,
             other => return drone.not_recorded("a report", other).map(|()| Vec::new()),
@@ -134,6 +149,27 @@ fn is_urgent(wakeups: &Wakeups, events: &[BackendEvent]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn repeated_reports_are_proposed_once_and_in_their_order() {
+        let event = |event_id| BackendEvent {
+            event_id,
+            backend_id: "b".into(),
+            state: BackendState::Loading,
+            timestamp: 0,
+            token: Some(1),
+        };
+        let ids = |events: &[BackendEvent]| events.iter().map(|event| event.event_id).collect::<Vec<_>>();
+        let mut reports = Reports::default();
+        [1, 2, 1, 2].into_iter().for_each(|id| reports.push(event(id)));
+        let in_flight = reports.take();
+        assert_eq!(ids(&in_flight), [1, 2]);
+        [1, 2, 3, 1, 2, 3, 4].into_iter().for_each(|id| reports.push(event(id)));
+        reports.forget(&in_flight);
+        // Its acknowledgement may not have been sent.
+        reports.push(event(1));
+        assert_eq!(ids(&reports.take()), [3, 4, 1]);
+    }
 
     #[test]
     fn a_report_is_urgent_if_it_ends_a_backend_or_someone_waits_for_one() {

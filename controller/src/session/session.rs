@@ -207,12 +207,8 @@ impl Session {
                 let is_first = !std::mem::replace(&mut self.has_heartbeat, true);
                 self.drone.app.proposals.heartbeats.record(item, is_first, &self.drone.lease);
             }
-            MessageFromDrone::RenewKey(renew) => {
-                self.renew(renewals::Request::single(renew, heard));
-            }
-            MessageFromDrone::RenewKeys(renew) => {
-                self.renew(renewals::Request::batch(renew, heard));
-            }
+            MessageFromDrone::RenewKey(renew) => self.renewals.push(renewals::Request::single(renew, heard)),
+            MessageFromDrone::RenewKeys(renew) => self.renewals.push(renewals::Request::batch(renew, heard)),
             MessageFromDrone::BackendEvent(event) => {
                 if event.state.status() == BackendStatus::Terminated {
                     self.usage.forget(&event.backend_id);
@@ -227,11 +223,6 @@ impl Session {
             MessageFromDrone::Backends(page) => return self.list.push(page),
         }
         Ok(())
-    }
-
-    fn renew(&mut self, request: renewals::Request) {
-        let leader = self.drone.app.store.leader().borrow().as_ref().map(|leader| leader.id);
-        self.renewals.push(request, leader);
     }
 
     /// Begins and sends what can be begun and sent now.
