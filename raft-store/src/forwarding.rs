@@ -5,10 +5,11 @@
 use crate::api::{LeaderInfo, MemberChange, MemberChanged, MemberError};
 use crate::checksums::accept::accept_here;
 use crate::election::run::Elector;
-use crate::in_flight::InFlight;
+use crate::in_flight::{Admitted, InFlight, forward, replaced};
 use crate::membership::changes::change_here;
 use crate::membership::format_level::raise_here;
-use crate::raft::types::LogId;
+use crate::raft::lanes::{Lane, Slot};
+use crate::raft::types::{LogId, Proposed};
 use crate::replica::{Replica, until_acknowledged};
 use crate::transport::client::RpcError;
 use crate::transport::confirmations::Moment;
@@ -91,20 +92,29 @@ pub async fn propose_at(
     replica: &Replica,
     leader: u64,
     proposal: &Bytes,
+    admitted: &Admitted<'_>,
     deadline: Duration,
 ) -> Result<ProposedReply, ProposeRefusal> {
+    let (slot, deadline) =
+        admitted.slot((replica.id(), leader), replica.leader.subscribe(), deadline).await?;
     if leader == replica.id() {
-        return propose_here(replica, proposal.clone(), deadline).await;
+        return propose_here(replica, proposal.clone(), slot, deadline).await;
     }
     let Some(client) = replica.client(leader) else { return Err(ProposeRefusal::NotLeader) };
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Propose { proposal: proposal.to_vec(), deadline_ms };
-    let answer = tokio::select! {
-        biased;
-        answer = client.request(&request, deadline) => answer,
-        () = until_replaced(replica, leader) => Err(RpcError::NoAnswer("the leader fell silent and was replaced".into())),
+    let mut outlook = replica.election.outlook();
+    let request = async move {
+        tokio::select! {
+            biased;
+            answer = client.request(&request, deadline) => answer,
+            // A leader that has handed over is still heard, and answers what it was asked.
+            _ = outlook.wait_for(|now| now.leader.is_some() && !now.heard.contains(&leader)) => {
+                Err(RpcError::NoAnswer("the leader fell silent and was replaced".into()))
+            }
+        }
     };
-    match answer {
+    match forward(slot, replaced(replica.leader.subscribe(), leader), request).await? {
         Ok(Reply::Proposed(result)) => result,
         Ok(other) => Err(ProposeRefusal::Unknown(format!("the leader answered {other:?}"))),
         Err(RpcError::NotSent(_)) => Err(ProposeRefusal::NotLeader),
@@ -112,17 +122,11 @@ pub async fn propose_at(
     }
 }
 
-/// Resolves when `leader` is silent and another leads. One that has handed over still answers what it was asked.
-async fn until_replaced(replica: &Replica, leader: u64) {
-    let mut outlook = replica.election.outlook();
-    // The sender lives as long as the replica.
-    let _ = outlook.wait_for(|now| now.leader.is_some() && !now.heard.contains(&leader)).await;
-}
-
 /// Proposes here, if this replica leads.
 async fn propose_here(
     replica: &Replica,
     proposal: Bytes,
+    slot: Slot,
     deadline: Duration,
 ) -> Result<ProposedReply, ProposeRefusal> {
     // The first command of a cluster forms it, and anchors its time; nothing may come before.
@@ -140,7 +144,7 @@ async fn propose_here(
     {
         return Ok(refused);
     }
-    replica.write_entry(proposal, None, deadline).await
+    replica.write_in(Some(slot), Proposed::new(proposal, replica.stamper.clone(), None), deadline).await
 }
 
 /// Has that leader confirm a read, be it this replica or another.
@@ -148,14 +152,9 @@ pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) ->
     if leader == replica.id() {
         return read_index_here(replica).await;
     }
-    let client = replica.client(leader)?;
-    tokio::select! {
-        biased;
-        answer = client.request(&Request::ReadIndex, timeout) => match answer {
-            Ok(Reply::ReadIndex(at)) => at,
-            _ => None,
-        },
-        () = until_replaced(replica, leader) => None,
+    match replica.client(leader)?.request(&Request::ReadIndex, timeout).await {
+        Ok(Reply::ReadIndex(at)) => at,
+        _ => None,
     }
 }
 
@@ -302,8 +301,9 @@ impl Forwarded for PeerRequests {
         proposal: Bytes,
         deadline: Duration,
     ) -> Result<ProposedReply, ProposeRefusal> {
-        let _place = self.in_flight.enter(proposal.len()).ok_or(ProposeRefusal::Overloaded)?;
-        propose_here(&self.replica, proposal, deadline).await
+        let lane = decode::<Proposal>(&proposal).map_or(Lane::Requests, |decoded| Lane::of(&decoded.command));
+        let admitted = self.in_flight.enter(lane, proposal.len()).ok_or(ProposeRefusal::Overloaded)?;
+        propose_at(&self.replica, self.replica.id(), &proposal, &admitted, deadline).await
     }
 
     async fn accept_checksum_here(&self, index: u64, value: u64) -> Result<bool, MemberError> {

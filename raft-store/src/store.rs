@@ -5,8 +5,9 @@ use crate::api::{
     ReadPoint,
 };
 use crate::forwarding::{self, LeaderSearch};
-use crate::in_flight::InFlight;
+use crate::in_flight::{InFlight, replaced};
 use crate::membership::hand_over::hand_over;
+use crate::raft::lanes::Lane;
 use crate::replica::Replica;
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
 use crate::system::background::Background;
@@ -55,7 +56,8 @@ impl Store {
         }
         let replica = &*self.replica;
         // Held also while it waits for a leader.
-        let _place = self.in_flight.enter(bytes.len()).ok_or(ProposeError::Overloaded)?;
+        let admitted =
+            self.in_flight.enter(Lane::of(&proposal.command), bytes.len()).ok_or(ProposeError::Overloaded)?;
         let mut search = LeaderSearch::new(replica, deadline);
         loop {
             if let Some(why) = replica.stopped() {
@@ -72,7 +74,7 @@ impl Store {
                 return Err(ProposeError::NoLeader);
             }
             let proposed = match search.known() {
-                Some(leader) => forwarding::propose_at(replica, leader, &bytes, left).await,
+                Some(leader) => forwarding::propose_at(replica, leader, &bytes, &admitted, left).await,
                 None => Err(ProposeRefusal::NotLeader),
             };
             match proposed {
@@ -98,7 +100,14 @@ impl Store {
             }
             let timeout = left.min(replica.election.timing.lease());
             let known = search.known();
-            let confirm = async { forwarding::read_index_at(replica, known?, timeout).await };
+            let confirm = async {
+                let leader = known?;
+                tokio::select! {
+                    biased;
+                    at = forwarding::read_index_at(replica, leader, timeout) => at,
+                    () = replaced(self.leader(), leader) => None,
+                }
+            };
             let Some(at) = tokio::time::timeout(timeout, confirm).await.ok().flatten() else {
                 search.changed().await;
                 continue;
