@@ -139,7 +139,7 @@ pub mod simulated {
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
     pub use crate::transport::directory::Directory;
     pub use crate::transport::early_election::{Follower, run as elect_early};
-    pub use crate::transport::frames::{CONNECT_TIMEOUT, HELLO_TIMEOUT};
+    pub use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, HELLO_TIMEOUT};
     pub use crate::transport::known_prefix::skip_known;
     pub use crate::transport::leader_link::{Incoming, LeaderLink, Leadership};
     pub use crate::transport::learner_gate::LearnerGate;

@@ -9,7 +9,7 @@ use holdfast_core::codec::encode;
 use holdfast_core::command::{Command, Proposal};
 use holdfast_raft_store::ProposeError;
 use holdfast_raft_store::simulated::{ProposeRefusal, ProposedReply, ReadIndexReply};
-use openraft::async_runtime::{AsyncRuntime, Instant};
+use openraft::async_runtime::{AsyncRuntime, Instant, Select2};
 use std::time::Duration;
 
 /// The first wait for another leader; it doubles.
@@ -83,7 +83,19 @@ async fn propose_at(
     }
     let node = controller.node(leader).ok_or(ProposeRefusal::NotLeader)?;
     let request = Ask::Propose(proposal.clone(), within);
-    match ask(controller.owner, leader, &node, request, within).await {
+    let replaced = async {
+        while controller.leader().is_none() || controller.election.outlook().borrow().heard.contains(&leader)
+        {
+            SimRuntime::sleep(LEADER_POLL).await;
+        }
+    };
+    let answer = match SimRuntime::select2(ask(controller.owner, leader, &node, request, within), replaced)
+        .await
+    {
+        Select2::First(answer) => answer,
+        Select2::Second(()) => Err(AskError::NoAnswer("the leader fell silent and was replaced".to_owned())),
+    };
+    match answer {
         Ok(Answer::Proposed(result)) => result,
         Ok(other) => Err(ProposeRefusal::Unknown(format!("the leader answered {other:?}"))),
         Err(AskError::NotSent(_)) => Err(ProposeRefusal::NotLeader),

@@ -117,7 +117,12 @@ impl Controller {
     /// Handles what another controller asks.
     pub async fn handle(&self, ask: Ask) -> Answer {
         match ask {
-            Ask::Append(request) => {
+            Ask::Append(request, turn) => {
+                if let Some(turn) = turn
+                    && !turn.comes().await
+                {
+                    return Answer::Failed("the connection broke".to_owned());
+                }
                 self.directory.heard_leader(request.vote.leader_id.term, request.vote.leader_id.voted_for);
                 let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|e| e.log_id));
                 if let Some(why) = self.contradiction(request.vote, contradicts(self.log.committed(), ids)) {

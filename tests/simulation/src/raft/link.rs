@@ -6,23 +6,23 @@ use super::{Owner, Simulated};
 use crate::runtime::SimRuntime;
 use crate::world::later;
 use bytes::Bytes;
-use futures::{Stream, StreamExt};
+use futures::{Stream, StreamExt, stream};
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
-    Directory, Election, LearnerGate, LogId, Member, Moment, ProposeRefusal, ProposedReply, Pulse,
-    ReadIndexReply, TypeConfig, Vote, skip_known,
+    APPENDS_IN_FLIGHT_MAX, Directory, Election, LearnerGate, LogId, Member, Moment, ProposeRefusal,
+    ProposedReply, Pulse, ReadIndexReply, TypeConfig, Vote, skip_known,
 };
 use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, Select2};
 use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
-use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
+use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use std::collections::VecDeque;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -34,7 +34,8 @@ const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request of one controller to another.
 #[derive(Debug, Clone)]
 pub enum Ask {
-    Append(AppendEntriesRequest<Simulated>),
+    /// A heartbeat, or with a turn one of the appends of a connection.
+    Append(AppendEntriesRequest<Simulated>, Option<Turn>),
     Vote(VoteRequest<Simulated>),
     PreVote(VoteRequest<Simulated>),
     Transfer(TransferLeaderRequest<Simulated>),
@@ -44,6 +45,33 @@ pub enum Ask {
     /// Only opens a connection.
     Connect,
     Pulse(u64, Pulse),
+}
+
+/// Keeps the appends of one connection in order, as TCP does, although the network reorders and loses messages.
+#[derive(Debug, Clone)]
+pub struct Turn(Arc<Mutex<Option<BeforeAndOwn>>>);
+
+type BeforeAndOwn = (Option<oneshot::Receiver<()>>, oneshot::Sender<()>);
+
+impl Turn {
+    /// The turn after `last`, which it replaces.
+    fn after(last: &mut Option<oneshot::Receiver<()>>) -> Self {
+        let (taken, next) = oneshot::channel();
+        Self(Arc::new(Mutex::new(Some((last.replace(next), taken)))))
+    }
+
+    /// Waits until the append before this one is handled. False if that was lost. A duplicate waits for nothing.
+    pub async fn comes(self) -> bool {
+        let turn = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let Some((before, taken)) = turn else { return true };
+        if let Some(before) = before
+            && before.await.is_err()
+        {
+            return false;
+        }
+        let _ = taken.send(());
+        true
+    }
 }
 
 /// The answer to it.
@@ -108,8 +136,13 @@ pub struct Links {
 impl RaftNetworkFactory<C> for Links {
     type Network = Link;
 
+    async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> Link {
+        Link { is_pipelined: false, ..self.new_client(target, node).await }
+    }
+
     async fn new_client(&mut self, target: u64, node: &Member) -> Link {
         Link {
+            is_pipelined: true,
             owner: self.owner,
             directory: self.directory.clone(),
             election: self.election.clone(),
@@ -121,6 +154,7 @@ impl RaftNetworkFactory<C> for Links {
 }
 
 pub struct Link {
+    is_pipelined: bool,
     owner: Owner,
     directory: Arc<Directory>,
     election: Arc<Election>,
@@ -154,12 +188,13 @@ impl Link {
     async fn append(
         &self,
         request: AppendEntriesRequest<C>,
-        option: &RPCOption,
+        turn: Option<Turn>,
+        within: Duration,
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let term = request.vote.leader_id.term;
         let (prev, last) = (request.prev_log_id, last_of(&request));
         let sent = Moment { term, number: self.directory.confirmations.next_number() };
-        match self.ask(Ask::Append(request), option.hard_ttl()).await? {
+        match self.ask(Ask::Append(request, turn), within).await? {
             Answer::Append(response) => {
                 match &response {
                     AppendEntriesResponse::Success => {
@@ -200,11 +235,10 @@ fn simulated(request: AppendEntriesRequest<TypeConfig>) -> AppendEntriesRequest<
     AppendEntriesRequest { vote, prev_log_id, entries, leader_commit }
 }
 
-/// Appends one after the other, behind the gate that learners have.
+/// The appends of one connection, behind the gate that learners have.
 struct Pipeline<'s, S> {
     link: &'s Link,
     input: S,
-    option: RPCOption,
     gate: LearnerGate,
     passed: VecDeque<AppendEntriesRequest<C>>,
     has_ended: bool,
@@ -244,23 +278,31 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send> Pipeline<'_, S> {
 
 type Item = Result<StreamAppendResult<C>, RPCError<C>>;
 
-async fn append_next<S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send>(
-    pipeline: Option<Pipeline<'_, S>>,
-) -> Option<(Item, Option<Pipeline<'_, S>>)> {
-    let mut pipeline = pipeline?;
-    let mut request = pipeline.next().await?;
-    let Link { target, election, directory, .. } = pipeline.link;
-    if let Some(known) = skip_known(&mut request, *target, election, directory) {
-        return Some((Ok(known), None));
-    }
-    let (prev, last) = (request.prev_log_id, last_of(&request));
-    match pipeline.link.append(request, &pipeline.option).await {
-        Ok(response) => {
-            let result = response.into_stream_result(prev, last);
-            let continues = matches!(&result, Ok(matching) if *matching == last);
-            Some((Ok(result), continues.then_some(pipeline)))
+impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline<'s, S> {
+    /// The responses in order, up to the first that is no success.
+    async fn responses(mut self) -> BoxStream<'s, Item> {
+        let link = self.link;
+        let Some(mut first) = self.next().await else { return Box::pin(stream::empty()) };
+        if let Some(known) = skip_known(&mut first, link.target, &link.election, &link.directory) {
+            return Box::pin(stream::iter([Ok(known)]));
         }
-        Err(error) => Some((Err(error), None)),
+        self.passed.push_front(first);
+        let appends = stream::unfold((self, None), move |(mut this, mut turns)| async move {
+            let (request, turn) = (this.next().await?, Turn::after(&mut turns));
+            let (prev, last) = (request.prev_log_id, last_of(&request));
+            let append: BoxFuture<'s, Item> = Box::pin(async move {
+                let response = link.append(request, Some(turn), link.election.timing.lease()).await?;
+                Ok(response.into_stream_result(prev, last))
+            });
+            Some((append, (this, turns)))
+        });
+        let responses: BoxStream<'s, Item> = Box::pin(appends.buffered(APPENDS_IN_FLIGHT_MAX));
+        Box::pin(stream::unfold(Some(responses), |responses| async move {
+            let mut responses = responses?;
+            let item = responses.next().await?;
+            let continues = matches!(item, Ok(Ok(_)));
+            Some((item, continues.then_some(responses)))
+        }))
     }
 }
 
@@ -272,7 +314,7 @@ impl RaftNetworkV2<C> for Link {
         request: AppendEntriesRequest<C>,
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
-        self.append(request, &option).await
+        self.append(request, None, option.hard_ttl()).await
     }
 
     fn stream_append<'s, S>(
@@ -283,16 +325,17 @@ impl RaftNetworkV2<C> for Link {
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
+        if !self.is_pipelined {
+            return stream_append_sequential(self, input, option);
+        }
         let pipeline = Pipeline {
             link: &*self,
             input,
-            option,
             gate: LearnerGate::default(),
             passed: VecDeque::new(),
             has_ended: false,
         };
-        let stream: BoxStream<'s, Item> = Box::pin(futures::stream::unfold(Some(pipeline), append_next));
-        Box::pin(async move { Ok(stream) })
+        Box::pin(async move { Ok(pipeline.responses().await) })
     }
 
     async fn vote(

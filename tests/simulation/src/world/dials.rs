@@ -8,17 +8,13 @@ use holdfast_raft_store::simulated::{CONNECT_TIMEOUT, HELLO_TIMEOUT};
 /// What a connection is for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Purpose {
+    /// Pulses, votes and heartbeats.
     Elections,
-    /// A leader opens it in each term.
-    Heartbeats {
-        term: u64,
-    },
-    /// A leader opens it in each term, and again after each conflict.
-    Entries {
-        term: u64,
-    },
+    /// It is kept ready, and opened again after each conflict.
+    Entries,
     /// It carries one snapshot.
     Snapshot,
+    /// The comparison of checksums, which is not simulated, keeps it open.
     Requests,
 }
 
@@ -27,9 +23,10 @@ impl Purpose {
     pub fn of(ask: &Ask) -> Option<Self> {
         Some(match ask {
             Ask::Connect => return None,
-            Ask::Vote(_) | Ask::PreVote(_) | Ask::Transfer(_) => Self::Elections,
-            Ask::Append(it) if it.entries.is_empty() => Self::Heartbeats { term: it.vote.leader_id.term },
-            Ask::Append(it) => Self::Entries { term: it.vote.leader_id.term },
+            Ask::Pulse(..) | Ask::Vote(_) | Ask::PreVote(_) | Ask::Transfer(_) | Ask::Append(_, None) => {
+                Self::Elections
+            }
+            Ask::Append(_, Some(_)) => Self::Entries,
             Ask::Snapshot(..) => Self::Snapshot,
             _ => Self::Requests,
         })
@@ -51,10 +48,20 @@ impl World {
             self.dialled.remove(&connection);
             return Ok(0);
         }
-        if let Some(open_ns) = self.dialled.get(&connection) {
+        let round_trip_ns = self.net.round_trip_ns(from.host, to);
+        if let Some(open_ns) = self.dialled.get(&connection).copied() {
+            if purpose == Purpose::Elections
+                && open_ns <= now_ns
+                && u128::from(round_trip_ns) < CONNECT_TIMEOUT.as_nanos()
+            {
+                for kept in [Purpose::Entries, Purpose::Requests] {
+                    self.dialled
+                        .entry((connection.0, connection.1, kept))
+                        .or_insert(now_ns + 2 * round_trip_ns);
+                }
+            }
             return Ok(open_ns.saturating_sub(now_ns));
         }
-        let round_trip_ns = self.net.round_trip_ns(from.host, to);
         for (takes_ns, timeout) in [(round_trip_ns, CONNECT_TIMEOUT), (2 * round_trip_ns, HELLO_TIMEOUT)] {
             if u128::from(takes_ns) >= timeout.as_nanos() {
                 return Err(timeout.as_nanos() as u64);

@@ -18,7 +18,7 @@ impl World {
     /// A controller asks a member, which is `node` by the membership that it was asked for.
     pub fn ask_peer(&mut self, from: Owner, target: u64, node: Member, ask: Ask, reply: Reply) {
         let Some(sender) = self.controller(from) else { return };
-        if let Ask::Append(request) = &ask {
+        if let Ask::Append(request, _) = &ask {
             let leader = request.vote.leader_id;
             crate::invariants::observe(|it| it.leads(leader.term, leader.voted_for));
         }
@@ -62,7 +62,7 @@ impl World {
         let overtakes = self.net.overtakes(from.host, to, self.now_ns() + trip_ns);
         self.counts.messages_reordered += u64::from(overtakes);
         let is_repeated =
-            matches!(ask, Ask::Append(_) | Ask::Vote(_)) && self.dice.chance(self.net.duplicates);
+            matches!(ask, Ask::Append(..) | Ask::Vote(_)) && self.dice.chance(self.net.duplicates);
         let late_ns = if matches!(ask, Ask::Vote(_)) { self.straggles() } else { None };
         if let Some(again_ns) = late_ns.or(is_repeated.then_some(trip_ns * 3)) {
             self.counts.messages_duplicated += 1;
@@ -108,7 +108,9 @@ impl World {
         match &ask {
             Ask::Vote(_) => self.has_come(Moment::Vote, to),
             Ask::Snapshot(..) => self.has_come(Moment::Snapshot, to),
-            Ask::Append(request) if request.entries.iter().any(|entry| entry.get_membership().is_some()) => {
+            Ask::Append(request, _)
+                if request.entries.iter().any(|entry| entry.get_membership().is_some()) =>
+            {
                 let host = if self.dice.chance(500) { from.host } else { to };
                 self.has_come(Moment::MembershipChange, host);
             }
@@ -118,10 +120,10 @@ impl World {
         spawn_in(process, async move {
             let answer = receiver.handle(ask).await;
             super::later(move |world| {
-                if let Some(entries @ Purpose::Entries { .. }) = purpose
+                if purpose == Some(Purpose::Entries)
                     && matches!(answer, Answer::Append(AppendEntriesResponse::Conflict))
                 {
-                    world.dialled.remove(&(from.start, start, entries));
+                    world.dialled.remove(&(from.start, start, Purpose::Entries));
                 }
                 world.answer_peer(to, from, Ok(answer), reply);
             });
