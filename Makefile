@@ -42,7 +42,7 @@ build: prerequisites ## the four programs, in target/release
 release: build ## programs, manual pages, image and checksums of this version, into target/release-files
 	@deploy/release.sh
 
-.PHONY: deb image test-deploy
+.PHONY: deb image test-deploy test-kubernetes
 
 deb: build ## the Debian package, target/holdfast.deb
 	@deploy/deb.sh
@@ -60,6 +60,10 @@ test-deploy: prerequisites-test deb image ## run the commands of the operators' 
 	target/tools/python/bin/kubernetes-validate --strict deploy/kubernetes/*.yaml
 	target/tools/python/bin/python tests/deploy/pods.py
 	deploy/demo.sh
+
+# Needs root, and etcd, kube-apiserver, kube-controller-manager and kubectl in PATH.
+test-kubernetes: ## update the controllers' StatefulSet on a Kubernetes control plane without nodes
+	tests/deploy/update.sh
 
 # A controller of the next format level, for the test of an upgrade, and the tests of that level. All dependencies are shared
 # with the other programs, RocksDB too. Our own crates are not optimised here, which would take minutes. Cargo gives the

@@ -61,9 +61,14 @@ metadata:
 spec:
   serviceName: holdfast-peers
   replicas: 3
-  # One after the other, the first pod would wait forever for a majority. Updates still replace one at a time.
+  # One after the other, the first pod would wait forever for a majority.
   podManagementPolicy: Parallel
-  minReadySeconds: 10
+  # With Parallel, a rolling update deletes a pod even while another is down, and ignores the disruption budget. So a change of
+  # the template replaces no pod by itself: run update.sh.
+  updateStrategy:
+    type: OnDelete
+    # Lets `kubectl apply` switch an existing StatefulSet, in which Kubernetes has filled this in.
+    rollingUpdate: null
   selector:
     matchLabels: {app.kubernetes.io/name: holdfast-controller}
   template:
