@@ -10,6 +10,7 @@ use holdfast_tls::PeerTls;
 use std::fmt::Display;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 /// How to open a replica.
 #[derive(Debug, Clone)]
