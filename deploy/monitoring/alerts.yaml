@@ -4,7 +4,8 @@ groups:
     rules:
       - alert: HoldfastNoLeader
         expr: (max(holdfast_is_leader) or vector(0)) == 0
-        for: 30s
+        # Longer than an election, and before backends end.
+        for: 4s
         labels: {severity: critical}
         annotations:
           summary: No controller leads, so no key can be acquired or renewed.
@@ -104,14 +105,15 @@ groups:
           summary: Drone {{ $labels.drone }} has been silent for a minute.
       - alert: HoldfastDroneDown
         expr: up{job="holdfast-drone"} == 0
-        for: 1m
+        # Longer than a restart, and before the guards kill the backends.
+        for: 15s
         labels: {severity: warning}
         annotations:
           summary: Drone {{ $labels.instance }} does not answer.
       - alert: HoldfastDroneDisconnected
-        # Soon enough to act before the backends end.
+        # Two scrapes, so that a move to another controller does not count, and before backends end.
         expr: holdfast_drone_connected == 0
-        for: 15s
+        for: 3s
         labels: {severity: critical}
         annotations:
           summary: Drone {{ $labels.instance }} reaches no controller, so it can't renew its keys.

@@ -1,8 +1,10 @@
 # Prometheus for a cluster of Holdfast: reads targets.yaml and alerts.yaml beside this file. docs/operations.md says what each
 # alert means and what to do.
 global:
-  scrape_interval: 15s
-  evaluation_interval: 15s
+  # With the default lease, backends may be terminated 10 s after renewals stop. These intervals and the `for` of the alerts
+  # that warn of it must fit into that time.
+  scrape_interval: 2s
+  evaluation_interval: 1s
 
 rule_files:
   - alerts.yaml

@@ -1,7 +1,35 @@
 # `promtool test rules` reads this: when alerts fire, and when they must not. tests/monitoring.rs runs it.
 rule_files: [../../deploy/monitoring/alerts.yaml]
-evaluation_interval: 15s
+evaluation_interval: 1s
 tests:
+  # In the worst case a renewal is due when the fault begins, at 17 s here. Backends then get SIGTERM at 27 s, or, if their
+  # drone is down, SIGKILL at 37 s. A drone takes 3 s to notice a silent connection, and has just been scraped when it does.
+  - name: Alerts come before backends end.
+    interval: 2s # scrape_interval
+    input_series:
+      - {series: 'holdfast_drone_connected{instance="cut-off"}', values: '1x10 0x20'}
+      - {series: 'holdfast_drone_connected{instance="moves"}', values: '1x10 0 1x20'}
+      - {series: 'up{job="holdfast-drone", instance="down"}', values: '1x8 0x20'}
+      - {series: 'holdfast_is_leader{instance="a"}', values: '1x3 0 0 1x4 0x20'}
+    alert_rule_test:
+      - {eval_time: 23s, alertname: HoldfastDroneDisconnected}
+      - eval_time: 26s
+        alertname: HoldfastDroneDisconnected
+        exp_alerts:
+          - exp_labels: {severity: critical, instance: cut-off}
+            exp_annotations: {summary: "Drone cut-off reaches no controller, so it can't renew its keys."}
+      - eval_time: 36s
+        alertname: HoldfastDroneDown
+        exp_alerts:
+          - exp_labels: {severity: warning, job: holdfast-drone, instance: down}
+            exp_annotations: {summary: Drone down does not answer.}
+      - {eval_time: 11s, alertname: HoldfastNoLeader}
+      - eval_time: 26s
+        alertname: HoldfastNoLeader
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "No controller leads, so no key can be acquired or renewed."}
+
   - name: The leader is lost, and then all controllers are.
     interval: 15s
     input_series:

@@ -41,6 +41,11 @@ fn promtool(args: &[&str], stdin: Stdio) {
 
 #[test]
 fn alerts_fire_when_they_should() {
+    // The tests of how soon alerts fire assume the intervals that we ship.
+    let (config, cases) = (read("deploy/monitoring/prometheus.yaml"), read("tests/tests/alerts.test.yaml"));
+    let setting = |name| config.lines().find_map(|line| line.trim().strip_prefix(name)).unwrap();
+    assert!(cases.contains(&format!("evaluation_interval: {}\n", setting("evaluation_interval: "))));
+    assert!(cases.contains(&format!("interval: {} # scrape_interval", setting("scrape_interval: "))));
     let tests = repository().join("tests/tests/alerts.test.yaml");
     promtool(&["test", "rules", &tests.display().to_string()], Stdio::null());
 }
@@ -126,9 +131,6 @@ async fn alerts_and_dashboard_show_a_failover() {
     ]);
     fs::write(dir.path().join("targets.yaml"), targets.to_string()).unwrap();
     let config = dir.path().join("prometheus.yaml");
-    let often = fs::read_to_string(&config).unwrap().replace("interval: 15s", "interval: 1s");
-    assert!(often.contains("scrape_interval: 1s"));
-    fs::write(&config, often).unwrap();
 
     let address = cluster.free_addr().to_string();
     let log = dir.path().join("prometheus.log");
