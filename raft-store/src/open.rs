@@ -10,6 +10,7 @@ use crate::in_flight::InFlight;
 use crate::log::store::LogStore;
 use crate::membership::duties;
 use crate::membership::naming::{DiskIdentity, Founding, Me};
+use crate::membership::reachability::watch_own_address;
 use crate::membership::standing::Standing;
 use crate::membership::waiting::Waiting;
 use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, proposal_queue};
@@ -180,6 +181,7 @@ async fn start(
     let Lifetime { tasks, cancel, .. } = &replica.life;
     let cancel = cancel.clone();
     tasks.spawn(async move { server.run(listener, cancel).await });
+    tasks.spawn(watch_own_address(replica.clone()));
     tasks.spawn(write_proposals(replica.clone(), groups));
     tasks.spawn(watch_leader(replica.clone()));
     tasks.spawn(elect_early(replica.clone()));

@@ -43,7 +43,7 @@ async fn remove(cluster: &Cluster, index: usize, id: u64) -> Answer {
 }
 
 /// Proposes entries that change nothing, through the controller at `index`.
-async fn propose(cluster: &Cluster, index: usize, count: usize) {
+pub(crate) async fn propose(cluster: &Cluster, index: usize, count: usize) {
     let url = format!("{}/ctrl/c/{}/d/dr-none/drain", cluster.url(index), cluster.name);
     for _ in 0..count {
         cluster.http.post(&url, &json!(null)).await.refused(ApiErrorKind::NotFound);
@@ -336,9 +336,9 @@ async fn a_learner_becomes_a_voter_although_its_leader_dies() {
     let mut cluster = Cluster::builder().drones(0).start().await;
     let leader = cluster.leader().await;
     let new = cluster.new_controller(&cluster.urls()[..3]);
-    // The leader's question whether it is there gets through, and nothing that would let it catch up.
+    // Each member's question whether it is there gets through, and nothing that would let it catch up.
     let peer_listen = cluster.free_addr();
-    let (gate_addr, open) = gate(peer_listen, 1).await;
+    let (gate_addr, open) = gate(peer_listen, 3).await;
     cluster.controllers[new].set_flag("--peer-listen", &peer_listen.to_string());
     cluster.controllers[new].set_flag("--advertise-peer", &gate_addr.to_string());
     cluster.restart_controller(new);

@@ -2,6 +2,7 @@
 
 use super::hand_over::hand_over;
 use super::naming::MEMBERS_MAX;
+use super::reachability::{answer_as_follower, ask_followers, check_leads_to};
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
 use crate::raft::types::{LogId, Member};
 use crate::replica::Replica;
@@ -51,10 +52,13 @@ pub fn settled_voters(
     effective.voter_ids().filter(|id| earlier.is_none_or(|voters| voters.contains(id))).collect()
 }
 
-/// Makes the change, if this replica leads.
+/// Makes the change, if this replica leads. Otherwise it only checks a new address.
 pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<MemberChanged, MemberError> {
     if let Some(why) = replica.removed() {
         return Err(MemberError::Stopped(why));
+    }
+    if !replica.leads(&replica.metrics()) {
+        return Err(answer_as_follower(replica, change).await);
     }
     let Ok(_alone) = replica.changing.try_lock() else {
         return Err(MemberError::Busy("another change of the membership is in progress".into()));
@@ -143,6 +147,12 @@ impl Present<'_> {
             let problem = format!("is one too many: {MEMBERS_MAX} members are allowed");
             return Err(MemberError::invalid("peer_addr", problem));
         }
+        let change = MemberChange::Add { peer_addr: peer_addr.clone() };
+        if let Some(changed) =
+            ask_followers(self.replica, self.nodes.keys().copied().collect(), change).await?
+        {
+            return Ok(changed);
+        }
         let id = self.used.largest().saturating_add(1);
         let node = BTreeMap::from([(id, Member { peer_addr, identity })]);
         self.write(ChangeMembers::AddNodes(node)).await?;
@@ -166,20 +176,16 @@ impl Present<'_> {
         }
         // The recorded disk stays, so what answers at the new address must be this very member.
         let node = Member { peer_addr, identity: known.identity };
-        if id == self.replica.id() {
+        let reached = match id == self.replica.id() {
             // A member does not dial itself, but it can ask who answers there.
-            let Identified { identity, .. } =
-                ask(&node.peer_addr, self.replica.config.peer_tls.as_ref(), Opening::Identify)
-                    .await
-                    .map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;
-            if identity != node.identity {
-                return Err(MemberError::invalid(
-                    "peer_addr",
-                    format!("is not usable: it does not lead to member {id}"),
-                ));
-            }
-        } else if let Err(why) = dial(&self.replica.directory, id, &node, Mode::Rpc).await {
-            return Err(MemberError::invalid("peer_addr", format!("is not usable: {why}")));
+            true => check_leads_to(self.replica, id, &node).await,
+            false => dial(&self.replica.directory, id, &node, Mode::Rpc).await.map(drop),
+        };
+        reached.map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;
+        let others = self.nodes.keys().copied().filter(|other| *other != id).collect();
+        let change = MemberChange::Move { id, peer_addr: node.peer_addr.clone() };
+        if let Some(changed) = ask_followers(self.replica, others, change).await? {
+            return Ok(changed);
         }
         self.write(ChangeMembers::SetNodes(BTreeMap::from([(id, node)]))).await?;
         Ok(MemberChanged { changed: true, ..self.unchanged(id) })

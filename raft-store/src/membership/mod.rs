@@ -34,5 +34,6 @@ pub mod format_level;
 pub mod hand_over;
 pub mod init;
 pub mod naming;
+pub mod reachability;
 pub mod standing;
 pub mod waiting;

@@ -1,0 +1,124 @@
+//! Whether a peer address leads to the process that it is meant for.
+//!
+//! An address that works from the leader need not work from the other members: it may be a loopback address, or behind a
+//! firewall. So before the leader records an address, it sends the same change to the other members. A member that does not
+//! lead changes nothing. It tries the address, and either objects or answers [`MemberError::NotLeader`], which is also what
+//! versions without this check answer.
+
+use crate::api::{MemberChange, MemberChanged, MemberError};
+use crate::raft::types::Member;
+use crate::replica::Replica;
+use crate::system::boot_clock::since_ms;
+use crate::transport::certificates;
+use crate::transport::client::ask;
+use crate::transport::directory::Problem;
+use crate::transport::frames::HELLO_TIMEOUT;
+use crate::transport::opening::open;
+use crate::transport::wire::{Greeting, Opening, OpeningReply, Reply, Request};
+use futures::future::join_all;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+/// How long a follower's objection may take to arrive after its own attempt has timed out.
+const REPLY_MARGIN: Duration = Duration::from_millis(750);
+/// How often a member without a leader tries its own peer address.
+const OWN_CHECK_EVERY: Duration = Duration::from_secs(1);
+/// It does so once it has heard from no leader for this many election timeouts.
+const LEADERLESS_TIMEOUTS: u64 = 2;
+
+/// Checks that the address of `node` leads from here to the disk of member `id`, which may be this member.
+pub async fn check_leads_to(replica: &Replica, id: u64, node: &Member) -> Result<(), String> {
+    let addr = node.peer_addr.as_str();
+    let names = certificates::names(&replica.naming.cluster_id, id, [addr]);
+    let question = Greeting::new(Opening::Identify);
+    let opened = open(addr, replica.config.peer_tls.as_ref(), names, &question);
+    let opened = tokio::time::timeout(HELLO_TIMEOUT, opened).await;
+    let opened =
+        opened.map_err(|_| format!("{addr} did not answer within {} ms", HELLO_TIMEOUT.as_millis()))?;
+    match opened.map_err(|error| error.to_string())?.1.content {
+        OpeningReply::Identified { identity, .. } if identity == node.identity => Ok(()),
+        OpeningReply::Refused(refusal) => Err(format!("{addr}: {refusal}")),
+        _ => Err(format!("{addr} does not lead to member {id}")),
+    }
+}
+
+/// The answer to a change from a member that does not lead: an objection if the change has a new address that does not work
+/// from here.
+pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> MemberError {
+    let membership = replica.metrics().membership_config;
+    let membership = membership.membership();
+    let is_new = |addr: &str| membership.nodes().all(|(_, node)| node.peer_addr != addr);
+    let checked = match change {
+        MemberChange::Add { peer_addr } if is_new(&peer_addr) => {
+            let answer = ask(&peer_addr, replica.config.peer_tls.as_ref(), Opening::Identify).await;
+            answer.and_then(|answer| match answer.naming {
+                None => Ok(()),
+                Some(naming) => Err(format!("{peer_addr} leads to member {}", naming.member_id)),
+            })
+        }
+        MemberChange::Move { id, peer_addr } if is_new(&peer_addr) => match membership.get_node(&id) {
+            Some(known) => check_leads_to(replica, id, &Member { peer_addr, identity: known.identity }).await,
+            None => Ok(()),
+        },
+        _ => Ok(()),
+    };
+    match checked {
+        Ok(()) => MemberError::NotLeader,
+        Err(why) => {
+            MemberError::invalid("peer_addr", format!("is not usable from member {}: {why}", replica.id()))
+        }
+    }
+}
+
+/// Has `members` try the address in `change`. A member that does not answer has no objection, or a cluster with a dead member
+/// could not be repaired. Returns the result of the change if one of them has become the leader and has made it.
+pub async fn ask_followers(
+    replica: &Replica,
+    members: Vec<u64>,
+    change: MemberChange,
+) -> Result<Option<MemberChanged>, MemberError> {
+    let request = &Request::ChangeMembers(change);
+    let asked = members.into_iter().filter(|id| *id != replica.id()).map(|id| async move {
+        match replica.client(id)?.request(request, HELLO_TIMEOUT + REPLY_MARGIN).await {
+            Ok(Reply::MembersChanged(result)) => Some(result),
+            _ => None,
+        }
+    });
+    let mut objection = None;
+    for answer in join_all(asked).await.into_iter().flatten() {
+        match answer {
+            Ok(changed) => return Ok(Some(changed)),
+            Err(unknown @ MemberError::OutcomeUnknown(_)) => return Err(unknown),
+            Err(invalid @ MemberError::Invalid { .. }) => objection = objection.or(Some(invalid)),
+            Err(_) => {}
+        }
+    }
+    objection.map_or(Ok(None), Err)
+}
+
+/// Reports it as this member's own problem if it has no leader and its recorded peer address does not lead to it. To the other
+/// members that looks as if it were down. Runs until the replica stops.
+pub async fn watch_own_address(replica: Arc<Replica>) {
+    let watch = async {
+        loop {
+            tokio::time::sleep(OWN_CHECK_EVERY).await;
+            let dial = replica.directory.begin_dial();
+            replica.directory.dialled(replica.id(), dial, own_problem(&replica).await.map(Problem::Refuses));
+        }
+    };
+    replica.life.cancel.run_until_cancelled(watch).await;
+}
+
+async fn own_problem(replica: &Replica) -> Option<String> {
+    let silent_ms = since_ms(replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire));
+    if silent_ms <= LEADERLESS_TIMEOUTS * replica.config.election_timeout_ms {
+        return None;
+    }
+    let node = replica.directory.standing.member(replica.id())?;
+    let why = check_leads_to(replica, replica.id(), &node).await.err()?;
+    Some(format!(
+        "it listens at {}, and does not reach itself at its recorded peer address ({why})",
+        replica.config.peer_listen
+    ))
+}
