@@ -198,6 +198,27 @@ impl Drop for SmallDisk {
     }
 }
 
+/// Only the directory of the snapshots is full, so that no other write fails first.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_snapshot_that_does_not_fit_is_deferred_until_there_is_space() {
+    let dir = work_dir("snapshot-");
+    let builder = Cluster::builder().controllers(1).drones(0).controller_flag("--snapshot-every", "100");
+    let cluster = builder.controller_disk(0, &dir.path().join("data"), Vec::new()).start().await;
+    let Some(disk) = SmallDisk::mount(&dir.path().join("data/snapshots"), 64) else { return };
+    disk.fill(0);
+    crate::members::propose(&cluster, 0, 250).await;
+    cluster.controllers[0].wait_log(0, "no snapshot is built until the disk has space", LONG).await;
+    assert_eq!(metric(&cluster, 0, "holdfast_snapshot_index").await, "0");
+    disk.empty();
+    wait_until("a snapshot is built", LONG, async || {
+        crate::members::propose(&cluster, 0, 50).await;
+        let index = metric(&cluster, 0, "holdfast_snapshot_index").await;
+        if index == "0" { Err(index) } else { Ok(()) }
+    })
+    .await;
+    assert!(!cluster.controllers[0].log().contains("No space left"), "{}", cluster.controllers[0].log());
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_disk_costs_its_controller_the_lead_and_then_its_service() {
     let dir = work_dir("full-");

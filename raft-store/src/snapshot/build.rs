@@ -3,6 +3,7 @@
 use crate::raft::types::TypeConfig;
 use crate::snapshot::store::{SnapshotData, Snapshots};
 use crate::state::handle::StateHandle;
+use crate::system::disk_space::free_bytes;
 use openraft::storage::{RaftSnapshotBuilder, Snapshot};
 use std::io;
 use std::sync::Arc;
@@ -10,10 +11,32 @@ use std::sync::Arc;
 /// A snapshot with its description, as openraft passes it around.
 pub type SnapshotOf = openraft::type_config::alias::SnapshotOf<TypeConfig, SnapshotData>;
 
+/// Space for a checkpoint's manifest, options and directories, in bytes.
+const SMALL_FILES_BYTES: u64 = 1 << 20;
+
 /// Builds one snapshot.
 pub struct SnapshotBuilder {
     pub state: StateHandle,
     pub snapshots: Arc<Snapshots>,
+}
+
+impl SnapshotBuilder {
+    /// Whether the disk has space for the snapshot. A build that fails stops the replica, whereas one that is deferred is
+    /// requested again. It may use the disk reserve, because the log can be purged only after a snapshot.
+    pub async fn fits(&self) -> bool {
+        let (state, snapshots) = (self.state.clone(), self.snapshots.clone());
+        let check = tokio::task::spawn_blocking(move || {
+            // If the free space is unknown, the build finds out.
+            let Ok(free) = free_bytes(snapshots.root()) else { return true };
+            let needed = state.checkpoint_bytes() + SMALL_FILES_BYTES;
+            let fits = needed <= free;
+            if !snapshots.set_lacks_space(!fits) && !fits {
+                tracing::warn!(needed, free, "no snapshot is built until the disk has space for it");
+            }
+            fits
+        });
+        check.await.unwrap_or(false)
+    }
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {

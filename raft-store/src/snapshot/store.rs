@@ -69,6 +69,7 @@ pub struct Snapshots {
     /// The state is wrong, so no snapshot is built of it.
     closed: AtomicBool,
     paused: AtomicBool,
+    lacks_space: AtomicBool,
 }
 
 /// Deletes everything below `root` except the newest complete snapshot, whose path it returns, and what has arrived
@@ -120,6 +121,7 @@ impl Snapshots {
             transfers: Transfers::default(),
             closed: AtomicBool::new(false),
             paused: AtomicBool::new(false),
+            lacks_space: AtomicBool::new(false),
         })
     }
 
@@ -136,6 +138,11 @@ impl Snapshots {
     /// While it is paused no snapshot is built, so that the last one that is known to be right and the log after it stay.
     pub fn set_paused(&self, paused: bool) {
         self.paused.store(paused, Ordering::Release);
+    }
+
+    /// Records whether a build was deferred for lack of space, so that this is logged once. Returns the previous value.
+    pub fn set_lacks_space(&self, lacks_space: bool) -> bool {
+        self.lacks_space.swap(lacks_space, Ordering::Relaxed)
     }
 
     pub fn is_paused(&self) -> bool {

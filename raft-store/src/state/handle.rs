@@ -290,6 +290,21 @@ impl StateHandle {
         self.current().flush()
     }
 
+    /// An upper estimate of the disk space that [`Self::checkpoint`] takes. It links the tables that are on disk, but first
+    /// writes what is still in memory: the layers to the WAL, and then those and RocksDB's write buffers to new tables.
+    pub fn checkpoint_bytes(&self) -> u64 {
+        may_wait_for_disk();
+        let current = self.current();
+        let buffered = |table| {
+            let cf = cf(&current.db, table).ok()?;
+            current.db.property_int_value_cf(cf, rocksdb::properties::CUR_SIZE_ALL_MEM_TABLES).ok()?
+        };
+        let buffers: u64 = Table::ALL.into_iter().filter_map(buffered).sum();
+        let layers = current.layers();
+        let layers = layers.fresh.bytes() + layers.flushing.as_ref().map_or(0, |layer| layer.bytes());
+        buffers + 2 * layers as u64
+    }
+
     /// Copies one instant of the state to `dir` (which must not exist) and returns what it holds, read from the copy.
     pub fn checkpoint(&self, dir: &Path) -> io::Result<SnapshotMeta> {
         {

@@ -198,7 +198,8 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if snapshots.is_closed() || (!force && (snapshots.transfers.hold() || snapshots.is_paused())) {
             return None;
         }
-        Some(self.get_snapshot_builder().await)
+        let builder = self.get_snapshot_builder().await;
+        (force || builder.fits().await).then_some(builder)
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
