@@ -33,6 +33,8 @@ use tokio::time::Instant;
 const LEADER_POLL: Duration = Duration::from_millis(50);
 /// The first such wait; it doubles. While a leader is replaced, requests are refused for a few milliseconds.
 const LEADER_POLL_MIN: Duration = Duration::from_millis(2);
+/// How long a leader may take to have itself confirmed before an operator's order. That is up to two round trips.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks for the leader until a deadline.
 pub struct LeaderSearch {
@@ -235,6 +237,9 @@ fn unexpected<T>(reply: &Reply) -> Result<T, MemberError> {
 
 /// Has the leader do something: by `request`, or `here` if this replica leads. Retries while the answer is "not the
 /// leader", until `deadline` from now, so the request must have no effect the second time.
+///
+/// Only a leader that a majority has just confirmed is asked. One that has lost its majority without knowing it yet would
+/// append an entry that takes effect whenever the majority returns.
 async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
     replica: &Replica,
     deadline: Duration,
@@ -248,15 +253,14 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
         if let Some(why) = replica.stopped() {
             return Err(doubt.map_or(MemberError::Stopped(why), MemberError::OutcomeUnknown));
         }
-        let left = search.left();
-        if left.is_zero() {
+        if search.left().is_zero() {
             return Err(doubt.map_or(MemberError::NotLeader, MemberError::OutcomeUnknown));
         }
-        let leader = search.known();
+        let leader = confirmed_leader(replica, &mut search).await;
         let answer = if leader == Some(replica.id()) {
             here().await
         } else if let Some(client) = leader.and_then(|leader| replica.client(leader)) {
-            match client.request(request, left).await {
+            match client.request(request, search.left()).await {
                 Ok(reply) => result(reply),
                 Err(RpcError::NotSent(_)) => Err(MemberError::NotLeader),
                 Err(RpcError::NoAnswer(why)) => Err(MemberError::OutcomeUnknown(why)),
@@ -267,10 +271,18 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
         match answer {
             Err(MemberError::NotLeader) => {}
             Err(MemberError::OutcomeUnknown(why)) => doubt = Some(why),
+            // The change in progress may be the earlier attempt.
+            Err(MemberError::Busy(_)) if doubt.is_some() => {}
             definite => return definite,
         }
         search.changed().await;
     }
+}
+
+/// The known leader, if a majority confirms it now.
+async fn confirmed_leader(replica: &Replica, search: &mut LeaderSearch) -> Option<u64> {
+    let (leader, timeout) = (search.known()?, search.left().min(CONFIRM_TIMEOUT));
+    tokio::time::timeout(timeout, read_index_at(replica, leader, timeout)).await.ok()?.map(|_| leader)
 }
 
 /// What a replica does for its peers beyond Raft.
