@@ -15,6 +15,7 @@ mod cluster;
 mod common;
 mod disks;
 mod format_level;
+mod hand_over;
 mod reads;
 mod snapshots;
 mod tls;
