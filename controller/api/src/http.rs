@@ -17,8 +17,9 @@ use std::net::SocketAddr;
 use utoipa::ToSchema;
 
 pub use cluster::{
-    Checksum, ChecksumAgreement, ClusterInfo, FormatLevel, InitCluster, InitResult, LeaderChange,
-    LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, SetMember, TransferLeader,
+    Checksum, ChecksumAgreement, ClusterInfo, ClusterView, FormatLevel, InitCluster, InitResult,
+    LeaderChange, LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
+    RoundTrip, SetMember, TransferLeader,
 };
 
 /// Response header that names the leader's URL.

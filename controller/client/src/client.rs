@@ -11,10 +11,10 @@ use bytes::Bytes;
 use futures::Stream;
 use holdfast_api::access_tokens::{AccessTokenInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::http::{
-    BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClusterInfo, ClusterState, ConnectRequest,
-    ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel, InitCluster, InitResult,
-    KeyInfo, KeyName, KeyPage, LostRequest, MemberChangeResult, RevokeRequest, SetMember, StatusResponse,
-    TransferLeader,
+    BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClusterInfo, ClusterState, ClusterView,
+    ConnectRequest, ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel,
+    InitCluster, InitResult, KeyInfo, KeyName, KeyPage, LostRequest, MemberChangeResult, RevokeRequest,
+    SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_MS_DEFAULT;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
@@ -316,22 +316,32 @@ impl Client {
 
     /// Gets the state of the cluster and its members, as the leader sees it.
     pub async fn cluster_info(&self) -> Result<ClusterInfo, ClientError> {
-        let reply = self.run(&self.get(["ctrl", "cluster"])).await?;
-        self.members_of(&reply)
+        Ok(self.cluster_view().await?.info)
     }
 
     /// As [`Client::cluster_info`], but as the controller at `url` sees it, which may be stale. Makes one attempt.
     pub async fn cluster_info_at(&self, url: &str) -> Result<ClusterInfo, ClientError> {
+        Ok(self.cluster_view_at(url).await?.info)
+    }
+
+    /// As [`Client::cluster_info`], with the round trips from the answering controller to the members.
+    pub async fn cluster_view(&self) -> Result<ClusterView, ClientError> {
+        let reply = self.run(&self.get(["ctrl", "cluster"])).await?;
+        self.members_of(&reply)
+    }
+
+    /// As [`Client::cluster_info_at`], with that controller's round trips and, if it knows no leader, the reason.
+    pub async fn cluster_view_at(&self, url: &str) -> Result<ClusterView, ClientError> {
         let mut call = self.get(["ctrl", "cluster"]);
         call.query = vec![("consistency", "local".to_owned())];
         self.members_of(&self.transport.once(&call, &normal_url(url)?).await?)
     }
 
     /// Reads an answer whose reader may ask each member next.
-    fn members_of(&self, reply: &Reply) -> Result<ClusterInfo, ClientError> {
-        let info = reply.json()?;
-        self.transport.follow_members(&reply.url, &info);
-        Ok(info)
+    fn members_of(&self, reply: &Reply) -> Result<ClusterView, ClientError> {
+        let view: ClusterView = reply.json()?;
+        self.transport.follow_members(&reply.url, &view.info);
+        Ok(view)
     }
 
     /// Streams a backup of the state at one instant, which includes everything acknowledged before. A stream that breaks is not

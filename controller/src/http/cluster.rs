@@ -1,6 +1,7 @@
 //! This controller and its cluster: health, members, leadership.
 
 use super::args::{QueryArgs, Write};
+use super::members::{ORDER_DEADLINE, explained};
 use super::passed_on::{pass_on, was_passed_on};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -11,26 +12,19 @@ use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::drone::VersionInfo;
 use holdfast_api::http::{
-    Checksum, ChecksumAgreement, ClusterInfo, DrainResult, FormatLevel, LeaderChanges, MemberChecksum,
-    MemberInfo, StatusResponse, TransferLeader,
+    Checksum, ChecksumAgreement, ClusterInfo, ClusterView, DrainResult, FormatLevel, LeaderChanges,
+    MemberChecksum, MemberInfo, NoLeaderReason, RoundTrip, StatusResponse, TransferLeader,
 };
 use holdfast_core::checksums::show_value;
 use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, ReplicaStatus};
 use serde_json::{Value, json};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// How long the leader may take to answer in place of this controller.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long a leader waits for its successor.
-const TRANSFER_DEADLINE: Duration = Duration::from_secs(5);
-
-/// How long the acceptance of a checksum may take. It waits for a leader with the accepted state, for a change of the
-/// membership and for an entry.
-const ACCEPT_DEADLINE: Duration = Duration::from_secs(15);
-
-/// How long raising the format level may take: every member is asked, and an entry is written.
-const FORMAT_LEVEL_DEADLINE: Duration = Duration::from_secs(10);
+/// How long a majority may take to confirm the leader before a hand-over, which has the rest of [`ORDER_DEADLINE`].
+const CONFIRM_DEADLINE: Duration = Duration::from_secs(2);
 
 /// GET `/pub/health`: 200 while the process lives.
 pub async fn health() -> Json<Value> {
@@ -95,14 +89,14 @@ pub async fn cluster(
     Ok(Json(own_view(&app, query.consistency()?).await?).into_response())
 }
 
-async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo, Failure> {
+async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterView, Failure> {
     let point = app.read(consistency).await?;
     let status = app.store.status();
     let cluster = point.view.cluster()?;
     let progress = point.view.progress()?;
     let (index, value) = progress.published.last().copied().unwrap_or_default();
     let term = if consistency == Consistency::Linearizable { point.term } else { status.term };
-    Ok(ClusterInfo {
+    let mut view = ClusterView::from(ClusterInfo {
         cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
         leader: status.leader.as_ref().map(|leader| leader.id),
         term,
@@ -112,7 +106,15 @@ async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo, Fa
         checksum_agreement: agreement(status.checksums),
         lease: cluster.map(|cluster| cluster.lease),
         format_level: point.view.format_level()?,
-    })
+    });
+    view.answered_by = Some(status.id);
+    let round_trip = |member: &MemberStatus| {
+        Some(RoundTrip { member: member.id, ms: member.round_trip?.as_micros() as f64 / 1_000.0 })
+    };
+    view.round_trips = status.members.iter().filter_map(round_trip).collect();
+    view.no_leader =
+        status.no_leader.map(|why| NoLeaderReason { cause: why.cause.to_owned(), detail: why.detail });
+    Ok(view)
 }
 
 /// GET `/ctrl/cluster/leaders`.
@@ -134,26 +136,32 @@ fn agreement(of: ChecksumStatus) -> ChecksumAgreement {
 pub async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let checksum: Checksum = write.json()?;
     let value = checksum.number()?;
-    let updated = app.store.accept_checksum(checksum.index, value, ACCEPT_DEADLINE).await?;
+    let updated = app.store.accept_checksum(checksum.index, value, ORDER_DEADLINE).await;
+    let updated = updated.map_err(|error| explained(&app, error))?;
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 
 /// POST `/ctrl/cluster/format-level`: raises the format level once every member knows the new one.
 pub async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let FormatLevel { level } = write.json()?;
-    let updated = app.store.raise_format_level(level, FORMAT_LEVEL_DEADLINE).await?;
+    let updated = app.store.raise_format_level(level, ORDER_DEADLINE).await;
+    let updated = updated.map_err(|error| explained(&app, error))?;
     Ok(Json(DrainResult { updated, remaining: None }))
 }
 
 /// POST `/ctrl/cluster/transfer-leader`, body `{to?: id}`: another member takes over from this one, which must lead.
 pub async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let TransferLeader { to } = write.optional_json()?;
+    let began = Instant::now();
+    // Without a majority no successor can be elected, and this member's idea of the leader may be out of date.
+    app.store.linearizable(CONFIRM_DEADLINE).await.map_err(|error| explained(&app, error))?;
+    let left = ORDER_DEADLINE.saturating_sub(began.elapsed());
     let status = app.store.status();
     if !status.is_leader {
         return Err(not_the_leader(&status));
     }
     let updated = match to {
-        None => app.store.transfer_leadership(TRANSFER_DEADLINE).await,
+        None => app.store.transfer_leadership(left).await,
         Some(to) if to == status.id => false,
         Some(to) if !status.members.iter().any(|member| member.id == to && member.voter) => {
             return Err(Failure::invalid(
@@ -161,7 +169,7 @@ pub async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Jso
                 format!("is {to}, which is not a voter; see the members in GET /ctrl/cluster"),
             ));
         }
-        Some(to) => app.store.transfer_leadership_to(to, TRANSFER_DEADLINE).await,
+        Some(to) => app.store.transfer_leadership_to(to, left).await,
     };
     Ok(Json(DrainResult { updated, remaining: None }))
 }
@@ -198,6 +206,7 @@ mod tests {
             members: Vec::new(),
             checksums: ChecksumStatus::default(),
             format_level: 1,
+            no_leader: None,
         }
     }
 
@@ -212,6 +221,7 @@ mod tests {
             format_level_max: None,
             voter,
             answers: None,
+            round_trip: None,
             last_log,
         }
     }

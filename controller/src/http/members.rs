@@ -5,12 +5,25 @@ use crate::app::App;
 use crate::error::Failure;
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{MemberChangeResult, SetMember};
 use holdfast_raft_store::{MemberChange, MemberChanged, MemberRole};
 use std::time::Duration;
 
-/// How long a change may take. It waits for a leader, for the previous change and for two entries.
-const CHANGE_DEADLINE: Duration = Duration::from_secs(10);
+/// How long an operator's order to the cluster may take. Clients wait 6 s for a response, and must treat an order without one
+/// as possibly done.
+pub const ORDER_DEADLINE: Duration = Duration::from_secs(5);
+
+/// The response to an order that has failed. If there is no leader, it says why.
+pub fn explained(app: &App, error: impl Into<Failure>) -> Failure {
+    let mut failure = error.into();
+    if failure.kind == ApiErrorKind::NoLeader
+        && let Some(no_leader) = app.store.status().no_leader
+    {
+        failure.message = format!("{}: {}", failure.message, no_leader.detail);
+    }
+    failure
+}
 
 /// POST `/ctrl/cluster/init` at a member, which refuses it: its cluster exists already.
 pub async fn init(State(app): State<App>, write: Write) -> Failure {
@@ -27,7 +40,7 @@ pub async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChan
         SetMember { id: None, peer_addr } => MemberChange::Add { peer_addr },
         SetMember { id: Some(id), peer_addr } => MemberChange::Move { id, peer_addr },
     };
-    Ok(Json(result(app.store.change_members(change, CHANGE_DEADLINE).await?)))
+    make(&app, change).await
 }
 
 /// DELETE `/ctrl/cluster/members/{id}`: removes a member forever.
@@ -37,8 +50,12 @@ pub async fn remove(
     write: Write,
 ) -> Result<Json<MemberChangeResult>, Failure> {
     write.ignored_body()?;
-    let change = MemberChange::Remove { id };
-    Ok(Json(result(app.store.change_members(change, CHANGE_DEADLINE).await?)))
+    make(&app, MemberChange::Remove { id }).await
+}
+
+async fn make(app: &App, change: MemberChange) -> Result<Json<MemberChangeResult>, Failure> {
+    let changed = app.store.change_members(change, ORDER_DEADLINE).await;
+    Ok(Json(result(changed.map_err(|error| explained(app, error))?)))
 }
 
 fn result(changed: MemberChanged) -> MemberChangeResult {

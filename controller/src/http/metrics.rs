@@ -13,7 +13,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::DroneRecord;
 use holdfast_core::view::{View, is_eligible};
-use holdfast_raft_store::{ChecksumState, MemberStatus, StoreMetrics};
+use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::family::Family;
@@ -21,6 +21,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 /// How long a scrape waits for the state. Without it the other metrics are shown all the same: the disk may be stuck.
@@ -161,6 +162,23 @@ fn members(scrape: &mut Scrape, last_log: u64, members: &[MemberStatus]) {
         "Whether something keeps this replica from talking to a member, and what to do",
         members.iter().map(problem),
     );
+    let round_trips = Family::<Labels, Gauge<f64, AtomicU64>>::default();
+    for member in members {
+        if let Some(round_trip) = member.round_trip {
+            round_trips.get_or_create(&vec![id(member)]).set(round_trip.as_secs_f64());
+        }
+    }
+    let help = "Round trip from this replica to a member. Absent while the member does not answer";
+    scrape.0.register("member_round_trip_seconds", help, round_trips);
+}
+
+/// Each cause is shown, so that a query sees zeros.
+fn no_leader(scrape: &mut Scrape, cause: Option<&str>) {
+    scrape.gauges(
+        "no_leader",
+        "Why this replica knows no usable leader: 1 for the cause that holds",
+        NoLeader::CAUSES.map(|each| (vec![("cause", each.to_owned())], i64::from(cause == Some(each)))),
+    );
 }
 
 /// What can be done with a drone now.
@@ -286,6 +304,7 @@ pub async fn metrics(State(app): State<App>) -> Scrape {
     app.metrics.register(&mut scrape.0);
     store(&mut scrape, of_store);
     members(&mut scrape, status.last_log, &status.members);
+    no_leader(&mut scrape, status.no_leader.map(|why| why.cause));
     clocks(&mut scrape, &app);
     let open = &app.open;
     let kinds = [

@@ -6,7 +6,50 @@ use holdfast_types::lease::LeaseConfig;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// GET `/ctrl/cluster`.
+/// GET `/ctrl/cluster`: the cluster, and how the answering controller reaches its members.
+// New fields go here. Programs may build or destructure a `ClusterInfo` or `MemberInfo`, so a field there would break them.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ClusterView {
+    /// Members, leader and lease.
+    #[serde(flatten)]
+    pub info: ClusterInfo,
+    /// Member id of the answering controller; absent from controllers that do not say.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answered_by: Option<u64>,
+    /// The members that answer this controller now, itself included; absent from controllers that do not measure.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub round_trips: Vec<RoundTrip>,
+    /// Why this controller knows no usable leader. Without one, only `consistency=local` is served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_leader: Option<NoLeaderReason>,
+}
+
+impl From<ClusterInfo> for ClusterView {
+    fn from(info: ClusterInfo) -> Self {
+        Self { info, answered_by: None, round_trips: Vec::new(), no_leader: None }
+    }
+}
+
+/// The measured round trip from the answering controller to a member.
+#[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct RoundTrip {
+    /// Member id.
+    pub member: u64,
+    /// In milliseconds; 0 for the answering controller.
+    pub ms: f64,
+}
+
+/// Why a controller knows no usable leader.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct NoLeaderReason {
+    /// `no_majority` (too few voters answer it), `slow_majority` (enough answer, but too slowly) or `electing`.
+    pub cause: String,
+    /// For people: which members answer, and how fast.
+    pub detail: String,
+}
+
+/// Members, leader and lease of a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ClusterInfo {
     /// Random, made when the cluster was formed; absent before.

@@ -24,7 +24,9 @@ function differences({ state, index, values = [], differing = [] }) {
 function problemsOf({ cluster, leaders, drones }) {
   const problems = [];
   const isSettled = (leaders?.changes[0]?.age_ms ?? Infinity) > NEW_LEADER_MS;
-  if (!cluster.leader) {
+  if (cluster.no_leader) {
+    problems.push(`No controller leads, so no key can be acquired or renewed: ${clean(cluster.no_leader.detail)}`);
+  } else if (!cluster.leader) {
     problems.push(
       "No controller leads, so no key can be acquired or renewed. An election takes a moment. If this stays, a majority of the controllers is needed: start them, and read their logs.",
     );
@@ -33,7 +35,7 @@ function problemsOf({ cluster, leaders, drones }) {
   for (const member of cluster.members) {
     const { id } = member;
     if (member.problem) problems.push(`Member ${id}: ${clean(member.problem)}`);
-    else if (member.answers === false && isSettled) {
+    else if (member.answers === false && isSettled && cluster.leader && !cluster.no_leader) {
       problems.push(`Member ${id} does not answer the leader: start it, or replace it: \`holdfast cluster remove ${id}\``);
     } else if (member.lag > LAG_MAX) {
       problems.push(`Member ${id} lacks ${number(member.lag)} log entries: if this number does not fall, look at its disk.`);
@@ -59,7 +61,7 @@ const sinceChange = (change, leaders) => change.age_ms + performance.now() - lea
 
 /** One sentence about who leads and whether the others follow. */
 function clusterInWords({ cluster, leaders }) {
-  if (!cluster.leader) return "What you see is what this controller knew last.";
+  if (!cluster.leader || cluster.no_leader) return "What you see is what this controller knew last.";
   const last = leaders?.changes.find((change) => change.leader === cluster.leader);
   const since = last ? ` has led for ${duration(sinceChange(last, leaders))}` : " leads";
   const others = cluster.members.filter((member) => member.id !== cluster.leader);
@@ -127,6 +129,7 @@ class Overview {
               column("Format", "number minor"),
               column("Version", "minor"),
               column("Console"),
+              column("Round trip", "number minor"),
             ),
           ),
           this.members,
@@ -146,7 +149,7 @@ class Overview {
     if (!cluster) return;
     this.element.hidden = false;
     const problems = problemsOf(data);
-    if (!cluster.leader) setState(this.verdict, "bad", "Not serving");
+    if (!cluster.leader || cluster.no_leader) setState(this.verdict, "bad", "Not serving");
     else if (problems.length)
       setState(
         this.verdict,
@@ -201,6 +204,7 @@ class Overview {
           h("td", { class: "number minor" }),
           h("td", { class: "minor" }),
           h("td", { class: "address" }),
+          h("td", { class: "number minor" }),
         );
       const cells = row.children;
       setText(cells[0], String(member.id));
@@ -214,6 +218,8 @@ class Overview {
       if (member.id === data.ownId) setText(cells[7], "this one");
       else if (url) setLink(cells[7], url, url.replace(/^https?:\/\//, ""));
       else setText(cells[7], clean(member.peer_addr));
+      const trip = cluster.round_trips?.find((each) => each.member === member.id);
+      setText(cells[8], member.id === cluster.answered_by ? "" : trip ? `${trip.ms.toFixed(1)} ms` : "–");
       return row;
     });
     setChildren(this.members, rows);

@@ -5,7 +5,7 @@ use crate::http::logs::{TAIL_DEFAULT, TAIL_MAX};
 use axum::http::Method;
 use holdfast_api::access_tokens::{AccessInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::http::{
-    BackendPage, BackendStatusMessage, Checksum, ClusterInfo, ClusterState, ConnectRequest, ConnectResponse,
+    BackendPage, BackendStatusMessage, Checksum, ClusterState, ClusterView, ConnectRequest, ConnectResponse,
     DrainRequest, DrainResult, DronePage, FormatLevel, InitCluster, InitResult, KeyInfo, KeyName, KeyPage,
     LeaderChanges, LostRequest, MemberChangeResult, RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
@@ -236,7 +236,7 @@ fn controllers() -> Vec<Operation> {
         get("/ctrl/cluster", "getCluster", "Get the members, the leader and the lease")
             .query("from", words(&["leader"]), "Ask the leader, which alone knows the lag of each member.")
             .reads()
-            .answers::<ClusterInfo>("As the answering controller sees it."),
+            .answers::<ClusterView>("As the answering controller sees it."),
         get("/ctrl/cluster/leaders", "listLeaderChanges", "List the last changes of leader")
             .answers::<LeaderChanges>("As the answering controller saw them."),
         post("/ctrl/cluster/init", "initCluster", "Form a cluster of waiting controllers")
