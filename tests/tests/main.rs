@@ -30,6 +30,7 @@ mod hosts;
 mod input;
 mod keys;
 mod limits;
+mod majority;
 mod members;
 mod monitoring;
 mod operating;

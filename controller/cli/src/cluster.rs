@@ -1,7 +1,7 @@
 //! `holdfast cluster`.
 
 use crate::args::ClusterCommand;
-use crate::cluster_status::{self, leader_of};
+use crate::cluster_status::{self, TWO_VOTERS, leader_of};
 use crate::error::CliError;
 use crate::output::{Column, Out, table};
 use crate::progress;
@@ -104,6 +104,9 @@ async fn init(
                          it has no leader yet; `holdfast cluster status` shows when it has one"
                     )
                 };
+                if formed.members.len() == 2 {
+                    out.note(TWO_VOTERS);
+                }
                 return out.result(&formed, &text);
             }
             Err(error @ ClientError::Unreachable { .. }) => unreachable = Some(error),

@@ -5,10 +5,11 @@ use crate::format::{clean, count, duration, time, yes_no};
 use crate::output::{Column, Out, fields, table};
 use futures::future::join_all;
 use holdfast_client::api::ControllerUrl;
-use holdfast_client::api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
+use holdfast_client::api::http::{ChecksumAgreement, ClusterInfo, ClusterView, DroneInfo, MemberInfo};
 use holdfast_client::api::limits::LIST_LIMIT_MAX;
 use holdfast_client::{Client, DroneFilter, RequestOptions};
 use serde::Serialize;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
 use std::time::Duration;
 
@@ -16,6 +17,8 @@ use std::time::Duration;
 const LEADER_MS_MAX: u64 = 3_000;
 /// How long one controller may take to answer how far it is, in milliseconds.
 const MEMBER_MS_MAX: u64 = 1_000;
+/// How long members may take to reach one that has just started. A missing link is a problem only if it lasts longer.
+const FIRST_CONTACT: Duration = Duration::from_secs(1);
 /// Time between two looks of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
 /// A follower that lacks more log entries than this is worth a remark.
@@ -25,7 +28,14 @@ const DRONES_NAMED_MAX: usize = 5;
 /// Clears a terminal.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
-const COLUMNS: [Column; 7] = [
+/// Said of a cluster of two voters.
+pub(crate) const TWO_VOTERS: &str = "a cluster of two voters tolerates no failure: it stops if either of them does. Add a third \
+                                     with `holdfast cluster add HOST:PORT`";
+
+/// What each member that has answered sees itself, by member id.
+type Views = BTreeMap<u64, ClusterView>;
+
+const COLUMNS: [Column; 8] = [
     Column::Right("ID"),
     Column::Left("ROLE"),
     Column::Left("URL"),
@@ -33,22 +43,24 @@ const COLUMNS: [Column; 7] = [
     Column::Right("APPLIED"),
     Column::Right("LAG"),
     Column::Left("ANSWERS"),
+    Column::Maybe("ROUND TRIP"),
 ];
 
 /// What is shown. In JSON it is the cluster as the controllers describe it, and whether it is healthy.
 #[derive(Debug, Serialize)]
 struct Status {
     #[serde(flatten)]
-    info: ClusterInfo,
+    view: ClusterView,
     /// Whether a controller leads, so that keys can be acquired and renewed.
     serving: bool,
     /// Whether there is nothing to do.
     healthy: bool,
     /// What is wrong, and what to do about it; the worst first.
     problems: Vec<String>,
-    /// Which members have answered, in their order.
+    /// What is worth knowing, although nothing has failed.
+    notes: Vec<String>,
     #[serde(skip)]
-    answers: Vec<bool>,
+    views: Views,
     /// The first page of the drones; `None` if no one could list them.
     #[serde(skip)]
     drones: Option<Vec<DroneInfo>>,
@@ -83,17 +95,21 @@ pub(crate) async fn run(
 }
 
 pub(crate) async fn members(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(), CliError> {
-    let (mut info, source) = view(client, urls).await?;
+    let (mut view, source) = view(client, urls).await?;
     if let Some(url) = source {
         out.note(&format!("no controller leads; this is what {url} last knew"));
     }
-    let answers = ask_members(client, &mut info).await;
-    out.result(&info.members, &member_table(&info, &answers))
+    let views = ask_members(client, urls, &mut view).await;
+    out.result(&view.info.members, &member_table(&view, &views))
 }
 
 async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
-    let (mut info, source) = view(client, urls).await?;
-    let answers = ask_members(client, &mut info).await;
+    let (mut view, source) = view(client, urls).await?;
+    let mut views = ask_members(client, urls, &mut view).await;
+    if source.is_none() && views.keys().any(|id| !not_reached_from(&views, *id).is_empty()) {
+        tokio::time::sleep(FIRST_CONTACT).await;
+        views = ask_members(client, urls, &mut view).await;
+    }
     let drones = match source {
         Some(_) => None,
         None => {
@@ -101,8 +117,17 @@ async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliErro
             brief(client).drones_page(&filter, None).await.ok().map(|page| page.drones)
         }
     };
-    let problems = problems(&info, &answers, source.as_deref(), drones.as_deref().unwrap_or_default());
-    Ok(Status { serving: source.is_none(), healthy: problems.is_empty(), info, problems, answers, drones })
+    let problems = problems(&view, &views, source.as_deref(), drones.as_deref().unwrap_or_default());
+    let notes = (voters(&view.info).count() == 2).then(|| TWO_VOTERS.to_owned()).into_iter().collect();
+    Ok(Status {
+        serving: source.is_none(),
+        healthy: problems.is_empty(),
+        view,
+        problems,
+        notes,
+        views,
+        drones,
+    })
 }
 
 fn brief(client: &Client) -> Client {
@@ -115,35 +140,45 @@ fn brief(client: &Client) -> Client {
 }
 
 /// The leader's view. Without a leader, the view of the first controller that answers, which may be old, and its URL.
-async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, Option<String>), CliError> {
-    let error = match brief(client).cluster_info().await {
-        Ok(info) => return Ok((info, None)),
+async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterView, Option<String>), CliError> {
+    let error = match brief(client).cluster_view().await {
+        Ok(view) => return Ok((view, None)),
         Err(error) => error,
     };
     let one = client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
     for url in urls {
-        if let Ok(info) = one.cluster_info_at(url.as_str()).await {
-            return Ok((info, Some(url.to_string())));
+        if let Ok(view) = one.cluster_view_at(url.as_str()).await {
+            return Ok((view, Some(url.to_string())));
         }
     }
     Err(error.into())
 }
 
-/// Fills in each member's applied index, which only the member itself knows. Returns which members have answered.
-async fn ask_members(client: &Client, info: &mut ClusterInfo) -> Vec<bool> {
+/// Asks each member for its own view, and fills in what only the member itself knows. Round trips become those of the leader.
+async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterView) -> Views {
     let client =
         client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
-    let views = join_all(info.members.iter().map(|member| {
-        let (client, url) = (client.clone(), member.url.clone());
-        async move { client.cluster_info_at(&url?).await.ok() }
-    }))
-    .await;
-    let mut answers = Vec::with_capacity(views.len());
-    for (member, view) in info.members.iter_mut().zip(views) {
-        answers.push(view.is_some());
-        let own = view.and_then(|view| view.members.into_iter().find(|m| m.id == member.id));
-        if member.applied.is_none() {
-            member.applied = own.and_then(|own| own.applied);
+    let info = &mut view.info;
+    let mut asked: BTreeSet<(String, Option<u64>)> =
+        info.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
+    // A controller knows the URLs only of the members that it has reached since it started, and a URL may have changed.
+    let is_listed =
+        |url: &&ControllerUrl| info.members.iter().any(|member| member.url.as_deref() == Some(url.as_str()));
+    asked.extend(urls.iter().filter(|url| !is_listed(url)).map(|url| (url.as_str().to_owned(), None)));
+    let answers = join_all(asked.iter().map(async |(url, id)| {
+        let own = client.cluster_view_at(url).await.ok()?;
+        Some((own.answered_by.or(*id)?, own))
+    }));
+    // A removed controller, or one of another cluster, may still answer. One that has just joined knows no cluster id yet.
+    let is_member = |(id, own): &(u64, ClusterView)| {
+        let is_same_cluster = own.info.cluster_id.is_none() || own.info.cluster_id == info.cluster_id;
+        is_same_cluster && info.members.iter().any(|member| member.id == *id)
+    };
+    let views: Views = answers.await.into_iter().flatten().filter(is_member).collect();
+    for member in &mut info.members {
+        if let Some(own) = itself(&views, member.id) {
+            member.applied = member.applied.or(own.applied);
+            member.url = member.url.take().or_else(|| own.url.clone());
         }
     }
     // Only now: a follower does not know how far the leader is.
@@ -153,54 +188,133 @@ async fn ask_members(client: &Client, info: &mut ClusterInfo) -> Vec<bool> {
             member.lag = leader_applied.zip(member.applied).map(|(leader, own)| leader.saturating_sub(own));
         }
     }
-    answers
+    if let Some(leader) = info.leader.and_then(|id| views.get(&id)).filter(|_| view.no_leader.is_none()) {
+        (view.answered_by, view.round_trips) = (leader.answered_by, leader.round_trips.clone());
+    }
+    views
 }
 
 pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
     info.members.iter().find(|member| Some(member.id) == info.leader)
 }
 
-/// What is wrong, and what to do about it; the worst first. `stale_from` is the controller whose old view `info` is, if no one
+fn voters(info: &ClusterInfo) -> impl Iterator<Item = u64> {
+    info.members.iter().filter(|member| member.role != "learner").map(|member| member.id)
+}
+
+/// What a member says of itself.
+fn itself(views: &Views, id: u64) -> Option<&MemberInfo> {
+    views.get(&id)?.info.members.iter().find(|member| member.id == id)
+}
+
+/// The one problem that a member reports of itself: its recorded peer address does not lead to it.
+fn address_problem(views: &Views, id: u64) -> Option<&String> {
+    itself(views, id)?.problem.as_ref()
+}
+
+fn round_trip_ms(from: &ClusterView, to: u64) -> Option<f64> {
+    from.round_trips.iter().find(|trip| trip.member == to).map(|trip| trip.ms)
+}
+
+/// Whether a member answers this program or another member.
+fn is_running(views: &Views, id: u64) -> bool {
+    views.contains_key(&id) || views.values().any(|from| round_trip_ms(from, id).is_some())
+}
+
+/// The members that measure round trips and have none to member `id`. Each of them has at least the one to itself.
+fn not_reached_from(views: &Views, id: u64) -> Vec<u64> {
+    let misses = |from: &ClusterView| !from.round_trips.is_empty() && round_trip_ms(from, id).is_none();
+    views.iter().filter(|(_, from)| misses(from)).map(|(from, _)| *from).collect()
+}
+
+/// `member 2`, or `members 2, 3`.
+fn named(ids: &[u64]) -> String {
+    let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+    format!("member{} {list}", if ids.len() == 1 { "" } else { "s" })
+}
+
+/// Why no controller leads, and what to do. `view` is that of the controller at `url`.
+fn without_leader(view: &ClusterView, views: &Views, url: &str) -> Vec<String> {
+    let running: Vec<u64> = voters(&view.info).filter(|id| is_running(views, *id)).collect();
+    let moved: Vec<u64> =
+        running.iter().copied().filter(|id| address_problem(views, *id).is_some()).collect();
+    let voters = voters(&view.info).count();
+    let (answering, needed) = (running.len(), voters / 2 + 1);
+    let next = match view.no_leader.as_ref().map(|why| why.cause.as_str()) {
+        _ if !moved.is_empty() && answering - moved.len() < needed => format!(
+            "the peer address of {} has changed. Make the recorded addresses work again, then use `holdfast cluster move`: see \
+             \"All addresses have changed\" in the manual",
+            named(&moved)
+        ),
+        _ if answering < needed => {
+            "start the others; if their disks are lost, restore a backup (`holdfast snapshot restore`)"
+                .to_owned()
+        }
+        Some("no_majority") => {
+            "they run, but do not reach each other. Check the network between their peer addresses".to_owned()
+        }
+        Some("slow_majority") => {
+            "they answer each other too slowly. Check their network and their load".to_owned()
+        }
+        _ => "an election may be in progress: look again in a few seconds, then read the controllers' logs"
+            .to_owned(),
+    };
+    let summary = format!(
+        "no controller leads, so no key can be acquired or renewed, and no member can be added, moved or removed. {answering} \
+         of {voters} voters answer, {needed} are needed: {next}. What follows is what {url} last knew"
+    );
+    let reasons = views.values().filter_map(|own| Some(own.no_leader.as_ref()?.detail.clone()));
+    [summary].into_iter().chain(reasons).collect()
+}
+
+/// What is wrong with a member, if anything. Only a cluster that `is_serving` can replace one.
+fn member_problem(member: &MemberInfo, views: &Views, is_serving: bool) -> Option<String> {
+    let (id, peer_addr) = (member.id, &member.peer_addr);
+    let at = member.url.as_ref().unwrap_or(peer_addr);
+    if let Some(problem) = address_problem(views, id) {
+        let next =
+            if is_serving { format!(": use `holdfast cluster move {id} HOST:PORT`") } else { String::new() };
+        return Some(format!("member {id}: {problem}{next}"));
+    }
+    if let Some(problem) = &member.problem {
+        return Some(format!("member {id}: {problem}"));
+    }
+    if !views.contains_key(&id) {
+        let next = match (is_running(views, id), is_serving) {
+            (true, _) => {
+                "it answers other members, so check its --advertise-url and the network from here".to_owned()
+            }
+            (false, false) => "start it".to_owned(),
+            (false, true) => format!(
+                "start it, or replace it with `holdfast cluster remove {id}` and `holdfast cluster add HOST:PORT`"
+            ),
+        };
+        return Some(format!("member {id} does not answer at {at}: {next}"));
+    }
+    let cut_off = not_reached_from(views, id);
+    if !cut_off.is_empty() {
+        return Some(format!(
+            "member {id} runs, but is not reached at {peer_addr} from {}: check that address and the network",
+            named(&cut_off)
+        ));
+    }
+    let lag = member.lag.filter(|lag| *lag >= LAG_MAX)?;
+    Some(format!("member {id} lacks {lag} log entries: if this number does not fall, look at its disk"))
+}
+
+/// What is wrong, and what to do about it; the worst first. `stale_from` is the controller whose old view `view` is, if no one
 /// leads.
 fn problems(
-    info: &ClusterInfo,
-    answers: &[bool],
+    view: &ClusterView,
+    views: &Views,
     stale_from: Option<&str>,
     drones: &[DroneInfo],
 ) -> Vec<String> {
-    let mut problems = Vec::new();
-    let members = || info.members.iter().zip(answers);
-    if let Some(url) = stale_from {
-        let voters: Vec<bool> =
-            members().filter(|(member, _)| member.role != "learner").map(|(_, answers)| *answers).collect();
-        let answering = voters.iter().filter(|answers| **answers).count();
-        let (voters, needed) = (voters.len(), voters.len() / 2 + 1);
-        let next = if answering >= needed {
-            "an election may be in progress: look again in a few seconds, then read the controllers' logs"
-        } else {
-            "start the others; if their disks are lost, restore a backup (`holdfast snapshot restore`)"
-        };
-        problems.push(format!(
-            "no controller leads, so no key can be acquired or renewed. {answering} of {voters} voters answer, {needed} are \
-             needed: {next}. What follows is what {url} last knew"
-        ));
-    }
-    problems.extend(disagreement(&info.checksum_agreement));
-    for (member, answers) in members() {
-        let id = member.id;
-        match (&member.problem, answers, member.lag) {
-            (Some(problem), ..) => problems.push(format!("member {id}: {problem}")),
-            (None, false, _) => problems.push(format!(
-                "member {id} does not answer at {}: start it, or replace it with `holdfast cluster remove {id}` and \
-                 `holdfast cluster add HOST:PORT`",
-                member.url.as_deref().unwrap_or(&member.peer_addr)
-            )),
-            (None, true, Some(lag @ LAG_MAX..)) => {
-                problems.push(format!("member {id} lacks {lag} log entries: if this number does not fall, look at its disk"));
-            }
-            _ => {}
-        }
-    }
+    let mut problems = stale_from.map(|url| without_leader(view, views, url)).unwrap_or_default();
+    problems.extend(disagreement(&view.info.checksum_agreement));
+    problems.extend(
+        view.info.members.iter().filter_map(|member| member_problem(member, views, stale_from.is_none())),
+    );
     let silent =
         |drone: &&DroneInfo| !drone.ready && !drone.draining && !drone.lost && drone.backend_count > 0;
     for drone in drones.iter().filter(silent).take(DRONES_NAMED_MAX) {
@@ -242,18 +356,24 @@ fn disagreement(of: &ChecksumAgreement) -> Option<String> {
 }
 
 fn shown(status: &Status) -> String {
-    let Status { info, problems, answers, drones, .. } = status;
+    let Status { view, problems, notes, views, drones, .. } = status;
+    let info = &view.info;
     let verdict = match (status.serving, status.healthy) {
         (false, _) => "NOT SERVING",
         (true, false) => "NOT HEALTHY",
         (true, true) => "healthy",
     };
     let problems: String = problems.iter().map(|problem| format!("\n- {}", clean(problem))).collect();
+    let notes: String = notes.iter().map(|note| format!("\nnote: {note}")).collect();
+    let measured_by = view.answered_by.filter(|_| info.members.len() > 1);
     let head = fields(&[
         ("cluster", info.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
         (
             "leader",
-            match (info.leader, leader_of(info).and_then(|leader| leader.url.as_deref())) {
+            match (
+                info.leader.filter(|_| view.no_leader.is_none()),
+                leader_of(info).and_then(|leader| leader.url.as_deref()),
+            ) {
                 (Some(id), Some(url)) => format!("{id} at {url}"),
                 (Some(id), None) => id.to_string(),
                 (None, _) => "none".to_owned(),
@@ -265,8 +385,9 @@ fn shown(status: &Status) -> String {
         ("checksum", format!("{} at index {}", info.checksum.value, info.checksum.index)),
         ("replicas", agreement(&info.checksum_agreement)),
         ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),
+        ("round trips", measured_by.map(|id| format!("from member {id}")).unwrap_or_default()),
     ]);
-    format!("{verdict}{problems}\n\n{head}\n\n{}", member_table(info, answers))
+    format!("{verdict}{problems}{notes}\n\n{head}\n\n{}", member_table(view, views))
 }
 
 /// Whether the controllers' states agree.
@@ -286,13 +407,13 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
     format!("{ready} of {}{more} ready, {backends}{more} backends", drones.len())
 }
 
-fn member_table(info: &ClusterInfo, answers: &[bool]) -> String {
+fn member_table(view: &ClusterView, views: &Views) -> String {
     let number = |n: Option<u64>| n.map_or_else(|| "-".to_owned(), |n| n.to_string());
-    let rows: Vec<Vec<String>> = info
+    let rows: Vec<Vec<String>> = view
+        .info
         .members
         .iter()
-        .zip(answers)
-        .map(|(member, answers)| {
+        .map(|member| {
             vec![
                 member.id.to_string(),
                 member.role.clone(),
@@ -300,7 +421,12 @@ fn member_table(info: &ClusterInfo, answers: &[bool]) -> String {
                 member.peer_addr.clone(),
                 number(member.applied),
                 number(member.lag),
-                yes_no(*answers),
+                yes_no(views.contains_key(&member.id)),
+                match round_trip_ms(view, member.id) {
+                    _ if view.answered_by.is_none_or(|from| from == member.id) => String::new(),
+                    Some(ms) => format!("{ms:.1}ms"),
+                    None => "-".to_owned(),
+                },
             ]
         })
         .collect();
@@ -310,6 +436,7 @@ fn member_table(info: &ClusterInfo, answers: &[bool]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_client::api::http::{NoLeaderReason, RoundTrip};
     use serde_json::json;
 
     fn cluster(roles: &[&str]) -> ClusterInfo {
@@ -321,8 +448,24 @@ mod tests {
         serde_json::from_value(info).unwrap()
     }
 
+    /// The views of the members that answer. None of them measures round trips.
+    fn views(info: &ClusterInfo, answers: &[bool]) -> Views {
+        (1..).zip(answers).filter(|(_, answers)| **answers).map(|(id, _)| (id, info.clone().into())).collect()
+    }
+
     fn said(info: &ClusterInfo, answers: &[bool], stale_from: Option<&str>) -> String {
-        problems(info, answers, stale_from, &[]).join("\n")
+        problems(&info.clone().into(), &views(info, answers), stale_from, &[]).join("\n")
+    }
+
+    /// The views of members 1, 2, … that each reach these members, 70 ms away.
+    fn measured(info: &ClusterInfo, reached: &[&[u64]]) -> Views {
+        let view = |(id, reached): (u64, &&[u64])| {
+            let mut view = ClusterView::from(info.clone());
+            view.answered_by = Some(id);
+            view.round_trips = reached.iter().map(|member| RoundTrip { member: *member, ms: 70.0 }).collect();
+            (id, view)
+        };
+        (1..).zip(reached).map(view).collect()
     }
 
     #[test]
@@ -330,15 +473,45 @@ mod tests {
         let info = cluster(&["leader", "follower", "learner"]);
         assert_eq!(said(&info, &[true; 3], None), "");
         let status = Status {
-            info,
+            views: views(&info, &[true; 3]),
+            view: info.into(),
             serving: true,
             healthy: true,
             problems: Vec::new(),
-            answers: vec![true; 3],
+            notes: Vec::new(),
             drones: Some(Vec::new()),
         };
         assert!(shown(&status).starts_with("healthy\n\n"));
         assert_eq!(json!(status)["leader"], 1);
+    }
+
+    #[test]
+    fn a_broken_link_is_named_and_a_running_member_is_not_replaced() {
+        let info = cluster(&["leader", "follower", "follower"]);
+        let views = measured(&info, &[&[1, 2, 3], &[2, 3]]);
+        let found = problems(&views[&1], &views, None, &[]);
+        assert!(found[0].starts_with("member 1 runs, but is not reached at p:1 from member 2:"), "{found:?}");
+        assert!(found[1].starts_with("member 3 does not answer at http://c3: it answers other"), "{found:?}");
+        assert_eq!(found.len(), 2);
+        assert!(member_table(&views[&2], &views).ends_with("no       70.0ms"));
+    }
+
+    #[test]
+    fn each_cause_of_a_missing_leader_has_its_own_advice() {
+        let info = cluster(&["unknown"; 3]);
+        for (cause, advice) in [
+            ("no_majority", "do not reach each other"),
+            ("slow_majority", "too slowly"),
+            ("electing", "an election"),
+        ] {
+            let mut views = measured(&info, &[&[1], &[2]]);
+            let why = NoLeaderReason { cause: cause.to_owned(), detail: "the detail".to_owned() };
+            views.get_mut(&1).unwrap().no_leader = Some(why);
+            let found = problems(&views[&1], &views, Some("http://c1"), &[]);
+            assert!(found[0].contains(advice), "{found:?}");
+            assert_eq!(found[1], "the detail");
+            assert!(!found.concat().contains("cluster remove"), "{found:?}");
+        }
     }
 
     #[test]
@@ -372,7 +545,7 @@ mod tests {
             .unwrap()
         };
         let info = cluster(&["leader"]);
-        let found = |drone| problems(&info, &[true], None, &[drone]);
+        let found = |drone| problems(&info.clone().into(), &views(&info, &[true]), None, &[drone]);
         assert!(found(drone(0, false)).is_empty() && found(drone(3, true)).is_empty());
         let silent = found(drone(3, false)).concat();
         assert!(silent.starts_with("drone dr-a has 3 backends and was last heard of 40s ago"), "{silent}");
