@@ -34,6 +34,7 @@ mod majority;
 mod members;
 mod monitoring;
 mod operating;
+mod overload;
 mod plane;
 mod power_loss;
 mod proxy;
