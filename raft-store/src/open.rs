@@ -13,6 +13,7 @@ use crate::in_flight::InFlight;
 use crate::log::store::LogStore;
 use crate::membership::duties;
 use crate::membership::naming::{DiskIdentity, Founding, Me};
+use crate::membership::reachability::watch_own_address;
 use crate::membership::standing::Standing;
 use crate::membership::waiting::Waiting;
 use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, Responder, proposal_queue};
@@ -192,6 +193,7 @@ async fn start(
     let Lifetime { tasks, cancel, .. } = &replica.life;
     let cancel = cancel.clone();
     tasks.spawn(async move { server.run(listener, cancel).await });
+    tasks.spawn(watch_own_address(replica.clone()));
     tasks.spawn(write_proposals(replica.clone(), groups));
     tasks.spawn(watch_leader(replica.clone()));
     tasks.spawn(elect(replica.clone(), spares));
