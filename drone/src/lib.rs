@@ -45,6 +45,7 @@ mod metrics;
 mod output_reader;
 mod ports;
 mod readiness;
+mod renewal_wait;
 mod run;
 mod runtime;
 mod session;

@@ -5,8 +5,12 @@
 //!     ▲                            heartbeats, pings ──▲     │
 //!     └──────SessionEvent─────────────────── reader ◀────────┘
 //! ```
+//!
+//! The drone leaves a controller that closes the socket, is silent, or leaves renewals unanswered, and then avoids it. It also
+//! moves from a follower to the leader, unless it avoids the leader or cannot reach it.
 
 use crate::event::{Event, SessionEvent};
+use crate::renewal_wait::RenewalWait;
 use futures::{SinkExt, StreamExt};
 use holdfast_agent::DroneClock;
 use holdfast_api::Offer;
@@ -20,6 +24,7 @@ use holdfast_discovery::{
     Discovery, Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, send,
 };
 use rand::Rng;
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -36,6 +41,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the controller is asked whether another one leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// How often the session checks whether a renewal is overdue.
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Pause after the first lost session; it doubles.
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 /// Longest pause between two attempts.
@@ -85,6 +92,8 @@ enum End {
     Socket(#[from] SocketError),
     #[error("{0} leads now")]
     Moved(String),
+    #[error("renewals are not answered: moving to {0}")]
+    Stalled(String),
     #[error("more than {QUEUE_MAX} messages wait")]
     Full,
     #[error("the drone is stopping")]
@@ -99,6 +108,7 @@ pub struct Session {
     inputs: mpsc::Sender<Event>,
     /// The number of the latest session.
     session: u64,
+    renewal_wait: Mutex<RenewalWait>,
 }
 
 impl Session {
@@ -109,7 +119,11 @@ impl Session {
         discovery: Discovery,
         inputs: mpsc::Sender<Event>,
     ) -> Self {
-        Self { identity, clock, discovery, inputs, session: 0 }
+        Self { identity, clock, discovery, inputs, session: 0, renewal_wait: Mutex::default() }
+    }
+
+    fn renewal_wait(&self) -> MutexGuard<'_, RenewalWait> {
+        self.renewal_wait.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Keeps a session until `stop`.
@@ -125,7 +139,7 @@ impl Session {
                 debug!("no controller answers");
             }
             for url in candidates {
-                let started = Instant::now();
+                let (started, previous_session) = (Instant::now(), self.session);
                 let end = self.one(&url, &stop).await;
                 match &end {
                     End::Stopping => return,
@@ -133,6 +147,12 @@ impl Session {
                         info!(controller = url, "{end}");
                         self.discovery.set_leader(leader.clone());
                         moved_to = Some(leader.clone());
+                    }
+                    End::Stalled(other) => {
+                        warn!(controller = url, "{end}");
+                        self.discovery.avoid(&url);
+                        self.renewal_wait().finished(Instant::now());
+                        moved_to = Some(other.clone());
                     }
                     End::Socket(SocketError::Closed { code: CLOSE_NAME_TAKEN, .. }) => {
                         warn!(
@@ -142,17 +162,20 @@ impl Session {
                         );
                         backoff = BACKOFF_MAX;
                     }
-                    End::Socket(
-                        SocketError::Connect(_)
-                        | SocketError::Handshake(_)
-                        | SocketError::Closed { code: CLOSE_GO_ELSEWHERE, .. },
-                    ) => {
+                    // No session began, so the list is still fresh: try the next candidate at once.
+                    _ if self.session == previous_session => {
                         info!(controller = url, "{end}");
                         self.discovery.avoid(&url);
-                        // The next candidate, at once.
                         continue;
                     }
-                    _ => warn!(controller = url, "session lost: {end}"),
+                    End::Socket(SocketError::Closed { code: CLOSE_GO_ELSEWHERE, .. }) => {
+                        info!(controller = url, "{end}");
+                        self.discovery.avoid(&url);
+                    }
+                    _ => {
+                        warn!(controller = url, "session lost: {end}");
+                        self.discovery.avoid(&url);
+                    }
                 }
                 if started.elapsed() >= SETTLED {
                     backoff = BACKOFF_MIN;
@@ -185,6 +208,7 @@ impl Session {
         }
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
         self.session += 1;
+        self.renewal_wait().new_session();
         let session = self.session;
         let connected = SessionEvent::Connected { session, handshake, sender };
         if self.inputs.send(Event::Session(connected)).await.is_err() {
@@ -195,6 +219,7 @@ impl Session {
             end = self.write(sink, queue, heartbeat_interval(renew_ms), stop) => end,
             end = self.read(stream) => end,
             end = self.watch_leader(url) => end,
+            end = self.watch_renewals(url) => end,
         };
         if self.inputs.send(Event::Session(SessionEvent::Lost { session })).await.is_err() {
             return End::Stopping;
@@ -242,6 +267,9 @@ impl Session {
                     if count == 0 {
                         return End::Full;
                     }
+                    if taken.iter().any(|message| matches!(message, MessageFromDrone::RenewKeys(_))) {
+                        self.renewal_wait().requested(Instant::now());
+                    }
                     frames.extend(taken.drain(..).filter_map(|message| frame(&message)));
                 }
                 _ = heartbeats.tick() => frames.extend(self.heartbeat()),
@@ -265,6 +293,12 @@ impl Session {
             };
             match message::read::<MessageToDrone>(text.as_str()) {
                 Ok(message) => {
+                    if matches!(
+                        message,
+                        MessageToDrone::RenewKeysResponse(_) | MessageToDrone::RenewKeyResponse(_)
+                    ) {
+                        self.renewal_wait().finished(Instant::now());
+                    }
                     let message = SessionEvent::Message { session: self.session, message };
                     if self.inputs.send(Event::Session(message)).await.is_err() {
                         return End::Stopping;
@@ -284,6 +318,21 @@ impl Session {
             checks.tick().await;
             if let Some(leader) = self.discovery.better_than(url).await {
                 return End::Moved(leader);
+            }
+        }
+    }
+
+    /// Returns when a renewal is overdue and there is another controller to try.
+    async fn watch_renewals(&self, url: &str) -> End {
+        let is_overdue = || self.renewal_wait().is_overdue(Instant::now());
+        loop {
+            sleep(RENEWAL_CHECK_INTERVAL).await;
+            // The response may arrive during the search.
+            if is_overdue()
+                && let Some(other) = self.discovery.alternative_to(url).await
+                && is_overdue()
+            {
+                return End::Stalled(other);
             }
         }
     }

@@ -21,6 +21,7 @@ mod docker_pull;
 mod docker_support;
 mod docker_unseen;
 mod exit;
+mod failing_leader;
 mod flags;
 mod guard;
 mod guard_faults;

@@ -1,9 +1,14 @@
 //! Which controller to connect to, and the socket to it, for programs that keep one: drones and proxies.
+//!
+//! Any controller that reaches the leader can serve a session; the leader only saves a hop. So a controller is a candidate
+//! only if it answers this program itself, and one that has failed comes last, even if the others name it as their leader.
 
+mod avoided;
 mod socket;
 
 pub use socket::{Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, send};
 
+use avoided::Avoided;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_api::ControllerUrl;
@@ -12,7 +17,7 @@ use holdfast_api::credentials::Credentials;
 use holdfast_api::http::{ClusterInfo, LEADER_HEADER, MEMBERS_HEADER};
 use holdfast_tls::ClientTls;
 use reqwest::{RequestBuilder, StatusCode};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -20,13 +25,11 @@ use tracing::debug;
 
 /// Most controllers that are remembered.
 pub const CONTROLLERS_MAX: usize = 32;
-/// A controller that could not be used is asked last for this long.
-const AVOID: Duration = Duration::from_secs(5);
-/// Longest wait for a controller's answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Longest wait for the answer of [`Discovery::is_ready`]: a controller takes up to a second to find out.
-const READY_TIMEOUT: Duration = Duration::from_secs(2);
-/// Longest wait for the others once one has answered without naming a usable leader.
+/// Longest wait for a controller's response. A new TLS connection and a request take three round trips of up to 500 ms.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Longest wait for the response to [`Discovery::is_ready`], for which the controller also has to ask a majority.
+const READY_TIMEOUT: Duration = Duration::from_secs(4);
+/// Longest wait for the leader once another usable controller has answered.
 const STRAGGLER_TIMEOUT: Duration = Duration::from_millis(150);
 
 /// What is known of the controllers.
@@ -38,7 +41,7 @@ pub struct Discovery {
     configured: Vec<String>,
     /// The latest that was named as leader.
     leader: Option<String>,
-    avoided: BTreeMap<String, Instant>,
+    avoided: Avoided,
     learned: Mutex<Learned>,
 }
 
@@ -51,6 +54,21 @@ struct Learned {
     version: u64,
     /// Which of the URLs that controllers name are used, and with which access token.
     credentials: Credentials,
+}
+
+/// A controller that has answered.
+#[derive(Debug)]
+struct Answer {
+    url: String,
+    /// The leader that it names.
+    leader: Option<String>,
+}
+
+impl Answer {
+    /// Only a controller's own claim counts: a follower may not have noticed that its leader is gone.
+    fn leads(&self) -> bool {
+        self.leader.as_ref() == Some(&self.url)
+    }
 }
 
 impl Discovery {
@@ -69,7 +87,7 @@ impl Discovery {
             tls,
             configured: given.iter().map(|url| url.as_str().to_owned()).collect(),
             leader: None,
-            avoided: BTreeMap::new(),
+            avoided: Avoided::default(),
             learned: Mutex::new(learned),
         })
     }
@@ -87,52 +105,60 @@ impl Discovery {
         }
     }
 
-    /// A controller that could not be used: others first, for a while.
+    /// Records that a controller has failed. Others are preferred for a while, and for longer if it fails again.
     pub fn avoid(&mut self, url: &str) {
-        let now = Instant::now();
-        self.avoided.retain(|_, until| *until > now);
-        if self.avoided.len() < CONTROLLERS_MAX {
-            self.avoided.insert(url.to_owned(), now + AVOID);
-        }
+        self.avoided.failed(url, Instant::now());
     }
 
     fn is_avoided(&self, url: &str) -> bool {
-        self.avoided.get(url).is_some_and(|until| *until > Instant::now())
+        self.avoided.since(url, Instant::now()).is_some()
     }
 
-    /// Controllers to try, best first: the leader, then those that answer. Empty if none answers.
+    /// The controllers that answer, best first. Empty if none answers.
     pub async fn candidates(&mut self) -> Vec<String> {
-        let known = &*self;
-        let all: BTreeSet<String> = known.leader.iter().cloned().chain(known.everyone()).collect();
-        let mut answers: FuturesUnordered<_> =
-            all.into_iter().map(|url| async move { (url.clone(), known.ask(&url).await) }).collect();
-        let mut answering = Vec::new();
-        let mut leader = None;
-        let mut end = Instant::now() + ANSWER_TIMEOUT;
-        while let Ok(Some((url, answer))) = tokio::time::timeout_at(end, answers.next()).await {
-            let Some(named) = answer else { continue };
-            let speaks_for_itself = named.as_ref() == Some(&url);
-            answering.push(url);
-            if let Some(named) = named
-                && !known.is_avoided(&named)
-            {
-                leader = Some(named);
-                // A follower may not have noticed its leader's death; the leader itself knows best.
-                if speaks_for_itself {
-                    break;
-                }
+        let answers = self.survey(None, |_| true).await;
+        if let Some(leader) = answers.iter().find_map(|answer| answer.leader.clone()) {
+            self.leader = Some(leader);
+        }
+        answers.into_iter().map(|answer| answer.url).collect()
+    }
+
+    /// The best controller other than this one that answers and knows a leader.
+    pub async fn alternative_to(&self, url: &str) -> Option<String> {
+        let answers = self.survey(Some(url), |answer| answer.leader.is_some()).await;
+        answers.into_iter().next().map(|answer| answer.url)
+    }
+
+    /// Asks all known controllers but `except`, and the leaders that they name. Returns the `wanted` answers: the leader
+    /// first, then its followers, then controllers without a leader, then those that are avoided, by the time of their failure.
+    async fn survey(&self, except: Option<&str>, wanted: fn(&Answer) -> bool) -> Vec<Answer> {
+        let mut asked: BTreeSet<String> = except.map(str::to_owned).into_iter().collect();
+        let mut ask_once = |url: String| {
+            let is_new = asked.insert(url.clone());
+            is_new.then_some(async move { self.ask(&url).await.map(|leader| Answer { url, leader }) })
+        };
+        let known = self.leader.iter().cloned().chain(self.everyone());
+        let mut pending: FuturesUnordered<_> = known.filter_map(&mut ask_once).collect();
+        let mut answers = Vec::new();
+        // A response may be followed by a request for the members.
+        let mut end = Instant::now() + 2 * ANSWER_TIMEOUT;
+        while let Ok(Some(answer)) = tokio::time::timeout_at(end, pending.next()).await {
+            let Some(answer) = answer.filter(wanted) else { continue };
+            pending.extend(answer.leader.clone().and_then(&mut ask_once));
+            // An avoided controller must not end the wait: a broken one nearby would hide a working one far away.
+            let (is_usable, leads) = (!self.is_avoided(&answer.url), answer.leads());
+            answers.push(answer);
+            if is_usable && leads {
+                break;
+            } else if is_usable {
+                end = end.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
-            end = end.min(Instant::now() + STRAGGLER_TIMEOUT);
         }
-        drop(answers);
-        let mut candidates: Vec<String> = leader.iter().cloned().collect();
-        candidates.extend(answering.into_iter().filter(|url| Some(url) != leader.as_ref()));
-        // Stable: the rest keeps its order.
-        candidates.sort_by_key(|url| self.is_avoided(url));
-        if leader.is_some() {
-            self.leader = leader;
-        }
-        candidates
+        let now = Instant::now();
+        answers.sort_by_key(|answer| {
+            (self.avoided.since(&answer.url, now), !answer.leads(), answer.leader.is_none())
+        });
+        answers
     }
 
     /// Asks a controller who leads; none if it does not answer, `Some(None)` if it does not know.

@@ -20,8 +20,10 @@ use tracing::warn;
 
 pub use tokio_tungstenite::tungstenite::Message;
 
-/// Longest wait for a connection, and again for the handshake.
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Longest wait for a connection: TCP, TLS and the upgrade take three round trips of up to 500 ms.
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Longest wait for the controller's handshake. A follower needs up to five round trips to register a drone.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A socket on which nothing arrives for this long is given up. Pings are answered, so send them more often.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// A socket on which nothing can be sent for this long is given up.
@@ -113,12 +115,12 @@ impl Discovery {
             send(&mut socket, frame(handshake)).await?;
             receive(&mut socket).await
         };
-        let answer = match timeout(CONNECT_TIMEOUT, exchange).await {
+        let answer = match timeout(HANDSHAKE_TIMEOUT, exchange).await {
             Ok(Ok(answer)) => answer,
             // Its code says why the controller refuses the program.
             Ok(Err(closed @ SocketError::Closed { code: 1.., .. })) => return Err(closed),
             Ok(Err(error)) => return Err(SocketError::Handshake(error.to_string())),
-            Err(_) => return Err(SocketError::Handshake(format!("none within {CONNECT_TIMEOUT:?}"))),
+            Err(_) => return Err(SocketError::Handshake(format!("none within {HANDSHAKE_TIMEOUT:?}"))),
         };
         match message::read(answer.as_str()) {
             Ok(answer) => Ok((socket, answer)),
