@@ -22,7 +22,7 @@ pub use tokio_tungstenite::tungstenite::Message;
 
 /// Longest wait for a connection: TCP, TLS and the upgrade take three round trips of up to 500 ms.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
-/// Longest wait for the controller's handshake. A follower needs up to five round trips to register a drone.
+/// Longest wait for the controller's handshake. A follower needs several round trips to register a drone.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 /// A socket on which nothing arrives for this long is given up. Pings are answered, so send them more often.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
