@@ -5,6 +5,7 @@ mod added_again;
 mod early_election;
 mod init;
 mod lost_disk;
+mod progress;
 mod strangers;
 
 /// The key of all schedules.

@@ -48,7 +48,7 @@ pub struct Hosts {
     pub watch: Watch,
     /// What the backends write to.
     pub resource: Resource,
-    lease: &'static str,
+    pub(super) lease: &'static str,
     dir: Option<TempDir>,
 }
 
@@ -89,7 +89,7 @@ impl Hosts {
     }
 
     /// Starts the first `members` controllers, forms a cluster of them, and starts the drones.
-    async fn form(&mut self, members: usize) {
+    pub(super) async fn form(&mut self, members: usize) {
         let all: Vec<usize> = (0..members).collect();
         self.start(&all);
         self.init(0, &all).await.ok();

@@ -6,15 +6,20 @@
 
 mod fleet;
 mod host;
+mod lasting;
 mod line;
 mod net;
 mod relay;
 mod switch;
+mod throttle;
+mod trial;
 mod watch;
 
 pub use fleet::{Held, Hosts};
 pub use host::{CLUSTER, Host, HostClient, HostThreads, NoAnswer, Said};
+pub use lasting::LastingFault;
 pub use line::{Line, Lines};
 pub use net::{Network, remove_networks_of};
 pub use relay::Relay;
+pub use trial::Trial;
 pub use watch::Watch;

@@ -14,6 +14,7 @@
 //! - Keys `sim/…` are held by simulated drones (`holders`), so that each renewal and each end is in the history. Keys `real/…`
 //!   are held by processes and containers under real drones: there the process table tells who lives.
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
+//! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
 mod clients;
 mod disks;
@@ -21,12 +22,14 @@ mod engine;
 mod faults;
 mod holders;
 mod members;
+mod progress;
 mod report;
 mod run;
 mod schedule;
 mod site;
 mod timeline;
 
+pub use progress::LastingPlan;
 pub use report::{judge, sim_rules};
 pub use run::{Options, run};
 pub use schedule::{Bars, Fault, Planned, schedule};

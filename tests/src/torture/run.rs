@@ -3,6 +3,7 @@
 use super::clients::Client;
 use super::faults::Made;
 use super::holders::HolderDrone;
+use super::progress::{self, LastingPlan};
 use super::report::{Seen, judge};
 use super::schedule::{Bars, Fault, Planned, schedule};
 use super::site::{Site, patiently};
@@ -32,8 +33,10 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// What to do.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// For how long faults are made.
+    /// The length of the run, of which the lasting faults take their share.
     pub minutes: f64,
+    /// The lasting faults.
+    pub lasting: LastingPlan,
     /// Decides the schedule.
     pub seed: u64,
     /// Another schedule than that of the seed.
@@ -124,14 +127,41 @@ fn panics(dir: &Path) -> io::Result<Vec<String>> {
 pub async fn run(options: &Options) -> io::Result<bool> {
     fs::create_dir_all(&options.dir)?;
     let dir = &options.dir.canonicalize()?;
-    let mut planned = options.schedule.clone().unwrap_or_else(|| schedule(options.seed, options.minutes));
+    let (mut interrupted, mut terminated) =
+        (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    let (mut report, mut is_well) = tokio::select! {
+        judged = progress::run(&options.lasting, dir) => judged?,
+        _ = interrupted.recv() => return Ok(false),
+        _ = terminated.recv() => return Ok(false),
+    };
+    let minutes = options.minutes - options.lasting.minutes();
+    if minutes > 0.0 {
+        let (random_report, is_safe) = random_faults(options, minutes, dir).await?;
+        report += &random_report;
+        is_well &= is_safe;
+    }
+    fs::write(dir.join("report.txt"), &report)?;
+    println!("\n{report}");
+    if !is_well {
+        println!(
+            "FAILED. The same flags with --seed {} make the same faults. History, schedule and logs: {}",
+            options.seed,
+            dir.display()
+        );
+    }
+    Ok(is_well)
+}
+
+/// Makes random faults for so many minutes. Returns the report and whether all is well.
+async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
+    let mut planned = options.schedule.clone().unwrap_or_else(|| schedule(options.seed, minutes));
     planned.retain(|planned| !options.without.contains(&planned.fault));
     fs::write(dir.join("schedule.json"), serde_json::to_string_pretty(&planned)?)?;
     println!(
         "seed {}, {} faults in {} minutes, kept in {}",
         options.seed,
         planned.len(),
-        options.minutes,
+        minutes,
         dir.display()
     );
 
@@ -180,19 +210,9 @@ pub async fn run(options: &Options) -> io::Result<bool> {
     let judged = judge(&operations);
     problems.extend(judged.problems.iter().cloned());
     let seen = Seen { operations: &operations, made: &made, began_us, ended_us, looks };
-    problems.extend(seen.missing(&judged, Bars::of_minutes(options.minutes), &options.without));
+    problems.extend(seen.missing(&judged, Bars::of_minutes(minutes), &options.without));
     let report = seen.report(&judged, &problems);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
-    fs::write(dir.join("report.txt"), &report)?;
     fs::write(dir.join("timeline.svg"), timeline::draw(&seen))?;
-    println!("{report}");
-    if !problems.is_empty() {
-        println!(
-            "FAILED. The same faults again: make torture MINUTES={} SEED={}. History, schedule and logs: {}",
-            options.minutes,
-            options.seed,
-            dir.display()
-        );
-    }
-    Ok(problems.is_empty())
+    Ok((report, problems.is_empty()))
 }
