@@ -6,12 +6,12 @@ use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
 use holdfast_raft_store::simulated::{
-    Directory, Disk as DiskName, Me, Member, Naming, Stamper, Standing, elect_early, raft_config,
+    Directory, Disk as DiskName, Election, Me, Member, Naming, Stamper, Standing, Timing, elect, elect_early,
+    raft_config,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
 use std::collections::BTreeMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
-use std::time::Duration;
 
 /// Name of the cluster.
 const CLUSTER: &str = "simulated";
@@ -23,6 +23,8 @@ pub struct Host {
     pub clock: Clock,
     pub disk: SharedDisk,
     pub running: Option<Running>,
+    /// How long its process waits for a CPU between two slices.
+    pub starved_ns: u64,
 }
 
 /// A controller's process.
@@ -78,10 +80,14 @@ impl Host {
 impl World {
     /// The hosts, of which the first few form the cluster.
     pub(super) fn make_hosts(&mut self) {
-        let members = if self.dice.chance(650) { 3 } else { 5 };
+        let members = match self.options.lasting {
+            Some(kind) => kind.hosts(&mut self.dice),
+            None if self.dice.chance(650) => 3,
+            None => 5,
+        };
         for _ in 0..members {
             let (clock, dice) = (random_clock(&mut self.dice), Dice::new(self.dice.roll()));
-            let host = Host { clock, disk: shared(dice), running: None };
+            let host = Host { clock, disk: shared(dice), running: None, starved_ns: 0 };
             host.disk().lies = self.options.disks_lie;
             self.hosts.push(host);
         }
@@ -105,7 +111,7 @@ impl World {
 
     /// Starts the controller of a host. `initialises`: the first membership, if it has to write that.
     pub fn start_host(&mut self, host: usize, initialises: Option<BTreeMap<u64, Member>>) {
-        if self.hosts[host].running.is_some() {
+        if self.hosts[host].running.is_some() || self.stays_faulty(host) {
             return;
         }
         let start = self.number();
@@ -143,24 +149,25 @@ impl World {
             let directory = Arc::new(Directory::new(me, format!("http://h{host}"), standing));
             let state = SharedState::open(owner, &disk, stamper.clone(), members);
             let log = LogStore::open(owner.member, &disk, state.clone(), stamper.clone());
-            let links = Links { owner, directory: directory.clone(), notices_losses: checks };
+            let start = directory.me.disk.starts.last().number;
+            let election = Arc::new(Election::new(owner.member, start, Timing::from_ms(timeout_ms), boot_ms));
+            let links = Links {
+                owner,
+                directory: directory.clone(),
+                election: election.clone(),
+                notices_losses: checks,
+            };
             let machine = StateMachine(state.clone());
             let raft = Raft::new(owner.member, Arc::new(config), links, log.clone(), machine).await;
             // The disk fails. If a log and a state did not fit together, the cluster would not heal.
             let Ok(raft) = raft else { return super::later(move |world| world.has_failed(owner)) };
-            let controller = Arc::new(Controller {
-                owner,
-                raft: raft.clone(),
-                log,
-                state,
-                directory,
-                stamper,
-                election_timeout_ms: timeout_ms,
-            });
+            let controller =
+                Arc::new(Controller { owner, raft: raft.clone(), log, state, directory, stamper, election });
             let started = controller.clone();
             super::later(move |world| world.started(started));
-            let (follower, timeout) = (controller.clone(), Duration::from_millis(timeout_ms));
-            spawn_in(process, async move { elect_early(&*follower, owner.member, timeout).await });
+            let (elector, follower) = (controller.clone(), controller.clone());
+            spawn_in(process, async move { elect(&*elector).await });
+            spawn_in(process, async move { elect_early(&*follower).await });
             spawn_in(process, watch(controller.clone()));
             spawn_in(process, lead(controller, lease, sweep_pause_ms));
             if let Some(members) = initialises {
@@ -229,7 +236,16 @@ impl World {
         self.host_is_silent(host);
     }
 
+    pub(super) fn mend_disk(&mut self, host: usize) {
+        if !self.stays_faulty(host) {
+            self.hosts[host].disk().mend();
+        }
+    }
+
     pub fn resume_host(&mut self, host: usize) {
+        if self.stays_faulty(host) {
+            return;
+        }
         let Some(running) = &mut self.hosts[host].running else { return };
         let Some(deferred) = running.deferred.take() else { return };
         runtime::resume(running.process);
