@@ -10,7 +10,7 @@ export HOLDFAST_COMMIT
 
 .DEFAULT_GOAL := help
 .PHONY: verify fix tidy doc deny release next-format fixtures test-upgrade torture sensitivity
-.PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-proxy soak soak-elections clean
+.PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-overload bench-proxy soak soak-elections clean
 .PHONY: prerequisites prerequisites-test prerequisites-bench build-bench lint-bench fuzz failover prerequisites-failover
 
 help: ## this list
@@ -180,6 +180,9 @@ bench: build-bench prerequisites-bench $(ETCD_35) ## beside etcd, ZooKeeper and 
 
 bench-million: build-bench ## a million held keys on 1,000 drones for ten minutes, into target/million.svg; half an hour
 	target/release/bench million $(BENCH_FLAGS)
+
+bench-overload: build-bench ## floods, a mass end and a mass expiry with a million keys; a quarter of an hour
+	target/release/bench overload $(BENCH_FLAGS)
 
 soak-elections: build-bench ## count elections and pauses during an hour at full load
 	target/release/bench elections $(BENCH_FLAGS)

@@ -30,3 +30,4 @@ pub use journal::{
     Record, judge,
 };
 pub use lease::{Duty, LeaseKeeper, Renewal};
+pub use outbox::Outbox;

@@ -110,7 +110,7 @@ async fn look(cluster: &Cluster) -> Option<(u64, Option<u64>)> {
 pub async fn run(options: &Options) -> Result<()> {
     let keep = [("--terminated-keep", options.terminated_keep.as_str())];
     let cluster = Cluster::start(options.election_timeout.as_deref(), &keep).await?;
-    let rounds = Rounds { every: Duration::from_secs(30), batch: BATCH };
+    let rounds = Rounds { every: Duration::from_secs(30), batch: BATCH, end_after: None };
     let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
     cluster.wait_ready("", options.place).await?;
     let (first_term, mut leader) = look(&cluster).await.during("no controller answers")?;

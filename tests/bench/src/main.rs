@@ -12,9 +12,11 @@ mod drone_costs;
 mod elections;
 mod etcd;
 mod failover;
+mod flood;
 mod holdfast;
 mod load;
 mod million;
+mod overload;
 mod place;
 mod plot;
 mod postgres;
@@ -41,6 +43,8 @@ enum Command {
     Compare(compare::Options),
     /// Hold very many keys on very many drones.
     Million(million::Options),
+    /// Flood a cluster with very many keys, end many at once, and let all expire.
+    Overload(overload::Options),
     /// Run at full load and count elections and pauses.
     Elections(elections::Options),
     /// Kill the leader and time the next connect of two clients.
@@ -69,6 +73,7 @@ fn run(command: Command) -> Result<()> {
         match command {
             Command::Compare(options) => compare::run(&options).await,
             Command::Million(options) => million::run(&options).await,
+            Command::Overload(options) => overload::run(&options).await,
             Command::Elections(options) => elections::run(&options).await,
             Command::ClientFailover(options) => client_failover::run(&options).await,
             Command::Failover(options) => failover::run(&options).await,

@@ -426,7 +426,8 @@ async fn lapsed(cluster: &Cluster, fleet: &Fleet, keys: u64) -> Result<u64> {
 /// Fills, holds, and writes result and plot. A missed limit is an error.
 pub async fn run(options: &Options) -> Result<()> {
     let mut cluster = Cluster::start(options.election_timeout.as_deref(), &[]).await?;
-    let rounds = Rounds { every: Duration::from_secs(options.round_seconds), batch: options.batch };
+    let rounds =
+        Rounds { every: Duration::from_secs(options.round_seconds), batch: options.batch, end_after: None };
     let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
     cluster.wait_ready("", options.place).await?;
     let (begin, steal) = (Instant::now(), Steal::read()?);

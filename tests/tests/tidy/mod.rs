@@ -65,7 +65,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "planted", "raft-store"]),
     ("holdfast-tests", &["agent", "api", "client", "core", "drone", "raft-store"]),
     ("holdfast-fuzz", &["agent", "api", "backup", "controller", "core", "guard", "proxy", "raft-store"]),
-    ("holdfast-bench", &["api", "client", "tests"]),
+    ("holdfast-bench", &["agent", "api", "client", "tests"]),
 ];
 /// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones.
 const TEST_ARROWS: &[(&str, &str)] = &[("controller", "tests")];

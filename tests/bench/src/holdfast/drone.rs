@@ -2,19 +2,20 @@
 //! flush for the answers to all frames that have arrived.
 //!
 //! Like a real drone it sends a heartbeat every 1.5 s and a ping every second, acknowledges each action, renews its keys, and
-//! repeats its reports until they are acknowledged. For a spawn it reports `loading`, `starting`, `waiting` and `ready` at once,
-//! because there is no process to start.
+//! sends its reports through the real drone's [`Outbox`]. For a spawn it reports `loading`, `starting`, `waiting` and `ready` at
+//! once, because there is no process to start.
 
 use crate::problem::{During, Problem, Result, problem};
 use futures::{FutureExt, SinkExt, StreamExt};
-use holdfast_api::Offer;
+use holdfast_agent::Outbox;
 use holdfast_api::drone::{
     BackendsPage, ControllerHandshake, DroneHandshake, ListedBackend, MessageFromDrone, VersionInfo,
 };
 use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
+use holdfast_api::{BackendState, BackendStatus, Offer, TerminationKind, TerminationReason};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{HashMap, VecDeque};
 use std::fmt::Write;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -30,8 +31,6 @@ const HEARTBEAT_EVERY: Duration = Duration::from_millis(1_500);
 const PING_EVERY: Duration = Duration::from_secs(1);
 /// Longest time for the answer to a handshake.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
-/// Time after which a report without acknowledgement is sent again, as by a real drone.
-const REPORT_AGAIN: Duration = Duration::from_secs(2);
 /// The drone's time at the start, in milliseconds.
 const CLOCK_BASE_MS: i64 = 1_000_000;
 /// Resolution of the drone's clock.
@@ -72,6 +71,10 @@ pub struct Counts {
     pub refused: u64,
     /// Backends ended by a controller.
     pub ended: u64,
+    /// Keys whose renewal was answered in any way.
+    pub answered: u64,
+    /// Backends that the drone ended because their keys were not renewed in time.
+    pub lapsed: u64,
     /// Longest time between two granted renewals of a key, or between its start and the first.
     pub longest_gap: Duration,
 }
@@ -134,9 +137,9 @@ pub struct Drone {
     /// The lease's time until a renewal, in milliseconds.
     renew_ms: i64,
     start: Instant,
-    next_event: i64,
-    /// Reports without acknowledgement, and when each was sent.
-    unacked: BTreeMap<i64, (Instant, String)>,
+    outbox: Outbox,
+    /// Tokens of the backends whose end is not acknowledged yet.
+    ended: HashMap<String, u64>,
     /// The keys that it holds, by backend.
     pub held: HashMap<String, Held>,
     /// Its counters.
@@ -152,8 +155,8 @@ pub struct Drone {
 pub struct Kept {
     held: HashMap<String, Held>,
     counts: Counts,
-    unacked: BTreeMap<i64, (Instant, String)>,
-    next_event: i64,
+    outbox: Outbox,
+    ended: HashMap<String, u64>,
 }
 
 async fn handshake(
@@ -191,10 +194,15 @@ async fn handshake(
     }
 }
 
-/// Lists a backend. Its state does not matter here.
-fn listed((backend, token): &(String, u64)) -> ListedBackend {
-    ListedBackend { backend: backend.clone(), token: Some(*token), state: None }
-}
+/// The state of a backend that has ended.
+const TERMINATED: BackendState = BackendState::Terminated {
+    last_status: BackendStatus::Ready,
+    termination: None,
+    reason: None,
+    exit_code: Some(0),
+    signal: None,
+    message: None,
+};
 
 impl Drone {
     /// Opens a session. `start` is the origin of the drone's clock and the same for all its sessions. An error returns `kept`.
@@ -224,23 +232,25 @@ impl Drone {
             ping,
             renew_ms: i64::try_from(renew_ms).unwrap_or(i64::MAX),
             start,
-            // Event ids begin at 1.
-            next_event: kept.next_event.max(1),
-            unacked: kept.unacked,
+            outbox: kept.outbox,
+            ended: kept.ended,
             held: kept.held,
             counts: kept.counts,
             pages: VecDeque::new(),
             established: None,
         };
-        for (sent, _) in drone.unacked.values_mut() {
-            // To be sent again at the first heartbeat.
-            *sent = drone.start;
-        }
-        let mut pages: Vec<_> = drone
-            .keys()
-            .chunks(BACKENDS_PER_PAGE_MAX)
-            .map(|page| page.iter().map(listed).collect::<Vec<_>>())
+        drone.outbox.session_lost();
+        let running = drone.held.iter().map(|(backend, held)| (backend, held.token, None));
+        let ended = drone.ended.iter().map(|(backend, token)| (backend, *token, Some(TERMINATED)));
+        let listed: Vec<_> = running
+            .chain(ended)
+            .map(|(backend, token, state)| ListedBackend {
+                backend: backend.clone(),
+                token: Some(token),
+                state,
+            })
             .collect();
+        let mut pages: Vec<_> = listed.chunks(BACKENDS_PER_PAGE_MAX).map(<[_]>::to_vec).collect();
         if pages.is_empty() {
             pages.push(Vec::new());
         }
@@ -261,49 +271,61 @@ impl Drone {
 
     /// Ends the session.
     pub fn into_kept(self) -> Kept {
-        Kept { held: self.held, counts: self.counts, unacked: self.unacked, next_event: self.next_event }
+        Kept { held: self.held, counts: self.counts, outbox: self.outbox, ended: self.ended }
     }
 
     fn now_ms(&self) -> i64 {
         CLOCK_BASE_MS.saturating_add(i64::try_from(self.start.elapsed().as_millis()).unwrap_or(i64::MAX))
     }
 
-    /// Returns the number of reports without acknowledgement.
-    pub fn reports_open(&self) -> usize {
-        self.unacked.len()
+    /// Returns whether a report has no acknowledgement yet.
+    pub fn has_reports_open(&self) -> bool {
+        !self.outbox.is_empty()
     }
 
     async fn feed(&mut self, text: String) -> Result<()> {
         self.socket.feed(Message::Text(text.into())).await.during("sending to a controller")
     }
 
+    /// Sends the reports that are due, and all that was fed.
     async fn flush(&mut self) -> Result<()> {
+        for event in self.outbox.flush(self.now_ms()) {
+            self.feed(serde_json::to_string(&MessageFromDrone::BackendEvent(event)).during("a report")?)
+                .await?;
+        }
         self.socket.flush().await.during("sending to a controller")
     }
 
-    async fn report(&mut self, backend: &str, token: u64, state: &str) -> Result<()> {
-        let event_id = self.next_event;
-        self.next_event += 1;
-        let timestamp = self.now_ms();
-        let text = format!(
-            r#"{{"BackendEvent":{{"event_id":{event_id},"backend_id":"{backend}","state":{state},"timestamp":{timestamp},"token":{token}}}}}"#
-        );
-        self.unacked.insert(event_id, (Instant::now(), text.clone()));
-        self.feed(text).await
+    /// Ends a backend and reports it as `terminated`, with the next turn.
+    pub fn end(&mut self, backend: &str) {
+        if let Some((backend, Held { token, .. })) = self.held.remove_entry(backend) {
+            self.outbox.push(&backend, TERMINATED, self.now_ms(), Some(token));
+            self.ended.insert(backend, token);
+        }
     }
 
-    /// Ends a backend and reports it as `terminated`.
-    pub async fn end(&mut self, backend: &str) -> Result<()> {
-        let Some(held) = self.held.remove(backend) else { return Ok(()) };
-        let state = r#"{"status":"terminated","last_status":"ready","exit_code":0}"#;
-        self.report(backend, held.token, state).await?;
-        self.flush().await
+    /// Ends these backends softly, which is two reports for each.
+    pub fn terminate(&mut self, backends: &[(String, u64)]) {
+        let terminating = BackendState::Terminating {
+            last_status: BackendStatus::Ready,
+            termination: TerminationKind::Soft,
+            reason: TerminationReason::KeyExpired,
+        };
+        for (backend, token) in backends {
+            self.outbox.push(backend, terminating.clone(), self.now_ms(), Some(*token));
+        }
+        backends.iter().for_each(|(backend, _)| self.end(backend));
     }
 
     /// Waits for a frame, the next heartbeat or `end`, and handles all frames that have arrived. Returns the number of granted
     /// renewals. The future must not be dropped before it has ended.
     pub async fn turn(&mut self, end: Option<Instant>) -> Result<u64> {
         let mut granted = 0;
+        let reports_due = self.outbox.next_wake().map(|at_ms| {
+            self.start
+                + Duration::from_millis(u64::try_from(at_ms.saturating_sub(CLOCK_BASE_MS)).unwrap_or(0))
+        });
+        let end = end.into_iter().chain(reports_due).min();
         tokio::select! {
             frame = self.socket.next() => {
                 let mut frame = Some(frame);
@@ -319,28 +341,12 @@ impl Drone {
             _ = self.heartbeat.tick() => {
                 let beat = format!(r#"{{"Heartbeat":{{"local_time":{}}}}}"#, self.now_ms());
                 self.feed(beat).await?;
-                self.repeat_reports().await?;
             }
             _ = self.ping.tick() => self.socket.feed(Message::Ping(Vec::new().into())).await.during("a ping")?,
             () = tokio::time::sleep_until(end.unwrap_or_else(Instant::now).into()), if end.is_some() => {}
         }
         self.flush().await?;
         Ok(granted)
-    }
-
-    async fn repeat_reports(&mut self) -> Result<()> {
-        let now = Instant::now();
-        let mut again = Vec::new();
-        for (sent, text) in self.unacked.values_mut() {
-            if now.duration_since(*sent) >= REPORT_AGAIN {
-                *sent = now;
-                again.push(text.clone());
-            }
-        }
-        for text in again {
-            self.feed(text).await?;
-        }
-        Ok(())
     }
 
     async fn frame(
@@ -359,10 +365,10 @@ impl Drone {
                 let ack = format!(r#"{{"AckAction":{{"action_id":"{}"}}}}"#, action.action_id);
                 self.feed(ack).await?;
                 match action.action {
-                    WhatIn::Spawn { key } => self.spawn(action.backend_id, key.token).await?,
+                    WhatIn::Spawn { key } => self.spawn(action.backend_id, key.token),
                     WhatIn::Terminate(_) => {
-                        self.counts.ended += 1;
-                        self.end(action.backend_id).await?;
+                        self.counts.ended += u64::from(self.held.contains_key(action.backend_id));
+                        self.end(action.backend_id);
                     }
                 }
                 Ok(0)
@@ -375,7 +381,12 @@ impl Drone {
                 Ok(0)
             }
             Incoming::AckEvent { event_id } => {
-                self.unacked.remove(&event_id);
+                if let Some(event) = self.outbox.acknowledged(event_id)
+                    && event.state.status() == BackendStatus::Terminated
+                {
+                    self.outbox.forget(&event.backend_id);
+                    self.ended.remove(&event.backend_id);
+                }
                 Ok(0)
             }
             Incoming::RenewKeyResponse(answer) => Ok(self.answered(&answer, Instant::now())),
@@ -386,28 +397,29 @@ impl Drone {
         }
     }
 
-    async fn spawn(&mut self, backend: &str, token: u64) -> Result<()> {
+    fn spawn(&mut self, backend: &str, token: u64) {
         let now = Instant::now();
-        if self.held.contains_key(backend) {
+        if self.held.contains_key(backend) || self.ended.contains_key(backend) {
             // The controller sent it again before the acknowledgement arrived.
-            return Ok(());
+            return;
         }
         self.held.insert(backend.to_owned(), Held { token, renewed: now });
         self.counts.spawned += 1;
         // Nothing listens at this address, and no one connects.
+        let address = SocketAddr::from(([127, 0, 0, 1], 9));
         for state in [
-            r#"{"status":"loading"}"#,
-            r#"{"status":"starting"}"#,
-            r#"{"status":"waiting","address":"127.0.0.1:9"}"#,
-            r#"{"status":"ready","address":"127.0.0.1:9"}"#,
+            BackendState::Loading,
+            BackendState::Starting,
+            BackendState::Waiting { address },
+            BackendState::Ready { address },
         ] {
-            self.report(backend, token, state).await?;
+            self.outbox.push(backend, state, self.now_ms(), Some(token));
         }
-        Ok(())
     }
 
     /// Handles the answer for one key. Returns 1 if the renewal was granted.
     fn answered(&mut self, answer: &RenewedIn<'_>, now: Instant) -> u64 {
+        self.counts.answered += 1;
         let Some(deadlines) = &answer.deadlines else {
             // No refusal if the drone has ended the backend meanwhile.
             self.counts.refused += u64::from(self.held.contains_key(answer.backend));
@@ -503,8 +515,6 @@ mod tests {
             r#"{"AckAction":{"action_id":"ak-1-0"}}"#,
             r#"{"RenewKey":{"backend":"ba","local_time":1,"token":2}}"#,
             r#"{"RenewKeys":{"local_time":1,"keys":[{"backend":"a","token":1},{"backend":"b","token":2}]}}"#,
-            r#"{"BackendEvent":{"event_id":1,"backend_id":"b","state":{"status":"waiting","address":"127.0.0.1:9"},"timestamp":1,"token":2}}"#,
-            r#"{"BackendEvent":{"event_id":1,"backend_id":"b","state":{"status":"terminated","last_status":"ready","exit_code":0},"timestamp":1,"token":2}}"#,
         ] {
             serde_json::from_str::<MessageFromDrone>(text).unwrap();
         }

@@ -11,6 +11,7 @@ use crate::place::Place;
 use crate::problem::{During, Problem, Result};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -31,12 +32,16 @@ pub struct Rounds {
     pub every: Duration,
     /// Largest number of keys in one frame.
     pub batch: usize,
+    /// If set, a backend whose key was not renewed for so long is ended, as by a real drone.
+    pub end_after: Option<Duration>,
 }
 
 /// An order to a drone.
 enum Order {
     /// End a backend at this time.
     End { backend: String, at: Instant },
+    /// End all backends now. With a time, close the session first and open the next one then.
+    EndAll(Option<Instant>),
     /// Return the backends and tokens that it holds.
     Keys(oneshot::Sender<Vec<(String, u64)>>),
 }
@@ -52,10 +57,16 @@ pub struct Published {
     pub lost_sessions: u64,
     /// When its present session was established, if it has one.
     established: Option<Instant>,
+    /// Drones without an established session, or with reports that are not acknowledged.
+    pub unsettled: u64,
+    /// When it asked for renewals that are not all answered yet.
+    waiting_since: Option<Instant>,
 }
 
 struct Shared {
     published: Vec<Mutex<Published>>,
+    /// How long each round of renewals took until all its keys were answered.
+    round_times: Mutex<Vec<Duration>>,
     stop: AtomicBool,
 }
 
@@ -95,6 +106,8 @@ struct Life {
     next_round: Instant,
     /// When the current round began and when it asks again; `None` once all its keys were granted.
     asking: Option<(Instant, Instant)>,
+    /// When the oldest unanswered round began, and the count of answers that completes it.
+    timed: Option<(Instant, u64)>,
     ends: VecDeque<(String, Instant)>,
     orders: mpsc::UnboundedReceiver<Order>,
     shared: Arc<Shared>,
@@ -111,10 +124,19 @@ impl Life {
                 Ok(mut drone) => {
                     let ended = self.session(&mut drone).await;
                     kept = drone.into_kept();
-                    lock(&self.shared.published[self.number]).established = None;
-                    if let Err(problem) = ended {
-                        self.lost_sessions += 1;
-                        eprintln!("{}: {problem}", self.identity.name);
+                    let published = &self.shared.published[self.number];
+                    let last = *lock(published);
+                    *lock(published) = Published { established: None, unsettled: 1, ..last };
+                    match ended {
+                        Ok(None) => {}
+                        Ok(Some(back)) => {
+                            self.at -= 1;
+                            tokio::time::sleep_until(back.into()).await;
+                        }
+                        Err(problem) => {
+                            self.lost_sessions += 1;
+                            eprintln!("{}: {problem}", self.identity.name);
+                        }
                     }
                 }
                 Err((back, problem)) => {
@@ -135,36 +157,51 @@ impl Life {
         self.ends.front().map_or(at, |(_, end)| at.min(*end))
     }
 
-    async fn session(&mut self, drone: &mut Drone) -> Result<()> {
+    /// Returns when to open the next session, if it was ordered to close this one.
+    async fn session(&mut self, drone: &mut Drone) -> Result<Option<Instant>> {
         while !self.shared.stop.load(Ordering::Relaxed) {
             drone.turn(Some(self.wake_at())).await?;
             while let Ok(order) = self.orders.try_recv() {
                 match order {
                     Order::End { backend, at } => self.ends.push_back((backend, at)),
+                    Order::EndAll(back) => {
+                        drone.terminate(&drone.keys());
+                        self.timed = None;
+                        if back.is_some() {
+                            return Ok(back);
+                        }
+                    }
                     // Fails only if the asking task has ended.
                     Order::Keys(answer) => drop(answer.send(drone.keys())),
                 }
             }
-            self.end_due(drone).await?;
+            self.end_due(drone);
+            if let Some((since, _)) =
+                self.timed.take_if(|(_, answers)| drone.counts.answered >= *answers || drone.held.is_empty())
+            {
+                lock(&self.shared.round_times).push(since.elapsed());
+            }
             self.renew_due(drone).await?;
             *lock(&self.shared.published[self.number]) = Published {
                 counts: drone.counts,
                 held: drone.held.len(),
                 lost_sessions: self.lost_sessions,
                 established: drone.established,
+                unsettled: u64::from(drone.established.is_none() || drone.has_reports_open()),
+                waiting_since: self.timed.map(|(since, _)| since),
             };
         }
-        Ok(())
+        Ok(None)
     }
 
-    async fn end_due(&mut self, drone: &mut Drone) -> Result<()> {
+    fn end_due(&mut self, drone: &mut Drone) {
         let now = Instant::now();
         while let Some((backend, at)) = self.ends.front() {
             if *at > now {
                 break;
             }
             if drone.held.contains_key(backend) {
-                drone.end(backend).await?;
+                drone.end(backend);
             } else if *at + END_PATIENCE > now {
                 // Its spawn has not arrived yet.
                 let later = now + RENEW_AGAIN;
@@ -175,7 +212,6 @@ impl Life {
             }
             self.ends.pop_front();
         }
-        Ok(())
     }
 
     async fn renew_due(&mut self, drone: &mut Drone) -> Result<()> {
@@ -190,7 +226,15 @@ impl Life {
         if now < again {
             return Ok(());
         }
+        if let Some(too_old) = self.rounds.end_after.and_then(|after| now.checked_sub(after)) {
+            let lapsed = drone.due(too_old);
+            drone.counts.lapsed += lapsed.len() as u64;
+            drone.terminate(&lapsed);
+        }
         let due = drone.due(since);
+        if !due.is_empty() {
+            self.timed.get_or_insert((now, drone.counts.answered + due.len() as u64));
+        }
         self.asking = if due.is_empty() { None } else { Some((since, now + RENEW_AGAIN)) };
         for batch in due.chunks(self.rounds.batch) {
             drone.ask_many(batch).await?;
@@ -204,6 +248,7 @@ impl Fleet {
     pub fn start(cluster: &Cluster, count: usize, rounds: Rounds, place: Place) -> Self {
         let shared = Arc::new(Shared {
             published: (0..count).map(|_| Mutex::default()).collect(),
+            round_times: Mutex::default(),
             stop: AtomicBool::new(false),
         });
         let start = Instant::now();
@@ -227,6 +272,7 @@ impl Fleet {
                 rounds,
                 next_round: start + rounds.every * share / of,
                 asking: None,
+                timed: None,
                 ends: VecDeque::new(),
                 orders: ordered,
                 shared: Arc::clone(&shared),
@@ -244,10 +290,32 @@ impl Fleet {
 
     /// Returns the sums over all drones, and the longest gap of any.
     pub fn published(&self) -> Published {
+        self.published_of(0..self.orders.len())
+    }
+
+    /// Orders these drones to end all their backends. With `back` they close their sessions first, and return at that time.
+    pub fn end_all(&self, drones: Range<usize>, back: Option<Instant>) {
+        for orders in &self.orders[drones] {
+            // Fails only if the drone has stopped.
+            let _ = orders.send(Order::EndAll(back));
+        }
+    }
+
+    /// Takes the times of the rounds of renewals since the last call. A round that is still waiting counts with its age.
+    pub fn take_round_times(&self) -> Vec<Duration> {
+        let mut times = std::mem::take(&mut *lock(&self.shared.round_times));
+        times.extend(self.shared.published.iter().filter_map(|one| Some(lock(one).waiting_since?.elapsed())));
+        times
+    }
+
+    /// As [`Self::published`], of these drones.
+    pub fn published_of(&self, drones: Range<usize>) -> Published {
         let mut all = Published::default();
-        for one in &self.shared.published {
+        for one in &self.shared.published[drones] {
             let one = *lock(one);
             all.held += one.held;
+            all.unsettled += one.unsettled;
+            all.counts.lapsed += one.counts.lapsed;
             all.lost_sessions += one.lost_sessions;
             all.counts.spawned += one.counts.spawned;
             all.counts.renewed += one.counts.renewed;
@@ -375,7 +443,7 @@ pub async fn fill(
     clients: usize,
     place: Place,
     prefix: &'static str,
-    numbers: std::ops::Range<u64>,
+    numbers: Range<u64>,
     notes: &Arc<Notes>,
 ) -> Result<()> {
     let next = Arc::new(AtomicU64::new(numbers.start));

@@ -57,6 +57,17 @@ impl HttpClient {
 
     /// Posts JSON and returns status and body of the answer.
     pub async fn post(&mut self, path: &str, body: &str) -> Result<(u16, &[u8])> {
+        self.send("POST", path, body).await?;
+        self.receive().await
+    }
+
+    /// Closes the connection with a reset, so that its port is free at once.
+    pub fn reset(self) -> Result<()> {
+        self.stream.set_zero_linger().during("SO_LINGER")
+    }
+
+    /// Sends a request.
+    pub async fn send(&mut self, method: &str, path: &str, body: &str) -> Result<()> {
         self.read.advance(self.answered);
         self.answered = 0;
         self.request.clear();
@@ -64,11 +75,15 @@ impl HttpClient {
         std::io::Write::write_fmt(
             &mut self.request,
             format_args!(
-                "POST {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+                "{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
             ),
         )
         .during("a request")?;
-        self.stream.write_all(&self.request).await.during("sending a request")?;
+        self.stream.write_all(&self.request).await.during("sending a request")
+    }
+
+    /// Returns status and body of the answer to the request that was sent.
+    pub async fn receive(&mut self) -> Result<(u16, &[u8])> {
         let head = loop {
             if let Some(head) = parse_head(&self.read)?
                 && self.read.len() >= head.body_at + head.body_bytes

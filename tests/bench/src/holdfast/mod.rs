@@ -32,7 +32,7 @@ use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::JoinHandle;
 
 /// The default lease.
-const LEASE: &str = "renew=30s,soft=40s,hard=50s,expiry=60s";
+pub const LEASE: &str = "renew=30s,soft=40s,hard=50s,expiry=60s";
 /// Clients that acquire the keys before renewals are measured.
 const FILLERS: usize = 64;
 /// Longest time until a new drone takes a backend.
@@ -87,9 +87,18 @@ pub async fn connect<T>(
 impl Cluster {
     /// Starts three controllers with these flags.
     pub async fn start(election_timeout: Option<&str>, flags: &[(&str, &str)]) -> Result<Self> {
+        Self::start_with_lease(LEASE, election_timeout, flags).await
+    }
+
+    /// As [`Self::start`], with another lease than the default.
+    pub async fn start_with_lease(
+        lease: &str,
+        election_timeout: Option<&str>,
+        flags: &[(&str, &str)],
+    ) -> Result<Self> {
         let mut builder = harness::Cluster::builder()
             .drones(0)
-            .lease(LEASE)
+            .lease(lease)
             .election_timeout(election_timeout.unwrap_or_default());
         for (flag, value) in flags {
             builder = builder.controller_flag(flag, value);
@@ -234,7 +243,7 @@ impl Working {
                     }
                     Err(TryRecvError::Closed) => {}
                 }
-                if until.is_some_and(|keys| drone.held.len() >= keys) && drone.reports_open() == 0 {
+                if until.is_some_and(|keys| drone.held.len() >= keys) && !drone.has_reports_open() {
                     return Ok(drone);
                 }
             }
