@@ -40,6 +40,7 @@ mod error;
 mod http;
 mod ids;
 mod join;
+mod large_requests;
 mod leader_changes;
 mod listener;
 mod live_sessions;

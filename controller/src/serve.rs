@@ -135,7 +135,8 @@ pub async fn serve_on(
         }
     };
     let app = App::start(store.clone(), settings, stopping.clone());
-    let router = http::router(app.clone());
+    let router =
+        http::router(app.clone()).layer(axum::middleware::from_fn(crate::large_requests::take_turns));
     let public = public.map(|listener| {
         listener::serve(listener, public_tls, http::public_router(app.clone()), limits, stopping.clone())
     });
