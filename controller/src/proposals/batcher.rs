@@ -16,7 +16,6 @@ use holdfast_core::limits::BATCH_ITEMS_MAX;
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::{Lane, ProposeError};
 use prometheus_client::metrics::gauge::Gauge;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -28,7 +27,7 @@ use tokio_util::task::TaskTracker;
 const ENTRIES_MAX: usize = 2;
 /// Longest wait for one of those entries. So more are in flight where commits are slow.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
-/// How long an entry may take under one leader. It is long, because repeating an entry that is only slow adds to the load.
+/// How long an entry may take. It is long, because repeating an entry that is only slow adds to the load.
 const DEADLINE: Duration = Duration::from_secs(10);
 /// Items of one entry, unless a single command has more. A larger entry would delay everything behind it on every
 /// replica. A smaller one would take two rounds of Raft for the renewals of a drone with a thousand backends.
@@ -67,6 +66,7 @@ impl Drop for Counted {
 impl Batcher {
     /// Starts the tasks that make the entries. They end when `stopping` is cancelled.
     pub fn start(proposer: Proposer, tasks: &TaskTracker, stopping: CancellationToken) -> Self {
+        // Full entries that each lane may have in flight.
         let [renewals, lists, reports] = [32, 2, 4].map(|entries| {
             let (items, received) = mpsc::unbounded_channel();
             tasks.spawn(stopping.clone().run_until_cancelled_owned(run(proposer.clone(), received)));
@@ -91,7 +91,7 @@ impl Batcher {
             let _counted = Counted(self.queued.clone());
             let items = u32::try_from(command.items().min(queue.items_max)).unwrap_or(u32::MAX);
             let room = queue.room.clone().acquire_many_owned(items).await.map_err(|_| stopping())?;
-            queue.items.send(Item { command, urgent, answer: (answer, room) }).map_err(|_| stopping())?;
+            queue.items.send(Item { command, urgent, answer, room }).map_err(|_| stopping())?;
             answered.await.map_err(|_| stopping())?
         };
         match until {
@@ -111,13 +111,12 @@ impl Batcher {
         until: Option<Instant>,
     ) -> Answer {
         loop {
-            let again_at = Instant::now() + RETRY_PAUSE;
             let answer = self.propose_once(command(), urgent, until).await;
             match &answer {
                 Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown(_) | ProposeError::Overloaded)
                     if until.is_none_or(|until| Instant::now() + RETRY_PAUSE < until) =>
                 {
-                    tokio::time::sleep_until(again_at).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                 }
                 _ => return answer,
             }
@@ -129,98 +128,78 @@ impl Batcher {
 struct Item {
     command: FromDrone,
     urgent: bool,
-    answer: Awaited,
+    answer: oneshot::Sender<Answer>,
+    room: OwnedSemaphorePermit,
 }
 
-/// Where the outcome of a command goes, and its room in the [`Queue`].
-type Awaited = (oneshot::Sender<Answer>, OwnedSemaphorePermit);
-
-/// Commands that wait for an entry, with the times at which they came.
+/// The commands of one entry, in order.
 #[derive(Default)]
-struct Waiting {
-    queue: VecDeque<(Instant, Item)>,
-    urgent: usize,
-    /// Of all commands.
+struct Entry {
+    commands: Vec<FromDrone>,
+    awaited: Vec<(oneshot::Sender<Answer>, OwnedSemaphorePermit)>,
     items: usize,
+    is_urgent: bool,
+    /// When its first command came.
+    began: Option<Instant>,
 }
 
-impl Waiting {
-    fn push(&mut self, item: Item, now: Instant) {
-        self.urgent += usize::from(item.urgent);
+impl Entry {
+    /// Adds a command. If it does not fit, it begins the next entry, and the full one is returned.
+    fn push(&mut self, item: Item, now: Instant) -> Option<Self> {
+        let fits = self.items == 0 || self.items + item.command.items() <= ITEMS_PER_ENTRY;
+        let full = (!fits).then(|| std::mem::take(self));
         self.items += item.command.items();
-        self.queue.push_back((now, item));
+        self.is_urgent |= item.urgent;
+        self.began.get_or_insert(now);
+        self.commands.push(item.command);
+        self.awaited.push((item.answer, item.room));
+        full
     }
 
-    /// When to propose the next entry beside those in flight; `None` if nothing waits.
+    /// When to propose it beside the entries in flight; `None` if it is empty.
     fn due(&self, in_flight: usize) -> Option<Instant> {
-        let (came, _) = self.queue.front()?;
-        Some(match in_flight {
-            _ if self.items >= ITEMS_PER_ENTRY => *came,
-            ENTRIES_MAX.. => *came + COLLECT_MAX,
-            _ if self.urgent == 0 => *came + LINGER,
-            _ => *came,
-        })
+        let wait = match in_flight {
+            _ if self.items >= ITEMS_PER_ENTRY => Duration::ZERO,
+            ENTRIES_MAX.. => COLLECT_MAX,
+            _ if self.is_urgent => Duration::ZERO,
+            _ => LINGER,
+        };
+        Some(self.began? + wait)
     }
 
-    /// Takes the commands of one entry, in order.
-    fn take(&mut self) -> (Vec<FromDrone>, Vec<Awaited>) {
-        let (mut taken, mut items) = ((Vec::new(), Vec::new()), 0);
-        while let Some((_, Item { command, urgent, answer })) =
-            self.queue.pop_front_if(|(_, next)| items == 0 || items + next.command.items() <= ITEMS_PER_ENTRY)
-        {
-            self.urgent -= usize::from(urgent);
-            self.items -= command.items();
-            items += command.items();
-            taken.extend([(command, answer)]);
-        }
-        taken
-    }
-}
-
-/// Gives each command its outcome. A session that has ended does not need it.
-fn answer(answers: Vec<Awaited>, outcome: Answer) {
-    match outcome {
-        Ok(Outcome::Batch(outcomes)) if outcomes.len() == answers.len() => {
-            for ((answer, _), outcome) in answers.into_iter().zip(outcomes) {
-                let _ = answer.send(Ok(outcome));
-            }
-        }
-        other => {
-            for (answer, _) in answers {
-                let _ = answer.send(other.clone());
-            }
+    /// Gives each command its outcome. A session that has ended does not need it.
+    fn answer(self, outcome: Answer) {
+        let answers = match outcome {
+            Ok(Outcome::Batch(all)) if all.len() == self.awaited.len() => all.into_iter().map(Ok).collect(),
+            other => vec![other; self.awaited.len()],
+        };
+        for ((to, _), answer) in self.awaited.into_iter().zip(answers) {
+            let _ = to.send(answer);
         }
     }
-}
 
-/// Proposes one entry. A leader that fell silent would answer only at the deadline, so its successor ends the wait.
-async fn propose(proposer: &Proposer, (commands, answers): (Vec<FromDrone>, Vec<Awaited>)) {
-    let outcome = tokio::select! {
-        biased;
-        proposed = proposer.propose(Command::Batch(commands), None, DEADLINE) => proposed.map(|answer| answer.outcome),
-        () = proposer.leader_replaced() => Err(ProposeError::OutcomeUnknown("the leader has changed".to_owned())),
-    };
-    answer(answers, outcome);
+    async fn propose(mut self, proposer: &Proposer) {
+        let proposed =
+            proposer.propose(Command::Batch(std::mem::take(&mut self.commands)), None, DEADLINE).await;
+        self.answer(proposed.map(|answer| answer.outcome));
+    }
 }
 
 async fn run(proposer: Proposer, mut items: mpsc::UnboundedReceiver<Item>) {
-    let (mut waiting, mut in_flight, mut received) =
-        (Waiting::default(), FuturesUnordered::new(), Vec::new());
+    let (mut entry, mut in_flight, mut received) = (Entry::default(), FuturesUnordered::new(), Vec::new());
     loop {
-        let due = waiting.due(in_flight.len());
+        let due = entry.due(in_flight.len());
         tokio::select! {
             () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
-            count = items.recv_many(&mut received, ITEMS_PER_ENTRY) => {
-                if count == 0 {
-                    return;
-                }
-                let now = Instant::now();
-                received.drain(..).for_each(|item| waiting.push(item, now));
-            }
+            count = items.recv_many(&mut received, ITEMS_PER_ENTRY) => if count == 0 { return },
         }
-        while waiting.due(in_flight.len()).is_some_and(|due| due <= Instant::now()) {
-            in_flight.push(propose(&proposer, waiting.take()));
+        let now = Instant::now();
+        for full in received.drain(..).filter_map(|item| entry.push(item, now)) {
+            in_flight.push(full.propose(&proposer));
+        }
+        if entry.due(in_flight.len()).is_some_and(|due| due <= now) {
+            in_flight.push(std::mem::take(&mut entry).propose(&proposer));
         }
     }
 }
@@ -236,18 +215,11 @@ mod tests {
         let key = RenewKey { backend_id: "b".into(), token: None };
         let command = FromDrone::Renew(Renew { drone_id, keys: vec![key; keys] });
         let room = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        (Item { command, urgent: true, answer: (answer, room) }, answered)
+        (Item { command, urgent: true, answer, room }, answered)
     }
 
     fn awaited(drone_id: i32, keys: usize) -> Item {
         item(drone_id, keys).0
-    }
-
-    fn waiting(items: impl IntoIterator<Item = Item>) -> Waiting {
-        let mut waiting = Waiting::default();
-        let now = Instant::now();
-        items.into_iter().for_each(|item| waiting.push(item, now));
-        waiting
     }
 
     fn drones(commands: &[FromDrone]) -> Vec<i32> {
@@ -256,58 +228,58 @@ mod tests {
 
     #[test]
     fn an_entry_takes_commands_in_order_up_to_its_bound() {
-        let sizes = [1, ITEMS_PER_ENTRY / 2, ITEMS_PER_ENTRY / 2, 1];
-        let mut queue = waiting((1..).zip(sizes).map(|(drone, keys)| awaited(drone, keys)));
-        assert_eq!(drones(&queue.take().0), [1, 2]);
-        assert_eq!(drones(&queue.take().0), [3, 4]);
-        assert_eq!((queue.due(0), queue.items, queue.urgent), (None, 0, 0));
         // A larger command gets an entry for itself; if it is too large for any, the state machine refuses it alone.
-        let mut queue = waiting([awaited(5, 2 * BATCH_ITEMS_MAX), awaited(6, 1)]);
-        assert_eq!(drones(&queue.take().0), [5]);
-        assert_eq!(drones(&queue.take().0), [6]);
+        let sizes = [1, ITEMS_PER_ENTRY / 2, ITEMS_PER_ENTRY / 2, 1, 2 * BATCH_ITEMS_MAX, 1];
+        let (mut entry, now) = (Entry::default(), Instant::now());
+        let full = (1..).zip(sizes).filter_map(|(drone, keys)| entry.push(awaited(drone, keys), now));
+        let full: Vec<_> = full.map(|full| drones(&full.commands)).collect();
+        assert_eq!(full, [vec![1, 2], vec![3, 4], vec![5]]);
+        assert_eq!(drones(&entry.commands), [6]);
     }
 
     #[test]
     fn a_command_lingers_until_an_urgent_one_or_enough_others_come() {
         let now = Instant::now();
         let lazy = |drone, keys| Item { urgent: false, ..awaited(drone, keys) };
-        let mut queue = Waiting::default();
-        queue.push(lazy(1, 1), now);
-        queue.push(lazy(2, 1), now + LINGER / 2);
-        assert_eq!(queue.due(0), Some(now + LINGER));
-        queue.push(awaited(3, 1), now + LINGER / 2);
-        assert_eq!(queue.due(0), Some(now));
-        assert_eq!(drones(&queue.take().0), [1, 2, 3]);
-        // The urgent one is gone, so the next one lingers again.
-        queue.push(lazy(4, ITEMS_PER_ENTRY - 3), now);
-        assert_eq!(queue.due(0), Some(now + LINGER));
+        let mut entry = Entry::default();
+        assert_eq!(entry.due(0), None);
+        entry.push(lazy(1, 1), now);
+        entry.push(lazy(2, 1), now + LINGER / 2);
+        assert_eq!(entry.due(0), Some(now + LINGER));
+        entry.push(awaited(3, 1), now + LINGER / 2);
+        assert_eq!(entry.due(0), Some(now));
+        // It begins the next entry, which has no urgent command.
+        entry.push(lazy(4, ITEMS_PER_ENTRY - 3), now);
+        assert_eq!(entry.due(0), Some(now + LINGER));
         // A command counts for one itself.
-        queue.push(lazy(5, 1), now);
-        assert_eq!(queue.due(0), Some(now));
-        assert_eq!(drones(&queue.take().0), [4, 5]);
-        assert_eq!(queue.due(0), None);
+        entry.push(lazy(5, 1), now);
+        assert_eq!((entry.due(0), drones(&entry.commands)), (Some(now), vec![4, 5]));
     }
 
     #[test]
     fn each_command_gets_its_own_outcome_and_all_get_a_failure() {
-        let ((one, mut first), (two, mut second)) = (item(1, 1), item(2, 1));
-        let outcomes = vec![Outcome::Renewed(Vec::new()), Outcome::Done];
-        answer(vec![one.answer, two.answer], Ok(Outcome::Batch(outcomes)));
-        assert_eq!(first.try_recv().unwrap(), Ok(Outcome::Renewed(Vec::new())));
-        assert_eq!(second.try_recv().unwrap(), Ok(Outcome::Done));
-        let ((one, mut first), (two, mut second)) = (item(1, 1), item(2, 1));
-        answer(vec![one.answer, two.answer], Err(ProposeError::NoLeader));
-        assert_eq!(first.try_recv().unwrap(), Err(ProposeError::NoLeader));
-        assert_eq!(second.try_recv().unwrap(), Err(ProposeError::NoLeader));
+        let answers = |outcome| {
+            let (mut entry, (one, first), (two, second)) = (Entry::default(), item(1, 1), item(2, 1));
+            entry.push(one, Instant::now());
+            entry.push(two, Instant::now());
+            entry.answer(outcome);
+            [first, second].map(|mut answered| answered.try_recv().unwrap())
+        };
+        let outcomes = [Outcome::Renewed(Vec::new()), Outcome::Done];
+        assert_eq!(answers(Ok(Outcome::Batch(outcomes.to_vec()))), outcomes.map(Ok));
+        assert_eq!(
+            answers(Err(ProposeError::NoLeader)),
+            [ProposeError::NoLeader, ProposeError::NoLeader].map(Err)
+        );
     }
 
     #[test]
     fn commands_do_not_pile_up_when_rounds_are_long() {
-        let (mut queue, now) = (Waiting::default(), Instant::now());
-        queue.push(awaited(1, 1), now);
-        assert_eq!([ENTRIES_MAX, 1_000].map(|entries| queue.due(entries)), [Some(now + COLLECT_MAX); 2]);
-        queue.push(awaited(2, ITEMS_PER_ENTRY), now);
-        assert_eq!(queue.due(1_000), Some(now));
+        let (mut entry, now) = (Entry::default(), Instant::now());
+        entry.push(awaited(1, 1), now);
+        assert_eq!([ENTRIES_MAX, 1_000].map(|entries| entry.due(entries)), [Some(now + COLLECT_MAX); 2]);
+        assert!(entry.push(awaited(2, ITEMS_PER_ENTRY), now).is_some());
+        assert_eq!(entry.due(1_000), Some(now));
     }
 
     /// A mass end while no entry is answered. The test takes the place of the tasks that make the entries.

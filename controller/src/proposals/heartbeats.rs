@@ -1,12 +1,9 @@
 //! One entry for the heartbeats that all drones of this controller send within a moment.
 
 use super::Proposer;
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
 use holdfast_api::LeaseConfig;
 use holdfast_core::command::{Command, HeartbeatItem};
 use holdfast_core::limits::HEARTBEATS_PER_ENTRY_MAX;
-use std::collections::HashMap;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -23,8 +20,6 @@ const WAITS_PER_RENEW: u64 = 100;
 const WAIT_MAX: Duration = Duration::from_millis(300);
 /// How long an entry may look for a leader. After that the drones' next heartbeats are on their way.
 const DEADLINE: Duration = Duration::from_secs(2);
-/// Entries in flight.
-const ENTRIES_MAX: usize = 4;
 
 /// Proposes the heartbeats of drone sessions.
 pub struct HeartbeatBatcher(mpsc::Sender<(HeartbeatItem, Instant)>);
@@ -33,7 +28,7 @@ impl HeartbeatBatcher {
     /// Starts the task that makes the entries. It ends when `stopping` is cancelled.
     pub fn start(proposer: Proposer, tasks: &TaskTracker, stopping: CancellationToken) -> Self {
         let (sender, items) = mpsc::channel(QUEUE_MAX);
-        tasks.spawn(run(proposer, items, stopping));
+        tasks.spawn(stopping.run_until_cancelled_owned(run(proposer, items)));
         Self(sender)
     }
 
@@ -52,51 +47,32 @@ fn wait_max(is_first: bool, lease: &LeaseConfig) -> Duration {
 }
 
 /// The latest heartbeat of each session.
-fn latest(items: Vec<HeartbeatItem>) -> Vec<HeartbeatItem> {
-    let mut at: HashMap<(i32, String), usize> = HashMap::new();
-    let mut kept: Vec<HeartbeatItem> = Vec::with_capacity(items.len());
-    for item in items {
-        match at.get(&(item.drone_id, item.session.clone())) {
-            Some(&at) => kept[at].local_time_ms = kept[at].local_time_ms.max(item.local_time_ms),
-            None => {
-                at.insert((item.drone_id, item.session.clone()), kept.len());
-                kept.push(item);
-            }
-        }
-    }
-    kept
+fn latest(mut items: Vec<HeartbeatItem>) -> Vec<HeartbeatItem> {
+    items.sort_by(|a, b| {
+        (a.drone_id, &a.session, b.local_time_ms).cmp(&(b.drone_id, &b.session, a.local_time_ms))
+    });
+    items.dedup_by(|a, b| a.drone_id == b.drone_id && a.session == b.session);
+    items
 }
 
-async fn run(
-    proposer: Proposer,
-    mut items: mpsc::Receiver<(HeartbeatItem, Instant)>,
-    stopping: CancellationToken,
-) {
-    let mut in_flight = FuturesUnordered::new();
-    let mut batch = Vec::new();
-    // When the batch is proposed; `None` while it is empty.
-    let mut due: Option<Instant> = None;
-    loop {
-        let may_propose = due.is_some() && in_flight.len() < ENTRIES_MAX;
-        tokio::select! {
-            () = stopping.cancelled() => return,
-            Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
-            item = items.recv(), if batch.len() < HEARTBEATS_PER_ENTRY_MAX => {
-                let Some((heartbeat, until)) = item else { return };
-                batch.push(heartbeat);
-                let until = if batch.len() == HEARTBEATS_PER_ENTRY_MAX { Instant::now() } else { until };
-                due = Some(due.map_or(until, |due| due.min(until)));
-            }
-            () = tokio::time::sleep_until(due.unwrap_or_else(Instant::now)), if may_propose => {
-                due = None;
-                let (proposer, command) = (&proposer, Command::Heartbeats(latest(std::mem::take(&mut batch))));
-                in_flight.push(async move {
-                    if let Err(error) = proposer.propose(command, None, DEADLINE).await {
-                        tracing::debug!(%error, "heartbeats were not recorded");
-                    }
-                });
-            }
+async fn run(proposer: Proposer, mut items: mpsc::Receiver<(HeartbeatItem, Instant)>) {
+    // They end within `DEADLINE`, or with this task.
+    let mut in_flight = tokio::task::JoinSet::new();
+    while let Some((first, mut due)) = items.recv().await {
+        let mut batch = vec![first];
+        while batch.len() < HEARTBEATS_PER_ENTRY_MAX
+            && let Ok(Some((next, until))) = tokio::time::timeout_at(due, items.recv()).await
+        {
+            batch.push(next);
+            due = due.min(until);
         }
+        while in_flight.try_join_next().is_some() {}
+        let proposer = proposer.clone();
+        in_flight.spawn(async move {
+            if let Err(error) = proposer.propose(Command::Heartbeats(latest(batch)), None, DEADLINE).await {
+                tracing::debug!(%error, "heartbeats were not recorded");
+            }
+        });
     }
 }
 
@@ -114,7 +90,7 @@ mod tests {
         };
         let kept =
             latest(vec![item(1, "a", 5), item(2, "b", 1), item(1, "a", 7), item(1, "c", 2), item(1, "a", 6)]);
-        assert_eq!(kept, vec![item(1, "a", 7), item(2, "b", 1), item(1, "c", 2)]);
+        assert_eq!(kept, vec![item(1, "a", 7), item(1, "c", 2), item(2, "b", 1)]);
     }
 
     #[test]

@@ -92,14 +92,6 @@ impl Proposer {
         answer
     }
 
-    /// Completes when the present leader, or else the next one, has been followed by another.
-    async fn leader_replaced(&self) {
-        let (mut leader, mut first) = (self.store.leader(), None);
-        let _ = leader
-            .wait_for(|now| now.as_ref().is_some_and(|now| *first.get_or_insert(now.id) != now.id))
-            .await;
-    }
-
     /// Proposes a command until its outcome is known, however long there is no leader. Only for commands that may be
     /// applied twice. The error is that this controller can't propose it at all.
     pub async fn propose_until_known(&self, command: &Command) -> Result<Answer, ProposeError> {

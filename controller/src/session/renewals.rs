@@ -121,18 +121,15 @@ impl Renewals {
 
     /// Takes whole requests for one proposal, in order, at least one.
     fn take(&mut self) -> Vec<Request> {
-        let mut taken = Vec::new();
-        let mut keys = 0;
-        while let Some(request) = self.requests.front() {
+        let (mut taken, mut keys) = (Vec::new(), 0);
+        while let Some(request) = self
+            .requests
+            .pop_front_if(|next| keys == 0 || keys + next.keys.len().max(1) <= RENEWALS_PER_ENTRY_MAX)
+        {
             keys += request.keys.len().max(1);
-            if keys > RENEWALS_PER_ENTRY_MAX && !taken.is_empty() {
-                break;
-            }
-            if let Some(request) = self.requests.pop_front() {
-                self.keys -= request.keys.len().max(1);
-                taken.push(request);
-            }
+            taken.push(request);
         }
+        self.keys -= keys;
         taken
     }
 
