@@ -2,7 +2,7 @@
 
 use super::sessions::Session;
 use super::{SECOND, World};
-use crate::controller::{Controller, propose, read};
+use crate::controller::{Controller, propose};
 use crate::raft::Owner;
 use crate::runtime::{SimInstant, spawn_in};
 use holdfast_api::Offer;
@@ -17,7 +17,7 @@ use std::time::Duration;
 pub const DRONE_CLUSTER: &str = "c:1";
 /// How long everything between a drone's handshake and the answer may take.
 const REGISTER_DEADLINE: Duration = Duration::from_millis(1800);
-/// How long a drone waits for the answer.
+/// How long a drone of the last release waits for the answer. A later one waits longer.
 const CONNECT_TIMEOUT_NS: u64 = 2 * SECOND;
 
 /// What a drone says of itself.
@@ -47,21 +47,7 @@ async fn register(
     live: BTreeSet<String>,
 ) -> Registered {
     let until = SimInstant::now() + REGISTER_DEADLINE;
-    if read(controller, REGISTER_DEADLINE).await.is_none() {
-        return Registered::Failed;
-    }
-    let old = controller.state.read(|view| {
-        view.drone_by_name(DRONE_CLUSTER, &handshake.name)
-            .expect("the state can be read")
-            .map(|(_, drone)| drone)
-    });
-    let take_over = match &old {
-        None => false,
-        Some(old) if old.incarnation == handshake.incarnation => true,
-        // Another incarnation's session: here it can be asked, elsewhere its heartbeats decide.
-        Some(old) => old.session.controller == controller.owner.member && !live.contains(&old.session.id),
-    };
-    let command = Command::RegisterDrone(RegisterDrone {
+    let mut register = RegisterDrone {
         cluster: DRONE_CLUSTER.to_owned(),
         name: handshake.name.clone(),
         pool: String::new(),
@@ -70,13 +56,32 @@ async fn register(
         address: format!("10.0.0.{}", handshake.machine),
         session: session.to_owned(),
         controller: controller.owner.member,
-        take_over,
+        take_over: false,
         offer: Offer::default(),
         version: String::new(),
         git_hash: String::new(),
-    });
+    };
     let left = || until - SimInstant::now();
-    let Ok(answer) = propose(controller, command, left()).await else { return Registered::Failed };
+    let attempt = |register| propose(controller, Command::RegisterDrone(register), left());
+    let Ok(mut answer) = attempt(register.clone()).await else { return Registered::Failed };
+    if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
+        if !controller.state.reaches(answer.index, left()).await {
+            return Registered::Failed;
+        }
+        let old = controller.state.read(|view| view.drone_by_name(DRONE_CLUSTER, &handshake.name));
+        register.take_over = match old.expect("the state can be read") {
+            None => false,
+            Some((_, old)) if old.incarnation == handshake.incarnation => true,
+            // Another incarnation's session: here it can be asked, elsewhere its heartbeats decide.
+            Some((_, old)) => {
+                old.session.controller == controller.owner.member && !live.contains(&old.session.id)
+            }
+        };
+        if register.take_over {
+            let Ok(second) = attempt(register).await else { return Registered::Failed };
+            answer = second;
+        }
+    }
     match answer.outcome {
         Outcome::Registered { drone_id } if controller.state.reaches(answer.index, left()).await => {
             Registered::As(drone_id)
