@@ -15,8 +15,8 @@ use futures::{SinkExt, StreamExt};
 use holdfast_agent::DroneClock;
 use holdfast_api::Offer;
 use holdfast_api::drone::{
-    CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN, ControllerHandshake, DroneHandshake, Heartbeat, MessageFromDrone,
-    MessageToDrone, VersionInfo,
+    CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN, ControllerHandshake,
+    DroneHandshake, Heartbeat, MessageFromDrone, MessageToDrone, VersionInfo,
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::message;
@@ -161,6 +161,13 @@ impl Session {
                             "another drone has this name: {end}"
                         );
                         backoff = BACKOFF_MAX;
+                    }
+                    // Every other controller would say the same.
+                    End::Socket(SocketError::Closed {
+                        code: CLOSE_DECLARED_LOST | CLOSE_BAD_MESSAGE,
+                        ..
+                    }) => {
+                        warn!(controller = url, "session refused: {end}");
                     }
                     // No session began, so the list is still fresh: try the next candidate at once.
                     _ if self.session == previous_session => {

@@ -5,6 +5,7 @@
 use crate::api::{LeaderInfo, MemberChange, MemberChanged, MemberError};
 use crate::checksums::accept::accept_here;
 use crate::election::run::Elector;
+use crate::election::shared::Election;
 use crate::in_flight::{Admitted, InFlight, forward, replaced};
 use crate::membership::changes::change_here;
 use crate::membership::format_level::raise_here;
@@ -105,15 +106,12 @@ pub async fn propose_at(
     let Some(client) = replica.client(leader) else { return Err(ProposeRefusal::NotLeader) };
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Propose { proposal: proposal.to_vec(), deadline_ms };
-    let mut outlook = replica.election.outlook();
+    let election = replica.election.clone();
     let request = async move {
         tokio::select! {
             biased;
             answer = client.request(&request, deadline) => answer,
-            // A leader that has handed over is still heard, and answers what it was asked.
-            _ = outlook.wait_for(|now| now.leader.is_some() && !now.heard.contains(&leader)) => {
-                Err(RpcError::NoAnswer("the leader fell silent and was replaced".into()))
-            }
+            () = until_given_up(&election, leader) => Err(RpcError::NoAnswer("the leader was replaced".into())),
         }
     };
     match forward(slot, replaced(replica.leader.subscribe(), leader), request).await? {
@@ -122,6 +120,16 @@ pub async fn propose_at(
         Err(RpcError::NotSent(_)) => Err(ProposeRefusal::NotLeader),
         Err(RpcError::NoAnswer(why)) => Err(ProposeRefusal::Unknown(why)),
     }
+}
+
+/// Resolves when another member than `leader` leads, and no response of `leader` is expected any more. One that has handed over
+/// is still heard, and has time to respond.
+async fn until_given_up(election: &Election, leader: u64) {
+    let mut outlook = election.outlook();
+    // The sender lives as long as `election`.
+    let _ = outlook.wait_for(|now| now.leader.is_some_and(|id| id != leader)).await;
+    let silent = outlook.wait_for(|now| !now.heard.contains(&leader));
+    let _ = tokio::time::timeout(election.timing.response(), silent).await;
 }
 
 /// Proposes here, if this replica leads.
@@ -286,8 +294,8 @@ async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
         match answer {
             Err(MemberError::NotLeader) => {}
             Err(MemberError::OutcomeUnknown(why)) => doubt = Some(why),
-            // The change in progress may be the earlier attempt.
-            Err(MemberError::Busy(_)) if doubt.is_some() => {}
+            // The earlier attempt may be the change in progress, or what a lagging member objects to.
+            Err(MemberError::Busy(_) | MemberError::Invalid { .. }) if doubt.is_some() => {}
             definite => return definite,
         }
         search.changed().await;

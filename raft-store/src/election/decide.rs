@@ -158,8 +158,8 @@ impl Decider {
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        let waited = own.acknowledged.unwrap_or(now - term_began).max(self.commit_wait(now, own, links));
-        let is_followed = waited <= self.timing.lease();
+        let commits = self.commit_wait(now, own, links) <= self.timing.transfer(quorum.unwrap_or_default());
+        let is_followed = commits && own.acknowledged.unwrap_or(now - term_began) <= self.timing.lease();
         let (role, leader) = match other_leader {
             Some(_) => (Role::Following, other_leader),
             None if tries_to_lead && is_followed => (Role::Leading, Some(own.id)),
@@ -209,12 +209,12 @@ impl Decider {
     }
 
     /// For how long an entry of this leader has waited without any progress towards its commit. Heartbeats can pass where entries
-    /// do not, as on a link that drops large packets. Another leader would only begin a snapshot again.
+    /// do not, as on a link that drops large packets. If a quorum needs a snapshot, another leader would only begin it again.
     fn commit_wait(&mut self, now: Duration, own: &Own, links: &Links) -> Duration {
         let end = |log: Option<WireLogId>| log.map_or(0, |id| id.index);
-        let needs_snapshot =
-            |(id, link): (&u64, &Link)| own.voters.contains(*id) && end(link.pulse.last_log) < own.purged;
-        if !own.is_elected || end(own.last_log) <= own.committed || links.iter().any(needs_snapshot) {
+        let can_append =
+            |id| id == own.id || links.get(&id).is_some_and(|link| end(link.pulse.last_log) >= own.purged);
+        if !own.is_elected || end(own.last_log) <= own.committed || !own.voters.is_quorum(can_append) {
             self.progress = None;
             return Duration::ZERO;
         }

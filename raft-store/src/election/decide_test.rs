@@ -127,7 +127,7 @@ fn a_leader_that_commits_nothing_gives_way_unless_a_voter_catches_up() {
     let mut role_after = |change: fn(&mut Own)| {
         change(&mut leader.own);
         leader.pulse();
-        leader.now += ms(2_001);
+        leader.now += ms(2_011);
         leader.pulse().role
     };
     assert_eq!(role_after(|_| ()), Role::Free);

@@ -101,7 +101,12 @@ impl Election {
 
     /// How old a member's newest acknowledgement can be although it responds. Each has one heartbeat in flight.
     pub fn recent(&self, member: u64) -> Duration {
-        self.timing.0 + self.links().get(&member).map_or(Duration::ZERO, |link| link.latest * 2)
+        self.timing.0 + self.round_trip(member) * 2
+    }
+
+    /// See [`super::peers::Link::latest`]; zero without a link.
+    pub fn round_trip(&self, member: u64) -> Duration {
+        self.links().get(&member).map_or(Duration::ZERO, |link| link.latest)
     }
 
     /// See [`Outlook::leader`].

@@ -44,6 +44,11 @@ impl Timing {
         self.response() * 4 / 3
     }
 
+    /// How long entries may take on a link with this round trip. TCP's slow start needs nine for the largest append.
+    pub fn transfer(self, round_trip: Duration) -> Duration {
+        self.lease() + round_trip * 10
+    }
+
     /// How long another voter must have been the better leader before the leader hands over. Connections recover sooner than
     /// this after a partition.
     pub fn steady(self) -> Duration {

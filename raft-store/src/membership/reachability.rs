@@ -86,7 +86,12 @@ pub async fn ask_followers(
         }
     });
     let mut objection = None;
-    for answer in join_all(asked).await.into_iter().flatten() {
+    let answers = join_all(asked).await;
+    if answers.contains(&None) && replica.election.leader() != Some(replica.id()) {
+        let why = "a member that may have become the leader was asked, and has not responded";
+        return Err(MemberError::OutcomeUnknown(why.into()));
+    }
+    for answer in answers.into_iter().flatten() {
         match answer {
             Ok(changed) => return Ok(Some(changed)),
             Err(unknown @ MemberError::OutcomeUnknown(_)) => return Err(unknown),

@@ -134,7 +134,6 @@ impl PeerNetwork {
         )));
         let state =
             Pipeline { sent, replies, directory: self.directory.clone(), target: self.target, writer };
-        let timeout = self.election.timing.lease();
         Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
             let (mut state, node) = state?;
             let Some(sent) = state.sent.recv().await else {
@@ -144,7 +143,7 @@ impl PeerNetwork {
                 return None;
             };
             let item = match sent {
-                Ok(sent) => state.next_reply(sent, timeout).await,
+                Ok(sent) => state.next_reply(sent, &self.election).await,
                 Err(error) => Err(network(error)),
             };
             let continues = matches!(item, Ok(Ok(_)));
@@ -163,8 +162,15 @@ struct Pipeline {
 }
 
 impl Pipeline {
-    async fn next_reply(&mut self, sent: Moment, timeout: Duration) -> StreamItem {
-        let reply: StreamReply = match tokio::time::timeout(timeout, self.replies.next()).await {
+    async fn next_reply(&mut self, sent: Moment, election: &Election) -> StreamItem {
+        let mut timeout = election.timing.lease();
+        let mut next = tokio::time::timeout(timeout, self.replies.next()).await;
+        if next.is_err() {
+            // A new connection would begin its slow start again, and time out as well.
+            let more = election.timing.transfer(election.round_trip(self.target)) - timeout;
+            (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
+        }
+        let reply: StreamReply = match next {
             Err(_) => {
                 let waited_ms = timeout.as_millis();
                 return Err(network(format!("an append was not answered within {waited_ms} ms")));
