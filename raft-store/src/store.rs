@@ -5,7 +5,7 @@ use crate::api::{
     ReadPoint,
 };
 use crate::forwarding::{self, LeaderSearch};
-use crate::in_flight::InFlight;
+use crate::in_flight::{InFlight, replaced};
 use crate::membership::hand_over::hand_over;
 use crate::raft::lanes::Lane;
 use crate::replica::Replica;
@@ -100,7 +100,14 @@ impl Store {
             }
             let timeout = left.min(replica.election.timing.lease());
             let known = search.known();
-            let confirm = async { forwarding::read_index_at(replica, known?, timeout).await };
+            let confirm = async {
+                let leader = known?;
+                tokio::select! {
+                    biased;
+                    at = forwarding::read_index_at(replica, leader, timeout) => at,
+                    () = replaced(self.leader(), leader) => None,
+                }
+            };
             let Some(at) = tokio::time::timeout(timeout, confirm).await.ok().flatten() else {
                 search.changed().await;
                 continue;

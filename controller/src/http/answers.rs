@@ -10,6 +10,10 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, REPLAYED_HEADER};
 use holdfast_core::command::Command;
 use holdfast_core::outcome::Outcome;
+use tokio::sync::Semaphore;
+
+/// Scans that run at once. Hundreds of their threads would leave no CPU for renewals.
+static SCANS: Semaphore = Semaphore::const_new(2);
 
 /// An answer, and whether it is the recorded one of an earlier request.
 pub struct Replayable<T> {
@@ -52,7 +56,13 @@ pub async fn update(
 pub async fn scan<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    match tokio::task::spawn_blocking(work).await {
+    let permit = SCANS.acquire().await;
+    // The scan keeps its permit even if its client hangs up.
+    let scan = move || {
+        let _permit = permit;
+        work()
+    };
+    match tokio::task::spawn_blocking(scan).await {
         Ok(result) => result,
         Err(error) => Err(Failure::new(ApiErrorKind::Other, format!("a scan failed: {error}"))),
     }
