@@ -156,7 +156,7 @@ fn an_unfit_leader_gives_way_only_to_a_fit_voter() {
 }
 
 #[test]
-fn a_leader_hands_over_only_if_it_is_far_slower_than_a_voter_that_keeps_up() {
+fn a_far_slower_leader_hands_over_to_a_voter_that_keeps_up() {
     assert_eq!(Member::leading(40).acts(), None);
     let mut all_far = Member::leading(500);
     all_far.links.values_mut().for_each(|link| link.pulse.quorum = Some(ms(400)));
