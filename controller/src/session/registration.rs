@@ -23,8 +23,8 @@ use holdfast_core::records::DroneRecord;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// How long everything between a drone's handshake and the answer may take. Shorter than the 2 s for which a drone
-/// waits (its `CONNECT_TIMEOUT`): a session that is registered after the drone has gone to another controller would
+/// How long everything between a drone's handshake and the answer may take. Shorter than the 2 s for which the oldest
+/// drones wait: a session that is registered after the drone has gone to another controller would
 /// replace the one there.
 const REGISTER_DEADLINE: Duration = Duration::from_millis(1800);
 /// Frames that a drone may send before the answer to its handshake. More are left unread meanwhile.

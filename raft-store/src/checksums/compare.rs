@@ -226,7 +226,7 @@ async fn ask_all(replica: &Replica, state: &State) {
         let request = &request;
         async move {
             let client = replica.client(*member)?;
-            match client.request(request, ASK_TIMEOUT).await {
+            match client.request(request, ASK_TIMEOUT + replica.election.round_trip(*member)).await {
                 Ok(Reply::Checksums(published)) => Some((*member, published)),
                 _ => None,
             }
