@@ -116,7 +116,9 @@ impl KnownTokens {
             _ if is_current() => Ok(()),
             Some((began, result)) if *began >= asked => result.clone(),
             before => {
-                let has_failed = matches!(before, Some((_, Err(_))));
+                // A distant leader needs longer than the short deadline.
+                let has_failed =
+                    matches!(before, Some((_, Err(_)))) && self.store.leader().borrow().is_none();
                 let deadline = if has_failed { CATCH_UP_AGAIN_DEADLINE } else { CATCH_UP_DEADLINE };
                 let began = Instant::now();
                 let result = self.store.linearizable(deadline).await.map(drop);

@@ -9,7 +9,7 @@ use axum::response::{IntoResponse, Response};
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long a readiness check waits for a linearizable read. At a follower that takes up to three round trips, and probes wait 2 s.
+/// How long a readiness check waits for a linearizable read. A follower needs up to three round trips; probes wait 2 s.
 const READY_DEADLINE: Duration = Duration::from_millis(1_800);
 
 /// 200 if this replica can serve linearizable reads of a formed cluster and its disk works, otherwise 503 with the
