@@ -91,12 +91,12 @@ impl Election {
         self.peers().links(self.me, self.now())
     }
 
-    /// Up to which index a member's log is committed and durable, if it has said so in `term` or an earlier one. The leader of
-    /// `term` has the same entries up to there. 0 if it is not known.
-    pub fn stable_index(&self, member: u64, term: u64) -> u64 {
-        let peers = self.peers();
-        let known = peers.pulses().find(|(id, pulse)| *id == member && pulse.term <= term);
-        known.map_or(0, |(_, pulse)| pulse.stable_index)
+    /// A member's last pulse, if it is of `term` or an earlier one. The leader of `term` has all that it calls committed.
+    pub fn pulse_of(&self, member: u64, term: u64) -> Option<Pulse> {
+        self.peers()
+            .pulses()
+            .find(|(id, pulse)| *id == member && pulse.term <= term)
+            .map(|(_, pulse)| pulse.clone())
     }
 
     /// How old a member's newest acknowledgement can be although it responds. Each has one heartbeat in flight.

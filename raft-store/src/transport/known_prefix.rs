@@ -3,12 +3,13 @@
 //! The search is binary and begins in the middle of the log, and nothing is committed before it ends. On a slow link that takes
 //! seconds. But the leader knows most of the answers:
 //!
-//! - A follower's pulse says how far its log is committed and durable.
+//! - A follower's pulse says how far its log is committed and durable, and about where it ends.
 //! - Its vote says where its log ends. The log is durable by then, and no earlier leader can change it any more.
 //!
 //! Only entries of earlier terms are taken as known. Raft commits none by counting who has them, so no commit rests on this.
 
 use super::directory::Directory;
+use crate::election::pulse::Pulse;
 use crate::election::shared::Election;
 use crate::raft::types::{LeaderId, LogEntry, LogId, Vote};
 use openraft::RaftTypeConfig;
@@ -26,9 +27,10 @@ where
     C: RaftTypeConfig<LeaderId = LeaderId, Vote = Vote, Entry = LogEntry>,
 {
     let term = request.vote.leader_id.term;
-    let (stable_index, end) =
-        (election.stable_index(target, term), directory.confirmations.log_of_voter(target, term));
-    if let (Some(prev), Some(end)) = (request.prev_log_id, end)
+    let Pulse { stable_index, last_log, .. } = election.pulse_of(target, term).unwrap_or_default();
+    let end = directory.confirmations.log_of_voter(target, term);
+    // The pulse may be out of date. A conflict that is none only makes the leader send entries again.
+    if let (Some(prev), Some(end)) = (request.prev_log_id, end.or(last_log.map(Into::into)))
         && prev.index > end.index
         && !directory.has_acknowledged(target, term, prev.index)
     {
@@ -50,7 +52,6 @@ where
 mod tests {
     use super::super::empty_append_delay::tests::append;
     use super::*;
-    use crate::election::pulse::Pulse;
     use crate::election::timing::Timing;
     use crate::membership::naming::{Disk, DiskIdentity, Me, Starts};
     use crate::membership::standing::Standing;
@@ -86,6 +87,13 @@ mod tests {
         );
         leader.0.respond(2, Pulse { term: 3, stable_index: 12, ..Pulse::default() });
         assert_eq!(leader.probe(2, 0, 8), Err(8));
+    }
+
+    #[test]
+    fn a_probe_beyond_the_end_in_a_pulse_is_not_sent() {
+        let leader = Leader::new();
+        leader.0.respond(2, Pulse { last_log: Some(WireLogId { term: 1, index: 12 }), ..Pulse::default() });
+        assert_eq!([leader.probe(2, 4, 12), leader.probe(2, 13, 21)], [Err(8), Ok(false)]);
     }
 
     #[test]
