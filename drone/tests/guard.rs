@@ -121,6 +121,16 @@ impl Guarded {
         }
     }
 
+    /// The guard may report an exit before it has written all output.
+    fn output_of_lines(&self, lines: usize) -> String {
+        let end = Instant::now() + PATIENCE;
+        while self.output().matches('\n').count() < lines {
+            assert!(Instant::now() < end, "the output is incomplete: {:?}", self.output());
+            std::thread::sleep(Duration::from_millis(10));
+        }
+        self.output()
+    }
+
     fn output(&self) -> String {
         std::fs::read_to_string(self.dir.path().join("output.log")).unwrap()
     }
@@ -441,7 +451,7 @@ fn a_backend_has_only_its_own_descriptors_and_default_signals() {
     let guarded = guarded_by(guard, &["sh", "-c", script], update(60_000, 70_000, None));
     guarded.started();
     assert!(matches!(guarded.event(), Report::Exited { .. }));
-    let output = guarded.output();
+    let output = guarded.output_of_lines(3);
     let lines: Vec<&str> = output.lines().collect();
     assert_eq!(lines[0], "0 1 2 0");
     for signals in &lines[1..] {
@@ -463,7 +473,7 @@ fn inside_the_namespace_a_backend_sees_itself_in_proc() {
     let Report::Contained { .. } = guarded.next() else { panic!("root has a PID namespace") };
     guarded.started();
     assert_eq!(guarded.event(), Report::Exited { code: Some(0), signal: None });
-    let seen: u32 = guarded.output().trim().parse().unwrap();
+    let seen: u32 = guarded.output_of_lines(1).trim().parse().unwrap();
     assert!(seen < 10, "only the namespace's own processes, not {seen}");
 }
 
