@@ -134,6 +134,7 @@ pub mod simulated {
     };
     pub use crate::replica::{answer_to, has_answered, leads_with_quorum, until_acknowledged};
     pub use crate::state::entry::apply_entry;
+    pub use crate::system::disk_fitness::{Judge as DiskJudge, Seen as DiskSeen, Waits as DiskWaits};
     pub use crate::tasks::leader_duties::{due_ends, due_tick, needs_newer_snapshot};
     pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};

@@ -2,8 +2,10 @@
 
 use super::Controller;
 use crate::raft::{Answer, Ask, AskError, REFUSED, Raft, Simulated, StateMachine, ask};
-use holdfast_raft_store::simulated::{Election, Elector, Follower, LeaderLink, Pulse};
+use crate::runtime::boot_ms;
+use holdfast_raft_store::simulated::{DiskSeen, DiskWaits, Election, Elector, Follower, LeaderLink, Pulse};
 use openraft::raft::TransferLeaderRequest;
+use std::sync::PoisonError;
 use std::time::Duration;
 
 impl Controller {
@@ -25,7 +27,9 @@ impl Elector for Controller {
     }
 
     fn may_lead(&self) -> bool {
-        self.stopped().is_none()
+        let waits = DiskWaits { log_ms: self.log.syncing_ms(), state_ms: None };
+        let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        disk.judge(DiskSeen { now_ms: boot_ms(), free: None, waits }).is_none() && self.stopped().is_none()
     }
 
     async fn exchange(&self, member: u64, pulse: Pulse) -> Option<Pulse> {

@@ -15,13 +15,13 @@ use crate::runtime::SimRuntime;
 use bytes::Bytes;
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
-    Directory, Election, LogId, Member, Moment, ProposeRefusal, Proposed, ProposedReply, ReadIndexReply,
-    Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
+    Directory, DiskJudge, Election, LogId, Member, Moment, ProposeRefusal, Proposed, ProposedReply,
+    ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
 };
 use openraft::ReadPolicy;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// What the tasks of a process share.
@@ -33,6 +33,7 @@ pub struct Controller {
     pub directory: Arc<Directory>,
     pub stamper: Arc<Stamper>,
     pub election: Arc<Election>,
+    pub disk: Mutex<DiskJudge>,
 }
 
 impl Controller {

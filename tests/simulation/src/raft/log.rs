@@ -6,7 +6,7 @@ use super::disk::{Log, SharedDisk};
 use super::state::SharedState;
 use crate::dice::Dice;
 use crate::invariants::observe;
-use crate::runtime::{SimRuntime, now_ns};
+use crate::runtime::{SimRuntime, boot_ms, now_ns};
 use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{LogEntry, LogId, Stamper, Vote};
 use openraft::OptionalSend;
@@ -35,6 +35,7 @@ enum Op {
 struct Queue {
     ops: Vec<Op>,
     is_writing: bool,
+    sync_began_ms: Option<u64>,
     /// A write has failed. Nothing may follow it, or the log would have a hole.
     has_failed: bool,
 }
@@ -111,6 +112,12 @@ impl LogStore {
         written.await.map_err(|_| io::Error::other("the writer has stopped"))?
     }
 
+    /// For how long the sync in flight has taken, in milliseconds.
+    pub fn syncing_ms(&self) -> Option<u64> {
+        let queue = lock(&self.0.queue);
+        queue.sync_began_ms.map(|began_ms| boot_ms().saturating_sub(began_ms))
+    }
+
     /// Writes what is queued, with one sync for all that has come until it begins.
     async fn write_all(self) {
         loop {
@@ -119,7 +126,9 @@ impl LogStore {
                 self.finish_early(count);
             }
             let sync_time = lock(&self.0.disk).sync_time();
+            lock(&self.0.queue).sync_began_ms = Some(boot_ms());
             SimRuntime::sleep(sync_time).await;
+            lock(&self.0.queue).sync_began_ms = None;
             let written: Vec<Op> = lock(&self.0.queue).ops.drain(..count).collect();
             let fails = lock(&self.0.disk).fails || lock(&self.0.queue).has_failed;
             lock(&self.0.queue).has_failed = fails;

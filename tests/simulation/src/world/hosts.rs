@@ -6,8 +6,8 @@ use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
 use holdfast_raft_store::simulated::{
-    Directory, Disk as DiskName, Election, Me, Member, Naming, Stamper, Standing, Timing, elect, elect_early,
-    raft_config,
+    Directory, Disk as DiskName, DiskJudge, Election, Me, Member, Naming, Stamper, Standing, Timing, elect,
+    elect_early, raft_config,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
 use std::collections::BTreeMap;
@@ -161,8 +161,16 @@ impl World {
             let raft = Raft::new(owner.member, Arc::new(config), links, log.clone(), machine).await;
             // The disk fails. If a log and a state did not fit together, the cluster would not heal.
             let Ok(raft) = raft else { return super::later(move |world| world.has_failed(owner)) };
-            let controller =
-                Arc::new(Controller { owner, raft: raft.clone(), log, state, directory, stamper, election });
+            let controller = Arc::new(Controller {
+                owner,
+                raft: raft.clone(),
+                log,
+                state,
+                directory,
+                stamper,
+                election,
+                disk: DiskJudge::new(0, timeout_ms).into(),
+            });
             let started = controller.clone();
             super::later(move |world| world.started(started));
             let (elector, follower) = (controller.clone(), controller.clone());
