@@ -12,7 +12,7 @@ use tokio::sync::watch;
 
 /// Size of the unanswered proposals of each lane, in KiB. A proposal is copied up to three times on its way, so memory may
 /// hold four times as much.
-const MEMORY_KIB: [u32; 5] = [16 << 10, 8 << 10, 32 << 10, 8 << 10, 64 << 10];
+const MEMORY_KIB: [u32; 5] = [32 << 10, 8 << 10, 32 << 10, 8 << 10, 48 << 10];
 
 type Leader = watch::Receiver<Option<LeaderInfo>>;
 

@@ -2,7 +2,7 @@
 //!
 //! An entry costs much the same whatever it holds: a place in the logs of three machines, a sync, a round of messages.
 //! So while [`ENTRIES_MAX`] are in flight, the commands that arrive share the next one, for [`COLLECT_MAX`] at most. Each
-//! [`Lane`] has its own entries, and sends about as many items at a time as its window at the leader holds.
+//! [`Lane`] has its own entries. The queues need no bound: a session has only a few commands in flight.
 //!
 //! A command that is not urgent (an acknowledgement, most reports) also lingers for a moment, to share an entry with
 //! the commands that follow. Otherwise a lone connect would cause three more entries, and the next connect would wait
@@ -16,9 +16,8 @@ use holdfast_core::limits::BATCH_ITEMS_MAX;
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::{Lane, ProposeError};
 use prometheus_client::metrics::gauge::Gauge;
-use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -40,18 +39,10 @@ type Answer = Result<Outcome, ProposeError>;
 
 /// Proposes the commands of drone sessions.
 pub struct Batcher {
-    renewals: Queue,
-    lists: Queue,
-    reports: Queue,
+    renewals: mpsc::UnboundedSender<Item>,
+    lists: mpsc::UnboundedSender<Item>,
+    reports: mpsc::UnboundedSender<Item>,
     queued: Gauge,
-}
-
-/// The commands of one lane.
-struct Queue {
-    /// A permit for each item that may be in `items` or in flight. Other commands wait for theirs in the order of arrival.
-    room: Arc<Semaphore>,
-    items_max: usize,
-    items: mpsc::UnboundedSender<Item>,
 }
 
 /// Counts a command as queued until it is dropped.
@@ -66,12 +57,10 @@ impl Drop for Counted {
 impl Batcher {
     /// Starts the tasks that make the entries. They end when `stopping` is cancelled.
     pub fn start(proposer: Proposer, tasks: &TaskTracker, stopping: CancellationToken) -> Self {
-        // Full entries that each lane may have in flight.
-        let [renewals, lists, reports] = [32, 2, 4].map(|entries| {
+        let [renewals, lists, reports] = [(); 3].map(|()| {
             let (items, received) = mpsc::unbounded_channel();
             tasks.spawn(stopping.clone().run_until_cancelled_owned(run(proposer.clone(), received)));
-            let items_max = entries * ITEMS_PER_ENTRY;
-            Queue { room: Arc::new(Semaphore::new(items_max)), items_max, items }
+            items
         });
         Self { renewals, lists, reports, queued: proposer.metrics.queued_commands }
     }
@@ -89,9 +78,7 @@ impl Batcher {
         let outcome = async {
             self.queued.inc();
             let _counted = Counted(self.queued.clone());
-            let items = u32::try_from(command.items().min(queue.items_max)).unwrap_or(u32::MAX);
-            let room = queue.room.clone().acquire_many_owned(items).await.map_err(|_| stopping())?;
-            queue.items.send(Item { command, urgent, answer, room }).map_err(|_| stopping())?;
+            queue.send(Item { command, urgent, answer }).map_err(|_| stopping())?;
             answered.await.map_err(|_| stopping())?
         };
         match until {
@@ -129,14 +116,13 @@ struct Item {
     command: FromDrone,
     urgent: bool,
     answer: oneshot::Sender<Answer>,
-    room: OwnedSemaphorePermit,
 }
 
 /// The commands of one entry, in order.
 #[derive(Default)]
 struct Entry {
     commands: Vec<FromDrone>,
-    awaited: Vec<(oneshot::Sender<Answer>, OwnedSemaphorePermit)>,
+    awaited: Vec<oneshot::Sender<Answer>>,
     items: usize,
     is_urgent: bool,
     /// When its first command came.
@@ -152,7 +138,7 @@ impl Entry {
         self.is_urgent |= item.urgent;
         self.began.get_or_insert(now);
         self.commands.push(item.command);
-        self.awaited.push((item.answer, item.room));
+        self.awaited.push(item.answer);
         full
     }
 
@@ -173,7 +159,7 @@ impl Entry {
             Ok(Outcome::Batch(all)) if all.len() == self.awaited.len() => all.into_iter().map(Ok).collect(),
             other => vec![other; self.awaited.len()],
         };
-        for ((to, _), answer) in self.awaited.into_iter().zip(answers) {
+        for (to, answer) in self.awaited.into_iter().zip(answers) {
             let _ = to.send(answer);
         }
     }
@@ -214,8 +200,7 @@ mod tests {
         let (answer, answered) = oneshot::channel();
         let key = RenewKey { backend_id: "b".into(), token: None };
         let command = FromDrone::Renew(Renew { drone_id, keys: vec![key; keys] });
-        let room = Arc::new(Semaphore::new(1)).try_acquire_owned().unwrap();
-        (Item { command, urgent: true, answer, room }, answered)
+        (Item { command, urgent: true, answer }, answered)
     }
 
     fn awaited(drone_id: i32, keys: usize) -> Item {
@@ -282,28 +267,17 @@ mod tests {
         assert_eq!(entry.due(1_000), Some(now));
     }
 
-    /// A mass end while no entry is answered. The test takes the place of the tasks that make the entries.
+    /// The test takes the place of the tasks that make the entries.
     #[tokio::test]
-    async fn reports_without_room_hold_up_no_renewal_and_leave_when_given_up() {
-        let [(renewals, mut renewed), (lists, _listed), (reports, mut reported)] = [(); 3].map(|()| {
-            let (items, received) = mpsc::unbounded_channel();
-            (Queue { room: Arc::new(Semaphore::new(2)), items_max: 2, items }, received)
-        });
+    async fn reports_share_no_entry_with_renewals_and_count_until_given_up() {
+        let [(renewals, renewed), (lists, listed), (reports, reported)] =
+            [(); 3].map(|()| mpsc::unbounded_channel());
         let batcher = Batcher { renewals, lists, reports, queued: Gauge::default() };
-        let ack = |drone_id| FromDrone::AckActions {
-            drone_id,
-            session: "s".into(),
-            action_ids: vec!["a".into(); 5],
-        };
+        let ack = |drone_id| FromDrone::AckActions { drone_id, session: "s".into(), action_ids: Vec::new() };
         let propose = |command| Box::pin(batcher.propose_once(command, true, None));
-        let mut all = vec![propose(ack(1)), propose(ack(2)), propose(ack(3)), propose(awaited(4, 1).command)];
+        let mut all = vec![propose(ack(1)), propose(ack(2)), propose(awaited(3, 1).command)];
         assert!(all.iter_mut().all(|proposal| proposal.now_or_never().is_none()));
-        let in_flight = reported.try_recv().unwrap();
-        assert!(reported.is_empty() && renewed.try_recv().is_ok());
-        assert_eq!(batcher.queued.get(), 4);
-        drop((all.remove(1), in_flight));
-        assert!((&mut all[1]).now_or_never().is_none());
-        assert_eq!(reported.try_recv().unwrap().command, ack(3));
+        assert_eq!((renewed.len(), listed.len(), reported.len(), batcher.queued.get()), (1, 0, 2, 3));
         drop(all);
         assert_eq!(batcher.queued.get(), 0);
     }
