@@ -1,22 +1,19 @@
 //! Proposals to the leader.
 //!
 //! ```text
-//!   requests ──────────────────────────▶ Proposer ──▶ Store::propose
-//!   drone sessions ──▶ Batcher ────────────▲ ▲
-//!                 └──▶ HeartbeatBatcher ─────┤         one entry for what many sessions ask for
-//!   proxy sessions ──▶ KeepAliveBatcher ─────┘
+//!   requests ─────────────────────────────────▶ Proposer ──▶ Store::propose
+//!   drone sessions ────────────▶ Batcher ─────────▲ ▲
+//!   drone and proxy sessions ──▶ SignsOfLife ───────┘    one entry for what many sessions ask for
 //! ```
 
 pub mod batcher;
-pub mod heartbeats;
-pub mod keep_alives;
+pub mod signs_of_life;
 
 use crate::metrics::{Metrics, command_kind};
 use batcher::Batcher;
-use heartbeats::HeartbeatBatcher;
 use holdfast_core::command::{Command, Idempotency, Proposal};
 use holdfast_raft_store::{Answer, ProposeError, Store};
-use keep_alives::KeepAliveBatcher;
+use signs_of_life::SignsOfLife;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -32,8 +29,7 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub struct Proposals {
     pub proposer: Proposer,
     pub batcher: Batcher,
-    pub heartbeats: HeartbeatBatcher,
-    pub keep_alives: KeepAliveBatcher,
+    pub signs_of_life: SignsOfLife,
 }
 
 impl Proposals {
@@ -42,8 +38,7 @@ impl Proposals {
         let proposer = Proposer { store, metrics, contact: Arc::default() };
         Self {
             batcher: Batcher::start(proposer.clone(), tasks, stopping.clone()),
-            heartbeats: HeartbeatBatcher::start(proposer.clone(), tasks, stopping.clone()),
-            keep_alives: KeepAliveBatcher::start(proposer.clone(), tasks, stopping.clone()),
+            signs_of_life: SignsOfLife::start(&proposer, tasks, stopping),
             proposer,
         }
     }

@@ -205,7 +205,7 @@ impl Session {
                     clock_error_ppm: self.clock.error_ppm(),
                 };
                 let is_first = !std::mem::replace(&mut self.has_heartbeat, true);
-                self.drone.app.proposals.heartbeats.record(item, is_first, &self.drone.lease);
+                self.drone.app.proposals.signs_of_life.heartbeat(item, is_first, &self.drone.lease);
             }
             MessageFromDrone::RenewKey(renew) => self.renewals.push(renewals::Request::single(renew, heard)),
             MessageFromDrone::RenewKeys(renew) => self.renewals.push(renewals::Request::batch(renew, heard)),
