@@ -1,8 +1,8 @@
 //! The controller's process: what must not end it.
 
+use crate::common::free_addr;
 use serde_json::json;
 use std::fs::OpenOptions;
-use std::net::TcpListener;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
@@ -54,10 +54,6 @@ async fn wait_for(what: &str, mut done: impl AsyncFnMut() -> bool) {
     }
 }
 
-fn free_address() -> String {
-    TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().to_string()
-}
-
 /// A controller of a new cluster of one.
 struct Controller {
     process: Process,
@@ -69,7 +65,7 @@ struct Controller {
 impl Controller {
     /// Starts `command` with the flags of a controller.
     fn start(mut command: Command, dir: &Path) -> Self {
-        let (listen, peer) = (free_address(), free_address());
+        let (listen, peer) = (free_addr().to_string(), free_addr().to_string());
         command.args(["--listen", &listen, "--peer-listen", &peer, "--data-dir"]).arg(dir);
         let url = format!("http://{listen}");
         Self { process: Process::start(&mut command), url, peer, client: reqwest::Client::new() }

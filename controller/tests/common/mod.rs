@@ -8,13 +8,13 @@ use holdfast_controller::config::{Access, Settings};
 use holdfast_controller::serve::serve_on;
 use holdfast_controller::tls::Tls;
 use holdfast_raft_store::{InitRequest, Opened, Store, StoreConfig, Waiting};
+use holdfast_tests::harness::PortBlock;
 use holdfast_tests::sim_drone::{Frames, SimError};
 use reqwest::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -49,17 +49,12 @@ pub async fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     }
 }
 
-/// A free address of this machine. Its port is below those that the kernel gives to outgoing connections, of which one could
-/// take it before it is listened on, and depends on the process: tests run side by side.
+/// A free address, which no other test gets while this process lives.
 pub fn free_addr() -> SocketAddr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let at = std::process::id().wrapping_mul(32).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = u16::try_from(2_000 + at % 8_000).unwrap();
-        if let Ok(listener) = std::net::TcpListener::bind(("127.0.0.1", port)) {
-            return listener.local_addr().unwrap();
-        }
-    }
+    let mut block = PortBlock::take();
+    let address = block.give();
+    std::mem::forget(block);
+    address
 }
 
 #[derive(Clone)]

@@ -6,20 +6,23 @@ use holdfast_raft_store::{InitRequest, Opened, Store, StoreConfig, Waiting};
 use holdfast_types::LeaseConfig;
 use std::fmt::Debug;
 use std::net::{SocketAddr, TcpListener};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::os::linux::net::SocketAddrExt;
+use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
 use std::time::{Duration, Instant};
 
-/// A free address of this machine. Its port is below those that the kernel gives to outgoing connections, of which one could
-/// take it before it is listened on, and depends on the process: tests run side by side.
+/// A free address, which no other test gets while this process lives. Its port is below those that the kernel gives to outgoing
+/// connections, of which one could take it before it is listened on.
 pub fn free_addr() -> SocketAddr {
-    static NEXT: AtomicU32 = AtomicU32::new(0);
-    loop {
-        let at = std::process::id().wrapping_mul(32).wrapping_add(NEXT.fetch_add(1, Ordering::Relaxed));
-        let port = u16::try_from(2_000 + at % 8_000).unwrap();
-        if let Ok(listener) = TcpListener::bind(("127.0.0.1", port)) {
-            return listener.local_addr().unwrap();
-        }
-    }
+    // The kernel gives an abstract socket's name to one process, and frees it when that ends.
+    let claim =
+        |port| UnixDatagram::bind_addr(&UnixAddr::from_abstract_name(format!("holdfast-test-port-{port}"))?);
+    let free = (0..8_000).find_map(|tried| {
+        // Not the ports of the test before, whose connections may linger.
+        let port = u16::try_from(2_000 + (std::process::id() * 32 + tried) % 8_000).unwrap();
+        std::mem::forget(claim(port).ok()?);
+        TcpListener::bind(("127.0.0.1", port)).ok()?.local_addr().ok()
+    });
+    free.unwrap()
 }
 
 /// Looks until it sees what is wanted, and returns that. What another task updates comes late on a loaded machine.
