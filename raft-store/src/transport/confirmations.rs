@@ -25,8 +25,11 @@ pub struct Confirmations {
     accepted: Mutex<BTreeMap<u64, Moment>>,
     changed: Notify,
     /// The last term in which each member has voted for this one, and where its log ended then.
-    votes: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
+    votes: Mutex<BTreeMap<u64, Voted>>,
 }
+
+/// A vote's term, the end of the voter's log, and whether no one has asked for that yet.
+type Voted = (u64, Option<LogId>, bool);
 
 impl Confirmations {
     fn accepted(&self) -> MutexGuard<'_, BTreeMap<u64, Moment>> {
@@ -51,13 +54,14 @@ impl Confirmations {
 
     /// `member` has granted its vote in `term`.
     pub fn record_vote(&self, member: u64, term: u64, last_log_id: Option<LogId>) {
-        self.votes.lock().unwrap_or_else(PoisonError::into_inner).insert(member, (term, last_log_id));
+        self.votes.lock().unwrap_or_else(PoisonError::into_inner).insert(member, (term, last_log_id, true));
     }
 
-    /// The end of that member's log when it granted its vote in `term`.
-    pub fn log_of_voter(&self, member: u64, term: u64) -> Option<LogId> {
-        let votes = self.votes.lock().unwrap_or_else(PoisonError::into_inner);
-        votes.get(&member).filter(|(voted_in, _)| *voted_in == term)?.1
+    /// The end of that member's log when it granted its vote in `term`, and whether this is the first call for that vote.
+    pub fn log_of_voter(&self, member: u64, term: u64) -> Option<(LogId, bool)> {
+        let mut votes = self.votes.lock().unwrap_or_else(PoisonError::into_inner);
+        let (_, end, is_new) = votes.get_mut(&member).filter(|(voted_in, ..)| *voted_in == term)?;
+        Some(((*end)?, std::mem::take(is_new)))
     }
 
     fn has_quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) -> bool {

@@ -109,8 +109,8 @@ impl PeerNetwork {
     where
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
-        let Some(mut first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
-        if let Some(known) = skip_known(&mut first, self.target, &self.election, &self.directory) {
+        let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
+        if let Some(known) = skip_known(&first, self.target, &self.election, &self.directory) {
             return Ok(Box::pin(stream::iter([Ok(known)])));
         }
         let input = stream::iter([first]).chain(input);

@@ -282,8 +282,8 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline
     /// The responses in order, up to the first that is no success.
     async fn responses(mut self) -> BoxStream<'s, Item> {
         let link = self.link;
-        let Some(mut first) = self.next().await else { return Box::pin(stream::empty()) };
-        if let Some(known) = skip_known(&mut first, link.target, &link.election, &link.directory) {
+        let Some(first) = self.next().await else { return Box::pin(stream::empty()) };
+        if let Some(known) = skip_known(&first, link.target, &link.election, &link.directory) {
             return Box::pin(stream::iter([Ok(known)]));
         }
         self.passed.push_front(first);
