@@ -2,6 +2,7 @@
 
 use crate::backend_usage::BackendUsage;
 use crate::client_limits::ClientLimit;
+use crate::closed_sessions::ClosedSessions;
 use crate::config::Settings;
 use crate::connected_proxies::ConnectedProxies;
 use crate::drone_clocks::DroneClocks;
@@ -45,6 +46,7 @@ pub struct Shared {
     pub store: Store,
     pub settings: Settings,
     pub wakeups: Wakeups,
+    pub closed_sessions: ClosedSessions,
     pub proposals: Proposals,
     /// Drones that may take a backend.
     pub drones: Arc<DroneCache>,
@@ -103,10 +105,13 @@ fn http_client(settings: &Settings) -> reqwest::Client {
 impl App {
     /// Starts the shared tasks. They end when `stopping` is cancelled.
     pub fn start(store: Store, settings: Settings, stopping: CancellationToken) -> Self {
-        let wakeups = Wakeups::default();
+        let (wakeups, closed_sessions) = (Wakeups::default(), ClosedSessions::default());
         store.listen({
-            let wakeups = wakeups.clone();
-            move |effects| wakeups.wake(effects)
+            let (wakeups, closed_sessions) = (wakeups.clone(), closed_sessions.clone());
+            move |effects| {
+                closed_sessions.follow(effects);
+                wakeups.wake(effects);
+            }
         });
         let tasks = TaskTracker::new();
         let metrics = Metrics::default();
@@ -130,6 +135,7 @@ impl App {
             store,
             settings,
             wakeups,
+            closed_sessions,
             proposals,
             drones: Arc::default(),
             sessions: LiveSessions::default(),

@@ -102,11 +102,12 @@ impl Plan {
         Topic::Key { namespace: self.key.namespace.clone(), name: self.key.name.clone() }
     }
 
-    /// Drones to propose: see [`DroneList::pick`].
-    fn pick(&self, drones: &DroneList, own_term: Option<u64>) -> Vec<i32> {
+    /// Drones to propose: see [`DroneList::pick_present`].
+    fn pick(&self, app: &App, drones: &DroneList, own_term: Option<u64>) -> Vec<i32> {
         self.spawn.as_ref().map_or_else(Vec::new, |spawn| {
             let drones = drones.having(&spawn.config.labels);
-            drones.pick(&spawn.cluster, &spawn.config.pool, own_term, &mut rand::rng())
+            let presence = (app.store.local().now_ms, |drone_id| app.closed_sessions.contains(drone_id));
+            drones.pick_present(&spawn.cluster, &spawn.config.pool, own_term, presence, &mut rand::rng())
         })
     }
 
@@ -318,7 +319,7 @@ async fn propose(
     deadline: Instant,
 ) -> Result<Step, Failure> {
     let known = app.drones.get(|| local_state(app)).await?;
-    let mut candidates = plan.pick(&known, None);
+    let mut candidates = plan.pick(app, &known, None);
     let mut refusals = 0_u32;
     let mut id_tries = 0;
     loop {
@@ -332,11 +333,11 @@ async fn propose(
             }
             let own_term = (refusals > 0).then_some(point.term);
             let present = app.drones.newer_than(Instant::now(), (point.view, point.now_ms)).await?;
-            candidates = plan.pick(&present, own_term);
+            candidates = plan.pick(app, &present, own_term);
             // After a quick change of leader `apply` also takes drones that were heard of before it. Only a second refusal shows
             // that it does not.
             if candidates.is_empty() && refusals == 1 {
-                candidates = plan.pick(&present, None);
+                candidates = plan.pick(app, &present, None);
             }
             // Without a drone, a proposal could only find the recorded answer of an earlier request.
             if candidates.is_empty() && (idempotency.is_none() || refusals > 0) {
@@ -376,7 +377,7 @@ async fn wait_for_drone(
         }
         // All that wait share one reading of this replica's state, ten times a second.
         drones = app.drones.newer_than(Instant::now(), local_state(app)).await?;
-        let candidates = plan.pick(&drones, own_term);
+        let candidates = plan.pick(app, &drones, own_term);
         if !candidates.is_empty() {
             return Ok(candidates);
         }

@@ -31,6 +31,7 @@ mod audit;
 mod backend_usage;
 mod client_limits;
 mod client_socket;
+mod closed_sessions;
 pub mod config;
 mod connect;
 mod connected_proxies;

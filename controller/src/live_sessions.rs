@@ -13,6 +13,8 @@ use tokio::sync::{mpsc, oneshot};
 
 /// How long a drone may take to answer a ping before another one gets its name.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a drone's new session waits for the end of its old one.
+const END_TIMEOUT: Duration = Duration::from_millis(500);
 /// Questions to one session that can wait.
 const QUESTIONS_MAX: usize = 16;
 
@@ -31,10 +33,19 @@ pub struct LogsWanted {
     pub to: mpsc::Sender<LogLines>,
 }
 
+/// What a session is to do.
+#[derive(Debug)]
+pub enum Asked {
+    Ping,
+    Logs(LogsWanted),
+    /// Its drone has connected again.
+    End,
+}
+
 #[derive(Debug)]
 enum Question {
     Probe(Probe),
-    Logs(LogsWanted),
+    Other(Asked),
 }
 
 /// The sessions by their names. Clones share them.
@@ -75,7 +86,14 @@ impl LiveSessions {
     /// Asks that session for a backend's output. False if it is none of this controller, or too busy.
     pub fn read_logs(&self, session: &str, wanted: LogsWanted) -> bool {
         let sender = self.lock().get(session).cloned();
-        sender.is_some_and(|sender| sender.try_send(Question::Logs(wanted)).is_ok())
+        sender.is_some_and(|sender| sender.try_send(Question::Other(Asked::Logs(wanted))).is_ok())
+    }
+
+    /// Ends that session if it is one of this controller, and waits a moment until what its drone has sent is recorded.
+    pub async fn end(&self, session: &str) {
+        let Some(sender) = self.lock().get(session).cloned() else { return };
+        let _ = sender.try_send(Question::Other(Asked::End));
+        let _ = tokio::time::timeout(END_TIMEOUT, sender.closed()).await;
     }
 }
 
@@ -104,15 +122,14 @@ impl LiveSession {
         self.heard
     }
 
-    /// Waits for a question from outside: for a backend's output or, if there is nothing in the answer, whether the drone is
-    /// alive, which is to be pinged then.
-    pub async fn asked(&mut self) -> Option<LogsWanted> {
+    /// Waits for a question from outside.
+    pub async fn asked(&mut self) -> Asked {
         match self.questions.recv().await {
-            Some(Question::Logs(wanted)) => Some(wanted),
+            Some(Question::Other(asked)) => asked,
             Some(Question::Probe(probe)) => {
                 self.unanswered.retain(|probe| !probe.is_closed());
                 self.unanswered.push(probe);
-                None
+                Asked::Ping
             }
             // The sender is removed only when this is dropped.
             None => std::future::pending().await,
@@ -136,7 +153,7 @@ mod tests {
         assert!(!sessions.answers("s").await, "unknown");
         let mut session = sessions.enter("s");
         let answering = async {
-            assert!(session.asked().await.is_none());
+            assert!(matches!(session.asked().await, Asked::Ping));
             session.hear();
         };
         assert!(tokio::join!(sessions.answers("s"), answering).0);

@@ -1,12 +1,14 @@
 //! Chooses drones for a new backend, at random among those that may take one. The choice is only a proposal: `apply`
 //! checks the candidates again at its own cluster time and takes the one with the fewest backends.
 
+use holdfast_api::drone::heartbeat_ms;
 use holdfast_api::{Labels, Offer};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
 use holdfast_core::records::DroneRecord;
 use holdfast_core::view::{View, is_eligible};
 use rand::Rng;
+use rand::seq::IndexedRandom;
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::{Arc, PoisonError, RwLock};
@@ -44,13 +46,19 @@ struct Fit {
     drone_id: i32,
     /// Term in which its last heartbeat was recorded.
     heartbeat_term: u64,
+    /// When its second heartbeat in a row is missing, in cluster time. That time, the list and the record of a heartbeat all
+    /// lag, so the drone is passed over before it has missed the third.
+    silent_at_ms: u64,
 }
 
 impl DroneList {
     /// Adds a drone if it is eligible at `now_ms` (cluster time), or may be soon.
     fn add(&mut self, drone_id: i32, drone: DroneRecord, now_ms: u64, renew_ms: u64) {
-        let fit = is_eligible(&drone, now_ms, renew_ms, None)
-            .map(|heartbeat| Fit { drone_id, heartbeat_term: heartbeat.term });
+        let fit = is_eligible(&drone, now_ms, renew_ms, None).map(|heartbeat| Fit {
+            drone_id,
+            heartbeat_term: heartbeat.term,
+            silent_at_ms: heartbeat.at_ms.saturating_add(2 * heartbeat_ms(renew_ms)),
+        });
         if fit.is_some() || may_soon(&drone, now_ms, renew_ms) {
             let pool = (drone.cluster, drone.pool);
             if !drone.offer.labels.is_empty() {
@@ -93,17 +101,30 @@ impl DroneList {
     /// Picks up to [`CANDIDATES_MAX`] different drones of a cluster and pool. With `own_term` it picks only those whose last
     /// heartbeat was recorded since that term began: after a long time without a leader `apply` accepts no others.
     pub fn pick(&self, cluster: &str, pool: &str, own_term: Option<u64>, rng: &mut impl Rng) -> Vec<i32> {
-        let Some(fit) = self.pools.get(&(cluster.to_owned(), pool.to_owned())) else { return Vec::new() };
-        let of_term: Vec<Fit>;
-        let from = match own_term {
-            None => fit.as_slice(),
-            Some(term) => {
-                of_term = fit.iter().filter(|drone| drone.heartbeat_term >= term).copied().collect();
-                of_term.as_slice()
-            }
-        };
-        let count = from.len().min(CANDIDATES_MAX);
-        rand::seq::index::sample(rng, from.len(), count).iter().map(|at| from[at].drone_id).collect()
+        self.pick_present(cluster, pool, own_term, (0, |_| false), rng)
+    }
+
+    /// The same, but drones that are silent at `now_ms` (cluster time) or have closed their sockets are picked only if there are no
+    /// others: they may be back in a moment.
+    pub fn pick_present(
+        &self,
+        cluster: &str,
+        pool: &str,
+        own_term: Option<u64>,
+        (now_ms, has_closed): (u64, impl Fn(i32) -> bool),
+        rng: &mut impl Rng,
+    ) -> Vec<i32> {
+        let Some(all) = self.pools.get(&(cluster.to_owned(), pool.to_owned())) else { return Vec::new() };
+        let is_of_term = |drone: &&Fit| own_term.is_none_or(|term| drone.heartbeat_term >= term);
+        let is_present = |drone: &&Fit| now_ms <= drone.silent_at_ms && !has_closed(drone.drone_id);
+        // Mostly the first choice is good, and the list is not walked.
+        let mut picked: Vec<&Fit> = all.choose_multiple(rng, CANDIDATES_MAX).collect();
+        if !picked.iter().all(|drone| is_of_term(drone) && is_present(drone)) {
+            let (present, away): (Vec<_>, Vec<_>) = all.iter().filter(is_of_term).partition(is_present);
+            let from = if present.is_empty() { away } else { present };
+            picked = from.choose_multiple(rng, CANDIDATES_MAX).copied().collect();
+        }
+        picked.iter().map(|drone| drone.drone_id).collect()
     }
 
     /// Whether it is worth waiting for a drone of that cluster and pool if none can be picked.
@@ -352,6 +373,19 @@ mod tests {
         assert_eq!(list.pick("c:1", "gpu", None, &mut rng), vec![4]);
         assert!(list.pick("c:1", "other", None, &mut rng).is_empty());
         assert!(list.pick("c:2", "", None, &mut rng).is_empty());
+    }
+
+    #[test]
+    fn a_drone_that_is_silent_or_has_closed_its_socket_is_the_last_choice() {
+        // Heartbeats are 16 ms apart.
+        let list =
+            collected([(1, 60), (2, 90), (3, 90)].map(|(id, at_ms)| (id, drone("", Some(at_ms), false))));
+        let pick = |closed: &[i32]| {
+            let picked =
+                || list.pick_present("c:1", "", None, (100, |id| closed.contains(&id)), &mut rand::rng());
+            BTreeSet::from_iter(std::iter::repeat_with(picked).take(100).flatten())
+        };
+        assert_eq!([pick(&[]), pick(&[2]), pick(&[2, 3])], [[2, 3].into(), [3].into(), [1, 2, 3].into()]);
     }
 
     #[test]

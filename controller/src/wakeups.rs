@@ -43,7 +43,7 @@ impl Topic {
             }
             Wakeup::AccessTokens => Some(Self::AccessTokens),
             Wakeup::KeyEvents => Some(Self::KeyEvents),
-            Wakeup::Renewed(_) | Wakeup::Formed | Wakeup::Everything => None,
+            Wakeup::SessionClosed { .. } | Wakeup::Renewed(_) | Wakeup::Formed | Wakeup::Everything => None,
         }
     }
 }

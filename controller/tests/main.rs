@@ -12,6 +12,7 @@ mod access_tokens;
 mod backends;
 mod client_limits;
 mod common;
+mod departures;
 mod ends;
 mod lists;
 mod locks;

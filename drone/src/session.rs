@@ -16,7 +16,7 @@ use holdfast_agent::DroneClock;
 use holdfast_api::Offer;
 use holdfast_api::drone::{
     CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN, ControllerHandshake,
-    DroneHandshake, Heartbeat, MessageFromDrone, MessageToDrone, VersionInfo,
+    DroneHandshake, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone, VersionInfo, heartbeat_ms,
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::message;
@@ -31,10 +31,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 
-/// Longest time between two heartbeats, in milliseconds. Short leases shorten it: see [`heartbeat_interval`].
-pub const HEARTBEAT_MS_MAX: u64 = 1_500;
-/// Shortest time between two heartbeats, in milliseconds.
-pub const HEARTBEAT_MS_MIN: u64 = 15;
 /// Time between two pings.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the socket to close when the drone stops.
@@ -79,10 +75,9 @@ pub fn random_id() -> String {
     format!("{:032x}", rand::rng().random::<u128>())
 }
 
-/// Time between two heartbeats: well below half of `renew`, beyond which controllers don't choose a drone.
+/// Time between two heartbeats.
 pub fn heartbeat_interval(renew_ms: Option<u64>) -> Duration {
-    let ms = renew_ms.map_or(HEARTBEAT_MS_MAX, |renew_ms| renew_ms / 6);
-    Duration::from_millis(ms.clamp(HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX))
+    Duration::from_millis(renew_ms.map_or(HEARTBEAT_MS_MAX, heartbeat_ms))
 }
 
 /// How a session ended.

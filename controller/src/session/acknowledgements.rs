@@ -28,6 +28,10 @@ impl Acknowledgements {
         }
     }
 
+    pub fn is_in_flight(&self) -> bool {
+        self.is_in_flight
+    }
+
     /// The next proposal, if one can begin now.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.is_in_flight || self.action_ids.is_empty() {
@@ -46,6 +50,15 @@ impl Acknowledgements {
             other => drone.not_recorded("an acknowledgement", other),
         }
     }
+}
+
+/// Tells all replicas that the drone has closed its socket: by an acknowledgement of nothing, which changes no state, so that
+/// controllers of every version can apply it.
+pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
+    let (app, session) = (drone.app.clone(), drone.session.clone());
+    let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
+    // If it is lost, the missing heartbeats say the same.
+    async move { drop(app.proposals.batcher.propose_once(command, true, None).await) }
 }
 
 async fn propose(app: App, drone_id: i32, session: String, action_ids: Vec<String>) -> Proposed {

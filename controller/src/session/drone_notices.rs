@@ -57,6 +57,10 @@ impl Notices {
         }
     }
 
+    pub fn is_in_flight(&self) -> bool {
+        self.is_in_flight
+    }
+
     /// The next proposal, if one can begin now. Acknowledges notices that need none.
     pub fn next(
         &mut self,

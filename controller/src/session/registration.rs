@@ -133,6 +133,12 @@ pub async fn register(
     let live = app.sessions.enter(&session);
     let mut early = Vec::new();
     let registered = async {
+        // What the drone has sent in its last session counts only until the next is registered.
+        if let Some((_, old)) = app.store.local().view.drone_by_name(&origin.cluster, &name)?
+            && earlier(Some(&old), &incarnation, app.store.id()) == Earlier::Own
+        {
+            app.sessions.end(&old.session.id).await;
+        }
         let (id, index) = propose(app, origin, handshake, incarnation.clone(), &session, end).await?;
         // Invariant 1 of the session.
         app.store.wait_applied(index, remaining(end)).await.map_err(End::go_elsewhere)?;

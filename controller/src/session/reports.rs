@@ -41,6 +41,10 @@ impl Reports {
         }
     }
 
+    pub fn is_in_flight(&self) -> bool {
+        self.is_in_flight
+    }
+
     /// The next proposal, if one can begin now.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.is_in_flight || self.queue.is_empty() || drone.outbox.is_busy() {

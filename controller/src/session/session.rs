@@ -11,7 +11,7 @@ use super::renewals::{self, Renewals};
 use super::reports::{self, Reports};
 use crate::backend_usage::SessionUsage;
 use crate::drone_clocks::DroneClock;
-use crate::live_sessions::LiveSession;
+use crate::live_sessions::{Asked, LiveSession};
 use crate::socket::End;
 use crate::socket::{BUSY_MESSAGES, WAITING_MAX};
 use crate::wakeups::Subscription;
@@ -43,6 +43,10 @@ const FAILING_MAX: Duration = Duration::from_secs(1);
 /// How long this replica may lack an entry that the leader has applied before the drone is sent to another controller:
 /// the drone's actions come from the state here.
 const BEHIND_MAX: Duration = Duration::from_secs(2);
+/// How long a session that has ended goes on recording what its drone has sent.
+const LAST_WORDS_MAX: Duration = Duration::from_secs(2);
+/// Frames that it still reads: as many as the queues of reports and acknowledgements hold.
+const LAST_FRAMES_MAX: usize = 16_384;
 /// Frames that are read in one turn before what they ask for is begun.
 const FRAMES_PER_TURN_MAX: usize = 256;
 
@@ -123,6 +127,40 @@ impl Session {
 
     /// Runs until the session ends. `early` are frames that came before it began.
     pub async fn run(mut self, early: Vec<Message>, stream: &mut SplitStream<WebSocket>) -> End {
+        let end = self.converse(early, stream).await;
+        if end == End::Gone {
+            tokio::spawn(acknowledgements::closed(&self.drone));
+        }
+        if end == End::Gone || end == End::replaced() {
+            let _ = tokio::time::timeout(LAST_WORDS_MAX, self.record_last_words(stream)).await;
+        }
+        end
+    }
+
+    /// Records the acknowledgements, reports and notices that the drone has sent. It gets no answers any more.
+    async fn record_last_words(&mut self, stream: &mut SplitStream<WebSocket>) -> Result<(), End> {
+        // A write may have failed before they were read.
+        for _ in 0..LAST_FRAMES_MAX {
+            let Some(frame) = tokio::task::unconstrained(stream.next()).now_or_never() else { break };
+            if self.frame(frame).is_err() {
+                break;
+            }
+        }
+        loop {
+            self.drone.outbox.clear();
+            self.begin_records()?;
+            if !(self.reports.is_in_flight()
+                || self.acknowledgements.is_in_flight()
+                || self.notices.is_in_flight())
+            {
+                return Ok(());
+            }
+            let Some(done) = self.in_flight.next().await else { return Ok(()) };
+            self.finish(done)?;
+        }
+    }
+
+    async fn converse(&mut self, early: Vec<Message>, stream: &mut SplitStream<WebSocket>) -> End {
         for frame in early {
             if let Err(end) = self.frame(Some(Ok(frame))) {
                 return end;
@@ -142,8 +180,9 @@ impl Session {
                 Some(done) = self.in_flight.next(), if !self.in_flight.is_empty() => self.finish(done),
                 () = self.subscription.changed() => self.actions.send_new(&mut self.drone),
                 asked = self.live.asked() => match asked {
-                    Some(wanted) => self.logs.begin(wanted, &mut self.drone),
-                    None => self.ping(),
+                    Asked::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
+                    Asked::Ping => self.ping(),
+                    Asked::End => Err(End::replaced()),
                 },
                 _ = tick.tick() => self.tick(),
                 room = self.drone.outbox.room(), if !self.drone.outbox.is_empty() => {
@@ -242,21 +281,26 @@ impl Session {
         while let Some(renewals) = self.renewals.next(&self.drone) {
             self.in_flight.push(renewals.map(Done::Renewals).boxed());
         }
+        self.begin_records()?;
+        if let Some(page) = self.list.next(&self.drone) {
+            self.in_flight.push(page.map(Done::Page).boxed());
+        }
+        self.actions.send_more(&mut self.drone)?;
+        if self.list.is_in_effect() {
+            self.actions.send_unheld(&mut self.drone)?;
+        }
+        Ok(())
+    }
+
+    fn begin_records(&mut self) -> Result<(), End> {
         if let Some(reports) = self.reports.next(&self.drone) {
             self.in_flight.push(reports.map(Done::Reports).boxed());
         }
         if let Some(acknowledgements) = self.acknowledgements.next(&self.drone) {
             self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
         }
-        if let Some(page) = self.list.next(&self.drone) {
-            self.in_flight.push(page.map(Done::Page).boxed());
-        }
         if let Some(notice) = self.notices.next(&mut self.drone)? {
             self.in_flight.push(notice.map(Done::Notice).boxed());
-        }
-        self.actions.send_more(&mut self.drone)?;
-        if self.list.is_in_effect() {
-            self.actions.send_unheld(&mut self.drone)?;
         }
         Ok(())
     }

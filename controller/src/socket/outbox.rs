@@ -83,6 +83,12 @@ impl Outbox {
         self.out.reserve().await.map(drop).map_err(|_| End::Gone)
     }
 
+    /// Drops what waits.
+    pub fn clear(&mut self) {
+        self.waiting.clear();
+        self.waiting_bytes = 0;
+    }
+
     pub fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }

@@ -210,7 +210,7 @@ impl Command {
 pub enum FromDrone {
     Renew(Renew),
     ReportStates(ReportStates),
-    /// The drone has received actions.
+    /// The drone has received actions. Without any: it has closed the socket of this session.
     AckActions {
         drone_id: i32,
         session: String,

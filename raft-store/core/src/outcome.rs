@@ -242,6 +242,10 @@ pub enum Wakeup {
         drone_id: i32,
         session: String,
     },
+    /// The drone has closed the socket of its newest session.
+    SessionClosed {
+        drone_id: i32,
+    },
     /// An access token was revoked or has expired.
     AccessTokens,
     /// The cluster was formed.

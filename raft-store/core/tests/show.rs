@@ -195,6 +195,7 @@ pub fn show_wakeup(wakeup: &Wakeup) -> String {
         }
         Wakeup::KeyEvents => "key events".to_owned(),
         Wakeup::Renewed(renewal) => format!("{:?} renewed", renewal.key),
+        Wakeup::SessionClosed { drone_id } => format!("session of {drone_id} closed"),
         Wakeup::Session { drone_id, session } => format!("session {session} of {drone_id}"),
         Wakeup::AccessTokens => "access tokens".to_owned(),
         Wakeup::Formed => "formed".to_owned(),

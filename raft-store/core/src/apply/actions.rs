@@ -8,7 +8,7 @@ use super::step::{SPAWN_SUB, Step};
 use crate::codec::decode;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{REVOCATION_KEEP_MS, REVOKED_USERS_MAX};
-use crate::outcome::{Outcome, Refusal};
+use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{ActionRecord, BackendRecord, PendingAction, Revocation};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
@@ -20,6 +20,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         action_ids: &[String],
     ) -> Result<Outcome, StateError> {
         if self.drone_of_session(drone_id, session)?.is_some() {
+            if action_ids.is_empty() {
+                self.wake(Wakeup::SessionClosed { drone_id });
+            }
             for place in action_ids.iter().filter_map(|id| keys::split_action_id(id)) {
                 self.delete_action(drone_id, place)?;
             }
