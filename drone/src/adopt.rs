@@ -79,9 +79,13 @@ pub fn pidfd(pid: i32) -> io::Result<OwnedFd> {
 }
 
 /// Connects to a backend's guard, which takes commands from the latest connection.
-async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
-    let dir = dirs.open_dir(backend)?;
-    let stream = UnixStream::connect(socket_path(&dir)).await?;
+async fn connect(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> io::Result<Link> {
+    let (dirs, id) = (dirs.clone(), backend.to_owned());
+    let connected =
+        disk.run(move || std::os::unix::net::UnixStream::connect(socket_path(&dirs.open_dir(&id)?)));
+    let stream = connected.await.map_err(io::Error::other)??;
+    stream.set_nonblocking(true)?;
+    let stream = UnixStream::from_std(stream)?;
     let pid = stream.peer_cred()?.pid().ok_or_else(|| io::Error::other("it has no process number"))?;
     // Before its first word: it lives then, so the number means it.
     let process = AdoptedProcess::new(pid)?;
@@ -101,7 +105,7 @@ async fn connect(dirs: &BackendsDir, backend: &str) -> io::Result<Link> {
 pub async fn reach(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> Option<Link> {
     let mut pause = RETRY_MIN;
     loop {
-        match connect(dirs, backend).await {
+        match connect(dirs, backend, disk).await {
             Ok(link) => return Some(link),
             Err(e) => debug!(backend, "its guard does not greet: {e}"),
         }

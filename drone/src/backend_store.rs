@@ -171,6 +171,7 @@ mod tests {
             soft_boot_ms: 1,
             hard_boot_ms: 2,
             options: Default::default(),
+            contained: false,
         }
     }
 

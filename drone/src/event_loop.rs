@@ -303,6 +303,7 @@ impl EventLoop {
             soft_boot_ms: self.clock.to_boot_ms(spawn.deadlines.soft_terminate_at),
             hard_boot_ms: self.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
             options: spawn.options,
+            contained: self.runtime.contains(),
         };
         let panicked = CreateFailure::Failed { problem: "the disk's thread panicked".to_owned(), left: true };
         let panicked = Event::NotCreated(backend.clone(), address, panicked);

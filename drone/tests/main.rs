@@ -32,6 +32,7 @@ mod output;
 mod readiness;
 mod resource_limits;
 mod skew;
+mod stalls;
 mod start_errors;
 mod stderr;
 mod supervision;

@@ -1,11 +1,11 @@
-//! A task that watches a backend and panics: the backend ends, and is not renewed forever.
+//! A task that watches a backend and panics, or whose guard never runs: the backend ends, and is not renewed forever.
 
 use crate::common;
 use crate::common::{alive, populated, soon};
 use futures::future::BoxFuture;
-use holdfast_agent::{Desired, Left, Observation};
-use holdfast_api::KeyConfig;
+use holdfast_agent::{Desired, Left, Observation, Record};
 use holdfast_api::http::{Executable, ProcessExecutable};
+use holdfast_api::{KeyConfig, TerminationKind};
 use holdfast_drone::{BackendSpec, DataDir, DroneClock, Link, ProcessRuntime, Runtime, Supervised};
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc, watch};
@@ -42,6 +42,10 @@ impl Runtime for Panicking {
         self.inner.adopt(id, link, desired, observations)
     }
 
+    fn contains(&self) -> bool {
+        self.inner.contains()
+    }
+
     fn output(&self, backend: &str, lines: usize, follow: bool) -> mpsc::Receiver<std::io::Result<Vec<u8>>> {
         self.inner.output(backend, lines, follow)
     }
@@ -49,6 +53,56 @@ impl Runtime for Panicking {
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
         self.inner.end_left(id)
     }
+}
+
+fn first(clock: DroneClock) -> Desired {
+    let lease = common::lease(30_000, 40_000, 50_000);
+    let deadlines = lease.deadlines(clock.now_ms());
+    Desired {
+        deadlines,
+        end: None,
+        kill_at: deadlines.hard_terminate_at,
+        expiry_ms: lease.expiry_ms,
+        ready: false,
+        deliveries: 0,
+        kill_ms: lease.kill_ms(),
+    }
+}
+
+fn spec(backend: &str) -> BackendSpec {
+    let command = ["sh", "-c", "trap '' TERM; setsid sleep 300 & while :; do sleep 300; done"];
+    BackendSpec {
+        id: backend.to_owned(),
+        executable: Executable::Process(ProcessExecutable {
+            command: command.map(str::to_owned).into(),
+            env: std::collections::BTreeMap::new(),
+            cwd: None,
+            user: None,
+            resource_limits: None,
+        }),
+        key: KeyConfig::default(),
+        token: 1,
+        static_token: None,
+        address: "127.0.0.1:20001".parse().unwrap(),
+    }
+}
+
+/// This runtime has one thread, which the start would block for 45 s.
+#[tokio::test]
+async fn the_exec_of_a_guard_that_hangs_holds_up_nothing() {
+    let dir = tempfile::tempdir().unwrap();
+    let (data_dir, program) = (DataDir::open(&dir.path().join("data")).unwrap(), dir.path().join("program"));
+    let (clock, _leased, began) =
+        (DroneClock::start(), common::leased_program(&program), std::time::Instant::now());
+    let runtime = ProcessRuntime::new(clock, data_dir.backends()).unwrap().with_guard_program(program);
+    let ((wanted, desired), (sender, mut observations)) = (watch::channel(first(clock)), mpsc::channel(16));
+    tokio::spawn(runtime.run(spec("ba-no-exec"), desired, sender));
+    assert_eq!(observations.recv().await, Some(Observation::Starting));
+    tokio::time::sleep(std::time::Duration::from_millis(500)).await;
+    wanted.send_modify(|desired| desired.end = Some(TerminationKind::Hard));
+    assert!(matches!(observations.recv().await, Some(Observation::Failed(_))), "a guard was started");
+    assert_eq!(observations.recv().await, Some(Observation::Gone));
+    assert!(began.elapsed() < common::PATIENCE);
 }
 
 #[tokio::test]
@@ -66,35 +120,23 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
     }
     let now = Arc::new(Notify::new());
     let runtime = Supervised::new(Arc::new(Panicking { inner, now: Arc::clone(&now) }));
-    let lease = common::lease(30_000, 40_000, 50_000);
-    let deadlines = lease.deadlines(clock.now_ms());
-    let first = Desired {
-        deadlines,
-        end: None,
-        kill_at: deadlines.hard_terminate_at,
-        expiry_ms: lease.expiry_ms,
-        ready: false,
-        deliveries: 0,
-        kill_ms: lease.kill_ms(),
-    };
-    let (_sender, desired) = watch::channel(first);
+    let (_sender, desired) = watch::channel(first(clock));
     let (sender, mut observations) = mpsc::channel(16);
     let backend = "ba-unwatched";
-    let command = ["sh", "-c", "trap '' TERM; setsid sleep 300 & while :; do sleep 300; done"];
-    let spec = BackendSpec {
-        id: backend.to_owned(),
-        executable: Executable::Process(ProcessExecutable {
-            command: command.map(str::to_owned).into(),
-            env: std::collections::BTreeMap::new(),
-            cwd: None,
-            user: None,
-            resource_limits: None,
-        }),
-        key: KeyConfig::default(),
-        token: 1,
-        static_token: None,
-        address: "127.0.0.1:20001".parse().unwrap(),
+    let spec = spec(backend);
+    let record = Record {
+        boot_id: String::new(),
+        data_id: None,
+        backend: spec.id.clone(),
+        key: spec.key.clone(),
+        token: spec.token,
+        address: spec.address,
+        soft_boot_ms: 0,
+        hard_boot_ms: 0,
+        options: Default::default(),
+        contained: runtime.contains(),
     };
+    data_dir.backends().create_backend(&record).unwrap();
     let task = tokio::spawn(runtime.run(spec, desired, sender));
     while soon("it starts", observations.recv()).await.unwrap() != Observation::Started {}
     populated(backend, 2).await;

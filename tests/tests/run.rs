@@ -265,7 +265,7 @@ async fn a_command_has_the_streams_the_key_and_the_exit_code_of_its_own() {
         run
     };
     let mut tokens = Vec::new();
-    for (end, code) in [("exit 7", 7), ("kill -9 $$", 137), ("exit 0", 0)] {
+    for (end, code) in [("exit 7", 7), ("kill -9 $$", 137), ("kill -34 $$", 162), ("exit 0", 0)] {
         let script =
             format!("cat; echo $SESSION_BACKEND_KEY; echo $SESSION_BACKEND_FENCING_TOKEN >&2; {end}");
         let mut child = run(&script).spawn().unwrap();

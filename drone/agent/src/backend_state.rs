@@ -51,7 +51,9 @@ impl Desired {
                 TerminationKind::Hard => EndNow::Hard,
             }),
             expiry_ms: Some(self.expiry_ms),
+            kill_ms: Some(self.kill_ms),
             ready: self.ready,
+            acknowledge: true,
         }
     }
 }
@@ -63,6 +65,8 @@ pub enum Observation {
     Starting,
     /// It runs; it does not answer yet.
     Started,
+    /// Its guard has this hard deadline, in milliseconds of `CLOCK_BOOTTIME`, or will be started with it.
+    Holds(i64),
     /// It answers HTTP.
     Ready,
     /// It did not get ready in time; with what was looked for.
@@ -126,6 +130,7 @@ impl Observation {
             Report::NotStarted { late: true, .. } => Some(Self::StartedTooLate),
             Report::NotStarted { late: false, problem } => Some(Self::Failed(problem.clone())),
             Report::OutOfMemory { limit_bytes } => Some(Self::OutOfMemory(*limit_bytes)),
+            Report::Holds { hard_boot_ms } => Some(Self::Holds(*hard_boot_ms)),
             Report::Ready => Some(Self::Ready),
             Report::SoftDeadline => Some(Self::SoftDeadline),
             Report::Killing => Some(Self::Killing),
@@ -225,7 +230,10 @@ impl Lifecycle {
             }
             Observation::Lost => self.failure = Some(TerminationReason::Lost),
             // No change of state.
-            Observation::Metrics(_) | Observation::ConnectionsAt(_) | Observation::MayBeLeft => {}
+            Observation::Holds(_)
+            | Observation::Metrics(_)
+            | Observation::ConnectionsAt(_)
+            | Observation::MayBeLeft => {}
             Observation::Exited { code, signal } => {
                 self.exited = true;
                 (self.exit_code, self.signal) = (code, signal);

@@ -69,6 +69,9 @@ pub struct Record {
     /// How it is watched and ended.
     #[serde(default)]
     pub options: RunOptions,
+    /// It was to be started only in a PID namespace or a container, so nothing of it can be overlooked.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub contained: bool,
 }
 
 /// Why a record cannot be used.
@@ -297,6 +300,7 @@ mod tests {
             soft_boot_ms: -1,
             hard_boot_ms: i64::MAX,
             options: Default::default(),
+            contained: false,
         }
     }
 

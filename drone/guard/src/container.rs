@@ -1,5 +1,5 @@
 //! The guard of a container: it starts the container, holds the deadline, and knows when nothing of it is left. It never
-//! waits for the engine: it does other things while requests are in flight, and what has to be done at a deadline is done
+//! waits for the engine or the disk: it does other things while requests are in flight, and what has to be done at a deadline is done
 //! to the container's processes themselves.
 //!
 //! ```text
@@ -19,17 +19,21 @@
 //!
 //! 1. The container is started at most once, and only before its soft deadline.
 //! 2. What turns out to run after the guard has given up its start is killed at once.
-//! 3. [`Report::Gone`] says that the container's init has ended, or that none is seen and the permit is gone; and if the
+//! 3. [`Report::Gone`] says that the permit is gone, and that the container's init has ended or none is seen; and if the
 //!    engine has said that it runs and nothing of it was ever seen here, that the engine has removed it.
 
 use crate::cgroup::{self, Init};
 use crate::clock::{BootTimer, boot_ms};
+use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
 use crate::engine::{Answer, Call, NOT_FOUND};
+use crate::hunt::{Hunt, Remains};
 use crate::log::log_line;
 use crate::timeline::{Step, Timeline};
-use crate::watchdog::{Looks, Watchdog, remove_permit};
+use crate::watchdog::{self, WATCHDOG_NAME};
 use crate::{Arm, ContainerTarget, EndNow, Report, Update};
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::waitpid;
 use serde::Deserialize;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -51,24 +55,19 @@ const EXIT_CODE_KILLED_MS_MAX: i64 = 300;
 pub(super) fn guard(arm: Arm, target: ContainerTarget, input: &mut Input) -> io::Result<()> {
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);
-    let watchdog = match Watchdog::start(&target, timeline.hard_at()) {
-        Ok(watchdog) => Some(watchdog),
-        Err(e) => {
-            log_line(&format!("no watchdog, so that the deadline is this process' alone: {e}"));
-            None
-        }
-    };
+    let deadline = SharedDeadline::new(timeline.hard_at())?;
+    let watchdog = watchdog::start(WATCHDOG_NAME, &deadline, || watchdog::end_container(&target));
     // Everything is forked.
     holdfast_logging::allow_thread();
     let mut guard = ContainerGuard {
+        remains: Remains::new(&target.id, Some(target.permit.clone()), false),
         target,
         timeline,
-        watchdog,
+        deadline,
         latest: arm.update,
         phase: Phase::Over,
         asked: None,
         ask_at: i64::MIN,
-        permit_gone: false,
         killing: false,
         term_by_engine: false,
         engine_says_running: false,
@@ -76,19 +75,46 @@ pub(super) fn guard(arm: Arm, target: ContainerTarget, input: &mut Input) -> io:
     };
     // What the drone has said in the meantime counts before the start.
     guard.take_updates(input);
-    guard.start();
+    match &watchdog {
+        Ok(_) => guard.start(),
+        Err(e) => guard.discard(false, &format!("no watchdog for its deadline: {e}")),
+    }
     loop {
-        guard.go_on(boot_ms());
-        if matches!(guard.phase, Phase::Over) {
-            if let Some(watchdog) = guard.watchdog.take() {
-                watchdog.dismiss();
+        // The clock first: renewals that came during a pause of this process count.
+        let now = boot_ms();
+        guard.take_updates(input);
+        guard.go_on(now);
+        if matches!(guard.phase, Phase::Over) && guard.remains.remove_permit() {
+            if let Ok(watchdog) = watchdog {
+                let _ = kill(watchdog, Signal::SIGKILL);
+                let _ = waitpid(watchdog, None);
             }
             report(&Report::Gone);
             return Ok(());
         }
         timer.arm(Some(guard.next_wake(boot_ms())))?;
         guard.wait(input, &timer)?;
-        guard.take_updates(input);
+    }
+}
+
+/// A hunt that never waits.
+#[derive(Default)]
+struct Looks {
+    hunt: Hunt,
+    /// When the next look is due, in milliseconds of `CLOCK_BOOTTIME`.
+    at: i64,
+    is_over: bool,
+}
+
+impl Looks {
+    /// Kills what belongs to the container if a look is due; whether it is sure that nothing does.
+    fn look(&mut self, remains: &Remains, now: i64) -> bool {
+        if now >= self.at {
+            let pause = self.hunt.next(remains.look(), log_line);
+            self.is_over = pause.is_none();
+            self.at = now + pause.map_or(CALL_MS_MAX, |pause| pause.as_millis() as i64);
+        }
+        self.is_over
     }
 }
 
@@ -151,13 +177,14 @@ struct Waited {
 struct ContainerGuard {
     target: ContainerTarget,
     timeline: Timeline,
-    watchdog: Option<Watchdog>,
+    /// The timeline's hard deadline, for the watchdog.
+    deadline: SharedDeadline,
+    remains: Remains,
     latest: Update,
     phase: Phase,
     asked: Option<Asked>,
     /// When the engine may be asked next.
     ask_at: i64,
-    permit_gone: bool,
     killing: bool,
     /// SIGTERM is due, and this process may not send it.
     term_by_engine: bool,
@@ -188,7 +215,7 @@ impl ContainerGuard {
     fn discard(&mut self, late: bool, problem: &str) {
         log_line(&format!("not started: {problem}"));
         report(&Report::NotStarted { late, problem: problem.to_owned() });
-        self.phase = Phase::Discarding(Looks::new());
+        self.phase = Phase::Discarding(Looks::default());
         self.asked = None;
         self.ask_at = i64::MIN;
     }
@@ -199,11 +226,10 @@ impl ContainerGuard {
             Step::Term { by_deadline } => self.term(by_deadline),
             Step::Kill => self.kill(),
         }
-        if !self.permit_gone && !matches!(self.phase, Phase::Starting { .. }) {
-            // From now on no one can start it.
-            self.permit_gone = remove_permit(&self.target.permit);
+        if !matches!(self.phase, Phase::Starting { .. }) {
+            // From then on no one can start it.
+            self.remains.remove_permit();
         }
-        let (id, permit_gone) = (&self.target.id, self.permit_gone);
         match &mut self.phase {
             Phase::Starting { until, .. } if now >= *until => {
                 self.discard(true, "the engine has not answered in time");
@@ -212,13 +238,13 @@ impl ContainerGuard {
             Phase::Starting { .. } | Phase::Over => {}
             Phase::Started { looks, .. } => {
                 // It must end at the deadline although the engine says nothing.
-                if self.killing && looks.look(id, now) && permit_gone {
-                    self.seen |= looks.seen;
+                if self.killing && looks.look(&self.remains, now) {
+                    self.seen |= self.remains.were_seen();
                     self.phase = if self.seen || !self.engine_says_running {
                         Phase::Ended { until: now + EXIT_CODE_KILLED_MS_MAX }
                     } else {
                         // It runs where it is not seen: the engine alone can end it.
-                        Phase::Discarding(Looks::new())
+                        Phase::Discarding(Looks::default())
                     };
                 }
             }
@@ -238,9 +264,9 @@ impl ContainerGuard {
                 }
             }
             Phase::Discarding(looks) => {
-                let is_empty = looks.look(id, now);
-                self.seen |= looks.seen;
-                if is_empty && permit_gone && (self.seen || !self.engine_says_running) {
+                let is_empty = looks.look(&self.remains, now);
+                self.seen |= self.remains.were_seen();
+                if is_empty && (self.seen || !self.engine_says_running) {
                     self.phase = Phase::Over;
                 }
             }
@@ -292,16 +318,15 @@ impl ContainerGuard {
     }
 
     fn kill_now(&mut self) {
-        if !self.killing {
-            report(&Report::Killing);
-            self.killing = true;
-        }
         // What the engine is being asked for does not matter any more, nor does a kill that it has not answered.
         self.asked = None;
         self.ask_at = i64::MIN;
         if let Phase::Running(init) = &self.phase {
             // At once; for a container that is paused, or whose processes are not ours to kill, there is the engine.
             let _ = init.signal(libc::SIGKILL);
+        }
+        if !std::mem::replace(&mut self.killing, true) {
+            report(&Report::Killing);
         }
     }
 
@@ -379,7 +404,7 @@ impl ContainerGuard {
         }
         let now = boot_ms();
         self.engine_says_running = true;
-        self.phase = Phase::Started { since: now, looks: Looks::new() };
+        self.phase = Phase::Started { since: now, looks: Looks::default() };
         self.ask_at = i64::MIN;
         // The machine may have slept, or this process been stopped, since the request.
         if !self.timeline.may_start(now) {
@@ -449,36 +474,38 @@ impl ContainerGuard {
             Phase::Started { looks, .. } if self.killing => Some(looks.at),
             // The kill is repeated until it has worked.
             Phase::Running(_) if self.killing => Some(now + CALL_INTERVAL_MS),
-            Phase::Started { .. } | Phase::Running(_) | Phase::Over => None,
+            // The permit is not gone yet.
+            Phase::Over => Some(now + CALL_INTERVAL_MS),
+            Phase::Started { .. } | Phase::Running(_) => None,
             Phase::Discarding(looks) => Some(looks.at),
         };
         let asking = match &self.asked {
             Some(asked) => Some(asked.until),
             None => self.next_ask().map(|_| self.ask_at),
         };
-        let permit = (!self.permit_gone && !matches!(self.phase, Phase::Starting { .. }))
-            .then_some(now + CALL_INTERVAL_MS);
-        let wakes = [self.timeline.next_wake(), phase, asking, permit];
+        let wakes = [self.timeline.next_wake(), phase, asking];
         wakes.into_iter().flatten().min().unwrap_or(i64::MAX)
     }
 
     /// Waits for the drone, the engine, the end of the container or the timer.
-    fn wait(&mut self, input: &Input, timer: &BootTimer) -> io::Result<()> {
+    fn wait(&mut self, input: &mut Input, timer: &BootTimer) -> io::Result<()> {
         let nothing = (-1, 0);
         let starting = if let Phase::Starting { call, .. } = &self.phase { call.interest() } else { nothing };
         let asked = self.asked.as_ref().map_or(nothing, |asked| asked.call.interest());
         let init = if let Phase::Running(init) = &self.phase { init.handle.as_raw_fd() } else { -1 };
         timer.wait([(input.poll_fd(), libc::POLLIN), (init, libc::POLLIN), starting, asked], -1)?;
         // The clock first: an answer that came too late does not count.
-        self.hold_deadline();
+        self.hold_deadline(input);
         self.hear();
         Ok(())
     }
 
     /// A start that is still in flight when it is no longer allowed is given up before its answer is read.
-    fn hold_deadline(&mut self) {
-        if matches!(self.phase, Phase::Starting { .. }) && boot_ms() >= self.timeline.start_before() {
-            self.go_on(boot_ms());
+    fn hold_deadline(&mut self, input: &mut Input) {
+        let now = boot_ms();
+        self.take_updates(input);
+        if matches!(self.phase, Phase::Starting { .. }) && now >= self.timeline.start_before() {
+            self.go_on(now);
         }
     }
 
@@ -487,8 +514,11 @@ impl ContainerGuard {
             self.latest = update;
             self.timeline.update(update);
         }
-        if let Some(watchdog) = &self.watchdog {
-            watchdog.set(self.timeline.hard_at());
+        self.deadline.set(self.timeline.hard_at());
+        if !self.killing
+            && matches!(self.phase, Phase::Starting { .. } | Phase::Started { .. } | Phase::Running(_))
+        {
+            input.acknowledge(self.timeline.hard_at());
         }
     }
 }

@@ -7,23 +7,18 @@
 //! ```
 
 use crate::deadline::SharedDeadline;
-use crate::forked::{detach_stdio, exit_now};
-use crate::log::log_line;
+use crate::hunt::Hunt;
 use crate::processes;
 use crate::watchdog;
-use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{ForkResult, Pid, fork};
+use nix::unistd::Pid;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// Where version 2 of the control groups is mounted: alone, or beside version 1.
 const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
-/// How often a kill is repeated while something is left.
-const KILL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -74,25 +69,7 @@ impl ControlGroup {
 
     /// Forks a process that kills the group at the deadline, and as soon as this process has ended.
     pub(crate) fn watch(&self, deadline: &SharedDeadline) -> io::Result<Pid> {
-        let own = Pid::this().as_raw();
-        let guard = processes::handle(own)?.ok_or_else(|| io::Error::other("this process is not there"))?;
-        // SAFETY: a guard has one thread, so the child may do everything the parent may.
-        match unsafe { fork() }? {
-            ForkResult::Parent { child } => Ok(child),
-            ForkResult::Child => {
-                holdfast_logging::forked();
-                let _ = prctl::set_name(c"holdfast-watch");
-                detach_stdio();
-                // If it cannot wait it kills now: a command without a watchdog must not run.
-                if let Err(e) = watchdog::wait(&guard, deadline) {
-                    log_line(&format!("the watchdog cannot wait: {e}"));
-                }
-                while !self.kill().unwrap_or(false) {
-                    std::thread::sleep(KILL_INTERVAL);
-                }
-                exit_now(0);
-            }
-        }
+        watchdog::start(c"holdfast-watch", deadline, || Hunt::run(|| Ok(!self.kill()?)))
     }
 
     /// Kills all of it. Answers whether nothing was left, and removes the group then; called again until that is so.

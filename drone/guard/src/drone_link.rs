@@ -65,12 +65,17 @@ pub(super) fn report(report: &Report) {
     if told.reports.len() < REPORTS_MAX {
         told.reports.push(line.clone());
     }
+    send(&mut told, &line);
+    // After the drone knows, since the disk may hang.
     if matches!(report, Report::Gone)
         && let Some(dir) = &told.dir
         && let Err(e) = write_outcome(dir, &told.reports)
     {
         log_line(&format!("the outcome is not written: {e}"));
     }
+}
+
+fn send(told: &mut Told, line: &str) {
     let mut stdout = io::stdout();
     let _ = stdout.write_all(line.as_bytes()).and_then(|()| stdout.flush());
     if let Some(drone) = &mut told.drone
@@ -132,6 +137,8 @@ pub(super) struct Input {
     expiry_ms: u64,
     /// [`Report::Ready`] was reported.
     is_ready: bool,
+    /// An update waits for [`Report::Holds`].
+    owes_answer: bool,
 }
 
 impl Input {
@@ -150,13 +157,24 @@ impl Input {
             hello: None,
             expiry_ms: EXPIRY_MS_MAX,
             is_ready: false,
+            owes_answer: false,
         })
     }
 
     /// The first update, as far as it counts. Its expiry counts from now on, whatever later updates say.
     pub(super) fn armed(&mut self, update: Update) -> Update {
         self.expiry_ms = update.expiry_ms.unwrap_or(EXPIRY_MS_MAX).min(EXPIRY_MS_MAX);
+        self.owes_answer = update.acknowledge;
         update.within(self.expiry_ms, boot_ms())
+    }
+
+    /// Answers the updates so far, which have taken effect.
+    pub(super) fn acknowledge(&mut self, hard_boot_ms: i64) {
+        if std::mem::take(&mut self.owes_answer)
+            && let Some(line) = line(&Report::Holds { hard_boot_ms })
+        {
+            send(&mut told(), &line);
+        }
     }
 
     /// Waits for the first line; none if the drone goes away before it.
@@ -203,16 +221,24 @@ impl Input {
 
     /// What drones have said since, without waiting.
     pub(super) fn updates(&mut self) -> Vec<Update> {
+        let mut updates = self.read_updates();
+        while let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
+            // What the earlier drone has said until now belongs in the greeting.
+            updates.extend(self.read_updates());
+            if let Err(e) = self.take_on(stream) {
+                log_line(&format!("a later drone could not be greeted: {e}"));
+            }
+        }
+        updates
+    }
+
+    /// What the drone that commands now has said.
+    fn read_updates(&mut self) -> Vec<Update> {
         let mut lines = Vec::new();
         while !self.stdin_ended && readable_now(libc::STDIN_FILENO) {
             self.read_stdin();
         }
         lines.extend(std::iter::from_fn(|| self.stdin.take()));
-        while let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
-            if let Err(e) = self.take_on(stream) {
-                log_line(&format!("a later drone could not be greeted: {e}"));
-            }
-        }
         if let Some((stream, unread)) = &mut self.later {
             let open = read_all(stream, unread);
             lines.extend(std::iter::from_fn(|| unread.take()));
@@ -231,6 +257,7 @@ impl Input {
         let now = boot_ms();
         let updates: Vec<Update> =
             read.into_iter().map(|update| update.within(self.expiry_ms, now)).collect();
+        self.owes_answer |= updates.iter().any(|update| update.acknowledge);
         if !self.is_ready && updates.iter().any(|update| update.ready) {
             self.is_ready = true;
             report(&Report::Ready);

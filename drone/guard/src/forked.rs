@@ -1,9 +1,11 @@
 //! The first and last steps of a process that the guard has forked.
 
+use nix::unistd::{Pid, setpgid};
 use std::os::fd::{AsFd, AsRawFd};
 
-/// Replaces stdin and stdout by `/dev/null`.
-pub fn detach_stdio() {
+/// Leaves the guard's process group, so that one signal does not stop both, and its pipes, whose ends must be seen when it dies.
+pub fn detach() {
+    let _ = setpgid(Pid::from_raw(0), Pid::from_raw(0));
     if let Ok(null) = std::fs::OpenOptions::new().read(true).write(true).open("/dev/null") {
         for fd in [libc::STDIN_FILENO, libc::STDOUT_FILENO] {
             // SAFETY: plain descriptor numbers of this process; nothing in it owns 0 and 1 as Rust objects across this.

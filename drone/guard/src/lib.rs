@@ -17,12 +17,14 @@
 //!
 //! 1. The guard is armed before the backend's first instruction, and looks at the clock between fork and exec.
 //! 2. From the hard deadline on nothing that the backend started is alive (but for the time that a kill takes).
-//!    Later deadlines count only before the soft one has passed. The namespace's init holds the deadline too, which it sees in
-//!    a page of memory shared with the guard: so this is also true of a guard that is stopped, or blocked in an exec.
+//!    Later deadlines count only before the soft one has passed. If the guard has not killed by then, the namespace's
+//!    init does, and if that is stopped too, a timer of the kernel kills the guard. Nothing that can block precedes a kill.
 //! 3. The death of the guard is the death of everything below it.
 //! 4. [`Report::Gone`] is the last report, and means that nothing is left.
 //! 5. A soft end asks every process of the backend to end, and each has the whole grace period, also if the main process
 //!    ends before it. If the main process ends by itself, the rest is killed at once.
+//! 6. [`Report::Holds`] comes only after the kernel, or a container's watchdog, has the deadline that it names, and not
+//!    once everything is being killed or has ended.
 //!
 //! A container is held the same way, but is no child of its guard: see the module `container`.
 //!
@@ -30,6 +32,7 @@
 //! instead, and a watchdog beside it does so at the deadline in init's place. Then 3 holds for the
 //! backend's main process only; the drone finds the others by their environment. [`Containment`] says who may run so.
 
+mod alarm;
 pub mod cgroup;
 mod clock;
 mod container;
@@ -38,6 +41,7 @@ mod deadline;
 mod drone_link;
 mod engine;
 mod forked;
+pub mod hunt;
 mod isolation;
 mod log;
 pub mod open_files;
@@ -97,6 +101,8 @@ pub enum Containment {
     /// has left.
     #[default]
     OfDrone,
+    /// A PID namespace, or the command is not started.
+    Namespace,
     /// A PID namespace, for other users within a user namespace; where that is not allowed a control group. Without either
     /// the command is not started.
     Required,
@@ -158,7 +164,9 @@ pub struct ContainerTarget {
 /// - *An end* is added as a variant of [`EndNow`]: earlier guards, and earlier drones that read it in a [`Hello`], take it for
 ///   [`EndNow::Hard`].
 /// - *Everything else* that a drone sends only to guards that know it raises this version, which the guard names first.
-pub const PROTOCOL_VERSION: u32 = 1;
+pub const PROTOCOL_VERSION: u32 = 2;
+/// The first version whose guards answer [`Update::acknowledge`].
+pub const PROTOCOL_VERSION_ACKNOWLEDGES: u32 = 2;
 /// Version of the outcome. It rises only if earlier drones must not use such a file: they end what may be left of the backend,
 /// and report it as lost.
 pub const OUTCOME_VERSION: u32 = 1;
@@ -198,9 +206,16 @@ pub struct Update {
     /// a lease keeps its expiry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expiry_ms: Option<u64>,
+    /// Time allowed for a kill, in milliseconds. The kernel kills a guard that has not begun when half of it is over. Only the
+    /// first update sets it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kill_ms: Option<u64>,
     /// It has answered HTTP; the guard tells later drones so.
     #[serde(default)]
     pub ready: bool,
+    /// Answer with [`Report::Holds`].
+    #[serde(default)]
+    pub acknowledge: bool,
 }
 
 /// An end of a kind that only newer versions know is a hard one: ignored, it would never be carried out.
@@ -276,6 +291,11 @@ pub enum Report {
         late: bool,
         /// Why.
         problem: String,
+    },
+    /// The answer to an update. It is not repeated to later drones.
+    Holds {
+        /// The hard deadline in force, in milliseconds of `CLOCK_BOOTTIME`.
+        hard_boot_ms: i64,
     },
     /// A drone has said that the backend answers.
     Ready,

@@ -3,28 +3,24 @@
 //! watchdog where there is no namespace.
 
 use crate::Containment;
+use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
 use crate::control_group::ControlGroup;
 use crate::deadline::SharedDeadline;
-use crate::forked::{detach_stdio, exit_now};
+use crate::forked::{detach, exit_now};
+use crate::hunt::Hunt;
 use crate::log::log_line;
 use crate::processes::{self, Process};
+use crate::watchdog;
 use nix::errno::Errno;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
+use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork, getegid, geteuid, pipe, read, write};
 use std::os::fd::AsRawFd;
-use std::time::Duration;
 use std::{fs, io};
-
-/// How often a watchdog looks for what is left after the hard deadline.
-const WATCHDOG_KILL_INTERVAL: Duration = Duration::from_millis(20);
-/// A watchdog that has found nothing so often in a row has done its work: what was being forked during one look is seen
-/// by the next.
-const WATCHDOG_EMPTY_LOOKS: u32 = 2;
 
 /// Asks the namespace's init to send SIGTERM to everything in its namespace.
 const TERM_ALL: Signal = Signal::SIGTERM;
@@ -64,7 +60,7 @@ pub fn contain(containment: Containment, deadline: &SharedDeadline) -> Container
     if let Err(e) = unshared {
         let problem = format!("no PID namespace: {e}");
         return match containment {
-            Containment::OfDrone => tree(problem, deadline),
+            Containment::OfDrone | Containment::Namespace => tree(problem, deadline),
             Containment::Required | Containment::Wanted => match own_group(deadline) {
                 Ok(container) => container,
                 Err(e) => tree(format!("{problem}; no control group: {e}"), deadline),
@@ -130,48 +126,12 @@ fn own_group(deadline: &SharedDeadline) -> io::Result<Container> {
 }
 
 fn tree(problem: String, deadline: &SharedDeadline) -> Container {
-    let watchdog = match start_watchdog(deadline) {
-        Ok(watchdog) => Some(watchdog),
-        Err(e) => {
-            log_line(&format!("no watchdog, so that the deadline is the guard's alone: {e}"));
-            None
-        }
-    };
-    Container::Tree { problem, watchdog }
-}
-
-/// Forks a process that kills the tree of this one at the deadline.
-fn start_watchdog(deadline: &SharedDeadline) -> nix::Result<Pid> {
     let guard = Pid::this();
-    // SAFETY: a guard has one thread, so the child may do everything the parent may.
-    match unsafe { fork() }? {
-        ForkResult::Parent { child } => Ok(child),
-        ForkResult::Child => {
-            holdfast_logging::forked();
-            let _ = prctl::set_name(c"holdfast-watch");
-            if prctl::set_pdeathsig(Signal::SIGKILL).is_err() || Pid::parent() != guard {
-                exit_now(1);
-            }
-            detach_stdio();
-            // If it cannot wait it kills now: a backend without a watchdog must not run.
-            if let Err(e) = until_deadline(deadline, |_| false) {
-                log_line(&format!("the watchdog cannot wait: {e}"));
-            }
-            let mut empty_looks = 0;
-            while empty_looks < WATCHDOG_EMPTY_LOOKS {
-                match kill_descendants(guard, Some(Pid::this())) {
-                    Ok(false) => empty_looks += 1,
-                    Ok(true) => empty_looks = 0,
-                    Err(e) => {
-                        log_line(&format!("the watchdog cannot look for what is left: {e}"));
-                        empty_looks = 0;
-                    }
-                }
-                std::thread::sleep(WATCHDOG_KILL_INTERVAL);
-            }
-            exit_now(0);
-        }
-    }
+    // A dead guard has no descendants, and its number may mean another process.
+    let look = || Ok(Pid::parent() == guard && kill_descendants(guard, Some(Pid::this()))?);
+    let watchdog = watchdog::start(c"holdfast-watch", deadline, || Hunt::run(look))
+        .inspect_err(|e| log_line(&format!("no watchdog, so that the deadline is the guard's alone: {e}")));
+    Container::Tree { problem, watchdog: watchdog.ok() }
 }
 
 /// Kills what lives below a process, but for one; whether anything did. An error says that something may.
@@ -193,7 +153,7 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
         awaited.add(signal);
     }
     let signals = SignalFd::with_flags(&awaited, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
-    let timer = BootTimer::new()?;
+    let (timer, continued) = (BootTimer::new()?, Alarm::new(Signal::SIGCONT)?);
     let mut received = Vec::new();
     loop {
         if is_done(&received) {
@@ -202,6 +162,7 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
         received.clear();
         // A deadline that was put off is found out at the earlier one; the timer wakes us then.
         let hard_boot_ms = deadline.get();
+        continued.set(Some(hard_boot_ms))?;
         if boot_ms() >= hard_boot_ms {
             return Ok(());
         }
@@ -233,8 +194,7 @@ fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
             if prctl::set_pdeathsig(Signal::SIGKILL).is_err() {
                 exit_now(1);
             }
-            // The pipes belong to the guard alone: their ends must be seen when it dies.
-            detach_stdio();
+            detach();
             // If the guard died before PDEATHSIG was set, no one reads this and init ends here. (In the namespace
             // getppid() is 0 whether or not the parent lives.)
             if write(&bound_write, &[1]).is_err() {
@@ -253,7 +213,7 @@ fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
                         main_has_ended = true;
                     }
                 }
-                reap_orphans();
+                while let Ok(Some(_)) = processes::reap(None) {}
                 // The last one to end is init's child, so that SIGCHLD tells of it.
                 main_has_ended && kill(Pid::from_raw(-1), None) == Err(Errno::ESRCH)
             };
@@ -264,15 +224,6 @@ fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
                     exit_now(1);
                 }
             }
-        }
-    }
-}
-
-fn reap_orphans() {
-    loop {
-        match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-            Ok(WaitStatus::StillAlive) | Err(_) => break,
-            Ok(_) => {}
         }
     }
 }

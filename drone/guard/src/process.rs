@@ -1,5 +1,6 @@
 //! The guard process itself.
 
+use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
 use crate::container;
 use crate::control_group;
@@ -9,24 +10,25 @@ use crate::isolation::{Isolation, change_dir, show_own_processes};
 use crate::log::log_line;
 use crate::output::{Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
+use crate::processes;
 use crate::resource_limits::{lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::timeline::{Step, Timeline};
 use crate::user::Credentials;
 use crate::{Arm, Containment, PASSED_STREAMS, Report, Streams};
+use holdfast_types::lease::KILL_MS_MAX;
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, setsid};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::process::CommandExt;
+use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, Stdio};
 
 /// While everything is being killed, the kill is repeated this often, in milliseconds: a process tree may grow while it
@@ -97,11 +99,18 @@ fn run(streams: Streams) -> io::Result<()> {
             report(&Report::Uncontained { problem: problem.clone() });
         }
     }
+    // A mere tree would not die with this process, and its watchdog would lose track of it.
+    let signal = if matches!(container, Container::Tree { .. }) { Signal::SIGCONT } else { Signal::SIGKILL };
+    let alarm = Alarm::new(signal).inspect_err(|e| {
+        report(&Report::NotStarted { late: false, problem: format!("no timer for its deadline: {e}") });
+        report(&Report::Gone);
+    })?;
     let guard = Guard {
         arm,
         passed,
         timeline,
         deadline,
+        alarm,
         container,
         backend: None,
         killing: false,
@@ -117,6 +126,8 @@ struct Guard {
     timeline: Timeline,
     /// The timeline's hard deadline, for the one who holds it should this process be stopped or blocked.
     deadline: SharedDeadline,
+    /// Kills this process, and with it the backend, if it has not begun to kill soon after the deadline.
+    alarm: Alarm,
     container: Container,
     /// The main process, until it is reaped.
     backend: Option<Pid>,
@@ -128,7 +139,7 @@ struct Guard {
 impl Guard {
     fn guard(mut self, input: &mut Input, signals: &SignalFd, timer: &BootTimer) -> io::Result<()> {
         // What the drone has said in the meantime counts before the start.
-        self.take_updates(input);
+        self.take_updates(input)?;
         let (started, mut output) = match self.arm.log.is_some().then(Output::new).transpose() {
             Ok(made) => {
                 let (output, pipe) = made.unzip();
@@ -156,7 +167,10 @@ impl Guard {
             }
         }
         loop {
-            match self.timeline.due(boot_ms()) {
+            // The clock first: renewals that came during a pause of this process count.
+            let now = boot_ms();
+            self.take_updates(input)?;
+            match self.timeline.due(now) {
                 Step::Wait => {}
                 Step::Term { by_deadline } => {
                     if by_deadline && self.backend.is_some() {
@@ -168,10 +182,11 @@ impl Guard {
                 }
                 Step::Kill => {
                     // What outlived the main process of a soft end, too.
-                    if !self.killing {
+                    let was_killing = self.killing;
+                    self.kill();
+                    if !was_killing {
                         report(&Report::Killing);
                     }
-                    self.kill();
                 }
             }
             if self.reap() {
@@ -193,7 +208,6 @@ impl Guard {
             }
             timer.arm(self.timeline.next_wake())?;
             self.wait(input, signals, timer, output.as_mut())?;
-            self.take_updates(input);
         }
     }
 
@@ -204,7 +218,7 @@ impl Guard {
         if !self.timeline.may_start(boot_ms()) {
             return Err(late());
         }
-        if let (Containment::Required, Container::Tree { problem, .. }) =
+        if let (Containment::Required | Containment::Namespace, Container::Tree { problem, .. }) =
             (self.arm.containment, &self.container)
         {
             return Err(NotStarted { late: false, problem: problem.clone() });
@@ -257,7 +271,7 @@ impl Guard {
                     die_with(parent)?;
                 }
                 start_error::Step::WorkingDirectory.mark(change_dir(&cwd))?;
-                for number in 1..32 {
+                for number in 1..=libc::SIGRTMAX() {
                     libc::signal(number, libc::SIG_DFL);
                 }
                 sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::empty()), None)?;
@@ -311,6 +325,8 @@ impl Guard {
     fn kill(&mut self) {
         self.killing = true;
         kill_all(&self.container, self.backend);
+        // This process is still needed to say how the backend has ended.
+        let _ = self.alarm.set(None);
         if let Some(limits) = &self.arm.limits {
             lift_cpu_limit(&limits.group);
         }
@@ -319,12 +335,10 @@ impl Guard {
     /// Reaps what has ended; true when nothing is left.
     fn reap(&mut self) -> bool {
         loop {
-            let (pid, code, signal) = match waitpid(None, Some(WaitPidFlag::WNOHANG)) {
-                Ok(WaitStatus::Exited(pid, code)) => (pid, Some(code), None),
-                Ok(WaitStatus::Signaled(pid, signal, _)) => (pid, None, Some(signal as i32)),
-                Ok(WaitStatus::StillAlive) => return false,
-                Ok(_) | Err(Errno::EINTR) => continue,
-                Err(_) => return true,
+            let (pid, code, signal) = match processes::reap(None) {
+                Ok(Some((pid, status))) => (Pid::from_raw(pid), status.code(), status.signal()),
+                Ok(None) => return false,
+                Err(e) => return e.raw_os_error() == Some(libc::ECHILD),
             };
             let is_init = matches!(self.container, Container::Namespace(init) if init == pid);
             if self.backend == Some(pid) {
@@ -376,11 +390,19 @@ impl Guard {
         Ok(())
     }
 
-    fn take_updates(&mut self, input: &mut Input) {
+    fn take_updates(&mut self, input: &mut Input) -> io::Result<()> {
         for update in input.updates() {
             self.timeline.update(update);
         }
-        self.deadline.set(self.timeline.hard_at());
+        let hard_at = self.timeline.hard_at();
+        self.deadline.set(hard_at);
+        // From the kill on the key is not needed. An alarm in the past would only keep this process from reporting the end.
+        if !self.killing && boot_ms() < hard_at {
+            let late_ms = self.arm.update.kill_ms.unwrap_or(KILL_MS_MAX) / 2;
+            self.alarm.set(Some(hard_at.saturating_add_unsigned(late_ms)))?;
+            input.acknowledge(hard_at);
+        }
+        Ok(())
     }
 }
 

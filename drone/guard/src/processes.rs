@@ -9,6 +9,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
 use std::os::fd::{FromRawFd, OwnedFd};
+use std::os::unix::process::ExitStatusExt;
+use std::process::ExitStatus;
 
 /// The kernel's ticks, as `/proc` has them, in milliseconds.
 const TICK_MS: u64 = 10;
@@ -182,6 +184,19 @@ pub fn handle(pid: i32) -> io::Result<Option<OwnedFd>> {
             let error = io::Error::last_os_error();
             if error.raw_os_error() == Some(libc::ESRCH) { Ok(None) } else { Err(error) }
         }
+    }
+}
+
+/// Reaps this child, or any, if it has ended. `ECHILD` says that there is none.
+///
+/// nix's `waitpid` would reap a child that died of a real-time signal and then return an error.
+pub fn reap(pid: Option<i32>) -> io::Result<Option<(i32, ExitStatus)>> {
+    let mut status = 0;
+    // SAFETY: a status to write. The call does not wait, so no signal interrupts it.
+    match unsafe { libc::waitpid(pid.unwrap_or(-1), &raw mut status, libc::WNOHANG) } {
+        ..0 => Err(io::Error::last_os_error()),
+        0 => Ok(None),
+        pid => Ok(Some((pid, ExitStatus::from_raw(status)))),
     }
 }
 

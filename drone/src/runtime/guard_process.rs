@@ -3,9 +3,11 @@
 use super::leftovers::{Family, KnownGuard};
 use crate::adopt::{AdoptedProcess, Link};
 use crate::data_dir::{BackendPaths, BackendsDir};
-use holdfast_guard::{Arm, GUARD_ARGUMENT, line};
+use holdfast_guard::{Arm, GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
+use std::ffi::CString;
 use std::fs::File;
 use std::io;
+use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 use std::process::Stdio;
 use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader};
@@ -63,6 +65,8 @@ pub(super) struct Guard {
     pub(super) output: Box<dyn AsyncBufRead + Send + Unpin>,
     /// What is said first: the line that arms it.
     pub(super) arm_line: Vec<u8>,
+    /// It answers updates. Guards of the first protocol don't.
+    pub(super) acknowledges: bool,
 }
 
 impl Guard {
@@ -77,16 +81,14 @@ impl Guard {
         let arm_line = line(arm)?;
         let mut command = Command::new(program);
         command
-            // As the list of processes shows it.
-            .arg0("holdfast-drone")
-            .arg(GUARD_ARGUMENT)
-            .arg(backend)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             // Not the drone's: a process that waits for the end of a killed drone's output must not wait for its guards.
             .stderr(log)
             // Ctrl-C at the drone's terminal is for the drone alone.
             .process_group(0);
+        // The first is its name in the list of processes.
+        exec_unawaited(&mut command, program, ["holdfast-drone", GUARD_ARGUMENT, backend])?;
         let (mut child, known) = family.spawn(&mut command)?;
         // Both are piped. Without them it would end by itself.
         let (Some(input), Some(output)) = (child.stdin.take(), child.stdout.take()) else {
@@ -98,20 +100,43 @@ impl Guard {
             input: Some(Box::new(input)),
             output: Box::new(BufReader::new(output)),
             arm_line,
+            acknowledges: true,
         })
     }
 
     /// An earlier drone's. It has been armed long since.
     pub(super) fn adopted(link: Link) -> Self {
-        let Link { reader, writer, process, .. } = link;
+        let Link { reader, writer, process, hello } = link;
         Self {
             process: GuardProcess::Adopted(process),
             known: None,
             input: Some(Box::new(writer)),
             output: Box::new(reader),
             arm_line: Vec::new(),
+            acknowledges: hello.version >= PROTOCOL_VERSION_ACKNOWLEDGES,
         }
     }
+}
+
+/// Makes `spawn` return before the exec, which a hanging disk can delay forever: the locks that are held meanwhile are needed
+/// for every renewal. `spawn` waits until the child has closed a pipe, so the child closes it first, with everything else that
+/// it has of the drone. An exec that fails then looks like a guard that has died.
+fn exec_unawaited(command: &mut Command, program: &Path, arguments: [&str; 3]) -> io::Result<()> {
+    const FAILED: &[u8] = b"the guard's program cannot be run\n";
+    let program = CString::new(program.as_os_str().as_bytes())?;
+    let [name, first, second] = arguments.map(CString::new);
+    let (name, first, second) = (name?, first?, second?);
+    // SAFETY: only system calls between fork and exec, on strings that the closure owns. It never returns.
+    unsafe {
+        command.pre_exec(move || {
+            libc::syscall(libc::SYS_close_range, libc::STDERR_FILENO + 1, u32::MAX, 0u32);
+            let arguments = [name.as_ptr(), first.as_ptr(), second.as_ptr(), std::ptr::null()];
+            libc::execv(program.as_ptr(), arguments.as_ptr());
+            libc::write(libc::STDERR_FILENO, FAILED.as_ptr().cast(), FAILED.len());
+            libc::_exit(libc::EXIT_FAILURE)
+        });
+    }
+    Ok(())
 }
 
 /// The rest of a line to the guard.

@@ -6,10 +6,10 @@
 use crate::data_dir::{BackendsDir, ENV_BACKEND_DIR};
 use crate::ports::between_trials;
 use holdfast_guard::WATCHDOG_NAME;
+use holdfast_guard::hunt::Hunt;
 use holdfast_guard::processes::{self, Process};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, waitpid};
 use nix::unistd::Pid;
 use std::collections::HashSet;
 use std::ffi::OsStr;
@@ -25,13 +25,9 @@ use tracing::warn;
 
 /// How often the remains of a backend whose guard was killed are looked for, where nothing tells of their end.
 pub(super) const HUNT_INTERVAL: Duration = Duration::from_millis(50);
-/// The hunt is over when nothing was found so often in a row: what was being forked during one look is seen by the next.
-const HUNT_EMPTY_LOOKS: u32 = 2;
 /// Looks at the machine's processes that are made at a time. A process that hangs can delay the
 /// thread that reads its environment, and other work needs threads too.
 static LOOKS: Semaphore = Semaphore::const_new(8);
-/// Looks that fail in a row before that is logged: a process that is just ending makes one fail.
-const FAILED_LOOKS_LOGGED: u32 = 20;
 
 /// The children of this process that no guard left behind: guards, and children from before the drone's start.
 #[derive(Debug, Clone)]
@@ -71,7 +67,7 @@ impl Family {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts a guard.
+    /// Starts a guard. `command` must not wait for the exec.
     pub(super) fn spawn(&self, command: &mut Command) -> io::Result<(Child, KnownGuard)> {
         let mut known = self.known();
         let child = between_trials(|| command.spawn())?;
@@ -209,56 +205,21 @@ fn ending_signal(pid: i32) -> io::Result<Signal> {
     Ok(if name.trim_ascii_end() == WATCHDOG_NAME.to_bytes() { Signal::SIGCONT } else { Signal::SIGKILL })
 }
 
-/// Looks until nothing was found so often in a row that nothing is left. `look` ends what it finds, and says whether it found
-/// anything.
+/// Runs a [`Hunt`] until nothing is left.
 pub(super) async fn hunt_down(
     backend: &str,
     look: impl Fn() -> io::Result<bool> + Clone + Send + Sync + 'static,
 ) {
-    let mut hunted = Hunted::new(backend);
-    while !hunted.is_over() {
+    let mut hunt = Hunt::default();
+    loop {
         let (turn, look) = (LOOKS.acquire().await, look.clone());
         let looked = spawn_blocking(move || {
             let _turn = turn;
             look()
         });
-        hunted.note(looked.await.map_err(io::Error::other).flatten());
-        tokio::time::sleep(HUNT_INTERVAL).await;
-    }
-}
-
-/// The looks of a hunt so far. It is over when nothing was found so often in a row; a look that failed found nothing out.
-struct Hunted<'a> {
-    backend: &'a str,
-    empty_looks: u32,
-    failed_looks: u32,
-}
-
-impl<'a> Hunted<'a> {
-    fn new(backend: &'a str) -> Self {
-        Self { backend, empty_looks: 0, failed_looks: 0 }
-    }
-
-    fn is_over(&self) -> bool {
-        self.empty_looks >= HUNT_EMPTY_LOOKS
-    }
-
-    /// Takes notice of a look: whether it found anything.
-    fn note(&mut self, look: io::Result<bool>) {
-        match look {
-            Ok(false) => self.empty_looks += 1,
-            Ok(true) => self.empty_looks = 0,
-            Err(e) => {
-                self.failed_looks += 1;
-                if self.failed_looks == FAILED_LOOKS_LOGGED {
-                    warn!(
-                        backend = self.backend,
-                        "cannot look for what is left of it, so it is not reported as ended: {e}"
-                    );
-                }
-                self.empty_looks = 0;
-            }
-        }
+        let looked = looked.await.map_err(io::Error::other).flatten();
+        let Some(pause) = hunt.next(looked, |problem| warn!(backend, "{problem}")) else { return };
+        tokio::time::sleep(pause).await;
     }
 }
 
@@ -285,7 +246,7 @@ fn is_of_guard(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<bool> 
 
 /// Reaps a process that has ended, if it is a child of this process.
 pub(super) fn reap(pid: i32) {
-    let _ = waitpid(Pid::from_raw(pid), Some(WaitPidFlag::WNOHANG));
+    let _ = processes::reap(Some(pid));
 }
 
 #[cfg(test)]

@@ -89,6 +89,11 @@ pub trait Runtime: Send + Sync + 'static {
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()>;
 
+    /// Whether it starts a backend only in a PID namespace or a container.
+    fn contains(&self) -> bool {
+        false
+    }
+
     /// The last `lines` lines of a backend's output, and what comes until it has ended if it is to be followed.
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output;
 

@@ -84,6 +84,10 @@ impl Runtime for Supervised {
         self.supervise(id.clone(), observations, move |runtime| runtime.adopt(id, link, desired, of_task))
     }
 
+    fn contains(&self) -> bool {
+        self.inner.contains()
+    }
+
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         self.inner.output(backend, lines, follow)
     }

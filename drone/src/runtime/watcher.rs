@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{info, warn};
 
 /// A guard that was told to kill and has not finished within half of the time allowed for a kill, or this, is killed
@@ -59,7 +59,7 @@ impl Watcher<'_> {
         mut told: Desired,
         held: &mut impl Held,
     ) -> Ended {
-        let Guard { mut process, known, mut input, output, arm_line } = guard;
+        let Guard { mut process, known, mut input, output, arm_line, acknowledges } = guard;
         let mut lines = output.lines();
         let mut said = Ended { gone: false, exited: false };
         let mut unsent = Unsent::new(arm_line);
@@ -73,7 +73,7 @@ impl Watcher<'_> {
         let mut main_has_ended = false;
         let out_of_patience = sleep(patience(told.kill_ms));
         tokio::pin!(out_of_patience);
-        loop {
+        while !said.gone {
             if is_newer && unsent.is_empty() {
                 is_newer = false;
                 match line(&told.update(self.clock)) {
@@ -110,6 +110,9 @@ impl Watcher<'_> {
                     }
                     told = now;
                     is_newer = true;
+                    if !acknowledges {
+                        tell(self.observations, holds(told, self.clock)).await;
+                    }
                     if told.end == Some(TerminationKind::Hard) && !is_killing {
                         out_of_patience.as_mut().reset(Instant::now() + patience(told.kill_ms));
                     }
@@ -125,6 +128,11 @@ impl Watcher<'_> {
             warn!(backend = self.backend, "the guard has died: ending what is left of the backend");
             // It may be stopped, or have closed its output: it must not start anything any more.
             self.kill(&mut process);
+        } else if timeout(GUARD_PATIENCE_MAX, process.wait()).await.is_err() {
+            // It has only its files left to write, and may not even die while the disk hangs. The key need not wait for that.
+            self.kill(&mut process);
+            tokio::spawn(async move { drop((process.wait().await, known)) });
+            return said;
         }
         if let Err(e) = process.wait().await {
             warn!(backend = self.backend, "cannot wait for the guard: {e}");
@@ -160,6 +168,7 @@ impl Watcher<'_> {
             Report::Contained { .. }
             | Report::Grouped { .. }
             | Report::Uncontained { .. }
+            | Report::Holds { .. }
             | Report::Ready
             | Report::SoftDeadline
             | Report::Killing => {}
@@ -176,6 +185,18 @@ async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
     match process {
         Some(process) if process.readable().await.is_ok() => {}
         _ => std::future::pending().await,
+    }
+}
+
+/// The acknowledgement of these deadlines, where no guard gives one.
+pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
+    Observation::Holds(desired.update(clock).hard_boot_ms)
+}
+
+/// Waits until an end is desired; forever if no one can ask for one any more.
+pub(super) async fn end_desired(mut desired: watch::Receiver<Desired>) {
+    if desired.wait_for(|desired| desired.end.is_some()).await.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 

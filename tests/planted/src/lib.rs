@@ -98,6 +98,8 @@ bugs! {
     SoftNoteCoversHardEnd,
     /// A guard ignores renewals during a grace period, and kills at the old hard deadline.
     GraceIgnoresRenewals,
+    /// A drone renews a key although its guard does not answer.
+    RenewsWithoutGuard,
     /// A drone of Plane's gets an unacknowledged spawn again on the same session, without an entry.
     PlaneSpawnResentUnrecorded,
 }

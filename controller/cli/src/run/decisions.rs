@@ -1,6 +1,7 @@
 //! What `holdfast run` does about its command: decided from the lease, the guard's reports, signals and the time. No IO and no
 //! clock in here. All times are in milliseconds of `CLOCK_BOOTTIME`.
 
+use holdfast_client::api::lease::KILL_MS_MAX;
 use holdfast_client::{Deadlines, LeaseState, Lost};
 use holdfast_guard::{EndNow, Report, Update};
 
@@ -44,6 +45,10 @@ pub(super) enum Step {
 pub(super) struct Decisions {
     /// What the guard was told last.
     told: Update,
+    /// The latest hard deadline that the guard has acknowledged.
+    guarded_until: i64,
+    /// When this process noticed that it has passed. After a pause of its own, an acknowledgement may still be unread.
+    unguarded_since: Option<i64>,
     /// The main process, while it runs.
     main: Option<i32>,
     /// A signal that came before the command was started.
@@ -69,6 +74,7 @@ fn update(deadlines: Deadlines) -> Update {
     Update {
         soft_boot_ms: boot_ms(deadlines.soft_at_ms),
         hard_boot_ms: boot_ms(deadlines.hard_at_ms),
+        acknowledge: true,
         ..Update::default()
     }
 }
@@ -79,6 +85,8 @@ impl Decisions {
         let (LeaseState::Held(deadlines) | LeaseState::Lost(_, deadlines)) = lease;
         let mut decisions = Self {
             told: update(deadlines),
+            guarded_until: update(deadlines).hard_boot_ms,
+            unguarded_since: None,
             main: None,
             early_signal: None,
             overdue_since: None,
@@ -98,6 +106,11 @@ impl Decisions {
     /// What the guard is armed with.
     pub(super) fn first(&self) -> Update {
         self.told
+    }
+
+    /// Time allowed for a kill: no more than the cluster allows, whose expiry lies behind the hard deadline.
+    pub(super) fn kill_ms(&self, now_ms: i64) -> u64 {
+        u64::try_from(self.told.hard_boot_ms.saturating_sub(now_ms) / 20).unwrap_or(0).min(KILL_MS_MAX)
     }
 
     fn lose(&mut self, why: Lost) {
@@ -157,7 +170,11 @@ impl Decisions {
             // If this process was stopped, it may hear of it from the guard first.
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,
+            Report::Holds { hard_boot_ms } if hard_boot_ms > self.guarded_until => {
+                (self.guarded_until, self.unguarded_since) = (hard_boot_ms, None);
+            }
             Report::Contained { .. }
+            | Report::Holds { .. }
             | Report::Grouped { .. }
             | Report::OutOfMemory { .. }
             | Report::Ready => {}
@@ -177,13 +194,17 @@ impl Decisions {
 
     /// When [`Self::due`] has something to say; none if it never has.
     pub(super) fn next_wake(&self) -> Option<i64> {
-        let since =
-            self.overdue_since.map_or(self.told.hard_boot_ms, |since| since.min(self.told.hard_boot_ms));
-        (!self.guard_killed && !self.gone).then(|| since.saturating_add(GUARD_PATIENCE_MS))
+        let late = |since: i64| since.saturating_add(GUARD_PATIENCE_MS);
+        let at_ms = self.unguarded_since.map_or(self.guarded_until, late);
+        let at_ms = self.overdue_since.map_or(at_ms, |since| late(since).min(at_ms));
+        (!self.guard_killed && !self.gone).then_some(at_ms)
     }
 
     /// What the time demands.
     pub(super) fn due(&mut self, now_ms: i64) -> Option<Step> {
+        if now_ms >= self.guarded_until {
+            self.unguarded_since.get_or_insert(now_ms);
+        }
         if self.next_wake().is_none_or(|at_ms| now_ms < at_ms) {
             return None;
         }
@@ -217,7 +238,24 @@ mod tests {
         assert_eq!((decisions.first().soft_boot_ms, decisions.first().hard_boot_ms), (4_000, 5_000));
         let Some(Step::Tell(told)) = decisions.on(Event::Lease(held(6_000, 7_000)), 2_000) else { panic!() };
         assert_eq!((told.soft_boot_ms, told.hard_boot_ms, told.end), (6_000, 7_000, None));
-        assert_eq!((decisions.due(7_999), decisions.next_wake()), (None, Some(8_000)));
+        decisions.on(Event::Guard(Report::Holds { hard_boot_ms: 7_000 }), 2_001);
+        assert_eq!((decisions.due(6_999), decisions.next_wake()), (None, Some(7_000)));
+    }
+
+    #[test]
+    fn renewals_that_the_guard_does_not_acknowledge_do_not_put_off_its_end() {
+        let mut decisions = started();
+        decisions.on(Event::Lease(held(60_000, 70_000)), 2_000);
+        assert_eq!([5_000, 5_999, 6_000].map(|ms| decisions.due(ms)), [None, None, Some(Step::KillGuard)]);
+    }
+
+    #[test]
+    fn an_acknowledgement_that_waited_during_a_pause_counts() {
+        let mut decisions = started();
+        decisions.on(Event::Lease(held(60_000, 70_000)), 2_000);
+        assert_eq!(decisions.due(30_000), None);
+        decisions.on(Event::Guard(Report::Holds { hard_boot_ms: 70_000 }), 30_001);
+        assert_eq!(decisions.next_wake(), Some(70_000));
     }
 
     #[test]
@@ -225,7 +263,7 @@ mod tests {
         let mut decisions = started();
         assert_eq!(decisions.on(lost(Lost::Deadline), 4_000), None);
         assert_eq!(decisions.lost, Some(Lost::Deadline));
-        assert_eq!(decisions.due(5_999), None);
+        assert_eq!((decisions.due(5_000), decisions.due(5_999)), (None, None));
         assert_eq!(decisions.due(6_000), Some(Step::KillGuard), "the guard and its watchdog are stopped");
         assert_eq!((decisions.due(6_001), decisions.next_wake()), (None, None), "once");
     }

@@ -1,19 +1,18 @@
 //! The guard above the command of `holdfast run`, which is this program again, and the end of what a dead guard has left.
 
 use super::decisions::Event;
+use holdfast_guard::hunt::Hunt;
 use holdfast_guard::{Arm, ControlGroup, GUARD_ARGUMENT, PASSED_STREAMS, Report, Update, line, processes};
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::libc;
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
-use std::process::Stdio;
-use std::time::Duration;
+use std::process::{ExitStatus, Stdio};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest, Lines};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -23,8 +22,6 @@ use tokio::sync::watch;
 const OWN_PROGRAM: &str = "/proc/self/exe";
 /// Descriptors that are kept for the guard have at least this number, so that they are not among [`PASSED_STREAMS`].
 const KEPT_MIN: RawFd = 10;
-/// Time between two looks for what a dead guard has left.
-const KILL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// A guard that was started by this program.
 pub(super) struct Guarded {
@@ -142,19 +139,18 @@ impl Guarded {
 
     /// Ends what is left of the command after its guard has ended or stopped reporting, and waits until nothing is. Answers how
     /// the main process has ended, if its guard did not live to see that.
-    pub(super) async fn end_left(&mut self) -> Option<WaitStatus> {
+    pub(super) async fn end_left(&mut self) -> Option<ExitStatus> {
         self.kill();
         let _ = self.guard.wait().await;
-        let mut main = None;
-        // A look that has failed says nothing.
-        while !self.try_end_left(&mut main).unwrap_or(false) {
-            tokio::time::sleep(KILL_INTERVAL).await;
+        let (mut hunt, mut main) = (Hunt::default(), None);
+        while let Some(pause) = hunt.next(self.look(&mut main), |_| {}) {
+            tokio::time::sleep(pause).await;
         }
         main
     }
 
-    /// Kills what there is, and reaps what has ended. Answers whether nothing was left.
-    fn try_end_left(&self, main: &mut Option<WaitStatus>) -> io::Result<bool> {
+    /// Kills what there is, and reaps what has ended. Answers whether anything was left.
+    fn look(&self, main: &mut Option<ExitStatus>) -> io::Result<bool> {
         let is_group_gone = self.group.as_ref().map_or(Ok(true), ControlGroup::kill)?;
         let left: Vec<_> =
             own_children()?.into_iter().filter(|child| !self.earlier.contains(&child.pid)).collect();
@@ -163,18 +159,18 @@ impl Guarded {
             for process in processes::descendants(&all, child.pid).iter().chain([child]) {
                 let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);
             }
-            if let Ok(status @ (WaitStatus::Exited(..) | WaitStatus::Signaled(..))) =
-                waitpid(Pid::from_raw(child.pid), Some(WaitPidFlag::WNOHANG))
+            if let Ok(Some((_, status))) = processes::reap(Some(child.pid))
                 && self.main_pid == Some(child.pid)
             {
                 *main = Some(status);
             }
         }
-        Ok(left.is_empty() && is_group_gone)
+        Ok(!left.is_empty() || !is_group_gone)
     }
 
-    /// Waits for the end of the guard, which has nothing left to do.
+    /// Ends the guard, which has nothing left to do.
     pub(super) async fn finish(mut self) {
+        self.kill();
         let _ = self.guard.wait().await;
     }
 }

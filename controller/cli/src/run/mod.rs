@@ -21,11 +21,11 @@ use holdfast_client::api::ApiErrorKind;
 use holdfast_client::api::limits::WAIT_MS_MAX;
 use holdfast_client::api::lock::AcquireLock;
 use holdfast_client::{Client, ClientError, Lease, Lost, RequestOptions};
-use holdfast_guard::{Arm, Containment, boot_ms};
+use holdfast_guard::{Arm, Containment, Update, boot_ms};
 use nix::sys::signal::Signal;
-use nix::sys::wait::WaitStatus;
 use nix::unistd::Pid;
 use signals::Signals;
+use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -36,6 +36,8 @@ use tokio::time::{sleep, timeout};
 const SLEEP_MS_MAX: i64 = 1_000;
 /// Longest wait for the release of the key after the command has ended. Without the release the key expires.
 const RELEASE_MAX: Duration = Duration::from_secs(5);
+/// Longest wait for the death of a guard that was killed, and again for that of what it has left.
+const KILLED_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -87,7 +89,7 @@ impl RunArgs {
             open_files: None,
             limits: None,
             container: None,
-            update: decisions.first(),
+            update: Update { kill_ms: Some(decisions.kill_ms(boot_ms())), ..decisions.first() },
         }
     }
 }
@@ -109,6 +111,11 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
             out.note(&format!("holdfast: {shown} was released or has expired, so the command was ended"));
         }
         None => {}
+    }
+    if matches!(held, Ok(Left::Unkillable)) {
+        return Err(CliError::Failed(format!(
+            "a process of the command does not end after SIGKILL, so {shown} is not released; it is renewed no more and expires"
+        )));
     }
     if decisions.lost != Some(Lost::NotHolder) {
         let problem = match timeout(RELEASE_MAX, lease.release()).await {
@@ -162,18 +169,24 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
     }
 }
 
-/// Runs the command until nothing of it is left.
+/// What is left of the command.
+enum Left {
+    Nothing,
+    Unkillable,
+}
+
+/// Runs the command until nothing of it is left that can be ended.
 async fn hold(
     args: &RunArgs,
     lease: &Lease,
     decisions: &mut Decisions,
     signals: &mut Signals,
-) -> Result<(), CliError> {
+) -> Result<Left, CliError> {
     let mut states = lease.states();
     let mut is_renewed = true;
     let mut guarded = Guarded::start(&args.name, &args.arm(lease.token(), decisions))
         .map_err(|error| CliError::io("starting the guard of the command", error))?;
-    loop {
+    while !decisions.gone {
         let step = match decisions.due(boot_ms()) {
             Some(step) => Some(step),
             None => {
@@ -195,22 +208,32 @@ async fn hold(
         match step {
             Some(Step::Tell(update)) => guarded.tell(update),
             Some(Step::Forward { group, signal }) => forward(group, signal),
-            Some(Step::KillGuard) => guarded.kill(),
+            Some(Step::KillGuard) => {
+                guarded.kill();
+                let last_reports = async {
+                    while let Some(event) = guarded.next().await {
+                        decisions.on(event, boot_ms());
+                    }
+                };
+                let _ = timeout(KILLED_MAX, last_reports).await;
+                break;
+            }
             None => {}
         }
     }
     if decisions.gone {
-        guarded.finish().await;
-        return Ok(());
+        let _ = timeout(KILLED_MAX, guarded.finish()).await;
+        return Ok(Left::Nothing);
     }
-    let code = match guarded.end_left().await {
-        Some(WaitStatus::Exited(_, code)) => u8::try_from(code).unwrap_or(u8::MAX),
-        Some(WaitStatus::Signaled(_, signal, _)) => code_of(signal as i32),
+    let Ok(main) = timeout(KILLED_MAX, guarded.end_left()).await else { return Ok(Left::Unkillable) };
+    let code = match main.map(|status| (status.code(), status.signal())) {
+        Some((Some(code), _)) => u8::try_from(code).unwrap_or(u8::MAX),
+        Some((_, Some(signal))) => code_of(signal),
         // The death of its guard kills it.
         _ => code_of(Signal::SIGKILL as i32),
     };
     decisions.code.get_or_insert(code);
-    Ok(())
+    Ok(Left::Nothing)
 }
 
 /// Sends a signal to the command and to what it has started in its process group, as a terminal does.

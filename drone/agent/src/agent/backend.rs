@@ -62,6 +62,10 @@ pub(super) struct Backend {
     pub(super) delays: Option<(String, String)>,
     /// What the runtime was told last.
     pub(super) desired: Option<Desired>,
+    /// The latest hard deadline that its guard is known to have, in drone time.
+    pub(super) guarded_until: i64,
+    /// Since when its guard is known to be late, in drone time.
+    pub(super) overdue_since: Option<i64>,
     /// An end for which there is no lifecycle yet.
     pub(super) end: Option<End>,
     pub(super) noted: Noted,
@@ -87,6 +91,8 @@ impl Backend {
             options: RunOptions::default(),
             delays: None,
             desired: None,
+            guarded_until: i64::MIN,
+            overdue_since: None,
             end: None,
             noted: Noted::default(),
             spawn_acks: Vec::new(),

@@ -1,5 +1,6 @@
 //! What earlier drones have left, one backend at a time: none of them waits for another one.
 
+use super::guards::GUARD_PATIENCE_MS;
 use super::{Agent, Backend, Effect, End, Phase, RETRY_MS};
 use crate::backend_state::{Changes, Desired, Left, Lifecycle, Observation};
 use crate::journal::{Fate, Judged, Record};
@@ -8,10 +9,6 @@ use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_guard::{EndNow, Update};
 use holdfast_planted::{Bug, planted};
 use tracing::{info, warn};
-
-/// A guard that has not greeted although everything that it guards must have ended by now gets this much longer, in
-/// milliseconds; so does one that is to kill and does not greet.
-const GUARD_PATIENCE_MS: i64 = 1_000;
 
 impl Agent {
     /// There was a directory at the start.
@@ -218,7 +215,8 @@ impl Agent {
             }
             // Other drones may start its successor by now, so this one may too.
             Phase::Ending => self.confirmed(id),
-            Phase::Watched | Phase::Over => {}
+            Phase::Watched => self.await_guard(id, now),
+            Phase::Over => {}
         }
     }
 
@@ -258,6 +256,7 @@ impl Agent {
         self.timers.set(&id.to_owned(), None);
         self.keeper.acquired(id, token, deadlines);
         self.effects.push(Effect::Adopt { backend: id.to_owned(), desired, address, options });
+        self.guarded(id, deadlines.hard_terminate_at, now);
         // What was noted or asked for, and the guard was not told.
         let news = end.filter(|kind| desired.end.is_none_or(|told| told < *kind));
         // The guard may have greeted after the grace that was noted. It has not asked the backend to end yet.

@@ -31,10 +31,12 @@
 //! 6. **Only the newest session counts.** Nothing is sent to another one and nothing is done that another one asks for.
 //! 7. **An end is never taken back**, only made harder, and is delivered to the guard each time that it is asked for.
 //! 8. **Everything is bounded**: see `check`.
+//! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has acknowledged last.
 
 mod backend;
 mod ends;
 mod found;
+mod guards;
 mod interface;
 mod load;
 mod session;
@@ -242,6 +244,7 @@ impl Agent {
         let jitter = &mut self.jitter;
         for duty in self.keeper.due(now, || jitter.random_range(0.5..=1.0)) {
             match duty {
+                Duty::RenewNow { backend, .. } if !self.is_guarded(&backend, now) => {}
                 Duty::RenewNow { backend, token } => renewals.push(RenewItem { backend, token }),
                 Duty::SoftTerminate { backend, reason } => {
                     warn!(backend, "its key was not renewed in time: ending it");
@@ -386,6 +389,7 @@ impl Agent {
                 desired.deliveries += 1;
                 let desired = *desired;
                 self.set_desired(id, desired);
+                self.await_guard(id, now);
             }
         }
     }
@@ -421,6 +425,9 @@ impl Agent {
             }
             return;
         }
+        if let Observation::Holds(hard_boot_ms) = observation {
+            return self.guarded(id, self.clock.of_boot_ms(hard_boot_ms), now);
+        }
         if observation == Observation::MayBeLeft {
             self.let_expire(id, now);
             return;
@@ -428,6 +435,7 @@ impl Agent {
         let ready = observation == Observation::Ready;
         let gone = observation == Observation::Gone;
         let exited = matches!(observation, Observation::Exited { .. });
+        let failed = matches!(observation, Observation::Failed(_) | Observation::StartedTooLate);
         let Some(lifecycle) = &mut backend.lifecycle else { return };
         let changes = lifecycle.learn(observation);
         let ends_softly = lifecycle.end_kind() == Some(TerminationKind::Soft);
@@ -444,7 +452,7 @@ impl Agent {
         if ready {
             self.watch_connections(id);
         }
-        if exited && !ends_softly {
+        if failed || (exited && !ends_softly) {
             // What is left of it is killed. In a soft end it has the grace, and the key is renewed.
             self.keeper.ending(id, TerminationKind::Hard);
         }

@@ -215,13 +215,13 @@ impl Agent {
         }
         self.carry_out(id, changes, now, now);
         if starts {
-            self.start(id, spawn, address);
+            self.start(id, spawn, address, now);
         } else {
             self.over(id, now);
         }
     }
 
-    fn start(&mut self, id: &str, spawn: Box<Spawn>, address: SocketAddr) {
+    fn start(&mut self, id: &str, spawn: Box<Spawn>, address: SocketAddr, now: i64) {
         let request_id = spawn.options.request_id.as_deref();
         info!(backend = id, key = spawn.key.name, token = spawn.token, %address, request_id, "starting");
         let deadlines = spawn.deadlines;
@@ -240,5 +240,6 @@ impl Agent {
             backend.desired = Some(desired);
         }
         self.effects.push(Effect::Start { spawn, address, desired });
+        self.guarded(id, deadlines.hard_terminate_at, now);
     }
 }

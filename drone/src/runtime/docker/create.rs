@@ -31,7 +31,7 @@ const MOUNT_TARGET: &str = "/plane-data";
 /// Where the permit is mounted: see the guard.
 const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Longest time for a pull. The key is renewed meanwhile.
-const PULL_MAX: Duration = Duration::from_secs(600);
+pub(super) const PULL_MAX: Duration = Duration::from_secs(600);
 /// Files that the engine keeps of a container's output.
 const LOG_FILES_MAX: u64 = 2;
 /// Containers among which the output that is kept of all backends is shared out: a bridge network has no more ports.

@@ -2,21 +2,18 @@
 
 use super::create::is_not_found;
 use super::engine::Engine;
+use crate::runtime::leftovers::hunt_down;
 use bollard::errors::Error as EngineError;
 use bollard::query_parameters::{InspectContainerOptions, RemoveContainerOptionsBuilder};
-use holdfast_guard::cgroup;
+use holdfast_guard::hunt::Remains;
 use std::io;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::{JoinError, JoinHandle, spawn_blocking};
+use tokio::task::JoinError;
 use tokio::time::{sleep, timeout};
 use tracing::warn;
 
-/// Time between two looks at the machine's processes: at first, and at most. It doubles.
-const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(20);
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
-/// Nothing is left when nothing was seen so often in a row: what was being forked during one look is seen by the next.
-const EMPTY_LOOKS: u32 = 2;
 /// Longest time that the engine is waited for to say whether a container runs.
 const INSPECT_MAX: Duration = Duration::from_secs(2);
 /// Longest time that the engine is waited for at once.
@@ -79,16 +76,10 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
 
 /// From now on no one can start the container. Its permit may have been removed before.
 pub(super) async fn remove_permit(permit: &Path) -> io::Result<()> {
-    removal(permit).await.map_err(io::Error::other)?
-}
-
-/// The disk may hang, so no thread waits for it that others need.
-fn removal(permit: &Path) -> JoinHandle<io::Result<()>> {
-    let permit = permit.to_owned();
-    spawn_blocking(move || match std::fs::remove_file(permit) {
+    match tokio::fs::remove_file(permit).await {
         Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
         _ => Ok(()),
-    })
+    }
 }
 
 /// Whether a container may run of which no process was ever seen here: the engine says so, or says nothing and its
@@ -110,41 +101,14 @@ async fn may_run_unseen(engine: &Engine, id: &str) -> bool {
 
 /// Kills the processes of a container until there are none and, if there is a permit, it is gone. If none was ever seen
 /// here, the engine's word that it runs counts more.
-async fn kill(engine: &Engine, id: &str, permit: Option<&Path>, mut seen: bool) {
-    let (mut interval, mut empty_looks) = (LOOK_INTERVAL_MIN, 0);
-    // Beside the looks, since its processes must end although the disk hangs.
-    let mut removing = permit.map(removal);
+async fn kill(engine: &Engine, id: &str, permit: Option<&Path>, seen: bool) {
+    let remains = Arc::new(Remains::new(id, permit.map(Path::to_owned), seen));
     loop {
-        if let Some(removed) = removing.take_if(|removing| removing.is_finished())
-            && let Err(e) = removed.await.map_err(io::Error::other).flatten()
-        {
-            warn!(container = id, "cannot remove its permit: {e}");
-            removing = permit.map(removal);
+        let looked_at = Arc::clone(&remains);
+        hunt_down(id, move || looked_at.look()).await;
+        if remains.were_seen() || !may_run_unseen(engine, id).await {
+            return;
         }
-        // What is started after this look cannot mount the permit any more.
-        let permit_gone = removing.is_none();
-        let container = id.to_owned();
-        let looked = spawn_blocking(move || cgroup::kill_all(&container)).await;
-        match looked.unwrap_or_else(|e| Err(io::Error::other(e))) {
-            Ok(0) if permit_gone => {
-                empty_looks += 1;
-                if empty_looks >= EMPTY_LOOKS && (seen || !may_run_unseen(engine, id).await) {
-                    return;
-                }
-            }
-            Ok(found) => {
-                empty_looks = 0;
-                if found > 0 {
-                    seen = true;
-                    interval = LOOK_INTERVAL_MIN;
-                }
-            }
-            Err(e) => {
-                warn!(container = id, "cannot look for its processes: {e}");
-                empty_looks = 0;
-            }
-        }
-        sleep(interval).await;
-        interval = (interval * 2).min(LOOK_INTERVAL_MAX);
+        sleep(REMOVE_INTERVAL).await;
     }
 }

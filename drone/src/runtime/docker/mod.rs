@@ -35,7 +35,7 @@ pub use labels::Owner;
 
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
-use super::watcher::{GUARD_DIED, Watcher, tell};
+use super::watcher::{GUARD_DIED, Watcher, end_desired, holds, tell};
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
 use crate::data_dir::BackendsDir;
@@ -62,6 +62,8 @@ use tracing::warn;
 
 /// Name of the file without which a container cannot be started, in the backend's directory.
 const PERMIT: &str = "permit";
+/// Longest time until a container is made: that for its image, and a minute.
+const MAKE_MAX: Duration = create::PULL_MAX.saturating_add(Duration::from_secs(60));
 
 /// The base of what is mounted is not usable.
 #[derive(Debug, thiserror::Error)]
@@ -200,12 +202,12 @@ impl DockerRuntime {
     async fn run_backend(
         self,
         spec: BackendSpec,
-        mut desired: watch::Receiver<Desired>,
+        desired: watch::Receiver<Desired>,
         observations: mpsc::Sender<Observation>,
     ) {
         let backend = spec.id.clone();
         let watched = self.watch_over(&backend);
-        if let Err(e) = self.try_run(spec, &mut desired, &observations).await {
+        if let Err(e) = self.try_run(spec, &desired, &observations).await {
             warn!(backend, "not started: {e}");
             tell(&observations, Observation::Failed(e.to_string())).await;
         }
@@ -216,7 +218,7 @@ impl DockerRuntime {
     async fn try_run(
         &self,
         spec: BackendSpec,
-        desired: &mut watch::Receiver<Desired>,
+        desired: &watch::Receiver<Desired>,
         observations: &mpsc::Sender<Observation>,
     ) -> Result<(), CreateError> {
         let Executable::Docker(docker) = &spec.executable else {
@@ -229,7 +231,8 @@ impl DockerRuntime {
         let made = tokio::select! {
             made = self.make(&spec, docker, &dir, observations) => made,
             // What was made of it by then, or still is, cannot be started without a permit.
-            () = ended(desired) => Ok(None),
+            () = end_desired(desired.clone()) => Ok(None),
+            () = self.stand_in_for_guard(desired.clone(), observations) => Ok(None),
         };
         let container = match made {
             Ok(Some(container)) => container,
@@ -254,6 +257,24 @@ impl DockerRuntime {
         let target = (container.as_str(), permit.as_path());
         self.watch(&spec.id, target, guard, desired.clone(), first, observations).await;
         Ok(())
+    }
+
+    /// Keeps the key renewed while the container is being made, for at most [`MAKE_MAX`]. An image may take longer than a lease.
+    async fn stand_in_for_guard(
+        &self,
+        mut desired: watch::Receiver<Desired>,
+        observations: &mpsc::Sender<Observation>,
+    ) {
+        let acknowledge = async {
+            while desired.changed().await.is_ok() {
+                let latest = *desired.borrow_and_update();
+                tell(observations, holds(latest, self.clock)).await;
+            }
+            std::future::pending::<()>().await;
+        };
+        let _ = tokio::time::timeout(MAKE_MAX, acknowledge).await;
+        tell(observations, Observation::Failed("the engine has not made its container in time".to_owned()))
+            .await;
     }
 
     async fn watch_adopted(
@@ -391,6 +412,10 @@ impl Runtime for DockerRuntime {
         Box::pin(self.clone().watch_adopted(id, link, desired, observations))
     }
 
+    fn contains(&self) -> bool {
+        true
+    }
+
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         output::read(self.engine.clone(), self.owner.container_name(backend), lines, follow)
     }
@@ -406,12 +431,5 @@ impl Runtime for DockerRuntime {
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()> {
         Box::pin(self.clone().run_backend(spec, desired, observations))
-    }
-}
-
-/// Waits until an end is desired; forever if no one can ask for one any more.
-async fn ended(desired: &mut watch::Receiver<Desired>) {
-    if desired.wait_for(|desired| desired.end.is_some()).await.is_err() {
-        std::future::pending::<()>().await;
     }
 }

@@ -74,7 +74,7 @@ impl Held for HeldProcesses<'_> {
                 };
             }
             Report::Uncontained { problem } => {
-                warn!(backend, "{problem}: the backend's descendants are watched one by one instead");
+                warn!(backend, "{problem}");
                 self.contained = Contained::Tree;
             }
             Report::Started { pid } => {

@@ -4,14 +4,14 @@ mod held;
 
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
-use super::watcher::{GUARD_DIED, Watcher, tell};
+use super::watcher::{GUARD_DIED, Watcher, end_desired, tell};
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
 use crate::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
 use crate::output_reader::{self, Output};
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::BoxFuture;
 use held::HeldProcesses;
-use holdfast_agent::{Desired, DroneClock, Left, Observation};
+use holdfast_agent::{Content, Desired, DroneClock, Left, Observation, Record};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_guard::open_files::OpenFiles;
 use holdfast_guard::{Arm, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
@@ -37,8 +37,7 @@ pub struct ProcessRuntime {
     open_files: Option<OpenFiles>,
     /// What backends are not to see, but for their own directories.
     hidden: Option<PathBuf>,
-    /// Whether earlier backends had PID namespaces, so that nothing of them can be overlooked.
-    finds_all: bool,
+    contains: bool,
     sibling_cgroups: bool,
 }
 
@@ -52,7 +51,7 @@ impl ProcessRuntime {
             family: Family::new()?,
             open_files: None,
             hidden: None,
-            finds_all: false,
+            contains: false,
             sibling_cgroups: false,
         })
     }
@@ -64,11 +63,10 @@ impl ProcessRuntime {
     }
 
     /// Hides this directory, which holds those of all backends, from them; each sees its own working directory alone.
-    /// `is_possible`: whether that was tried with success. Without it new backends fail, and earlier ones may not have had
-    /// it either.
+    /// A backend that cannot have this and a PID namespace is not started. `is_possible`: both were tried with success.
     pub fn with_hidden(mut self, data_dir: PathBuf, is_possible: bool) -> Self {
         self.hidden = Some(data_dir);
-        self.finds_all = is_possible;
+        self.contains = is_possible;
         self
     }
 
@@ -116,7 +114,7 @@ impl ProcessRuntime {
             cwd: process.cwd.as_ref().map_or(paths.work, PathBuf::from),
             user: process.user.clone(),
             log: Some(paths.output_log),
-            containment: Containment::OfDrone,
+            containment: if self.hidden.is_some() { Containment::Namespace } else { Containment::OfDrone },
             hide: self.hidden.clone(),
             open_files: self.open_files,
             limits: process.resource_limits.map(|limits| ResourceLimits {
@@ -151,8 +149,12 @@ impl ProcessRuntime {
             return;
         }
         tell(&observations, Observation::Starting).await;
+        let opened = tokio::select! {
+            opened = open_guard_log(&self.dirs, &spec.id) => opened,
+            // The disk may hang.
+            () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
+        };
         let first = *desired.borrow();
-        let opened = open_guard_log(&self.dirs, &spec.id).await;
         let left = match opened.and_then(|opened| self.start_guard(&spec, process, first, opened)) {
             Ok(guard) => self.watch(&spec.id, guard, desired, first, &observations).await,
             Err(e) => {
@@ -218,15 +220,23 @@ impl Runtime for ProcessRuntime {
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
-        // Where backends cannot have mounts of their own they may have no PID namespaces either, so what has changed its
-        // environment is not found.
-        let left = if self.finds_all { Left::Nothing } else { Left::Unknown };
-        let group = self.group(&id);
+        let (dirs, group) = (self.dirs.clone(), self.group(&id));
         lift_cpu_limit(&group);
-        Box::pin(end_left(self.dirs.clone(), id).map(move |()| {
+        Box::pin(async move {
+            end_left(dirs.clone(), id.clone()).await;
             remove_groups(&group);
-            left
-        }))
+            // Without a PID namespace, a process that has changed its environment is not found.
+            match tokio::task::spawn_blocking(move || dirs.look(&id).map(|found| found.journal)).await {
+                Ok(Ok(Content::Bytes(journal))) if Record::decode(&journal).is_ok_and(|it| it.contained) => {
+                    Left::Nothing
+                }
+                _ => Left::Unknown,
+            }
+        })
+    }
+
+    fn contains(&self) -> bool {
+        self.contains
     }
 
     fn run(

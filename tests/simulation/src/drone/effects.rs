@@ -1,6 +1,7 @@
 //! What the agent asks for, and what comes of it. It follows the loop and the runtime of `drone/src`.
 
 use super::Directory;
+use super::stalls::GREETING_POLL_NS;
 use crate::invariants::observe;
 use crate::world::{MS, Moment, World};
 use holdfast_agent::{
@@ -21,7 +22,8 @@ impl World {
     pub fn carry_out(&mut self, machine: usize, start: u64, effect: Effect) {
         let drone = (machine, start);
         let disk_ms_max = if self.dice.chance(100) { BUSY_DISK_MS_MAX } else { DISK_MS_MAX };
-        let disk_ns = self.dice.within(1..=disk_ms_max) * MS;
+        let hangs_ns = self.machines[machine].disk_hangs_until_ns.saturating_sub(self.now_ns());
+        let disk_ns = hangs_ns + self.dice.within(1..=disk_ms_max) * MS;
         match effect {
             Effect::Send(message) => {
                 self.sends(machine, &message);
@@ -38,7 +40,8 @@ impl World {
                 let starting = Input::Observed { backend, observation: Observation::Starting };
                 self.after(0, move |world| world.drone_learns(machine, start, starting));
                 let start_ms_max = if self.dice.chance(30) { START_MS_MAX } else { 60 };
-                let starts_ns = self.dice.within(5..=start_ms_max) * MS;
+                observe(|it| it.held_for_something.idle(&spawn.backend, self.now_ns()));
+                let starts_ns = hangs_ns + self.dice.within(5..=start_ms_max) * MS;
                 self.after(starts_ns, move |world| world.begin(drone, &spawn));
             }
             Effect::SetDesired { backend, desired } => {
@@ -54,14 +57,9 @@ impl World {
                 }
             }
             Effect::Look { backend } => self.after(disk_ns, move |world| world.look(drone, backend)),
-            Effect::Connect { backend, .. } => self.after(disk_ns, move |world| {
-                let guard = world.machines[machine].guards.get(&backend);
-                let input = match guard {
-                    Some(guard) => Input::Greeted { backend, told: guard.told },
-                    None => Input::GuardEnded { backend },
-                };
-                world.drone_learns(machine, start, input);
-            }),
+            Effect::Connect { backend, .. } => {
+                self.after(disk_ns, move |world| world.reach_guard(drone, backend))
+            }
             Effect::Adopt { backend, desired, .. } => {
                 self.has_come(Moment::Adoption, machine);
                 self.want(drone, &backend, desired);
@@ -108,7 +106,16 @@ impl World {
                 let durable = it.intentions_survive.acknowledged(machine, action_id, would_continue);
                 it.check("intentions_survive", durable);
             }),
-            MessageFromDrone::RenewKeys(_) => self.has_come(Moment::Renewal, machine),
+            MessageFromDrone::RenewKeys(request) => {
+                for key in &request.keys {
+                    observe(|it| {
+                        let needed =
+                            it.held_for_something.renewal(&key.backend, self.now_ns(), self.lease.expiry_ms);
+                        it.check("held_for_something", needed);
+                    });
+                }
+                self.has_come(Moment::Renewal, machine);
+            }
             MessageFromDrone::Backends(_) => self.has_come(Moment::List, machine),
             _ => {}
         }
@@ -142,6 +149,7 @@ impl World {
                 soft_boot_ms: process.clock.to_boot_ms(spawn.deadlines.soft_terminate_at),
                 hard_boot_ms: process.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
                 options: Default::default(),
+                contained: true,
             };
             let journal = Some(record.encode().expect("it is JSON"));
             it.directories.insert(backend.clone(), Directory { journal, ..Directory::default() });
@@ -194,6 +202,22 @@ impl World {
         let boot = Boot { id: it.boot_id.clone(), data_id: it.data_id.clone() };
         let judged = Some(Box::new(judge(&backend, &found, &boot)));
         self.drone_learns(machine, start, Input::Looked { backend, judged });
+    }
+
+    fn reach_guard(&mut self, (machine, start): (usize, u64), backend: String) {
+        let it = &self.machines[machine];
+        if it.process.as_ref().is_none_or(|process| process.start != start) {
+            return;
+        }
+        let input = match it.guards.get(&backend) {
+            Some(guard) if guard.stall.is_some() => {
+                return self
+                    .after(GREETING_POLL_NS, move |world| world.reach_guard((machine, start), backend));
+            }
+            Some(guard) => Input::Greeted { backend, told: guard.told },
+            None => Input::GuardEnded { backend },
+        };
+        self.drone_learns(machine, start, input);
     }
 
     /// The guard of an earlier drone's backend takes orders from this one, and repeats its reports.

@@ -1,9 +1,10 @@
 //! Guards and the backends below them. A guard ends its backend by the real timeline, whatever becomes of its drone.
 
+use super::stalls::Stall;
 use crate::invariants::{no_early_kill, observe, runs_under_its_key};
-use crate::world::{MS, World};
+use crate::world::{MS, Moment, World};
 use holdfast_agent::{Desired, Input, Observation};
-use holdfast_guard::{OUTCOME_VERSION, OutcomeHead, Report, Timeline, TimelineStep, Update};
+use holdfast_guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Timeline, TimelineStep, Update};
 
 /// Longest time that a backend takes to end after SIGTERM, if it does so at all, in milliseconds.
 const END_MS_MAX: u64 = 12_000;
@@ -21,9 +22,18 @@ pub struct Guard {
     /// The guard is dead, and a process is left that no drone can recognise. One that outlived its lease would be outside
     /// the fault model, so it still ends by the timeline.
     pub is_dead: bool,
+    pub(super) stall: Option<Stall>,
+    /// It has stalled at some time, so its backend may end for want of renewals.
+    pub has_stalled: bool,
     is_killing: bool,
     /// When it is woken next, in real time.
     wakes_ns: u64,
+}
+
+impl Guard {
+    pub(super) fn hard_at(&self) -> i64 {
+        self.timeline.hard_at()
+    }
 }
 
 impl World {
@@ -50,6 +60,8 @@ impl World {
             drone: Some(start),
             runs: may_start,
             is_dead: false,
+            stall: None,
+            has_stalled: false,
             is_killing: false,
             wakes_ns: u64::MAX,
         };
@@ -66,6 +78,7 @@ impl World {
         observe(|it| it.check("runs_under_its_key", in_time));
         self.may_run(machine, backend, now_ns);
         self.counts.backends_started += 1;
+        self.acknowledge(machine, backend);
         self.guard_says(machine, backend, Report::Started { pid: 1 });
         self.await_ready(machine, backend);
         // Some end by themselves.
@@ -94,13 +107,34 @@ impl World {
         let Some(drone) = it.process.as_ref().filter(|drone| drone.start == start) else { return };
         let Some(desired) = drone.wanted.get(backend) else { return };
         let update = desired.update(drone.clock);
-        let Some(guard) = it.guards.get_mut(backend).filter(|guard| guard.drone == Some(start)) else {
+        if it.guards.get(backend).is_none_or(|guard| guard.drone != Some(start)) {
             return;
-        };
-        guard.told = update;
-        guard.timeline.update(update);
-        self.may_run(machine, backend, 0);
+        }
+        let id = backend.to_owned();
+        self.as_guard(machine, backend, move |world| {
+            let Some(guard) = world.machines[machine].guards.get_mut(&id) else { return };
+            guard.told = update;
+            guard.timeline.update(update);
+            world.may_run(machine, &id, 0);
+            world.acknowledge(machine, &id);
+        });
         self.step_guard(machine, backend);
+        if update.end == Some(EndNow::Hard) {
+            // The drone kills a guard that does not kill.
+            let id = backend.to_owned();
+            self.after(self.lease.kill_ms() / 2 * MS, move |world| {
+                world.as_drone((machine, start), move |world| {
+                    if world.is_stalled(machine, &id) {
+                        world.kill_guard(machine, &id);
+                    }
+                });
+            });
+        }
+    }
+
+    fn acknowledge(&mut self, machine: usize, backend: &str) {
+        let Some(guard) = self.machines[machine].guards.get(backend) else { return };
+        self.tell_drone(machine, guard.drone, backend, Observation::Holds(guard.hard_at()));
     }
 
     /// A backend may run until its guard has killed it, which begins at the hard deadline and not before `begins_ns`.
@@ -112,7 +146,10 @@ impl World {
     }
 
     /// The guard does what is due, and is woken when something else is.
-    fn step_guard(&mut self, machine: usize, backend: &str) {
+    pub(super) fn step_guard(&mut self, machine: usize, backend: &str) {
+        if self.is_stalled(machine, backend) {
+            return;
+        }
         let now_ns = self.now_ns();
         let clock = self.machines[machine].clock;
         loop {
@@ -125,6 +162,7 @@ impl World {
                         self.reached_soft_deadline(machine, backend);
                         self.guard_says(machine, backend, Report::SoftDeadline);
                     }
+                    self.has_come(Moment::BackendEnds, machine);
                     // Some backends ignore it.
                     if self.dice.chance(700) {
                         let (ends_ns, id) = (self.dice.within(0..=END_MS_MAX) * MS, backend.to_owned());
@@ -177,7 +215,10 @@ impl World {
     pub fn backend_exits(&mut self, machine: usize, backend: &str, code: Option<i32>) {
         let Some(guard) = self.machines[machine].guards.get(backend) else { return };
         if guard.runs {
-            self.guard_says(machine, backend, Report::Exited { code, signal: code.is_none().then_some(9) });
+            let (id, exited) =
+                (backend.to_owned(), Report::Exited { code, signal: code.is_none().then_some(9) });
+            self.as_guard(machine, backend, move |world| world.guard_says(machine, &id, exited));
+            self.has_come(Moment::BackendEnds, machine);
         }
         let others_ns = if code.is_some() { self.dice.within(0..=self.lease.kill_ms()) * MS } else { 0 };
         let id = backend.to_owned();
@@ -187,6 +228,10 @@ impl World {
     /// Nothing of the backend is left. Its guard says so, keeps that on the disk, and ends.
     fn backend_dies(&mut self, machine: usize, backend: &str) {
         self.backend_is_gone(machine, backend);
+        if self.is_stalled(machine, backend) {
+            let id = backend.to_owned();
+            return self.as_guard(machine, backend, move |world| world.backend_dies(machine, &id));
+        }
         let it = &mut self.machines[machine];
         let Some(mut guard) = it.guards.remove(backend) else { return };
         guard.reports.push(Report::Gone);
@@ -216,6 +261,7 @@ impl World {
         if std::mem::take(&mut guard.runs) {
             let key = guard.key.clone();
             observe(|it| it.backend_ended(&key, backend));
+            observe(|it| it.held_for_something.idle(backend, self.now_ns()));
             self.note(|| format!("machine {machine} runs {backend} of {key} no more"));
         }
     }

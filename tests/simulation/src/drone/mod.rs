@@ -4,6 +4,7 @@ mod discovery;
 mod effects;
 mod guard;
 mod process;
+mod stalls;
 
 pub use guard::Guard;
 pub use process::DroneProcess;
@@ -35,6 +36,8 @@ pub struct Machine {
     pub directories: BTreeMap<String, Directory>,
     /// Nothing can be written.
     pub is_full: bool,
+    /// Until when whatever needs the disk waits, in real time.
+    pub disk_hangs_until_ns: u64,
     pub guards: BTreeMap<String, Guard>,
     pub process: Option<DroneProcess>,
 }
@@ -69,6 +72,7 @@ impl World {
                 cluster_id: None,
                 directories: BTreeMap::new(),
                 is_full: false,
+                disk_hangs_until_ns: 0,
                 guards: BTreeMap::new(),
                 process: None,
             });

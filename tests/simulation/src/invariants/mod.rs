@@ -8,6 +8,7 @@
 mod acknowledged_is_durable;
 mod answers_are_current;
 mod exclusion;
+mod held_for_something;
 mod intentions_survive;
 mod keys;
 mod newest_session_counts;
@@ -68,6 +69,7 @@ pub struct Invariants {
     pub unknown_is_unknown: unknown_is_unknown::UnknownIsUnknown,
     pub answers_are_current: answers_are_current::AnswersAreCurrent,
     pub runs_under_its_key: runs_under_its_key::RunsUnderItsKey,
+    pub held_for_something: held_for_something::HeldForSomething,
     pub intentions_survive: intentions_survive::IntentionsSurvive,
     pub newest_session_counts: newest_session_counts::NewestSessionCounts,
     /// While a fault lasts.
@@ -109,6 +111,7 @@ impl Invariants {
 
     /// A backend's process has begun to run.
     pub fn backend_started(&mut self, key: &str, backend: &str, token: u64) {
+        self.held_for_something.runs(backend);
         let started = self.exclusion.started(key, backend, token);
         self.check("exclusion", started);
         let started = self.tokens_grow.started(key, token);

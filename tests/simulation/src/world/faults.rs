@@ -39,6 +39,8 @@ pub enum Fault {
     MachineClockSpeed,
     GuardKilled,
     DroneAndGuardsKilled,
+    GuardStalls,
+    DroneDiskHangs,
 }
 
 impl Fault {
@@ -78,6 +80,8 @@ pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::MachineClockSpeed, 3),
     (Fault::GuardKilled, 3),
     (Fault::DroneAndGuardsKilled, 2),
+    (Fault::GuardStalls, 6),
+    (Fault::DroneDiskHangs, 3),
 ];
 
 impl World {
@@ -229,6 +233,14 @@ impl World {
             Fault::DroneAndGuardsKilled => {
                 self.machines[machine].guards.values_mut().for_each(|guard| guard.is_dead = true);
                 return self.cause(Fault::DroneCrash, machine);
+            }
+            Fault::GuardStalls => {
+                // Healing leaves a stalled guard as it is.
+                let lasts_ns = self.dice.chance(500).then(|| self.lasts(60_000));
+                return self.stall_guard(machine, lasts_ns);
+            }
+            Fault::DroneDiskHangs => {
+                self.machines[machine].disk_hangs_until_ns = self.now_ns() + self.lasts(80_000);
             }
             Fault::GuardKilled => {
                 let guards: Vec<String> = self.machines[machine].guards.keys().cloned().collect();

@@ -59,6 +59,7 @@ impl World {
     pub(super) fn heal_machines(&mut self) {
         for machine in 0..self.machines.len() {
             self.machines[machine].is_full = false;
+            self.machines[machine].disk_hangs_until_ns = 0;
             self.resume_drone(machine);
             self.start_drone(machine);
         }

@@ -269,7 +269,7 @@ impl World {
         let is_renewable = observe(|it| {
             it.keys.held(&guard.key).is_some_and(|held| held.backend == backend && held.allow_renew)
         });
-        if is_renewable && guard.told.end.is_none() {
+        if is_renewable && guard.told.end.is_none() && !guard.has_stalled {
             let (now_ns, window_ns) =
                 (self.now_ns(), (self.lease.soft_terminate_ms - self.lease.renew_ms) * MS);
             with_progress(|it| it.not_renewed(backend, now_ns.saturating_sub(window_ns), now_ns));

@@ -30,11 +30,18 @@ pub enum Moment {
     Renewal,
     List,
     Adoption,
+    BackendEnds,
 }
 
 const OF_HOSTS: &[Moment] = &[Moment::Vote, Moment::Snapshot, Moment::MembershipChange, Moment::CutMoves];
-const OF_MACHINES: &[Moment] =
-    &[Moment::ActionArrives, Moment::BackendStarts, Moment::Renewal, Moment::List, Moment::Adoption];
+const OF_MACHINES: &[Moment] = &[
+    Moment::ActionArrives,
+    Moment::BackendStarts,
+    Moment::Renewal,
+    Moment::List,
+    Moment::Adoption,
+    Moment::BackendEnds,
+];
 
 /// The faults of one phase.
 #[derive(Default)]

@@ -1,6 +1,7 @@
 //! Tests of the agent: scripts that say what holds, a property over a model of the world around it that crashes and
 //! restarts it, and a measurement of the work per input.
 
+mod guards;
 mod property;
 mod script;
 mod scripts;

@@ -147,6 +147,7 @@ pub(super) fn record(id: &str, key: &str) -> Record {
         soft_boot_ms: START + 20_000,
         hard_boot_ms: START + 30_000,
         options: Default::default(),
+        contained: false,
     }
 }
 

@@ -343,6 +343,7 @@ impl World {
             guard.soft_at = guard.soft_at.max(desired.deadlines.soft_terminate_at);
             guard.hard_at = guard.hard_at.max(desired.deadlines.hard_terminate_at);
         }
+        let holds = Observation::Holds(guard.hard_at);
         match desired.end {
             Some(TerminationKind::Hard) => {
                 guard.end = Some(EndNow::Hard);
@@ -357,6 +358,7 @@ impl World {
             }
             _ => {}
         }
+        self.will_be_observed(backend, vec![holds]);
     }
 
     /// The backend is gone. Its guard says so and leaves an outcome, or was killed and says nothing.
@@ -503,14 +505,14 @@ impl World {
         self.connect("c-1");
         for _ in 0..60 {
             self.guards.values_mut().for_each(|guard| guard.stuck = false);
+            let guards: Vec<String> = self.guards.keys().cloned().collect();
+            guards.iter().for_each(|backend| self.deliver(backend));
             for _ in 0..2_000 {
                 if self.io.is_empty() {
                     break;
                 }
                 self.happen(0, true);
             }
-            let guards: Vec<String> = self.guards.keys().cloned().collect();
-            guards.iter().for_each(|backend| self.deliver(backend));
             self.acknowledge_page();
             self.answer_renewals(true);
             self.acknowledge_events();

@@ -1,0 +1,49 @@
+//! A guard may stall at any moment. So a key is renewed only until the hard deadline that its guard has acknowledged, and a
+//! guard that misses that deadline, or the end of a grace period, is ended with its backend.
+
+use super::{Agent, End, Phase};
+use holdfast_api::{TerminationKind, TerminationReason};
+use holdfast_planted::{Bug, planted};
+use tracing::warn;
+
+/// How long a guard is waited for once it is late, in milliseconds. It counts from when this process notices: after a pause of
+/// its own, the guard's answer may still be unread.
+pub(super) const GUARD_PATIENCE_MS: i64 = 1_000;
+
+impl Agent {
+    /// The guard of a backend has this hard deadline, in drone time.
+    pub(super) fn guarded(&mut self, id: &str, until: i64, now: i64) {
+        if let Some(backend) = self.backends.get_mut(id) {
+            backend.guarded_until = backend.guarded_until.max(until);
+        }
+        self.await_guard(id, now);
+    }
+
+    /// Whether a backend's key is still worth renewing.
+    pub(super) fn is_guarded(&self, id: &str, now: i64) -> bool {
+        self.backends.get(id).is_some_and(|backend| now < backend.guarded_until)
+            || planted(Bug::RenewsWithoutGuard)
+    }
+
+    /// Sets the timer of a watched backend to when its guard is late, or ends the backend if it is.
+    pub(super) fn await_guard(&mut self, id: &str, now: i64) {
+        let Some(backend) = self.backends.get_mut(id).filter(|_| !planted(Bug::RenewsWithoutGuard)) else {
+            return;
+        };
+        let (Phase::Watched, Some(desired)) = (&backend.phase, backend.desired) else { return };
+        let due = match desired.end {
+            None => backend.guarded_until,
+            Some(TerminationKind::Soft) => backend.guarded_until.min(desired.kill_at),
+            // The key is renewed no more, and the runtime kills a guard that does not kill.
+            Some(TerminationKind::Hard) => return self.timers.set(&id.to_owned(), None),
+        };
+        backend.overdue_since = (now >= due).then(|| backend.overdue_since.unwrap_or(now));
+        let at = backend.overdue_since.map_or(due, |since| since.saturating_add(GUARD_PATIENCE_MS));
+        if now < at {
+            return self.timers.set(&id.to_owned(), Some(at));
+        }
+        warn!(backend = id, "its guard does not answer: ending both");
+        let (kind, reason) = (TerminationKind::Hard, TerminationReason::KeyExpired);
+        self.end(id, End { kind, reason, kill_at: now }, now);
+    }
+}

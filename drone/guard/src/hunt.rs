@@ -1,0 +1,129 @@
+//! Kills until two looks in a row find nothing: what is being forked during one look is seen by the next.
+//!
+//! A *look* kills what it finds and says whether anything may be left. One that fails has found nothing out.
+
+use crate::cgroup;
+use crate::log::log_line;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+/// Time between the first looks. It grows by a tenth with each, since a look reads all of `/proc`.
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+const EMPTY_LOOKS: u32 = 2;
+/// A failure is logged once so many looks have failed. A process that is just ending makes one fail.
+const FAILED_LOOKS_LOGGED: u32 = 20;
+
+/// The looks so far.
+#[derive(Debug, Default)]
+pub struct Hunt {
+    empty_looks: u32,
+    failed_looks: u32,
+    pause: Duration,
+}
+
+impl Hunt {
+    /// Takes notice of a look. Returns the time until the next one, or `None` if nothing is left.
+    pub fn next(&mut self, look: io::Result<bool>, log: impl FnOnce(&str)) -> Option<Duration> {
+        self.empty_looks = if matches!(look, Ok(false)) { self.empty_looks + 1 } else { 0 };
+        if let Err(e) = look {
+            self.failed_looks = self.failed_looks.saturating_add(1);
+            if self.failed_looks == FAILED_LOOKS_LOGGED {
+                log(&format!("cannot look for what is left of it, so it is not reported as ended: {e}"));
+            }
+        }
+        self.pause = (self.pause + self.pause / 10).clamp(PAUSE_MIN, PAUSE_MAX);
+        match self.empty_looks {
+            0 => Some(self.pause),
+            EMPTY_LOOKS.. => None,
+            _ => Some(PAUSE_MIN),
+        }
+    }
+
+    /// Hunts on this thread until nothing is left.
+    pub(crate) fn run(mut look: impl FnMut() -> io::Result<bool>) {
+        let mut hunt = Self::default();
+        while let Some(pause) = hunt.next(look(), log_line) {
+            thread::sleep(pause);
+        }
+    }
+}
+
+/// States of a container's permit.
+const THERE: u8 = 0;
+const BEING_REMOVED: u8 = 1;
+const GONE: u8 = 2;
+
+/// What may be left of a container: its processes, and the permit with which it can still be started.
+#[derive(Debug)]
+pub struct Remains {
+    id: String,
+    permit: Option<(PathBuf, Arc<AtomicU8>)>,
+    seen: AtomicBool,
+}
+
+impl Remains {
+    /// `seen`: processes of the container were seen here before.
+    pub fn new(id: &str, permit: Option<PathBuf>, seen: bool) -> Self {
+        let permit = permit.map(|path| (path, Arc::new(AtomicU8::new(THERE))));
+        Self { id: id.to_owned(), permit, seen: AtomicBool::new(seen) }
+    }
+
+    /// A look. Only one that begins after the permit is gone can find nothing: it shows whatever was started until then.
+    pub fn look(&self) -> io::Result<bool> {
+        let may_start = !self.remove_permit();
+        let found = cgroup::kill_all(&self.id)? > 0;
+        self.seen.fetch_or(found, Ordering::Relaxed);
+        Ok(found || may_start)
+    }
+
+    /// Whether its processes were ever seen here. If not, a look that finds none may only be blind to them.
+    pub fn were_seen(&self) -> bool {
+        self.seen.load(Ordering::Relaxed)
+    }
+
+    /// Has the permit removed, and says whether it is gone. The disk may hang, so another thread waits for it.
+    pub(crate) fn remove_permit(&self) -> bool {
+        let Some((path, state)) = &self.permit else { return true };
+        if let Err(now) = state.compare_exchange(THERE, BEING_REMOVED, Ordering::SeqCst, Ordering::SeqCst) {
+            return now == GONE;
+        }
+        let (path, shared) = (path.clone(), Arc::clone(state));
+        let remove = move || match fs::remove_file(path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => {
+                log_line(&format!("cannot remove the permit: {e}"));
+                shared.store(THERE, Ordering::SeqCst);
+            }
+            _ => shared.store(GONE, Ordering::SeqCst),
+        };
+        if thread::Builder::new().spawn(remove).is_err() {
+            state.store(THERE, Ordering::SeqCst);
+        }
+        false
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_two_empty_looks_in_a_row_end_a_hunt() {
+        let (mut hunt, failed) = (Hunt::default(), || Err(io::Error::other("no descriptor")));
+        let looks = [Ok(false), Ok(true), Ok(false), failed(), Ok(false), Ok(false)];
+        let goes_on = looks.map(|look| hunt.next(look, |_| {}).is_some());
+        assert_eq!(goes_on, [true, true, true, true, true, false]);
+    }
+
+    #[test]
+    fn a_hunt_that_never_ends_looks_once_a_second_and_logs_once() {
+        let (mut hunt, mut logged) = (Hunt::default(), 0);
+        let pauses: Vec<_> =
+            (0..100).map(|_| hunt.next(Err(io::Error::other("x")), |_| logged += 1)).collect();
+        assert_eq!((pauses[0], pauses[99], logged), (Some(PAUSE_MIN), Some(PAUSE_MAX), 1));
+        assert_eq!(hunt.next(Ok(false), |_| {}), Some(PAUSE_MIN));
+    }
+}
