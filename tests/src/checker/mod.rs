@@ -15,6 +15,7 @@
 //!    order (2).
 //! 4. The answers to clients can be explained by one key that does one thing at a time: [`linearizable`].
 //! 5. Nothing is judged that was not looked at: a run with too few looks, or with backends that wrote nothing, fails.
+//! 6. No key is renewed after nothing of its backend has run for a lease (12).
 //!
 //! Each rule reports only what is certain from the order of reads; an overlap shorter than the time between two looks can
 //! be missed by the first, but not by the lock and the record that each `test-backend` keeps (`Journal`).
@@ -28,7 +29,6 @@ pub use processes::{Life, ProcessWatch, guard_of, processes_of};
 pub use resource::{Resource, Turn};
 
 use crate::harness::{Cluster, Http, TestBackend, boot_ms};
-use holdfast_api::http::KeyPage;
 use reqwest::Method;
 use std::sync::Arc;
 use std::time::Duration;
@@ -130,9 +130,7 @@ async fn holders(http: Http, urls: Vec<String>, processes: Arc<ProcessWatch>) {
         let answer = tokio::time::timeout(ANSWER_TIMEOUT, http.send(Method::GET, &url, &[], None)).await;
         match answer {
             Ok(Ok(answer)) if answer.status.is_success() => {
-                let page: KeyPage = answer.read();
-                let held = page.keys.into_iter().filter(|key| key.expires_in_ms > 0);
-                processes.holders(asked_ms, boot_ms(), held.map(|key| (key.name, key.token)).collect());
+                processes.keys(asked_ms, answer.read());
             }
             // Down or without a leader: the next one.
             _ => at += 1,

@@ -4,6 +4,7 @@
 //! that has ended but is not reaped has no environment, so it does not count.
 
 use crate::harness::boot_ms;
+use holdfast_api::http::KeyPage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,6 +15,8 @@ use std::time::Duration;
 const EVERY: Duration = Duration::from_millis(8);
 /// After so many looks, processes that were there before the watch are looked at too: their numbers may be others' now.
 const ALL_AFTER_LOOKS: u64 = 128;
+/// Renewals that prove a key to be held for nothing. One or two may have been delayed on their way.
+const IDLE_RENEWALS_MAX: u32 = 3;
 /// Problems that are kept.
 const PROBLEMS_MAX: usize = 50;
 
@@ -49,8 +52,22 @@ struct Lost {
     below: u64,
 }
 
+/// What is known of the renewals of one acquisition.
+#[derive(Debug, Default)]
+struct Renewals {
+    left_ms: u64,
+    /// When that answer came.
+    came_ms: u64,
+    /// The most that was ever left: nearly a lease.
+    lease_ms: u64,
+    /// Those that came after nothing had run for a lease.
+    idle: u32,
+}
+
 #[derive(Debug, Default)]
 struct Seen {
+    /// By token.
+    renewals: BTreeMap<u64, Renewals>,
     looks: u64,
     last_look_ms: u64,
     longest_pause_ms: u64,
@@ -89,6 +106,28 @@ impl Seen {
                 let late_ms = begin_ms - lost.at_ms;
                 self.problem(format!(
                     "{owner:?} has processes {pids:?} at {begin_ms}, {late_ms} ms after its key was not its own"
+                ));
+            }
+        }
+    }
+
+    /// Notes how long the key with this token has left.
+    fn expires(&mut self, (asked_ms, came_ms): (u64, u64), token: u64, left_ms: u64) {
+        let Some((backend, life)) = self.lives.iter().find(|(_, life)| life.token == token) else { return };
+        let (known, idle_ms) =
+            (self.renewals.entry(token).or_default(), self.last_look_ms.saturating_sub(life.last_ms));
+        // Answers to questions that overlap may be of either order.
+        if asked_ms <= known.came_ms {
+            return;
+        }
+        known.came_ms = came_ms;
+        let is_renewed = std::mem::replace(&mut known.left_ms, left_ms) < left_ms && known.lease_ms > 0;
+        known.lease_ms = known.lease_ms.max(left_ms);
+        if is_renewed && idle_ms > known.lease_ms {
+            known.idle += 1;
+            if known.idle == IDLE_RENEWALS_MAX {
+                self.problem(format!(
+                    "the key of {backend} is renewed, and nothing has run for {idle_ms} ms"
                 ));
             }
         }
@@ -190,8 +229,18 @@ impl ProcessWatch {
         .await
     }
 
+    /// Notes the answer, which has just come, to a linearizable read of all keys.
+    pub(crate) fn keys(&self, asked_ms: u64, page: KeyPage) {
+        let (came_ms, mut held) = (boot_ms(), BTreeMap::new());
+        for key in page.keys.into_iter().filter(|key| key.expires_in_ms > 0) {
+            self.seen().expires((asked_ms, came_ms), key.token, key.expires_in_ms.unsigned_abs());
+            held.insert(key.name, key.token);
+        }
+        self.holders(asked_ms, came_ms, held);
+    }
+
     /// See [`Seen::holders`].
-    pub(crate) fn holders(&self, asked_ms: u64, came_ms: u64, held: BTreeMap<String, u64>) {
+    fn holders(&self, asked_ms: u64, came_ms: u64, held: BTreeMap<String, u64>) {
         self.seen().holders(asked_ms, came_ms, &held);
     }
 }
@@ -335,6 +384,20 @@ mod tests {
         watch.holders(first_ms + 1, boot_ms(), held(&[("a", 6)]));
         wait_for("it is late", || watch.problems().iter().any(|p| p.contains("not its own")));
         drop(a);
+    }
+
+    #[test]
+    fn a_key_that_is_renewed_for_nothing_is_seen_and_one_that_expires_is_not() {
+        let mut seen = Seen::default();
+        let owner =
+            |token| (Owner { key: format!("k{token}"), token, backend: format!("ba-{token}") }, vec![1]);
+        seen.found(0, 0, &BTreeMap::from([owner(1), owner(2)]));
+        for step in 0..20 {
+            seen.found(step * 500, step * 500, &BTreeMap::new());
+            seen.expires((step + 1, step + 1), 1, 4_000 - step % 2 * 500);
+            seen.expires((step + 1, step + 1), 2, 4_000 - step * 100);
+        }
+        assert_eq!(seen.problems, ["the key of ba-1 is renewed, and nothing has run for 7000 ms"]);
     }
 
     #[test]

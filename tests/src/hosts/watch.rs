@@ -4,9 +4,7 @@
 use super::host::HostClient;
 use crate::checker::{ProcessWatch, Resource};
 use crate::harness::{OVERLAP, boot_ms};
-use holdfast_api::http::KeyPage;
 use reqwest::Method;
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -94,10 +92,7 @@ async fn ask(url: String, client: HostClient, processes: Arc<ProcessWatch>) {
         if let Ok(Ok(answer)) = answer
             && answer.status.is_success()
         {
-            let page: KeyPage = answer.read();
-            let held = page.keys.into_iter().filter(|key| key.expires_in_ms > 0);
-            let held: BTreeMap<String, u64> = held.map(|key| (key.name, key.token)).collect();
-            processes.holders(asked_ms, boot_ms(), held);
+            processes.keys(asked_ms, answer.read());
         }
         tokio::time::sleep(HOLDERS_EVERY).await;
     }

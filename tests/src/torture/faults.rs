@@ -67,6 +67,7 @@ impl Site {
             Fault::MemberReplacement => self.replace_member(planned.choice, &mut target).await,
             Fault::DroneUpgrade => self.upgrade_drone(planned.choice, lasts, &mut target).await,
             Fault::EngineRestart => self.restart_engine(planned.choice, lasts, &mut target).await,
+            Fault::StopGuard | Fault::HangingDisk => self.stall_guards(planned, lasts, &mut target).await,
         };
         let recovered_us = boot_us();
         let (healed_us, problem) = match done {

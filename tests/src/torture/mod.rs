@@ -20,6 +20,7 @@ mod clients;
 mod disks;
 mod engine;
 mod faults;
+mod guards;
 mod holders;
 mod members;
 mod progress;

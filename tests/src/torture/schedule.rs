@@ -49,11 +49,15 @@ pub enum Fault {
     DroneUpgrade,
     /// The container engine of a drone is killed or terminated, and started again.
     EngineRestart,
+    /// SIGSTOP of a guard's process group, for good. Half of the time its backend is ending.
+    StopGuard,
+    /// The guards of a drone's backends can't write their outcomes, ever.
+    HangingDisk,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 18] = [
+    pub const ALL: [Self; 20] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopController,
@@ -72,6 +76,8 @@ impl Fault {
         Self::MemberReplacement,
         Self::DroneUpgrade,
         Self::EngineRestart,
+        Self::StopGuard,
+        Self::HangingDisk,
     ];
 
     /// For people.
@@ -95,6 +101,8 @@ impl Fault {
             Self::MemberReplacement => "member replacement",
             Self::DroneUpgrade => "drone upgrade",
             Self::EngineRestart => "engine restart",
+            Self::StopGuard => "SIGSTOP guard",
+            Self::HangingDisk => "hanging drone disk",
         }
     }
 
@@ -104,6 +112,7 @@ impl Fault {
             Self::KillController | Self::KillDrone | Self::LostDisk => 50..5_000,
             Self::StopController | Self::StopDrone | Self::EngineRestart => 200..9_000,
             Self::RollingRestart | Self::MemberReplacement | Self::DroneUpgrade => 0..1_000,
+            Self::StopGuard | Self::HangingDisk => 0..1_000,
             Self::Partition | Self::OneWayPartition | Self::PartialPartition => 500..9_000,
             Self::Loss | Self::Delay | Self::SlowLink | Self::DiskFull | Self::SlowSync | Self::ClockStep => {
                 2_000..10_000

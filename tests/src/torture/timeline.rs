@@ -30,6 +30,8 @@ fn colour(fault: Fault) -> &'static str {
         Fault::MemberReplacement => "#1e8449",
         Fault::DroneUpgrade => "#af7ac5",
         Fault::EngineRestart => "#935116",
+        Fault::StopGuard => "#17202a",
+        Fault::HangingDisk => "#7e5109",
     }
 }
 
