@@ -104,8 +104,8 @@ impl DroneList {
         self.pick_present(cluster, pool, own_term, (0, |_| false), rng)
     }
 
-    /// The same, but drones that are silent at `now_ms` (cluster time) or have closed their sockets are picked only if there are no
-    /// others: they may be back in a moment.
+    /// The same, but drones that are silent at `now_ms` (cluster time) or have closed their sockets are picked only if there
+    /// are no others: they may be back in a moment.
     pub fn pick_present(
         &self,
         cluster: &str,

@@ -19,7 +19,7 @@ use std::time::Duration;
 /// How late a kill may be seen on a loaded machine, in milliseconds.
 const LATE_MS: i64 = 1_500;
 
-/// Stops a drone and all processes of ours below it. They are killed when this is dropped.
+/// Stops a drone and our own processes below it. They are killed when this is dropped.
 struct Stopped(Vec<Pid>);
 
 impl Stopped {
@@ -152,7 +152,7 @@ async fn a_grace_period_ends_although_the_guard_is_stopped() {
 }
 
 #[tokio::test]
-async fn renewals_that_wait_for_a_stopped_guard_count_after_a_restart_of_the_drone() {
+async fn renewals_that_wait_for_a_stopped_guard_outlast_a_restart_of_the_drone() {
     let (mut fake, dir) = (Fake::start(lease(500, 3_000, 15_000)).await, tempfile::tempdir().unwrap());
     let (drone, _) = running(&mut fake, dir.path(), "ba-stale-hello", FOREVER).await;
     let guard = only_guard(&drone);

@@ -1,7 +1,7 @@
 //! One entry for the heartbeats of all drones of this controller, and one for the keep-alives of all its proxies.
 //!
-//! Neither is answered. A lost heartbeat is replaced by the next. A proxy's next keep-alive may be 7 s away, so those are proposed
-//! until they are known to be applied. Their backends count as in use at that later time: no limit ends one early.
+//! Neither is answered. A lost heartbeat is replaced by the next. A proxy's next keep-alive may be 7 s away, so those are
+//! proposed until they are known to be applied. Their backends count as in use at that later time: no limit ends one early.
 
 use super::{DEADLINE, Proposer};
 use holdfast_api::LeaseConfig;

@@ -1,6 +1,6 @@
 //! The guard of a container: it starts the container, holds the deadline, and knows when nothing of it is left. It never
-//! waits for the engine or the disk: it does other things while requests are in flight, and what has to be done at a deadline is done
-//! to the container's processes themselves.
+//! waits for the engine or the disk: it does other things while requests are in flight, and what has to be done at a deadline
+//! is done to the container's processes themselves.
 //!
 //! ```text
 //!   drone ──creates──▶ container (with the permit mounted)      guard ◀──pidfd────────── the container's init
