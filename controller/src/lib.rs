@@ -49,6 +49,7 @@ mod log_budget;
 mod metrics;
 mod not_serving;
 mod open_requests;
+mod pace;
 mod proposals;
 mod proxies;
 pub mod restore;

@@ -3,8 +3,11 @@
 use crate::app::App;
 use crate::config::Settings;
 use crate::http;
+use crate::large_requests::take_turns;
 use crate::listener::{self, Limits};
+use crate::pace::{keep_pace, paces};
 use crate::waiting;
+use axum::middleware::{from_fn, from_fn_with_state};
 use futures::future::OptionFuture;
 use holdfast_logging::notify_started;
 use holdfast_raft_store::disk::is_out_of_space;
@@ -135,10 +138,16 @@ pub async fn serve_on(
         }
     };
     let app = App::start(store.clone(), settings, stopping.clone());
-    let router =
-        http::router(app.clone()).layer(axum::middleware::from_fn(crate::large_requests::take_turns));
+    let pace = || from_fn_with_state(paces(), keep_pace);
+    let router = http::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
     let public = public.map(|listener| {
-        listener::serve(listener, public_tls, http::public_router(app.clone()), limits, stopping.clone())
+        listener::serve(
+            listener,
+            public_tls,
+            http::public_router(app.clone()).layer(pace()),
+            limits,
+            stopping.clone(),
+        )
     });
     let server = listener::serve(listener, tls, router, limits, stopping.clone());
     let mut server = std::pin::pin!(async {

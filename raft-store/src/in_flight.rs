@@ -4,6 +4,7 @@
 //! replication and the leader's own proposals, of which there is one of a kind at a time, take neither.
 
 use crate::api::LeaderInfo;
+use crate::pace::Pace;
 use crate::raft::lanes::{Budget, Lane, Slot, WINDOWS_KIB};
 use crate::transport::wire::ProposeRefusal;
 use std::sync::Arc;
@@ -25,6 +26,8 @@ pub struct InFlight {
     appended: Budget,
     /// The same windows for what it forwards. All lanes share one connection, which a flood must not fill.
     forwarded: Budget,
+    /// Drones prefer the leader, so what its followers forward causes work in its runtime too.
+    requests: Pace,
 }
 
 /// What is in flight.
@@ -47,7 +50,7 @@ pub struct Admitted<'a> {
 impl Default for InFlight {
     fn default() -> Self {
         let [memory, appended, forwarded] = [MEMORY_KIB, WINDOWS_KIB, WINDOWS_KIB].map(Budget::new);
-        Self { memory, count: Arc::default(), appended, forwarded }
+        Self { memory, count: Arc::default(), appended, forwarded, requests: Pace::of_this_runtime() }
     }
 }
 
@@ -77,9 +80,15 @@ impl Admitted<'_> {
     ) -> Result<(Slot, Duration), ProposeRefusal> {
         let began = tokio::time::Instant::now();
         let windows = if from == to { &self.in_flight.appended } else { &self.in_flight.forwarded };
+        let taken = async {
+            if from == to && self.lane == Lane::Requests {
+                self.in_flight.requests.begin().await;
+            }
+            windows.take(self.lane, self.bytes).await
+        };
         let slot = tokio::select! {
             biased;
-            slot = windows.take(self.lane, self.bytes) => slot,
+            slot = taken => slot,
             () = replaced(leader, to) => return Err(ProposeRefusal::NotLeader),
             () = tokio::time::sleep(deadline / 2) => None,
         };
@@ -126,8 +135,8 @@ mod tests {
         Some(LeaderInfo { id, url: Default::default() })
     }
 
-    #[test]
-    fn proposals_in_flight_are_bounded_in_number_and_in_bytes() {
+    #[tokio::test]
+    async fn proposals_in_flight_are_bounded_in_number_and_in_bytes() {
         for (bytes, proposals) in [(100, 128 << 10), (PROPOSAL_BYTES_MAX, 32)] {
             let in_flight = InFlight::default();
             let fill = |lane| std::iter::from_fn(|| in_flight.enter(lane, bytes)).collect::<Vec<_>>();

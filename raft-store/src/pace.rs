@@ -1,0 +1,77 @@
+//! Lets work begin no faster than a runtime gets through its run queue.
+//!
+//! A renewal passes through that queue five times. Where the CPU is the limit, the work for hundreds of clients makes each pass take
+//! 100 ms and more, and no lane of the log helps. So only [`AHEAD_MAX`] requests begin during one pass, and the others wait outside
+//! of the queue. A request that has begun holds nothing, so slow commits and long waits do not lower the rate.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::sync::Semaphore;
+
+/// Requests that begin during one pass.
+const AHEAD_MAX: usize = 32;
+/// Permits return in halves, so that requests continue while one half is on its way.
+const HALF: usize = AHEAD_MAX / 2;
+/// Longest wait for a pass. A leader whose runtime is stuck still takes what the others forward.
+const PASS_MAX: Duration = Duration::from_millis(250);
+
+/// Admits requests, from any thread, in the order of their arrival.
+#[derive(Debug)]
+pub struct Pace {
+    runtime: Handle,
+    permits: Arc<Semaphore>,
+    begun: AtomicUsize,
+}
+
+impl Pace {
+    /// Panics outside of a runtime.
+    pub fn of_this_runtime() -> Self {
+        let permits = Arc::new(Semaphore::new(AHEAD_MAX));
+        Self { runtime: Handle::current(), permits, begun: AtomicUsize::new(0) }
+    }
+
+    /// Completes when a request may begin. A cancelled wait takes nothing.
+    pub async fn begin(&self) {
+        // The semaphore is never closed.
+        let Ok(permit) = self.permits.acquire().await else { return };
+        permit.forget();
+        if self.begun.fetch_add(1, Ordering::Relaxed) % HALF == HALF - 1 {
+            let (runtime, permits) = (self.runtime.clone(), self.permits.clone());
+            // From another thread a task joins the end of the global queue, as do those that wait for a commit. A worker would
+            // put it into its own queue, which it prefers.
+            self.runtime.spawn_blocking(move || {
+                let (passed, wait) = mpsc::channel::<()>();
+                runtime.spawn(async move { drop(passed) });
+                let _ = wait.recv_timeout(PASS_MAX);
+                permits.add_permits(HALF);
+            });
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::executor::block_on;
+    use std::time::Instant;
+
+    #[test]
+    fn a_runtime_that_is_stuck_slows_requests_and_does_not_stop_them() {
+        let stuck = tokio::runtime::Builder::new_current_thread().build().unwrap();
+        let pace = stuck.block_on(async { Pace::of_this_runtime() });
+        let began = Instant::now();
+        (0..=2 * AHEAD_MAX).for_each(|_| block_on(pace.begin()));
+        assert!(began.elapsed() >= 2 * PASS_MAX);
+    }
+
+    #[tokio::test]
+    async fn requests_do_not_wait_for_the_bound_while_the_runtime_works() {
+        let (pace, began) = (Pace::of_this_runtime(), Instant::now());
+        for _ in 0..200 * AHEAD_MAX {
+            pace.begin().await;
+        }
+        assert!(began.elapsed() < 100 * PASS_MAX);
+    }
+}
