@@ -6,7 +6,9 @@
 //! 2. A report is forgotten only when it was acknowledged (or its cluster has gone).
 //! 3. At most [`IN_FLIGHT_MAX`] reports are in flight. The number that waits is bounded by the number of backends: each
 //!    makes at most one report for each status.
-//! 4. The work of a call grows with what it sends or forgets, not with what waits.
+//! 4. The work of a call grows with what is due or forgotten, not with what waits.
+//! 5. At most [`REPEATED_MAX`] reports are repeated in [`RESEND_MS`]. A session loses none, so a late acknowledgement nearly always
+//!    means overload, to which repetitions add.
 
 use crate::tables::{Schedule, Table};
 use holdfast_api::BackendState;
@@ -19,6 +21,8 @@ pub const RESEND_MS: i64 = 2_000;
 pub const WAITING_MAX: usize = 8 * crate::admission::BACKENDS_MAX;
 /// Most reports sent and not acknowledged.
 pub const IN_FLIGHT_MAX: usize = 512;
+/// Most reports sent again within [`RESEND_MS`].
+const REPEATED_MAX: usize = 16;
 
 /// The reports that wait, and which of them are in flight.
 #[derive(Debug, Default)]
@@ -30,6 +34,8 @@ pub struct Outbox {
     /// Sent in this session: when to send again.
     in_flight: Schedule<i64>,
     by_backend: Table<String, BTreeSet<i64>>,
+    /// How many more may be repeated, and until when.
+    repetitions: Option<(usize, i64)>,
 }
 
 impl Outbox {
@@ -97,6 +103,17 @@ impl Outbox {
     /// What is due, oldest first; it counts as sent.
     pub fn flush(&mut self, now_ms: i64) -> Vec<BackendEvent> {
         let mut due: BTreeSet<i64> = std::iter::from_fn(|| self.in_flight.pop_due(now_ms)).collect();
+        if !due.is_empty() {
+            let again_at = now_ms.saturating_add(RESEND_MS);
+            let (left, until) =
+                self.repetitions.filter(|(_, until)| now_ms < *until).unwrap_or((REPEATED_MAX, again_at));
+            while due.len() > left
+                && let Some(event_id) = due.pop_last()
+            {
+                self.in_flight.set(&event_id, Some(again_at));
+            }
+            self.repetitions = Some((left - due.len(), until));
+        }
         while self.in_flight.len() + due.len() < IN_FLIGHT_MAX
             && let Some(event_id) = self.unsent.pop_first()
         {
@@ -163,6 +180,24 @@ mod tests {
         assert_eq!(flushed(&mut outbox, 0).len(), IN_FLIGHT_MAX);
         outbox.acknowledged(1);
         assert_eq!(flushed(&mut outbox, 1), [IN_FLIGHT_MAX as i64 + 1]);
+    }
+
+    #[test]
+    fn few_reports_are_repeated_and_each_gets_its_turn() {
+        let mut outbox = Outbox::new();
+        for now in 0..100 {
+            outbox.push("ba", BackendState::Loading, now, None);
+            flushed(&mut outbox, now);
+        }
+        let mut repeated = Vec::new();
+        for round in 1..=7 {
+            let times = round * RESEND_MS..(round + 1) * RESEND_MS;
+            let sent: Vec<i64> = times.flat_map(|now| flushed(&mut outbox, now)).collect();
+            assert!(sent.len() <= REPEATED_MAX, "{sent:?}");
+            repeated
+                .extend(sent.iter().filter_map(|id| outbox.acknowledged(*id)).map(|event| event.event_id));
+        }
+        assert_eq!(repeated, Vec::from_iter(1..=100));
     }
 
     #[test]
