@@ -80,3 +80,16 @@ async fn a_drone_that_is_gone_gets_no_key_while_another_can_take_it() {
     assert!(!chosen(&servers, "last").await.is_empty(), "one that may come back is better than none");
     futures::future::join_all(servers.iter().map(Server::stop)).await;
 }
+
+#[tokio::test]
+async fn a_controller_that_has_stalled_does_not_take_its_drones_for_silent() {
+    let server = Server::start().await;
+    let mut drone = Drone::connect(&server, "dr-a", Some("one"), "").await;
+    server.wait_for_drone("dr-a").await;
+    // The sessions run on this thread.
+    std::thread::sleep(Duration::from_millis(5_500));
+    sleep(Duration::from_millis(200)).await;
+    drone.send(&json!({"RenewKeys": {"local_time": 1, "keys": []}})).await;
+    drone.next("RenewKeysResponse").await;
+    server.stop().await;
+}

@@ -1,6 +1,6 @@
 //! The drone's reports of its backends' states.
 //!
-//! A drone repeats a report every 2 s until it is acknowledged. A repetition of one that waits is dropped, so late
+//! A drone repeats a report until it is acknowledged. A repetition of one that waits is dropped, so late
 //! acknowledgements cause no further entries.
 
 use super::drone::Drone;
@@ -120,7 +120,10 @@ pub fn answers(events: Vec<BackendEvent>, outcomes: &[ReportOutcome]) -> Answers
             continue;
         }
         let status = event.state.status();
-        tracing::warn!(backend = %event.backend_id, %status, ?outcome, "a report of a backend that must not run");
+        // After an overload, hundreds of thousands of ends are reported later than their keys have expired.
+        if *outcome != ReportOutcome::Ended || status < BackendStatus::Terminating {
+            tracing::warn!(backend = %event.backend_id, %status, ?outcome, "a report of a backend that must not run");
+        }
         if outcome.is_foreign() && status != BackendStatus::Terminated {
             answers.unheld.push(event.backend_id);
         }

@@ -37,6 +37,8 @@ const TICK_GROUPS: u32 = 20;
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
 /// A drone that sends nothing for so long, not even the answer to a ping, is gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
+/// It must also be silent for so many ticks. After a stall of this controller, its frames may only be unread.
+const SILENT_TICKS_MIN: u32 = 4;
 /// How long proposals may fail for want of a leader before the drone is sent to another controller. Each of them has
 /// looked for a leader for a while itself.
 const FAILING_MAX: Duration = Duration::from_secs(1);
@@ -70,6 +72,8 @@ pub struct Session {
     /// The drone has pinged since the last tick, and so has had a pong.
     has_pinged: bool,
     ticks: u64,
+    /// Ticks since the last frame.
+    silent_ticks: u32,
     renewals: Renewals,
     reports: Reports,
     acknowledgements: Acknowledgements,
@@ -114,6 +118,7 @@ impl Session {
             has_heartbeat: false,
             has_pinged: false,
             ticks: 0,
+            silent_ticks: 0,
             renewals: Renewals::default(),
             reports: Reports::default(),
             acknowledgements: Acknowledgements::default(),
@@ -213,6 +218,7 @@ impl Session {
         // Half a frame or a broken connection ends the session and nothing else.
         let Some(Ok(frame)) = frame else { return Err(End::Gone) };
         self.live.hear();
+        self.silent_ticks = 0;
         match frame {
             Message::Text(text) => match frames::read(&text) {
                 Frame::Message(message) => self.message(message),
@@ -334,7 +340,8 @@ impl Session {
 
     fn tick(&mut self) -> Result<(), End> {
         let app = &self.drone.app;
-        if self.live.heard().elapsed() > SILENCE_MAX {
+        self.silent_ticks += 1;
+        if self.live.heard().elapsed() > SILENCE_MAX && self.silent_ticks >= SILENT_TICKS_MIN {
             return Err(End::go_elsewhere("the drone was silent for too long"));
         }
         if app.store.removed().is_some() {
