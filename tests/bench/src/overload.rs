@@ -22,6 +22,7 @@ use serde::Serialize;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tokio::time::sleep;
 
 /// Limit for the time of a renewal during a flood, in seconds.
@@ -71,6 +72,13 @@ pub struct Options {
     /// File for the result
     #[arg(long, default_value = "target/overload.json")]
     json: PathBuf,
+}
+
+impl Options {
+    /// The number of drones that end all their backends.
+    fn ending(&self) -> usize {
+        self.drones * usize::from(self.ending_percent) / 100
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -218,7 +226,7 @@ impl Run<'_> {
 
     /// Returns the number of backends that were ended.
     async fn mass_end(&mut self) -> u64 {
-        let ending = self.options.drones * usize::from(self.options.ending_percent) / 100;
+        let ending = self.options.ending();
         let others = ending..self.options.drones;
         let (keys, before) =
             (self.fleet.published_of(0..ending).held, self.fleet.published_of(others.clone()));
@@ -301,7 +309,12 @@ pub async fn run(options: &Options) -> Result<()> {
     let cluster = Cluster::start_with_lease(&options.lease, None, &[]).await?;
     let [every, soft] = [lease.renew_ms, lease.soft_terminate_ms].map(Duration::from_millis);
     let rounds = Rounds { every, batch: 4_096, end_after: Some(soft) };
-    let fleet = Fleet::start(&cluster, options.drones, rounds, options.place);
+    // To make 800,000 reports takes one thread seconds, in which the other drones must not fall silent.
+    let apart = tokio::runtime::Builder::new_current_thread().enable_all().build().during("a runtime")?;
+    let ending = apart.handle().clone();
+    std::thread::spawn(move || apart.block_on(std::future::pending::<()>()));
+    let runtime = |number| if number < options.ending() { ending.clone() } else { Handle::current() };
+    let fleet = Fleet::start_on(&cluster, options.drones, rounds, options.place, runtime);
     let first_term = cluster.inner.info().await.term;
     let mut run = Run { options, lease, cluster, fleet, began: Instant::now(), bars: Vec::new() };
     let ended = run.all_parts().await;

@@ -15,6 +15,7 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
+use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinHandle;
 
@@ -246,6 +247,17 @@ impl Life {
 impl Fleet {
     /// Starts `count` drones.
     pub fn start(cluster: &Cluster, count: usize, rounds: Rounds, place: Place) -> Self {
+        Self::start_on(cluster, count, rounds, place, |_| Handle::current())
+    }
+
+    /// The same, each on the runtime that belongs to its number.
+    pub fn start_on(
+        cluster: &Cluster,
+        count: usize,
+        rounds: Rounds,
+        place: Place,
+        runtime: impl Fn(usize) -> Handle,
+    ) -> Self {
         let shared = Arc::new(Shared {
             published: (0..count).map(|_| Mutex::default()).collect(),
             round_times: Mutex::default(),
@@ -278,7 +290,7 @@ impl Fleet {
                 shared: Arc::clone(&shared),
                 lost_sessions: 0,
             };
-            tasks.push(tokio::spawn(life.run()));
+            tasks.push(runtime(number).spawn(life.run()));
         }
         Self { shared, orders, tasks }
     }
