@@ -169,10 +169,9 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
         let own = client.cluster_view_at(url).await.ok()?;
         Some((own.answered_by.or(*id)?, own))
     }));
-    // A removed controller, or one of another cluster, may still answer. One that has just joined knows no cluster id yet.
+    // A removed controller, or one of another cluster, may still answer.
     let is_member = |(id, own): &(u64, ClusterView)| {
-        let is_same_cluster = own.info.cluster_id.is_none() || own.info.cluster_id == info.cluster_id;
-        is_same_cluster && info.members.iter().any(|member| member.id == *id)
+        may_be_one_cluster(&own.info, info) && info.members.iter().any(|member| member.id == *id)
     };
     let views: Views = answers.await.into_iter().flatten().filter(is_member).collect();
     for member in &mut info.members {
@@ -192,6 +191,11 @@ async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut Cluster
         (view.answered_by, view.round_trips) = (leader.answered_by, leader.round_trips.clone());
     }
     views
+}
+
+/// A replica that has just joined knows no cluster id yet, nor does one that was killed just after the init.
+fn may_be_one_cluster(one: &ClusterInfo, other: &ClusterInfo) -> bool {
+    one.cluster_id.as_ref().zip(other.cluster_id.as_ref()).is_none_or(|(one, other)| one == other)
 }
 
 pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
@@ -446,6 +450,14 @@ mod tests {
         let info = json!({"cluster_id": "c", "leader": leader, "term": 1, "cluster_time": 1, "members": members,
             "checksum": {"index": 16, "value": "0"}, "checksum_agreement": {"state": "agrees", "index": 16}, "lease": null});
         serde_json::from_value(info).unwrap()
+    }
+
+    #[test]
+    fn a_replica_without_a_cluster_id_is_not_taken_for_a_stranger() {
+        let named = |id: Option<&str>| ClusterInfo { cluster_id: id.map(str::to_owned), ..cluster(&[]) };
+        let pairs = [(None, Some("c")), (Some("c"), None), (Some("c"), Some("c")), (Some("c"), Some("d"))];
+        let found = pairs.map(|(one, other)| may_be_one_cluster(&named(one), &named(other)));
+        assert_eq!(found, [true, true, true, false]);
     }
 
     /// The views of the members that answer. None of them measures round trips.
