@@ -1,8 +1,8 @@
 //! Lets work begin no faster than a runtime gets through its run queue.
 //!
-//! A renewal passes through that queue five times. Where the CPU is the limit, the work for hundreds of clients makes each pass take
-//! 100 ms and more, and no lane of the log helps. So only [`AHEAD_MAX`] requests begin during one pass, and the others wait outside
-//! of the queue. A request that has begun holds nothing, so slow commits and long waits do not lower the rate.
+//! A renewal passes through that queue five times. Where the CPU is the limit, the work for hundreds of clients makes each pass
+//! take 100 ms and more, and no lane of the log helps. So only [`AHEAD_MAX`] requests begin during one pass, and the others wait
+//! outside of the queue. A request that has begun holds nothing, so slow commits and long waits do not lower the rate.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};

@@ -7,8 +7,8 @@
 //! 3. At most [`IN_FLIGHT_MAX`] reports are in flight. The number that waits is bounded by the number of backends: each
 //!    makes at most one report for each status.
 //! 4. The work of a call grows with what is due or forgotten, not with what waits.
-//! 5. At most [`REPEATED_MAX`] reports are repeated in [`RESEND_MS`]. A session loses none, so a late acknowledgement nearly always
-//!    means overload, to which repetitions add.
+//! 5. At most [`REPEATED_MAX`] reports are repeated in [`RESEND_MS`]. A session loses none, so a late acknowledgement nearly
+//!    always means overload, to which repetitions add.
 
 use crate::tables::{Schedule, Table};
 use holdfast_api::BackendState;
