@@ -326,6 +326,8 @@ pub async fn run(options: &Options) -> Result<()> {
     write_json(&options.json, &run.bars)?;
     ended?;
     run.say(format!("{} elections", run.cluster.inner.info().await.term.saturating_sub(first_term)));
+    // Those on the other thread would outlive the cluster, and complain.
+    run.fleet.stop().await?;
     if missed.is_empty() { Ok(()) } else { problem(format!("missed: {}", missed.join("; "))) }
 }
 
