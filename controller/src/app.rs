@@ -115,7 +115,7 @@ impl App {
         });
         let tasks = TaskTracker::new();
         let metrics = Metrics::default();
-        let proposals = Proposals::start(store.clone(), metrics.clone(), &tasks, &stopping);
+        let proposals = Proposals::start(store.clone(), metrics.clone(), (&tasks, &stopping));
         let proxies = ConnectedProxies::default();
         let recording = proxies.clone().record(store.id(), proposals.proposer.clone());
         let until = stopping.clone();

@@ -7,17 +7,17 @@
 //! ```
 
 pub mod batcher;
+pub mod collector;
 pub mod signs_of_life;
 
 use crate::metrics::{Metrics, command_kind};
 use batcher::Batcher;
+use collector::Tasks;
 use holdfast_core::command::{Command, Idempotency, Proposal};
 use holdfast_raft_store::{Answer, ProposeError, Store};
 use signs_of_life::SignsOfLife;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
-use tokio_util::task::TaskTracker;
 
 /// How long an entry that is proposed again and again may look for a leader each time.
 const DEADLINE: Duration = Duration::from_secs(2);
@@ -33,12 +33,12 @@ pub struct Proposals {
 }
 
 impl Proposals {
-    /// Starts the batchers. They end when `stopping` is cancelled.
-    pub fn start(store: Store, metrics: Metrics, tasks: &TaskTracker, stopping: &CancellationToken) -> Self {
+    /// Starts the batchers.
+    pub fn start(store: Store, metrics: Metrics, tasks: Tasks<'_>) -> Self {
         let proposer = Proposer { store, metrics, contact: Arc::default() };
         Self {
-            batcher: Batcher::start(proposer.clone(), tasks, stopping.clone()),
-            signs_of_life: SignsOfLife::start(&proposer, tasks, stopping),
+            batcher: Batcher::start(&proposer, tasks),
+            signs_of_life: SignsOfLife::start(&proposer, tasks),
             proposer,
         }
     }
@@ -87,16 +87,9 @@ impl Proposer {
         answer
     }
 
-    /// Proposes a command until its outcome is known, however long there is no leader. Only for commands that may be
-    /// applied twice. The error is that this controller can't propose it at all.
+    /// See [`until_known`].
     pub async fn propose_until_known(&self, command: &Command) -> Result<Answer, ProposeError> {
-        loop {
-            match self.propose(command.clone(), None, DEADLINE).await {
-                Err(error @ (ProposeError::TooLarge(..) | ProposeError::Stopped(_))) => return Err(error),
-                Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
-                Ok(answer) => return Ok(answer),
-            }
-        }
+        until_known(|| self.propose(command.clone(), None, DEADLINE)).await
     }
 
     /// How long this replica has not applied an entry that was reported as applied. Such a replica still forwards
@@ -109,6 +102,17 @@ impl Proposer {
     /// succeeded. The time after the last failure proves nothing and does not count.
     pub fn failing_for(&self) -> Duration {
         self.contact().failing.map_or(Duration::ZERO, |(first, last)| last.duration_since(first))
+    }
+}
+
+/// Proposes until the outcome is known, however long there is no leader. Only for commands that may be applied twice. The error
+/// is that this controller can't propose it at all.
+async fn until_known<T, F: Future<Output = Result<T, ProposeError>>>(propose: impl Fn() -> F) -> F::Output {
+    loop {
+        match propose().await {
+            known @ (Ok(_) | Err(ProposeError::TooLarge(..) | ProposeError::Stopped(_))) => return known,
+            Err(_) => tokio::time::sleep(RETRY_PAUSE).await,
+        }
     }
 }
 

@@ -58,11 +58,11 @@ pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     let (app, session) = (drone.app.clone(), drone.session.clone());
     let command = FromDrone::AckActions { drone_id: drone.id, session, action_ids: Vec::new() };
     // If it is lost, the missing heartbeats say the same.
-    async move { drop(app.proposals.batcher.propose_once(command, true, None).await) }
+    async move { drop(app.proposals.batcher.propose_once(command, true).await) }
 }
 
 async fn propose(app: App, drone_id: i32, session: String, action_ids: Vec<String>) -> Proposed {
     let command =
         || FromDrone::AckActions { drone_id, session: session.clone(), action_ids: action_ids.clone() };
-    Proposed(app.proposals.batcher.propose(command, false, None).await)
+    Proposed(app.proposals.batcher.propose(command, false).await)
 }

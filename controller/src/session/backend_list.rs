@@ -129,7 +129,7 @@ async fn compare(
     }
     let differences = listing.finish();
     for entry in differences.entries {
-        match app.proposals.batcher.propose(|| FromDrone::Listed(entry.clone()), true, None).await {
+        match app.proposals.batcher.propose(|| FromDrone::Listed(entry.clone()), true).await {
             Ok(Outcome::Done) => {}
             Ok(outcome) => {
                 tracing::error!(?outcome, "a list of backends has an unexpected outcome");

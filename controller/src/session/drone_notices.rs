@@ -5,6 +5,7 @@
 
 use super::drone::Drone;
 use crate::app::App;
+use crate::proposals::batcher::within;
 use crate::socket::End;
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity, MessageToDrone};
 use holdfast_api::limits::ACTIVITIES_MAX;
@@ -16,7 +17,6 @@ use holdfast_core::view::View;
 use holdfast_raft_store::ProposeError;
 use std::collections::VecDeque;
 use std::time::Duration;
-use tokio::time::Instant;
 
 /// Activity messages of one session that wait for an entry.
 const QUEUED_MAX: usize = 4;
@@ -149,7 +149,7 @@ fn report(item: ActivityItem) -> ActivityReport {
 /// Proposes a notice once. A later repetition could be untrue: the backend may be busy again. The drone sends a new
 /// notice instead.
 async fn propose(app: App, command: FromDrone, acknowledgement: MessageToDrone) -> Proposed {
-    let answer = app.proposals.batcher.propose_once(command, true, Some(Instant::now() + TIMEOUT)).await;
+    let answer = within(TIMEOUT, app.proposals.batcher.propose_once(command, true)).await;
     Proposed { acknowledgement: Box::new(acknowledgement), answer }
 }
 

@@ -8,7 +8,8 @@
 
 use super::drone::Drone;
 use crate::app::App;
-use crate::proposals::batcher::ITEMS_PER_ENTRY;
+use crate::proposals::batcher::within;
+use crate::proposals::collector::ITEMS_PER_ENTRY;
 use crate::socket::End;
 use futures::future::join_all;
 use holdfast_api::LeaseConfig;
@@ -153,29 +154,23 @@ impl Renewals {
 /// Renews the keys of some requests, in pieces that share entries with other sessions. It retries through a leader
 /// change, while the leases can still be saved.
 async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
-    let until = give_up_at(&requests, &lease).map(Into::into);
-    let answer = renew(&app, drone_id, &ByPage::of(&requests), until).await;
-    Proposed { requests, answer }
-}
-
-async fn renew(
-    app: &App,
-    drone_id: i32,
-    by_page: &ByPage<'_>,
-    until: Option<tokio::time::Instant>,
-) -> Result<Outcome, ProposeError> {
-    let proposals = by_page.0.chunks(ITEMS_PER_ENTRY).map(|piece| {
-        let keys = || piece.iter().map(|(_, key)| RenewKey::clone(key)).collect();
-        app.proposals.batcher.propose(move || FromDrone::Renew(Renew { drone_id, keys: keys() }), true, until)
-    });
-    let mut outcomes = Vec::new();
-    for answer in join_all(proposals).await {
-        match answer? {
-            Outcome::Renewed(renewed) => outcomes.extend(renewed),
-            other => return Ok(other),
+    let left = give_up_at(&requests, &lease).map_or(Duration::MAX, |until| until - Instant::now());
+    let answer = within(left, async {
+        let by_page = ByPage::of(&requests);
+        let pieces = by_page.0.chunks(ITEMS_PER_ENTRY).map(|piece| {
+            let keys = || piece.iter().map(|(_, key)| RenewKey::clone(key)).collect();
+            app.proposals.batcher.propose(move || FromDrone::Renew(Renew { drone_id, keys: keys() }), true)
+        });
+        let mut outcomes = Vec::new();
+        for answer in join_all(pieces).await {
+            match answer? {
+                Outcome::Renewed(renewed) => outcomes.extend(renewed),
+                other => return Ok(other),
+            }
         }
-    }
-    Ok(Outcome::Renewed(by_page.as_asked(outcomes)))
+        Ok(Outcome::Renewed(by_page.as_asked(outcomes)))
+    });
+    Proposed { answer: answer.await, requests }
 }
 
 /// Keys of some requests, in order.

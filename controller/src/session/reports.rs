@@ -140,7 +140,7 @@ async fn propose(app: App, drone_id: i32, session: String, events: Vec<BackendEv
             reports: reports(&events),
         })
     };
-    let answer = app.proposals.batcher.propose(command, is_urgent(&app.wakeups, &events), None).await;
+    let answer = app.proposals.batcher.propose(command, is_urgent(&app.wakeups, &events)).await;
     Proposed { events, answer }
 }
 

@@ -39,7 +39,7 @@ impl Lane {
         }
     }
 
-    /// The lane of a command in a batch.
+    /// The lane of a command in a batch: one of the first three.
     pub fn of_drone(command: &FromDrone) -> Self {
         match command {
             FromDrone::Renew(_) => Self::Renewals,
