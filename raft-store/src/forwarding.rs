@@ -1,4 +1,4 @@
-//! Proposals, reads and orders of an operator go to the leader: from here over the peer transport, or from a peer to here.
+//! Proposals and reads go to the leader: from here over the peer transport, or from a peer to here.
 //!
 //! A refusal as [`ProposeRefusal::NotLeader`] is definite: nothing was done, and another leader can be looked for.
 
@@ -35,8 +35,6 @@ use tokio::time::Instant;
 const LEADER_POLL: Duration = Duration::from_millis(50);
 /// The first such wait; it doubles. While a leader is replaced, requests are refused for a few milliseconds.
 const LEADER_POLL_MIN: Duration = Duration::from_millis(2);
-/// How long a leader may take to have itself confirmed before an operator's order. That is up to two round trips.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Looks for the leader until a deadline.
 pub struct LeaderSearch {
@@ -206,106 +204,6 @@ async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
         _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != me)) => false,
         () = tokio::time::sleep(replica.election.timing.response()) => false,
     }
-}
-
-/// Has the leader change the membership.
-pub async fn change_members(
-    replica: &Replica,
-    change: &MemberChange,
-    deadline: Duration,
-) -> Result<MemberChanged, MemberError> {
-    let request = Request::ChangeMembers(change.clone());
-    let here = || change_here(replica, change.clone());
-    ask_leader(replica, deadline, &request, here, |reply| match reply {
-        Reply::MembersChanged(result) => result,
-        other => unexpected(&other),
-    })
-    .await
-}
-
-/// Has the leader carry out an operator's decision which checksum is right.
-pub async fn accept_checksum(
-    replica: &Replica,
-    index: u64,
-    value: u64,
-    deadline: Duration,
-) -> Result<bool, MemberError> {
-    let request = Request::AcceptChecksum { index, value };
-    let here = || accept_here(replica, index, value);
-    ask_leader(replica, deadline, &request, here, |reply| match reply {
-        Reply::ChecksumAccepted(result) => result,
-        other => unexpected(&other),
-    })
-    .await
-}
-
-/// Has the leader raise the format level.
-pub async fn raise_format_level(
-    replica: &Replica,
-    level: u32,
-    deadline: Duration,
-) -> Result<bool, MemberError> {
-    let request = Request::RaiseFormatLevel { level };
-    let here = || raise_here(replica, level);
-    ask_leader(replica, deadline, &request, here, |reply| match reply {
-        Reply::FormatLevelRaised(result) => result,
-        other => unexpected(&other),
-    })
-    .await
-}
-
-fn unexpected<T>(reply: &Reply) -> Result<T, MemberError> {
-    Err(MemberError::OutcomeUnknown(format!("the leader answered {reply:?}")))
-}
-
-/// Has the leader do something: by `request`, or `here` if this replica leads. Retries while the answer is "not the
-/// leader", until `deadline` from now, so the request must have no effect the second time.
-///
-/// Only a leader that a majority has just confirmed is asked. One that has lost its majority without knowing it yet would
-/// append an entry that takes effect whenever the majority returns.
-async fn ask_leader<T, F: Future<Output = Result<T, MemberError>>>(
-    replica: &Replica,
-    deadline: Duration,
-    request: &Request,
-    here: impl Fn() -> F,
-    result: impl Fn(Reply) -> Result<T, MemberError>,
-) -> Result<T, MemberError> {
-    let mut search = LeaderSearch::new(replica, deadline);
-    let mut doubt = None;
-    loop {
-        if let Some(why) = replica.stopped() {
-            return Err(doubt.map_or(MemberError::Stopped(why), MemberError::OutcomeUnknown));
-        }
-        if search.left().is_zero() {
-            return Err(doubt.map_or(MemberError::NotLeader, MemberError::OutcomeUnknown));
-        }
-        let leader = confirmed_leader(replica, &mut search).await;
-        let answer = if leader == Some(replica.id()) {
-            here().await
-        } else if let Some(client) = leader.and_then(|leader| replica.client(leader)) {
-            match client.request(request, search.left()).await {
-                Ok(reply) => result(reply),
-                Err(RpcError::NotSent(_)) => Err(MemberError::NotLeader),
-                Err(RpcError::NoAnswer(why)) => Err(MemberError::OutcomeUnknown(why)),
-            }
-        } else {
-            Err(MemberError::NotLeader)
-        };
-        match answer {
-            Err(MemberError::NotLeader) => {}
-            Err(MemberError::OutcomeUnknown(why)) => doubt = Some(why),
-            // The earlier attempt may be the change in progress, or what a lagging member objects to.
-            Err(MemberError::Busy(_) | MemberError::Invalid { .. }) if doubt.is_some() => {}
-            definite => return definite,
-        }
-        search.changed().await;
-    }
-}
-
-/// The known leader, if a majority confirms it now.
-async fn confirmed_leader(replica: &Replica, search: &mut LeaderSearch) -> Option<u64> {
-    let (leader, timeout) = (search.known()?, search.left().min(CONFIRM_TIMEOUT));
-    tokio::time::timeout(timeout, read_index_at(replica, leader, timeout)).await.ok()?.map(|_| leader)
 }
 
 /// What a replica does for its peers beyond Raft.

@@ -23,7 +23,7 @@
 //! | module | holds |
 //! | --- | --- |
 //! | `open`, `store`, `status`, `backup` | the handle [`Store`]: opens a replica and uses it |
-//! | `forwarding` | proposals, reads and operators' orders, on their way to the leader |
+//! | `forwarding`, `orders` | proposals, reads and operators' orders, on their way to the leader |
 //! | `tasks`, `membership`, `checksums` | what a running replica does by itself, or when the leader is asked |
 //! | `replica` | a running replica, as all of the above share it |
 //! | `transport` | connections between members |
@@ -57,6 +57,7 @@ mod in_flight;
 mod log;
 mod membership;
 mod open;
+mod orders;
 mod pace;
 mod raft;
 mod replica;

@@ -7,6 +7,7 @@ use crate::api::{
 use crate::forwarding::{self, LeaderSearch};
 use crate::in_flight::{InFlight, replaced};
 use crate::membership::hand_over::hand_over;
+use crate::orders;
 use crate::raft::lanes::Lane;
 use crate::replica::Replica;
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
@@ -189,7 +190,7 @@ impl Store {
         deadline: Duration,
     ) -> Result<MemberChanged, MemberError> {
         let id = self.replica.id();
-        match forwarding::change_members(&self.replica, &change, deadline).await {
+        match orders::change_members(&self.replica, &change, deadline).await {
             // This member was removed before it heard the answer.
             Err(MemberError::Stopped(_) | MemberError::OutcomeUnknown(_))
                 if change == (MemberChange::Remove { id }) && self.removed().is_some() =>
@@ -209,13 +210,13 @@ impl Store {
         value: u64,
         deadline: Duration,
     ) -> Result<bool, MemberError> {
-        forwarding::accept_checksum(&self.replica, index, value, deadline).await
+        orders::accept_checksum(&self.replica, index, value, deadline).await
     }
 
     /// Has the leader raise the format level ([`holdfast_core::codec`]), if every member knows the new one. Retries while
     /// the answer is "not the leader", until `deadline` from now. Returns whether it was lower before.
     pub async fn raise_format_level(&self, level: u32, deadline: Duration) -> Result<bool, MemberError> {
-        forwarding::raise_format_level(&self.replica, level, deadline).await
+        orders::raise_format_level(&self.replica, level, deadline).await
     }
 
     /// Resolves with the reason when the replica fails for good (disk, damage, other lease durations): the process
