@@ -3,43 +3,63 @@
 //! Parsing the largest body takes milliseconds. With hundreds of them in tokio's run queue, a drone's session would wait for
 //! seconds at every step.
 
+use axum::body::{Body, HttpBody};
 use axum::extract::Request;
-use axum::http::header::{CONTENT_LENGTH, TRANSFER_ENCODING};
 use axum::middleware::Next;
 use axum::response::Response;
-use futures::FutureExt;
+use futures::{FutureExt, StreamExt};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::Poll;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// Longest body that is parsed without a turn, in bytes.
-const SMALL_BYTES_MAX: u64 = 8 * 1024;
+const SMALL_BYTES_MAX: usize = 8 * 1024;
 /// A turn that has taken at least so long is followed by a pause of the same length.
 const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// Longest pause. A turn that took longer was held up by something else, such as a stalled disk.
+const PAUSE_MAX: Duration = Duration::from_millis(50);
 static TURN: Semaphore = Semaphore::const_new(1);
 
-/// A layer for all paths. A body of unknown length counts as large.
+/// A layer for all paths.
 pub async fn take_turns(request: Request, next: Next) -> Response {
-    let length = request.headers().get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse().ok());
-    if length.is_some_and(|length: u64| length > SMALL_BYTES_MAX)
-        || request.headers().contains_key(TRANSFER_ENCODING)
-    {
-        return in_turns(&TURN, next.run(request)).await;
+    match request.body().size_hint().exact() {
+        Some(bytes) if bytes <= SMALL_BYTES_MAX as u64 => next.run(request).await,
+        Some(_) => in_turns(&TURN, &AtomicUsize::new(usize::MAX), next.run(request)).await,
+        None => {
+            let read = Arc::new(AtomicUsize::new(0));
+            in_turns(&TURN, &read, next.run(request.map(|body| counted(body, read.clone())))).await
+        }
     }
-    next.run(request).await
 }
 
-/// Polls `work` only while it has the turn. Waiting for a slow client or for the leader takes none.
-async fn in_turns<T>(turn: &'static Semaphore, work: impl Future<Output = T>) -> T {
+/// Counts the bytes of a body. Yields when it turns out to be large, so that it is not parsed before its turn.
+fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
+    Body::from_stream(body.into_data_stream().then(move |chunk| {
+        let bytes = chunk.as_ref().map_or(0, |chunk| chunk.len());
+        let before = read.fetch_add(bytes, Ordering::Relaxed);
+        async move {
+            if (before..before + bytes).contains(&SMALL_BYTES_MAX) {
+                tokio::task::yield_now().await;
+            }
+            chunk
+        }
+    }))
+}
+
+/// Once `work` has `read` a large body, polls it only while it has the turn. Waiting for a slow client or for the leader takes none.
+async fn in_turns<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {
-        let permit = turn.acquire().await;
+        let is_large = read.load(Ordering::Relaxed) > SMALL_BYTES_MAX;
+        let permit = if is_large { Some(turn.acquire().await) } else { None };
         let began = Instant::now();
         let polled = futures::poll!(&mut work);
         match began.elapsed() {
             took if took < PAUSE_MIN => drop(permit),
-            took => drop(tokio::spawn(tokio::time::sleep(took).map(|()| drop(permit)))),
+            took => drop(tokio::spawn(tokio::time::sleep(took.min(PAUSE_MAX)).map(|()| drop(permit)))),
         }
         if let Poll::Ready(done) = polled {
             return done;
@@ -56,13 +76,25 @@ mod tests {
     #[tokio::test]
     async fn work_runs_only_in_its_turn_and_waits_without_it() {
         let turn = Box::leak(Box::new(Semaphore::new(1)));
+        let large = AtomicUsize::new(SMALL_BYTES_MAX + 1);
         let (send, body) = tokio::sync::oneshot::channel();
-        let mut slow = in_turns(turn, body).boxed();
+        let mut slow = in_turns(turn, &large, body).boxed();
         assert!((&mut slow).now_or_never().is_none());
         let other = turn.acquire().await.unwrap();
         send.send(7).unwrap();
         assert!((&mut slow).now_or_never().is_none());
         drop(other);
         assert_eq!(slow.await, Ok(7));
+    }
+
+    #[tokio::test]
+    async fn a_body_of_unknown_length_needs_a_turn_only_if_it_is_large() {
+        let turn = Box::leak(Box::new(Semaphore::new(0)));
+        for (bytes, ends) in [(SMALL_BYTES_MAX, true), (SMALL_BYTES_MAX + 1, false)] {
+            let read = Arc::new(AtomicUsize::new(0));
+            let body = Body::from_stream(futures::stream::iter([Ok::<_, std::io::Error>(vec![0; bytes])]));
+            let parsed = in_turns(turn, &read, axum::body::to_bytes(counted(body, read.clone()), usize::MAX));
+            assert_eq!(tokio::time::timeout(PAUSE_MAX, parsed).await.is_ok(), ends, "{bytes} bytes");
+        }
     }
 }

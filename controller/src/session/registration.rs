@@ -3,7 +3,7 @@
 
 use super::backend_list::BackendList;
 use super::drone::Drone;
-use super::session::Session;
+use super::session::{BEHIND_MAX, Session};
 use crate::app::App;
 use crate::ids;
 use crate::socket::End;
@@ -123,6 +123,10 @@ pub async fn register(
         _ => check(handshake),
     };
     let handshake = handshake::receive(app, stream, allowed).await?;
+    // Otherwise the drone would learn it only after the registration's whole deadline.
+    if app.proposals.proposer.behind_for() > BEHIND_MAX {
+        return Err(End::go_elsewhere("this controller lags behind the cluster"));
+    }
     let end = Instant::now() + REGISTER_DEADLINE;
     tracing::Span::current().record("name", &handshake.name);
     let name = handshake.name.clone();

@@ -44,7 +44,7 @@ const SILENT_TICKS_MIN: u32 = 4;
 const FAILING_MAX: Duration = Duration::from_secs(1);
 /// How long this replica may lack an entry that the leader has applied before the drone is sent to another controller:
 /// the drone's actions come from the state here.
-const BEHIND_MAX: Duration = Duration::from_secs(2);
+pub(super) const BEHIND_MAX: Duration = Duration::from_secs(2);
 /// How long a session that has ended continues to record what its drone has sent.
 const LAST_WORDS_MAX: Duration = Duration::from_secs(2);
 /// Frames that it still reads: as many as the queues of reports and acknowledgements hold.
