@@ -29,8 +29,10 @@ use tokio_tungstenite::{WebSocketStream, client_async_with_config};
 const HEARTBEAT_EVERY: Duration = Duration::from_millis(1_500);
 /// Interval of the pings: a real drone's.
 const PING_EVERY: Duration = Duration::from_secs(1);
-/// Longest time for the answer to a handshake.
-const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
+/// Longest time for the connection and the answer to the handshake: a real drone's.
+const HANDSHAKE_MAX: Duration = Duration::from_millis(6_500);
+/// A real drone leaves a controller that sends nothing for so long.
+const SILENCE_MAX: Duration = Duration::from_secs(3);
 /// The drone's time at the start, in milliseconds.
 const CLOCK_BASE_MS: i64 = 1_000_000;
 /// Resolution of the drone's clock.
@@ -134,6 +136,8 @@ pub struct Drone {
     socket: WebSocketStream<TcpStream>,
     heartbeat: Interval,
     ping: Interval,
+    /// When the last frame arrived.
+    heard: Instant,
     /// The lease's time until a renewal, in milliseconds.
     renew_ms: i64,
     start: Instant,
@@ -230,6 +234,7 @@ impl Drone {
             socket,
             heartbeat,
             ping,
+            heard: Instant::now(),
             renew_ms: i64::try_from(renew_ms).unwrap_or(i64::MAX),
             start,
             outbox: kept.outbox,
@@ -327,8 +332,9 @@ impl Drone {
         });
         let end = end.into_iter().chain(reports_due).min();
         tokio::select! {
-            frame = self.socket.next() => {
-                let mut frame = Some(frame);
+            frame = tokio::time::timeout_at((self.heard + SILENCE_MAX).into(), self.socket.next()) => {
+                let mut frame = Some(frame.during("waiting for a silent controller")?);
+                self.heard = Instant::now();
                 for _ in 0..FRAMES_PER_TURN {
                     let Some(come) = frame else { break };
                     granted += self.frame(come).await?;

@@ -23,6 +23,8 @@ use tokio::task::JoinHandle;
 const RENEW_AGAIN: Duration = Duration::from_secs(2);
 /// Pause before a drone connects to the next controller.
 const RECONNECT_PAUSE: Duration = Duration::from_millis(100);
+/// How often a real drone asks its controller whether another one leads.
+const HEALTH_EVERY: Duration = Duration::from_secs(3);
 /// How long the order to end a backend waits for its spawn, which may arrive later.
 const END_PATIENCE: Duration = Duration::from_secs(20);
 
@@ -115,6 +117,17 @@ struct Life {
     lost_sessions: u64,
 }
 
+/// Causes the load of a real drone's health checks. The answers are not used.
+async fn check_health(addr: SocketAddr) -> std::convert::Infallible {
+    loop {
+        tokio::time::sleep(HEALTH_EVERY).await;
+        let Ok(mut client) = HttpClient::open(addr).await else { continue };
+        while client.send("GET", "/pub/health", "").await.is_ok() && client.receive().await.is_ok() {
+            tokio::time::sleep(HEALTH_EVERY).await;
+        }
+    }
+}
+
 impl Life {
     async fn run(mut self) {
         let mut kept = Kept::default();
@@ -123,7 +136,10 @@ impl Life {
             self.at += 1;
             match Drone::connect(addr, &self.identity, self.start, kept).await {
                 Ok(mut drone) => {
-                    let ended = self.session(&mut drone).await;
+                    let ended = tokio::select! {
+                        ended = self.session(&mut drone) => ended,
+                        never = check_health(addr) => match never {},
+                    };
                     kept = drone.into_kept();
                     let published = &self.shared.published[self.number];
                     let last = *lock(published);
