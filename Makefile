@@ -9,7 +9,7 @@ endif
 export HOLDFAST_COMMIT
 
 .DEFAULT_GOAL := help
-.PHONY: verify fix tidy doc deny release next-format fixtures test-upgrade torture sensitivity
+.PHONY: verify fix tidy doc deny release released fixtures test-upgrade torture sensitivity
 .PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-overload bench-proxy soak soak-elections clean
 .PHONY: prerequisites prerequisites-test prerequisites-bench build-bench lint-bench fuzz failover prerequisites-failover
 
@@ -19,10 +19,10 @@ help: ## this list
 demo: build ## build, then watch a key survive the death of the leader; ends by itself
 	@deploy/demo.sh
 
-# With all targets, so that what the tests start is built with the same features as the tests, and once. That comes after
-# `next-format`, and puts the present controller back. Only the client library has doctests, which `make tidy` checks: others
+# With all targets, so that what the tests start is built with the same features as the tests, and once.
+# Only the client library has doctests, which `make tidy` checks: others
 # would be linked with RocksDB. They are chosen by name, since `-p` would compile its dependencies again with other features.
-test: prerequisites-test lint next-format ## formatting, clippy, build, all tests
+test: prerequisites-test lint ## formatting, clippy, build, all tests
 	$(CARGO) build --release --workspace --all-targets
 	$(CARGO) test --release --workspace --doc -- controller/client/
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
@@ -65,17 +65,6 @@ test-deploy: prerequisites-test deb image ## run the commands of the operators' 
 test-kubernetes: ## update the controllers' StatefulSet on a Kubernetes control plane without nodes
 	tests/deploy/update.sh
 
-# A controller of the next format level, for the test of an upgrade, and the tests of that level. All dependencies are shared
-# with the other programs, RocksDB too. Our own crates are not optimised here, which would take minutes. Cargo gives the
-# controller its usual name, so it is copied, and the next build puts the right one back.
-NEXT_FORMAT := --release --workspace --features holdfast-controller/next-format \
-	$(foreach crate,core raft-store controller,--config profile.release.package.holdfast-$(crate).opt-level=0)
-
-next-format: prerequisites
-	$(CARGO) build $(NEXT_FORMAT) --examples --bin holdfast-controller
-	@install -D target/release/holdfast-controller target/release/next/holdfast-controller
-	$(CARGO) test $(NEXT_FORMAT) --test state_machine --test store -- --test-threads=1 codec:: format_level:: scripts::
-
 # Only for a version that is not released yet. The test writes the files and reads them again.
 fixtures: build
 	$(CARGO) build --release --workspace --all-targets
@@ -115,11 +104,14 @@ deny: ## licences, sources and known vulnerabilities of all dependencies (deny.t
 	@if $(CARGO) deny fetch db; then set -x; $(CARGO) deny check advisories; \
 	else echo "NOT CHECKED: known vulnerabilities, because the advisory database cannot be reached." >&2; fi
 
-test-upgrade: next-format build ## the part of `make test` that replaces every controller under load by the next version, and goes back
-	$(CARGO) build --release --workspace --all-targets
-	$(CARGO) test --release --workspace --test integration -- upgrade::
+released: build ## the programs of the released commits, into target/released; needs the repository's history
+	tests/build-released.sh 8c4fa31 1f9606c
 
-soak: build ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
+test-upgrade: prerequisites-test released ## mix the released programs with today's under load, go back and forward, raise the level
+	$(CARGO) build --release --workspace --all-targets
+	$(CARGO) test --release --workspace --test integration -- --include-ignored --test-threads=2 upgrade::
+
+soak: released ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
 	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only
 	$(MAKE) fuzz FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600)
 

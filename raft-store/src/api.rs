@@ -96,7 +96,8 @@ pub enum MemberChange {
         /// Its peer address, `HOST:PORT`; it must answer there.
         peer_addr: String,
     },
-    /// Changes a member's address. Its id and its disk stay.
+    /// Changes a member's address. Its id and its disk stay. If no member ever had the id, and a process waits at the address,
+    /// that process is added under it.
     Move {
         /// The member.
         id: u64,

@@ -75,7 +75,7 @@ pub use backup::{Backup, BackupRefused};
 pub use holdfast_backup as backup_file;
 pub use in_flight::InFlightNow;
 pub use membership::init::{InitError, InitRequest, Initialised};
-pub use membership::naming::{DiskIdentity, MEMBERS_MAX};
+pub use membership::naming::{CHOSEN_IDS, DiskIdentity, MEMBERS_MAX};
 pub use membership::waiting::{Waiting, WeakWaiting};
 pub use open::Opened;
 pub use pace::Pace;

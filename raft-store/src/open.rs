@@ -12,7 +12,7 @@ use crate::forwarding::PeerRequests;
 use crate::in_flight::InFlight;
 use crate::log::store::LogStore;
 use crate::membership::duties;
-use crate::membership::naming::{DiskIdentity, Founding, Me};
+use crate::membership::naming::{DiskIdentity, Founding, Me, founders};
 use crate::membership::reachability::watch_own_address;
 use crate::membership::standing::Standing;
 use crate::membership::waiting::Waiting;
@@ -289,9 +289,9 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
 
 /// The first membership of a new cluster, if this is the process that writes it.
 fn initial_membership(founding: &Founding) -> Option<BTreeMap<u64, Member>> {
-    let members = founding.members.iter().zip(&founding.identities).enumerate();
-    let member = |(at, (addr, identity)): (usize, (&String, &DiskIdentity))| {
-        (at as u64 + 1, Member { peer_addr: addr.clone(), identity: *identity })
+    let members = founders(&founding.members).zip(&founding.identities);
+    let member = |((id, addr), identity): ((u64, &str), &DiskIdentity)| {
+        (id, Member { peer_addr: addr.to_owned(), identity: *identity })
     };
     (!founding.identities.is_empty()).then(|| members.map(member).collect())
 }
@@ -327,12 +327,6 @@ async fn keep_spares(replica: &Replica, spares: &Spares) {
         let linked = membership.voter_ids().filter(|id| links.contains_key(id));
         let voters = linked.filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
         spares.keep(&replica.directory, voters.collect()).await;
-        #[cfg(feature = "next-format")]
-        for client in links.keys().filter_map(|id| replica.client(*id)) {
-            let answer =
-                client.request(&crate::transport::wire::Request::Program, Duration::from_millis(100)).await;
-            tracing::debug!(?answer, "asked for the version of a member");
-        }
         tokio::time::sleep(replica.election.timing.silent_interval()).await;
     }
 }

@@ -1,7 +1,9 @@
 //! The format level of a running cluster.
 
 use crate::common;
-use holdfast_raft_store::{MemberError, Store, StoreConfig};
+use holdfast_core::command::{Command, Proposal};
+use holdfast_core::outcome::Outcome;
+use holdfast_raft_store::{MemberChange, MemberError, Store, StoreConfig};
 use holdfast_types::LeaseConfig;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -60,103 +62,50 @@ async fn the_level_is_raised_only_if_all_members_know_it_and_never_lowered() {
     }
 }
 
-#[cfg(feature = "next-format")]
-mod next_format {
-    use super::*;
-    use holdfast_core::command::{Command, Proposal};
-    use holdfast_core::kv::{ReadState, Table};
-    use holdfast_core::next_format::LEVEL_MIN;
-    use holdfast_core::outcome::{Outcome, Refusal};
-    use holdfast_raft_store::MemberChange;
-    use std::sync::atomic::Ordering;
-
-    async fn propose(store: &Store, command: Command) -> Outcome {
-        store.propose(Proposal { command, idempotency: None }, DEADLINE).await.unwrap().outcome
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_member_that_was_away_while_the_level_was_raised_follows() {
-        let dir = TempDir::new().unwrap();
-        let (configs, mut stores) = cluster(&dir, 3).await;
-        let note = || Command::Note { name: "a".into(), text: "b".into() };
-        assert_eq!(propose(&stores[0], note()).await, Outcome::Refused(Refusal::LevelTooLow));
-        stores.pop().unwrap().stop().await;
-        let refused = stores[0].raise_format_level(2, DEADLINE).await;
-        let named = |why: &str| why.contains("member 3 does not answer");
-        assert!(matches!(&refused, Err(MemberError::Unsafe(why)) if named(why)), "{refused:?}");
-        // As if it had answered just before it went away.
-        let raise = Command::RaiseFormatLevel { level: 2, members: vec![1, 2, 3] };
-        assert_eq!(propose(&stores[0], raise).await, Outcome::Updated(true));
-        stores[1].linearizable(DEADLINE).await.unwrap();
-        assert_eq!(propose(&stores[1], note()).await, Outcome::Done);
-        stores.push(common::reopen(&configs[2]).await);
-        for (store, config) in stores.iter().zip(&configs) {
-            let point = store.linearizable(DEADLINE).await.unwrap();
-            assert_eq!(point.view.0.get(Table::Notes, b"a").unwrap().as_deref(), Some(&b"b"[..]));
-            assert_eq!(store.status().format_level, 2);
-            let noted = std::fs::read_to_string(config.data_dir.join("format")).unwrap();
-            assert!(noted.starts_with("2\n"), "{noted}");
-        }
-        for store in stores {
-            store.stop().await;
-        }
-    }
-
-    /// A program is a later version, which has dropped level 1, until this is dropped.
-    struct WithoutLevel1;
-
-    impl WithoutLevel1 {
-        fn begin() -> Self {
-            LEVEL_MIN.store(2, Ordering::SeqCst);
-            Self
-        }
-    }
-
-    impl Drop for WithoutLevel1 {
-        fn drop(&mut self) {
-            LEVEL_MIN.store(1, Ordering::SeqCst);
-        }
-    }
-
-    #[tokio::test(flavor = "multi_thread")]
-    async fn a_later_version_can_drop_a_level() {
-        let dir = TempDir::new().unwrap();
-        let (configs, mut stores) = cluster(&dir, 1).await;
-        stores.pop().unwrap().stop().await;
-        {
-            let _later = WithoutLevel1::begin();
-            let refused = Store::open(configs[0].clone()).await.err().unwrap().to_string();
-            let wanted = "which reads from 2 on: raise the level with an earlier version first";
-            assert!(
-                refused.contains("written at format level 1 by holdfast") && refused.ends_with(wanted),
-                "{refused}"
-            );
-        }
-        let store = common::reopen(&configs[0]).await;
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_was_away_while_the_level_was_raised_follows() {
+    let dir = TempDir::new().unwrap();
+    let (configs, mut stores) = cluster(&dir, 3).await;
+    stores.pop().unwrap().stop().await;
+    let refused = stores[0].raise_format_level(2, DEADLINE).await;
+    let named = |why: &str| why.contains("member 3 does not answer");
+    assert!(matches!(&refused, Err(MemberError::Unsafe(why)) if named(why)), "{refused:?}");
+    // As if it had answered just before it went away.
+    let command = Command::RaiseFormatLevel { level: 2, members: vec![1, 2, 3] };
+    let raised = stores[0].propose(Proposal { command, idempotency: None }, DEADLINE).await.unwrap();
+    assert_eq!(raised.outcome, Outcome::Updated(true));
+    stores.push(common::reopen(&configs[2]).await);
+    for (store, config) in stores.iter().zip(&configs) {
         store.linearizable(DEADLINE).await.unwrap();
-        assert_eq!(store.raise_format_level(2, DEADLINE).await, Ok(true));
-        let since = store.linearizable(DEADLINE).await.unwrap().view.format_since().unwrap();
-        // A member that is added later can't apply what came before.
-        common::purged(&store, since).await;
+        assert_eq!(store.status().format_level, 2);
+        let noted = std::fs::read_to_string(config.data_dir.join("format")).unwrap();
+        assert!(noted.starts_with("2\n"), "{noted}");
+    }
+    for store in stores {
         store.stop().await;
-        drop(store);
+    }
+}
 
-        let _later = WithoutLevel1::begin();
-        let store = common::reopen(&configs[0]).await;
-        store.linearizable(DEADLINE).await.unwrap();
-        let added = StoreConfig {
-            data_dir: dir.path().join("added"),
-            peer_listen: common::free_addr(),
-            ..configs[0].clone()
-        };
-        let waiting = common::wait(&added).await;
-        let peer_addr = added.peer_listen.to_string();
-        store.change_members(MemberChange::Add { peer_addr }, DEADLINE).await.unwrap();
-        let added = common::become_member(waiting, &added).await;
-        added.linearizable(DEADLINE).await.unwrap();
-        assert_eq!(added.status().format_level, 2);
-        for store in [store, added] {
-            store.stop().await;
-        }
+#[tokio::test(flavor = "multi_thread")]
+async fn a_member_that_is_added_after_a_raise_gets_no_earlier_entry() {
+    let dir = TempDir::new().unwrap();
+    let (configs, mut stores) = cluster(&dir, 1).await;
+    let store = stores.pop().unwrap();
+    assert_eq!(store.raise_format_level(2, DEADLINE).await, Ok(true));
+    let since = store.linearizable(DEADLINE).await.unwrap().view.format_since().unwrap();
+    common::purged(&store, since).await;
+    let added = StoreConfig {
+        data_dir: dir.path().join("added"),
+        peer_listen: common::free_addr(),
+        ..configs[0].clone()
+    };
+    let waiting = common::wait(&added).await;
+    let peer_addr = added.peer_listen.to_string();
+    store.change_members(MemberChange::Add { peer_addr }, DEADLINE).await.unwrap();
+    let added = common::become_member(waiting, &added).await;
+    added.linearizable(DEADLINE).await.unwrap();
+    assert_eq!(added.status().format_level, 2);
+    for store in [store, added] {
+        store.stop().await;
     }
 }

@@ -8,7 +8,7 @@
 //!
 //! # How to change a format
 //!
-//! The next level is [`FORMAT_LEVEL_MAX`] + 1. Most changes below take effect at it, none before.
+//! The new level is the first that was not released (`docs/upgrade.md`). Most changes below take effect at it, none before.
 //!
 //! - **A field.** Types that are stored or sent by themselves implement [`Format`], nearly all by [`OneVersion`]. To add a
 //!   field, keep the struct as it was under another name, add the field to the type, and implement [`Format`] for it:
@@ -25,15 +25,9 @@
 //!   sides speak. `raft-store`'s `transport::wire` has its rules.
 //! - What a replica stores for itself alone (its vote, its name) may change at a new level too.
 //!
-//! Programs read every layout that was ever written, however old: records are written again only when they change.
-//!
-//! # How to drop a level
-//!
-//! Raise [`FORMAT_LEVEL_MIN`], and delete the rules and the writing of older levels. A data directory, backup or cluster of
-//! an older level is then refused by name: its operator runs the version before and raises the level first. No program gets
-//! log entries of a level that it has dropped, because the log is purged up to the entry that raises the level.
-//!
-//! The feature `next-format` builds a program that has one change of each kind, for tests.
+//! Programs read every layout that was ever written, however old: records are written again only when they change. No level
+//! that was released is ever dropped. The log is purged up to the entry that raises the level, so a member that is added
+//! later applies no entry of an earlier one.
 
 use crate::state_error::{StateError, damaged};
 use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};
@@ -42,29 +36,11 @@ use bincode::{Decode, Encode};
 use std::cell::Cell;
 
 /// Version of this program.
-pub const PROGRAM: &str = if cfg!(feature = "next-format") {
-    concat!(env!("CARGO_PKG_VERSION"), "+next-format")
-} else {
-    env!("CARGO_PKG_VERSION")
-};
-/// The format level that is in force until a cluster is formed. Its layouts of what is written before that can never be
-/// dropped.
+pub const PROGRAM: &str = env!("CARGO_PKG_VERSION");
+/// The format level that is in force until a cluster is formed.
 pub const FORMAT_LEVEL_FIRST: u32 = 1;
-/// The oldest format level at which this program can be a member.
-pub const FORMAT_LEVEL_MIN: u32 = 1;
-/// What [`format_level_min`] says. A test raises it to be a later version, which has dropped a level.
-#[cfg(feature = "next-format")]
-pub static LEVEL_MIN: std::sync::atomic::AtomicU32 = std::sync::atomic::AtomicU32::new(FORMAT_LEVEL_MIN);
-/// [`FORMAT_LEVEL_MIN`], except in tests of a version that has dropped a level.
-pub fn format_level_min() -> u32 {
-    #[cfg(feature = "next-format")]
-    return LEVEL_MIN.load(std::sync::atomic::Ordering::SeqCst);
-    #[cfg(not(feature = "next-format"))]
-    FORMAT_LEVEL_MIN
-}
-
-/// The newest format level that this program knows.
-pub const FORMAT_LEVEL_MAX: u32 = if cfg!(feature = "next-format") { 2 } else { 1 };
+/// The newest format level that this program knows. At level 2 the first members of a cluster may choose their ids.
+pub const FORMAT_LEVEL_MAX: u32 = 2;
 
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;
@@ -138,15 +114,13 @@ pub fn newer(version: u8) -> StateError {
 
 /// Refuses a format level at which this program can't be a member. `what` says what has it.
 pub fn check_level(level: u32, what: impl FnOnce() -> String) -> Result<(), StateError> {
-    let min = format_level_min();
-    let limit = if level < min {
-        format!("from {min} on: raise the level with an earlier version first")
-    } else if level > FORMAT_LEVEL_MAX {
-        format!("up to {FORMAT_LEVEL_MAX}")
-    } else {
+    if (FORMAT_LEVEL_FIRST..=FORMAT_LEVEL_MAX).contains(&level) {
         return Ok(());
-    };
-    Err(StateError::Format(format!("{}; this is holdfast {PROGRAM}, which reads {limit}", what())))
+    }
+    let what = what();
+    Err(StateError::Format(format!(
+        "{what}; this is holdfast {PROGRAM}, which reads up to {FORMAT_LEVEL_MAX}"
+    )))
 }
 
 /// Encodes a value as `level` has it. Returns a vector without spare capacity, since most values are kept in memory.

@@ -155,12 +155,6 @@ pub enum Command {
     RevokeAccessToken {
         name: String,
     },
-    /// Writes a note. At level 2.
-    #[cfg(feature = "next-format")]
-    Note {
-        name: String,
-        text: String,
-    },
 }
 
 impl Command {
@@ -193,8 +187,6 @@ impl Command {
             | Self::UndoDroneLost { .. }
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
-            #[cfg(feature = "next-format")]
-            Self::Note { .. } => 2,
         }
     }
 

@@ -69,13 +69,11 @@ pub enum Table {
     KeyEvents = 22,
     LeasePages = 23,
     PageExpiry = 24,
-    #[cfg(feature = "next-format")]
-    Notes = 25,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 25 + cfg!(feature = "next-format") as usize] = [
+    pub const ALL: [Table; 25] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -101,8 +99,6 @@ impl Table {
         Table::KeyEvents,
         Table::LeasePages,
         Table::PageExpiry,
-        #[cfg(feature = "next-format")]
-        Table::Notes,
     ];
 
     /// Name of the column family.
@@ -133,8 +129,6 @@ impl Table {
             Table::KeyEvents => "key_events",
             Table::LeasePages => "lease_pages",
             Table::PageExpiry => "page_expiry",
-            #[cfg(feature = "next-format")]
-            Table::Notes => "notes",
         }
     }
 }

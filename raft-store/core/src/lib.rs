@@ -117,8 +117,6 @@ pub mod command;
 pub mod kv;
 pub mod limits;
 pub mod listing;
-#[cfg(feature = "next-format")]
-pub mod next_format;
 pub mod outcome;
 pub mod records;
 mod state_error;

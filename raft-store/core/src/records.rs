@@ -28,7 +28,6 @@ impl OneVersion for MemberIdsRecord {}
 impl OneVersion for BackendRecord {}
 impl OneVersion for DroneRecord {}
 impl OneVersion for ActionRecord {}
-#[cfg(not(feature = "next-format"))]
 impl OneVersion for IdempotencyRecord {}
 impl OneVersion for RestoredRecord {}
 impl OneVersion for ProxiesRecord {}
@@ -463,9 +462,6 @@ pub struct IdempotencyRecord {
     /// Log index of the entry that recorded it.
     pub index: u64,
     pub outcome: Outcome,
-    /// When it was recorded; 0 below level 2.
-    #[cfg(feature = "next-format")]
-    pub recorded_at_ms: u64,
 }
 
 /// `proxies/{member id}`: the proxies that a controller serves. It counts for [`crate::limits::PROXIES_KEEP_MS`].

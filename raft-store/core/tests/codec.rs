@@ -452,8 +452,6 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         expires_at_ms: 600_000,
         index: 77,
         outcome: Outcome::Acquired(holder()),
-        #[cfg(feature = "next-format")]
-        recorded_at_ms: 0,
     };
     line(&mut out, "record", "idempotency", &idempotency);
     let restored = RestoredRecord {

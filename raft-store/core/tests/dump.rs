@@ -147,10 +147,6 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{} last={}", show_pair(&key), String::from_utf8_lossy(&value))
             }
             Table::KeyEvents => show_key_event(&decode(&value)?),
-            #[cfg(feature = "next-format")]
-            Table::Notes => {
-                format!("{}={}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
-            }
         };
         writeln!(out, "{line}")?;
     }

@@ -16,7 +16,7 @@ fn formed() -> Replica {
     replica
 }
 
-/// Run with and without the feature `next-format`, this compares two programs.
+/// The checksum is that of commit 1f9606c: never change it.
 #[test]
 fn every_program_has_the_same_checksum_at_level_1() {
     let mut replica = formed();
@@ -33,7 +33,7 @@ fn every_program_has_the_same_checksum_at_level_1() {
     assert_eq!(format!("{:016x}", replica.progress().checksum), "fde44de7e5f2a58b");
 }
 
-/// A program that does not know a command refuses it as one that does, if the level does not have it.
+/// A command of a later level only moves the clock, also in a program that does not know it.
 #[test]
 fn an_unknown_command_changes_what_a_refused_one_does() {
     let mut replica = formed();
@@ -44,11 +44,7 @@ fn an_unknown_command_changes_what_a_refused_one_does() {
     let applied = apply_encoded(&mut txn, at, stamp(2_000), &unknown).unwrap();
     assert_eq!(applied.outcome, Outcome::Refused(Refusal::LevelTooLow));
     let writes = txn.into_writes();
-    #[cfg(feature = "next-format")]
-    let refused = Command::Note { name: "a".to_owned(), text: "b".to_owned() };
-    #[cfg(not(feature = "next-format"))]
-    let refused = Command::Tick;
-    assert_eq!(replica.apply(1, stamp(2_000), &plain(refused)).1, writes);
+    assert_eq!(replica.apply(1, stamp(2_000), &plain(Command::Tick)).1, writes);
 }
 
 #[test]

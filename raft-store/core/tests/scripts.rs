@@ -383,8 +383,6 @@ impl World {
                     rest(args).iter().map(|id| id.parse()).collect::<std::result::Result<_, _>>()?;
                 Command::RaiseFormatLevel { level, members }
             }
-            #[cfg(feature = "next-format")]
-            "note" => Command::Note { name: next(args, "the name")?, text: next(args, "the text")? },
             other => return Err(format!("there is no command {other}").into()),
         })
     }
@@ -487,17 +485,10 @@ impl goldenscript::Runner for World {
     }
 }
 
-/// A program of the next format level must write the same at level 1, so it runs all of these too.
 #[test]
 fn every_script_gives_what_it_says() {
-    let in_folder = |folder: &str| {
-        let folder = format!("{}/tests/{folder}", env!("CARGO_MANIFEST_DIR"));
-        std::fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path())
-    };
-    let mut scripts: Vec<_> = in_folder("scripts").collect();
-    if cfg!(feature = "next-format") {
-        scripts.extend(in_folder("next_format_scripts"));
-    }
+    let folder = std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/scripts")).unwrap();
+    let mut scripts: Vec<_> = folder.map(|entry| entry.unwrap().path()).collect();
     scripts.sort();
     assert!(scripts.len() >= 30, "only {} scripts were found", scripts.len());
     let mut failed = Vec::new();

@@ -365,8 +365,6 @@ impl<'a> Carry<'a> {
                     self.access_tokens.push(token.name);
                 }
             }
-            #[cfg(feature = "next-format")]
-            Table::Notes => kept.push((table, key, value)),
         }
         Ok(())
     }

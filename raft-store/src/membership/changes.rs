@@ -1,7 +1,7 @@
 //! Changes of the membership that an operator asks for: add, move, remove.
 
 use super::hand_over::hand_over;
-use super::naming::MEMBERS_MAX;
+use super::naming::{CHOSEN_IDS, MEMBERS_MAX};
 use super::reachability::{answer_as_follower, ask_followers, check_leads_to};
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
 use crate::raft::types::{LogId, Member};
@@ -9,6 +9,7 @@ use crate::replica::Replica;
 use crate::transport::client::{Identified, ask, dial};
 use crate::transport::hello::lacks_level;
 use crate::transport::wire::{Mode, Opening};
+use holdfast_core::limits::MEMBER_ID_RANGES_MAX;
 use holdfast_core::records::MemberIdsRecord;
 use holdfast_types::address::check_host_port;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -73,7 +74,11 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
     }
     // The record of used ids must include the membership that is changed, and a new member must know the format level, which
     // one of the last entries may raise.
-    let adds = matches!(change, MemberChange::Add { .. });
+    let adds = match &change {
+        MemberChange::Add { .. } => true,
+        MemberChange::Move { id, .. } => effective.membership().get_node(id).is_none(),
+        MemberChange::Remove { .. } => false,
+    };
     let last = metrics.last_log_index.filter(|_| adds);
     let index = last.or(effective.log_id().map(|at| at.index)).unwrap_or(0);
     let mut applied = replica.applied.clone();
@@ -91,7 +96,10 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
         log_id: *effective.log_id(),
     };
     match change {
-        MemberChange::Add { peer_addr } => present.add(peer_addr).await,
+        MemberChange::Add { peer_addr } => present.add(None, peer_addr).await,
+        MemberChange::Move { id, peer_addr } if adds && !present.used.contains(id) => {
+            present.add(Some(id), peer_addr).await
+        }
         MemberChange::Move { id, peer_addr } => present.move_to(id, peer_addr).await,
         MemberChange::Remove { id } => present.remove(id).await,
     }
@@ -119,13 +127,20 @@ impl Present<'_> {
         write(self.replica, change, self.log_id).await
     }
 
-    /// Adds the process that waits at the address, as a learner under the next unused id.
-    async fn add(&self, peer_addr: String) -> Result<MemberChanged, MemberError> {
+    /// Adds the process that waits at the address, as a learner under an unused id: the `chosen` one, or the next.
+    async fn add(&self, chosen: Option<u64>, peer_addr: String) -> Result<MemberChanged, MemberError> {
         check_addr(&peer_addr)?;
         let tls = self.replica.config.peer_tls.as_ref();
-        let Identified { identity, naming, versions } = ask(&peer_addr, tls, Opening::Identify)
-            .await
-            .map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;
+        let answer = ask(&peer_addr, tls, Opening::Identify).await;
+        if let Some(id) = chosen {
+            // Otherwise it is a move with a wrong id.
+            let waits = answer.as_ref().is_ok_and(|answer| answer.naming.is_none());
+            if !waits || !CHOSEN_IDS.contains(&id) || self.used.ranges().len() >= MEMBER_ID_RANGES_MAX {
+                return Err(MemberError::NoSuchMember(id));
+            }
+        }
+        let Identified { identity, naming, versions } =
+            answer.map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;
         if let Some((id, _)) = self.nodes.iter().find(|(_, node)| node.identity == identity) {
             return Ok(self.unchanged(*id));
         }
@@ -153,7 +168,7 @@ impl Present<'_> {
         {
             return Ok(changed);
         }
-        let id = self.used.largest().saturating_add(1);
+        let id = chosen.unwrap_or(self.used.largest().saturating_add(1));
         let node = BTreeMap::from([(id, Member { peer_addr, identity })]);
         self.write(ChangeMembers::AddNodes(node)).await?;
         Ok(MemberChanged { id, role: MemberRole::Learner, changed: true })

@@ -13,7 +13,7 @@
 //! emptied: nothing was served yet. After step 4 a restarted coordinator continues by itself. Only the coordinator
 //! writes the initial membership. If others could, a member that had lost its disk could write it a second time.
 
-use super::naming::{DiskIdentity, Founding, MEMBERS_MAX, Naming};
+use super::naming::{CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders};
 use super::waiting::{Shared, Waiting};
 use crate::transport::client::{Identified, ask};
 use crate::transport::wire::{Bind, Opening, Versions};
@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 /// What an operator asks for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitRequest {
-    /// Peer addresses of the members, whose ids will be 1..n in this order.
+    /// Peer addresses of the members, whose ids will be 1..n in this order; or `ID=HOST:PORT`.
     pub members: Vec<String>,
     /// Lease durations.
     pub lease: LeaseConfig,
@@ -107,10 +107,13 @@ fn check(request: &InitRequest) -> Result<(), InitError> {
         let given = request.members.len();
         return Err(invalid("members", format!("must be 1 to {MEMBERS_MAX} addresses, got {given}")));
     }
-    for (at, addr) in request.members.iter().enumerate() {
+    for (at, (id, addr)) in founders(&request.members).enumerate() {
         check_host_port("members", addr).map_err(|error| invalid(error.field, error.problem))?;
-        if request.members[..at].contains(addr) {
+        if founders(&request.members[..at]).any(|(_, other)| other == addr) {
             return Err(invalid("members", format!("names {addr} twice")));
+        }
+        if !CHOSEN_IDS.contains(&id) || founders(&request.members[..at]).any(|(other, _)| other == id) {
+            return Err(invalid("members", format!("has the id {id} twice, or outside of {CHOSEN_IDS:?}")));
         }
     }
     request.lease.check().map_err(|error| invalid("lease", error.problem))
@@ -195,7 +198,8 @@ impl Waiting {
 async fn init(here: &Shared, request: &InitRequest) -> Result<Initialised, InitError> {
     let Ok(_alone) = here.initiating.try_lock() else { return Err(InitError::Busy) };
     check(request)?;
-    let members = &request.members;
+    let (ids, members): &(Vec<u64>, Vec<String>) =
+        &founders(&request.members).map(|(id, addr)| (id, addr.to_owned())).unzip();
     let tls = here.config.peer_tls.as_ref();
     let answers = ask_all(members, tls, vec![Opening::Identify; members.len()]).await?;
     let own = own_place(here.log.disk().identity, members, &answers)?;
@@ -215,12 +219,15 @@ async fn init(here: &Shared, request: &InitRequest) -> Result<Initialised, InitE
     let versions: Vec<_> =
         members.iter().zip(&answers).map(|(addr, answer)| (addr.as_str(), &answer.versions)).collect();
     let format_level = first_level(&versions, begun, request.format_level_max)?;
+    if *members != request.members && format_level < CHOSEN_IDS_LEVEL {
+        return Err(invalid("members", format!("must have the ids 1 to n at format level {format_level}")));
+    }
     let name = |at: usize, identities: &[DiskIdentity]| Naming {
         cluster_id: cluster_id.clone(),
-        member_id: at as u64 + 1,
+        member_id: ids[at],
         founding: Some(Founding {
-            members: members.clone(),
-            coordinator: own as u64 + 1,
+            members: request.members.clone(),
+            coordinator: ids[own],
             lease: request.lease,
             terminated_keep_ms: here.config.terminated_keep_ms,
             key_events_kept: here.config.key_events_kept,
@@ -230,7 +237,7 @@ async fn init(here: &Shared, request: &InitRequest) -> Result<Initialised, InitE
         }),
     };
     if let Some(Naming { founding: Some(founding), .. }) = &began
-        && (founding.members != *members || founding.lease != request.lease)
+        && (founding.members != request.members || founding.lease != request.lease)
     {
         let problem = format!(
             "and lease must be those of the init that began here: {} with {}. Repeat that, or empty the data directories \
@@ -268,7 +275,7 @@ async fn init(here: &Shared, request: &InitRequest) -> Result<Initialised, InitE
     let held = here.name(name(own, &identities)).await.map_err(failed)?;
     check_bound(&members[own], Some(&held), &name(own, &[]))?;
     tracing::info!(%cluster_id, members = members.join(","), "all members have answered the init");
-    let members = members.iter().enumerate().map(|(at, addr)| (at as u64 + 1, addr.clone())).collect();
+    let members = ids.iter().copied().zip(members.iter().cloned()).collect();
     Ok(Initialised { cluster_id, members })
 }
 

@@ -15,6 +15,7 @@ use holdfast_core::codec::OneVersion;
 use holdfast_planted::{Bug, planted};
 use holdfast_types::LeaseConfig;
 use std::fmt;
+use std::ops::RangeInclusive;
 
 impl OneVersion for DiskIdentity {}
 impl OneVersion for Starts {}
@@ -30,6 +31,10 @@ const CLUSTER_ID_BYTES_MAX: usize = 64;
 const DIGEST_BYTES_MAX: usize = 64;
 /// Largest member id: it is a JSON number too.
 pub const MEMBER_ID_MAX: u64 = (1 << 53) - 1;
+/// The ids that an operator may choose. They leave room for those that the leader gives out afterwards.
+pub const CHOSEN_IDS: RangeInclusive<u64> = 1..=1 << 52;
+/// The format level from which founding members may have chosen ids.
+pub const CHOSEN_IDS_LEVEL: u32 = 2;
 
 /// A random number that is stored when the database of the log is created, and lost only with it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
@@ -136,7 +141,7 @@ pub struct Naming {
 /// The arguments of `cluster init`. Each founding member has them, so that each of them can be the first leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Founding {
-    /// Peer addresses of the founding members; their ids are 1..n in this order.
+    /// The founding members: see [`founders`].
     pub members: Vec<String>,
     /// Id of the one that the operator asked, and that alone writes the initial membership.
     pub coordinator: u64,
@@ -169,7 +174,7 @@ impl Naming {
             && (1..=MEMBER_ID_MAX).contains(&self.member_id);
         named
             && self.founding.as_ref().is_none_or(|founding| {
-                let ids = 1..=founding.members.len() as u64;
+                let ids: Vec<u64> = founders(&founding.members).map(|(id, _)| id).collect();
                 founding.members.len() <= MEMBERS_MAX
                     && ids.contains(&self.member_id)
                     && ids.contains(&founding.coordinator)
@@ -189,9 +194,18 @@ impl Naming {
 impl Founding {
     /// Address of the member that was asked.
     pub fn coordinator_addr(&self) -> &str {
-        let place = usize::try_from(self.coordinator).ok().and_then(|id| id.checked_sub(1));
-        place.and_then(|place| self.members.get(place)).map_or("an unknown address", String::as_str)
+        let coordinator = founders(&self.members).find(|(id, _)| *id == self.coordinator);
+        coordinator.map_or("an unknown address", |(_, addr)| addr)
     }
+}
+
+/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its place in the list, from 1. From format level
+/// [`CHOSEN_IDS_LEVEL`] on it may be `ID=HOST:PORT`: a new field would change the greeting of peers, which must stay as it is.
+pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
+    (1..).zip(members).map(|(place, member)| {
+        let chosen = member.split_once('=').and_then(|(id, addr)| Some((id.parse().ok()?, addr)));
+        chosen.unwrap_or((place, member))
+    })
 }
 
 /// A named process.

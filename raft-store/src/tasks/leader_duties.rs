@@ -106,14 +106,6 @@ async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         propose(replica, form(replica), Some(wall_ms())).await;
         return Ok(());
     }
-    #[cfg(feature = "next-format")]
-    {
-        use holdfast_core::kv::Table;
-        let name = "made at level 2".to_owned();
-        if view.format_level()? >= 2 && view.0.get(Table::Notes, name.as_bytes())?.is_none() {
-            propose(replica, Command::Note { name, text: String::new() }, None).await;
-        }
-    }
     if let Some(tick) = due_tick(&view, boot_ms().saturating_sub(last_applied.1))? {
         propose(replica, tick, None).await;
     }

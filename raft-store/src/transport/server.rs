@@ -312,8 +312,6 @@ impl<F: Forwarded> PeerServer<F> {
             Request::RaiseFormatLevel { level } => {
                 Reply::FormatLevelRaised(self.forwarded.raise_format_level_here(level).await)
             }
-            #[cfg(feature = "next-format")]
-            Request::Program => Reply::Program(holdfast_core::codec::PROGRAM.to_owned()),
         }
     }
 

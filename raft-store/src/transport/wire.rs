@@ -18,7 +18,7 @@ use crate::raft::encoding::{WireLogId, WireVote, decode_entry, encode_entry};
 use crate::raft::types::{LogEntry, TypeConfig};
 use bincode::{Decode, Encode};
 use bytes::Bytes;
-use holdfast_core::codec::{FORMAT_LEVEL_MAX, OneVersion, PROGRAM, format_level_min};
+use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, OneVersion, PROGRAM};
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::Outcome;
 use holdfast_planted::{Bug, planted};
@@ -31,7 +31,7 @@ use std::{fmt, io};
 /// Oldest protocol that this program speaks.
 pub const PROTOCOL_MIN: u32 = 1;
 /// Newest protocol that this program speaks.
-pub const PROTOCOL: u32 = if cfg!(feature = "next-format") { 3 } else { 2 };
+pub const PROTOCOL: u32 = 2;
 
 /// What a program says of itself at the start of every connection, in each direction.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -51,7 +51,7 @@ impl Versions {
             program: PROGRAM.to_owned(),
             protocol_min: PROTOCOL_MIN,
             protocol_max: PROTOCOL,
-            format_level_min: format_level_min(),
+            format_level_min: FORMAT_LEVEL_FIRST,
             format_level_max: FORMAT_LEVEL_MAX,
         }
     }
@@ -211,9 +211,6 @@ pub enum Request {
     LeaderGone(Leadership),
     /// In protocol 2.
     Pulse(Pulse),
-    /// Asks for the version of the program. In protocol 3.
-    #[cfg(feature = "next-format")]
-    Program,
 }
 
 impl Request {
@@ -233,8 +230,6 @@ impl Request {
             | Self::RaiseFormatLevel { .. }
             | Self::LeaderGone(_) => 1,
             Self::Pulse(_) => 2,
-            #[cfg(feature = "next-format")]
-            Self::Program => 3,
         }
     }
 }
@@ -263,8 +258,6 @@ pub enum Reply {
     /// None if the peer has no such evidence.
     LeaderGone(Option<Witness>),
     Pulse(Pulse),
-    #[cfg(feature = "next-format")]
-    Program(String),
 }
 
 /// What a follower that has seen its leader end says of itself.

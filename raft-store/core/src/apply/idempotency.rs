@@ -53,14 +53,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             None => self.progress.idempotency_records += 1,
         }
         let expires_at_ms = self.now_ms.saturating_add(IDEMPOTENCY_KEEP_MS);
-        let record = IdempotencyRecord {
-            body_digest,
-            expires_at_ms,
-            index: self.at.index,
-            outcome: outcome.clone(),
-            #[cfg(feature = "next-format")]
-            recorded_at_ms: if self.format_level >= 2 { self.now_ms } else { 0 },
-        };
+        let record =
+            IdempotencyRecord { body_digest, expires_at_ms, index: self.at.index, outcome: outcome.clone() };
         self.txn.put(Table::IdempotencyExpiry, keys::timed(expires_at_ms, name), Vec::new());
         self.txn.put(Table::Idempotency, name.to_vec(), self.encode(&record));
         Ok(())

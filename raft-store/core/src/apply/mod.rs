@@ -186,11 +186,6 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.create_access_token(digest, name, grant, *expires_in_ms)
             }
             Command::RevokeAccessToken { name } => self.revoke_access_token(name),
-            #[cfg(feature = "next-format")]
-            Command::Note { name, text } => {
-                self.txn.put(Table::Notes, name.as_bytes().to_vec(), text.as_bytes().to_vec());
-                Ok(Outcome::Done)
-            }
         }
     }
 
