@@ -101,7 +101,8 @@ pub mod open_files {
 
 /// Makes a data directory from a backup.
 pub mod restore {
-    pub use crate::data_dir::restore::{INDEX_JUMP, RestoreError, RestoreOptions, Restored, restore};
+    pub use crate::data_dir::first_index::INDEX_JUMP;
+    pub use crate::data_dir::restore::{RestoreError, RestoreOptions, Restored, check_empty, restore};
 }
 
 /// What reads bytes from peers and disks, for the fuzzer in `tests/fuzz`. No interface for others.

@@ -40,6 +40,7 @@ pub fn options(file: &Path, cluster: &Cluster) -> RestoreOptions {
         file: file.to_owned(),
         data_dir: cluster.data_dir(1),
         peer_addr: cluster.dialled[&1].to_string(),
+        member_id: 1,
         above_token: 0,
         quarantine_ms: 0,
         admin_digest: None,
@@ -133,7 +134,8 @@ async fn a_restored_cluster_waits_one_expiry_and_continues_above_old_tokens() {
     let mut new = Cluster::plan(10_000);
     new.lease = old.lease;
     let restored = restore(&options(&file, &new)).await.unwrap();
-    assert_eq!((restored.index, restored.quarantine_ms), (backup.index + INDEX_JUMP, 4_000));
+    assert!(restored.index >= backup.made_at * 1000, "{restored:?}");
+    assert_eq!(restored.quarantine_ms, 4_000);
     new.open(1).await;
     let began = Instant::now();
     let drone_id_again = drone(new.store(1), "s2").await;
@@ -329,7 +331,7 @@ async fn what_is_damaged_unfinished_or_in_use_is_not_restored_and_says_so() {
 
     // A restore that was killed half-way: the directory is not opened, and the restore can be run again.
     let mut above = options(&file, &new);
-    above.above_token = backup.index + (1 << 33);
+    above.above_token = backup.made_at * 2000;
     std::fs::create_dir_all(new.data_dir(1).join("state/db-1")).unwrap();
     std::fs::write(new.data_dir(1).join("RESTORING"), b"").unwrap();
     let error = Store::open(new.config(1)).await.err().unwrap().to_string();

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// Ends a backend within seconds; a test waits for a full expiry.
 const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 const EXPIRY: Duration = Duration::from_secs(6);
-/// How far a restore moves the log on.
+/// A restore of a young cluster moves the log on by more than this.
 const JUMP: u64 = 1 << 32;
 
 async fn holdfast(args: &[&str]) -> Output {
@@ -133,7 +133,7 @@ async fn no_key_gets_a_second_backend_after_a_restore() {
     let restored = restore(&mut cluster, &file).await;
     let began = Instant::now();
     let index = backup["index"].as_u64().unwrap();
-    assert_eq!((restored["index"].as_u64(), restored["id"].as_u64()), (Some(index + JUMP), Some(1)));
+    assert!(restored["index"].as_u64() > Some(index + JUMP) && restored["id"] == 1, "{restored}");
     cluster.wait_controller(0).await;
     let new_cluster = cluster.info().await.cluster_id;
     assert!(new_cluster.is_some() && new_cluster != old_cluster);

@@ -31,7 +31,7 @@ pub struct Summary {
     pub state_checksum: u64,
     /// Version of the program that made the backup.
     pub program: String,
-    /// The format level in force in the cluster. A restored cluster begins at it.
+    /// The format level in force in the cluster. A restored cluster begins at it, or at 1 if it is 0.
     pub format_level: u32,
     pub keys_held: u64,
     pub backends_live: u64,
@@ -89,7 +89,7 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
         backends_live: counts.live,
         backends: counts.backends,
         drones: counts.drones,
-        rows: counts.rows,
+        rows: reader.rows_read(),
         bytes: reader.bytes(),
         sha256: sha256.iter().map(|byte| format!("{byte:02x}")).collect(),
     })
@@ -103,12 +103,10 @@ struct Counts {
     backends: u64,
     live: u64,
     drones: u64,
-    rows: u64,
 }
 
 impl Counts {
     fn add(&mut self, row: &Row) -> Result<(), BackupError> {
-        self.rows += 1;
         let bad = |error: holdfast_core::kv::StateError| {
             BackupError::Content(format!("a record of table {}: {error}", row.table.name()))
         };

@@ -18,7 +18,9 @@
 //! 2. Reading needs memory for one frame, never for the file.
 //! 3. A header that contradicts the rows is refused.
 //! 4. A program that is too old for a backup says so. One that lacks a table is complete.
+//! 5. Backups of [`format0`] are read too.
 
+pub mod format0;
 mod inspect;
 mod reader;
 mod writer;

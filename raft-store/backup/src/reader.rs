@@ -2,7 +2,7 @@
 
 use crate::{
     FORMAT, FRAME_BYTES_MAX, FRAME_HEADER_BYTES, Header, KIND_HEADER, KIND_ROWS, KIND_TRAILER, MAGIC,
-    ROW_HEADER_BYTES, Trailer,
+    ROW_HEADER_BYTES, Trailer, format0,
 };
 use holdfast_core::codec::{check_level, decode};
 use holdfast_core::kv::Table;
@@ -131,13 +131,19 @@ impl<R: Read> Reader<R> {
         let at = frames.at;
         let payload = frames.next("its header")?;
         let header = match payload.split_first() {
-            Some((&KIND_HEADER, header)) => decode::<Header>(header).map_err(|e| e.to_string()),
+            Some((&KIND_HEADER, header)) => {
+                decode::<Header>(header).or_else(|error| format0::header(header).ok_or(error.to_string()))
+            }
             _ => Err("is not a header".to_owned()),
         };
         let header = header.map_err(|problem| BackupError::Frame { at, problem })?;
         let Header { format_level: level, program, .. } = &header;
-        check_level(*level, || format!("the backup was made at format level {level} by holdfast {program}"))
+        if *level != format0::LEVEL {
+            check_level(*level, || {
+                format!("the backup was made at format level {level} by holdfast {program}")
+            })
             .map_err(|error| BackupError::Newer(error.to_string()))?;
+        }
         Ok(Self { frames, header, rows: 0, last: None, trailer: None })
     }
 
@@ -150,12 +156,17 @@ impl<R: Read> Reader<R> {
         self.frames.at
     }
 
+    /// Rows read so far, as the file has them.
+    pub fn rows_read(&self) -> u64 {
+        self.rows
+    }
+
     /// SHA-256 of the content, once all of it was read and checked.
     pub fn sha256(&self) -> Option<[u8; 32]> {
         self.trailer.as_ref().map(|trailer| trailer.sha256)
     }
 
-    /// The next rows, in the order of table and key. `None` if there are no more and the whole backup is intact.
+    /// The next rows, in the order of table and key unless converted. `None` if there are no more and the whole backup is intact.
     pub fn next_rows(&mut self) -> Result<Option<Vec<Row>>, BackupError> {
         if self.trailer.is_some() {
             return Ok(None);
@@ -190,10 +201,16 @@ impl<R: Read> Reader<R> {
         let mut rows = Vec::new();
         while !bytes.is_empty() {
             let Some((row, rest)) = self.row(bytes)? else { return Ok(None) };
-            rows.push(row);
+            if self.header.format_level == format0::LEVEL {
+                let table = row.table.name();
+                format0::convert(row, self.header.cluster_time_ms, &mut rows)
+                    .map_err(|error| BackupError::Content(format!("a record of table {table}: {error}")))?;
+            } else {
+                rows.push(row);
+            }
+            self.rows += 1;
             bytes = rest;
         }
-        self.rows += rows.len() as u64;
         Ok(Some(rows))
     }
 

@@ -1,7 +1,7 @@
 //! Locks a data directory for one process.
 
 use crate::api::{OpenError, storage};
-use crate::data_dir::format_file;
+use crate::data_dir::{format_file, old_directory};
 use crate::system::files::sync_parent;
 use std::fs::File;
 use std::os::fd::AsRawFd;
@@ -24,9 +24,10 @@ pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     Ok(file)
 }
 
-/// As [`lock_dir`], for a replica that is to run: refuses a directory of a newer version of Holdfast, and one that a restore
-/// has not finished.
+/// As [`lock_dir`], for a replica that is to run: refuses a directory of a newer version of Holdfast or of format 0, and one
+/// that a restore has not finished.
 pub fn lock_whole_dir(dir: &Path) -> Result<File, OpenError> {
+    old_directory::refuse(dir).map_err(storage("opening the data directory", dir))?;
     let lock = lock_dir(dir)?;
     format_file::check(dir).map_err(storage("opening the data directory", dir))?;
     if dir.join(RESTORING).exists() {

@@ -1,8 +1,10 @@
 //! Data directories of replicas that do not run.
 
+pub mod first_index;
 pub mod format_file;
 pub mod inspect;
 pub mod leftovers;
 pub mod lock;
+pub mod old_directory;
 pub mod ownership;
 pub mod restore;

@@ -6,9 +6,7 @@
 //!
 //! A backup does not have the tokens that were handed out after it was made. So:
 //!
-//! 1. *Tokens grow* (invariant 2): the log continues [`INDEX_JUMP`] further on, beyond every token that the old cluster can
-//!    have handed out. One backup restored for a second time starts at the same place; then the operator says above which
-//!    token to start.
+//! 1. *Tokens grow* (invariant 2): the log continues at [`first_index`].
 //! 2. *Exclusion* (invariant 1): all keys are freed and all backends are lost, so nothing of the old cluster is renewed;
 //!    no key is acquired for one full expiry of cluster time, in which every guard of the old cluster has ended its
 //!    backend. The drones that come over end theirs at once, because the cluster's id is another one.
@@ -21,9 +19,10 @@
 //!
 //! [`Carry`] lists which rows are carried over.
 
-use crate::data_dir::format_file;
+use crate::data_dir::first_index::{INDEX_JUMP, first_index};
 use crate::data_dir::lock::{RESTORING, lock_dir};
 use crate::data_dir::ownership::Owner;
+use crate::data_dir::{format_file, old_directory};
 use crate::log::store::LogStore;
 use crate::membership::naming::{DiskIdentity, Naming};
 use crate::raft::stamper::Stamper;
@@ -31,9 +30,10 @@ use crate::raft::types::{CommittedLeader, LeaderId, LogId, Member, StoredMembers
 use crate::state::bulk::TableRow;
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
+use crate::system::boot_clock::wall_ms;
 use crate::system::files::{remove_dir_if_there, sync_dir, write_durably};
 use holdfast_backup::{BackupError, Reader, Row, Summary, inspect};
-use holdfast_core::codec::{Format, decode, encode_at};
+use holdfast_core::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
 use holdfast_core::kv::{StateError, Table, keys};
 use holdfast_core::limits::{NAME_HELD_MS, SUPPLIED_ID_KEEP_MS, TOKEN_MAX};
 use holdfast_core::records::{
@@ -46,31 +46,28 @@ use openraft::Membership;
 use openraft::storage::RaftLogStorage;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::{self, BufReader};
+use std::io::{self, BufReader, Read};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How far beyond the backup the new log begins: more entries than a cluster can have written since.
-pub const INDEX_JUMP: u64 = 1 << 32;
 /// How far beyond the backup's last drone id the new ones begin: ids are not reused, and more drones than these will not
 /// have been registered since.
 const DRONE_ID_JUMP: i32 = 1 << 16;
 /// What is in an empty data directory.
 const NOTHING: [&str; 3] = ["LOCK", "lost+found", RESTORING];
 
-/// Id of the only member of the new cluster.
-const FIRST_ID: u64 = 1;
-
 /// How to restore.
 #[derive(Debug, Clone)]
 pub struct RestoreOptions {
-    /// The backup.
+    /// The backup, or a data directory of format 0.
     pub file: PathBuf,
     /// Data directory to make; missing or empty.
     pub data_dir: PathBuf,
     /// Peer address of the member, `HOST:PORT`, at which those that are added will reach it.
     pub peer_addr: String,
-    /// New tokens are larger than this too, by [`INDEX_JUMP`]: for a backup that was restored before.
+    /// Id of the member.
+    pub member_id: u64,
+    /// New tokens are larger than this too: for when a wall clock was wrong at this restore or an earlier one.
     pub above_token: u64,
     /// For how long no key is acquired, in milliseconds, if it is to be longer than the backup's expiry: for lease
     /// durations that were raised after the backup was made.
@@ -141,7 +138,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
     }
     // A newer version may have begun this restore.
     format_file::remove(dir).map_err(wrote)?;
-    format_file::note(dir, plan.backup.format_level).map_err(wrote)?;
+    format_file::note(dir, plan.format_level).map_err(wrote)?;
     let identity = plan.write_log(dir).await.map_err(wrote)?;
     let access_tokens = plan.write_state(options, identity)?;
     owner.take(dir).and_then(|()| sync_dir(dir)).map_err(wrote)?;
@@ -149,11 +146,16 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
     Ok(Restored {
         index: plan.at.index,
         cluster_id: plan.cluster_id,
-        member_id: FIRST_ID,
+        member_id: plan.member_id,
         quarantine_ms: plan.quarantine_ms,
         access_tokens,
         backup: plan.backup,
     })
+}
+
+/// Refuses a data directory that holds anything, for a member that is added to a restored cluster. It may be missing.
+pub fn check_empty(dir: &Path) -> Result<(), RestoreError> {
+    if dir.exists() { empty_or_marked(dir) } else { Ok(()) }
 }
 
 fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
@@ -176,7 +178,12 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
 
 /// What is derived from the backup and the arguments, and the new cluster's id.
 struct Plan {
+    /// The backup, if it was made from a directory.
+    in_memory: Option<Vec<u8>>,
     backup: Summary,
+    /// That of the backup, so that members of its version can join the new cluster.
+    format_level: u32,
+    member_id: u64,
     at: LogId,
     cluster_id: String,
     quarantine_ms: u64,
@@ -186,8 +193,9 @@ impl Plan {
     fn new(options: &RestoreOptions) -> Result<Self, RestoreError> {
         check_host_port("advertise-peer", &options.peer_addr)
             .map_err(|error| RestoreError::Arguments(error.to_string()))?;
-        let backup = inspect(open(&options.file)?).map_err(|error| bad(&options.file, error))?;
-        let index = backup.index.max(options.above_token).saturating_add(INDEX_JUMP);
+        let in_memory = options.file.is_dir().then(|| read_directory(options)).transpose()?;
+        let backup = inspect(open(&options.file, &in_memory)?).map_err(|error| bad(&options.file, error))?;
+        let index = first_index(backup.index.max(options.above_token), backup.made_at, wall_ms());
         if index > TOKEN_MAX - INDEX_JUMP {
             let problem =
                 format!("the new log would begin at {index}, too near the largest token ({TOKEN_MAX})");
@@ -196,7 +204,8 @@ impl Plan {
         let quarantine_ms = backup.lease.expiry_ms.max(options.quarantine_ms);
         let at = LogId { leader_id: CommittedLeader::new(backup.term), index };
         let cluster_id = format!("{:032x}", rand::random::<u128>());
-        Ok(Self { backup, at, cluster_id, quarantine_ms })
+        let (format_level, member_id) = (backup.format_level.max(FORMAT_LEVEL_FIRST), options.member_id);
+        Ok(Self { in_memory, backup, format_level, member_id, at, cluster_id, quarantine_ms })
     }
 
     /// Returns the names of the access tokens that were carried over.
@@ -209,9 +218,9 @@ impl Plan {
         let wrote = |error| RestoreError::Write { dir: dir.clone(), error };
         let bad = |error| bad(&options.file, error);
         let content = |error: StateError| bad(BackupError::Content(error.to_string()));
-        let mut reader = Reader::open(open(&options.file)?).map_err(bad)?;
+        let mut reader = Reader::open(open(&options.file, &self.in_memory)?).map_err(bad)?;
         let state = StateHandle::open(&dir, StateMemory::default()).map_err(wrote)?;
-        let mut carry = Carry::new(&self.backup, options);
+        let mut carry = Carry::new(self, options);
         while let Some(rows) = reader.next_rows().map_err(bad)? {
             let mut kept = Vec::with_capacity(rows.len());
             for row in rows {
@@ -226,9 +235,11 @@ impl Plan {
         let access_tokens = std::mem::take(&mut carry.access_tokens);
         state.load(carry.meta(self).map_err(content)?).map_err(wrote)?;
         let member = Member { peer_addr: options.peer_addr.clone(), identity };
-        let membership =
-            Membership::new(vec![BTreeSet::from([FIRST_ID])], BTreeMap::from([(FIRST_ID, member)]))
-                .map_err(|error| RestoreError::Arguments(error.to_string()))?;
+        let membership = Membership::new(
+            vec![BTreeSet::from([self.member_id])],
+            BTreeMap::from([(self.member_id, member)]),
+        )
+        .map_err(|error| RestoreError::Arguments(error.to_string()))?;
         let membership = StoredMembership::new(Some(self.at), membership);
         state.finish_load(self.at, &membership).map_err(wrote)?;
         Ok(access_tokens)
@@ -237,9 +248,9 @@ impl Plan {
     /// An empty log whose last entry was the restored state's, on a disk that has its name.
     async fn write_log(&self, dir: &Path) -> io::Result<DiskIdentity> {
         let mut log = LogStore::open(&dir.join("log"), Arc::new(Stamper::default()), Box::new(|| Ok(())))?;
-        log.name(&Naming { cluster_id: self.cluster_id.clone(), member_id: FIRST_ID, founding: None })?;
+        log.name(&Naming { cluster_id: self.cluster_id.clone(), member_id: self.member_id, founding: None })?;
         // The vote of a term in which no one leads: elections continue with the next.
-        let leader_id = LeaderId { term: self.at.leader_id.term, voted_for: FIRST_ID };
+        let leader_id = LeaderId { term: self.at.leader_id.term, voted_for: self.member_id };
         log.save_vote(&Vote { leader_id, committed: false }).await?;
         log.purge(self.at).await?;
         log.stop();
@@ -247,9 +258,28 @@ impl Plan {
     }
 }
 
-fn open(file: &Path) -> Result<BufReader<File>, RestoreError> {
+fn read_directory(options: &RestoreOptions) -> Result<Vec<u8>, RestoreError> {
+    let refused = |error: io::Error| RestoreError::DataDir(format!("{}: {error}", options.file.display()));
+    let source = options.file.canonicalize().map_err(refused)?;
+    let target = std::path::absolute(&options.data_dir).map_err(refused)?;
+    if target
+        .ancestors()
+        .find_map(|above| above.canonicalize().ok())
+        .is_some_and(|at| at.starts_with(&source))
+    {
+        return Err(RestoreError::Arguments(
+            "data-dir must be outside of the directory that is restored".into(),
+        ));
+    }
+    old_directory::backup(&source).map_err(refused)
+}
+
+fn open<'a>(file: &Path, in_memory: &'a Option<Vec<u8>>) -> Result<Box<dyn Read + 'a>, RestoreError> {
+    if let Some(bytes) = in_memory {
+        return Ok(Box::new(bytes.as_slice()));
+    }
     let opened = File::open(file).map_err(|error| bad(file, BackupError::Read(error)))?;
-    Ok(BufReader::with_capacity(1 << 20, opened))
+    Ok(Box::new(BufReader::with_capacity(1 << 20, opened)))
 }
 
 fn bad(file: &Path, error: BackupError) -> RestoreError {
@@ -276,15 +306,14 @@ struct Carry<'a> {
     /// Names of those that are carried over.
     access_tokens: Vec<String>,
     now_ms: u64,
-    /// That of the backup: members of its version can still join the new cluster.
     format_level: u32,
     cluster: Option<ClusterRecord>,
     progress: Option<ProgressRecord>,
 }
 
 impl<'a> Carry<'a> {
-    fn new(backup: &Summary, options: &'a RestoreOptions) -> Self {
-        let Summary { cluster_time: now_ms, format_level, .. } = *backup;
+    fn new(plan: &Plan, options: &'a RestoreOptions) -> Self {
+        let (now_ms, format_level) = (plan.backup.cluster_time, plan.format_level);
         Self { options, access_tokens: Vec::new(), now_ms, format_level, cluster: None, progress: None }
     }
 
@@ -397,7 +426,7 @@ impl<'a> Carry<'a> {
             acquisitions_from_ms: None,
         };
         let mut ids = MemberIdsRecord::default();
-        ids.set_members([FIRST_ID]);
+        ids.set_members([plan.member_id]);
         let level = self.format_level;
         let first = self.options.admin_digest.as_ref().map(|digest| {
             let record = AccessTokenRecord {

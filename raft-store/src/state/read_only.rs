@@ -17,7 +17,7 @@ use std::io;
 use std::path::Path;
 
 #[track_caller]
-fn open_read_only(dir: &Path) -> io::Result<Database> {
+pub fn open_read_only(dir: &Path) -> io::Result<Database> {
     may_wait_for_disk();
     let mut options = Options::default();
     // As when it was written. Otherwise RocksDB crashes if the manifest names a WAL file (facebook/rocksdb#13235), as it does in
