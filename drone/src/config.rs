@@ -156,7 +156,11 @@ impl Config {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        let config: Self = holdfast_settings::read(CONFIG_VARIABLE, args, env)?;
+        let config: Self = holdfast_settings::read(
+            CONFIG_VARIABLE,
+            args,
+            holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
+        )?;
         match config.controllers.len() {
             0..=CONTROLLERS_MAX => Ok(config),
             count => Err(holdfast_settings::usage_error(&format!(

@@ -5,6 +5,7 @@
 
 use crate::data_dir::{BackendsDir, ENV_BACKEND_DIR};
 use crate::ports::between_trials;
+use holdfast_agent::{Content, Record};
 use holdfast_guard::WATCHDOG_NAME;
 use holdfast_guard::hunt::Hunt;
 use holdfast_guard::processes::{self, Process};
@@ -89,8 +90,8 @@ impl Family {
     /// there was anything. A process that has another backend's mark is left to the hunt for that one. Nothing that was
     /// started before `since`, when the backend's guard was, is the backend's. An error says that there may be more than was
     /// seen.
-    pub(super) fn hunt(&self, mark: &str, since: u64) -> io::Result<bool> {
-        self.hunt_by(|pid| processes::variable(pid, ENV_BACKEND_DIR), mark, since)
+    pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
+        self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)
     }
 
     fn hunt_by(
@@ -150,6 +151,23 @@ impl Family {
     }
 }
 
+/// The mark of a process. Drones of commit 8c4fa31 set none, and their journals have no data id: a process with the id and the
+/// token of such a backend counts as marked for it.
+fn mark_of(pid: i32, dirs: &BackendsDir, backend: &str) -> io::Result<Option<Vec<u8>>> {
+    let (mark, has) = (processes::variable(pid, ENV_BACKEND_DIR)?, |name, value: &str| {
+        processes::variable(pid, name).map(|found| found.as_deref() == Some(value.as_bytes()))
+    });
+    if mark.is_none()
+        && has("SESSION_BACKEND_ID", backend)?
+        && let Content::Bytes(journal) = dirs.look(backend)?.journal
+        && let Ok(Record { data_id: None, token, .. }) = Record::decode(&journal)
+        && has("SESSION_BACKEND_FENCING_TOKEN", &token.to_string())?
+    {
+        return Ok(Some(dirs.mark(backend).into_bytes()));
+    }
+    Ok(mark)
+}
+
 /// Whether the mark `found` is that of the backend with the mark `own`, or of another backend of this drone; none if it is
 /// neither. A mark is the backend's own directory. A process may change its mark, so one that names something below that
 /// directory is the backend's as well.
@@ -184,7 +202,7 @@ pub(super) async fn end_left(dirs: BackendsDir, backend: String) {
             if process.zombie {
                 return Ok(false);
             }
-            let found = processes::variable(process.pid, ENV_BACKEND_DIR)?;
+            let found = mark_of(process.pid, &dirs, &id)?;
             let is_left = found.is_some_and(|found| is_own_mark(&found, &mark) == Some(true))
                 || is_of_guard(process.pid, &dirs, &id)?;
             if is_left {
@@ -286,7 +304,7 @@ mod tests {
         (0..500)
             .find_map(|_| {
                 std::thread::sleep(Duration::from_millis(10));
-                family.hunt(OWN, since).ok()
+                family.hunt_by(|pid| processes::variable(pid, ENV_BACKEND_DIR), OWN, since).ok()
             })
             .unwrap()
     }
@@ -313,6 +331,32 @@ mod tests {
         assert_eq!(is_own("/data/backends/other/work"), Some(false));
         // Of no backend: it counts as unmarked.
         assert_eq!((is_own("/elsewhere"), is_own("")), (None, None));
+    }
+
+    #[tokio::test]
+    async fn what_a_dead_guard_of_8c4fa31_has_left_is_found_by_id_and_token() {
+        let _alone = ONE_HUNTER.lock().await;
+        let dir = tempfile::tempdir().unwrap();
+        let dirs = crate::DataDir::open(dir.path()).unwrap().backends();
+        // As that commit wrote it.
+        let json = r#"{"boot_id":"b","backend":"ba-of-8c4fa31","key":{"name":"k","namespace":"","tag":""},"token":5,"address":"127.0.0.1:9","soft_boot_ms":1,"hard_boot_ms":2}"#;
+        let journal = serde_json::from_str::<Record>(json).unwrap().encode().unwrap();
+        std::fs::write(dirs.create("ba-of-8c4fa31").unwrap().dir.join("journal"), journal).unwrap();
+        let [mut own, mut of_another_cluster] = ["5", "6"].map(|token| {
+            let env = [("SESSION_BACKEND_ID", "ba-of-8c4fa31"), ("SESSION_BACKEND_FENCING_TOKEN", token)];
+            std::process::Command::new("sleep")
+                .arg("30")
+                .envs(env)
+                .env_remove(ENV_BACKEND_DIR)
+                .spawn()
+                .unwrap()
+        });
+        end_left(dirs, "ba-of-8c4fa31".to_owned()).await;
+        let ended = [&mut own, &mut of_another_cluster].map(|child| child.try_wait().unwrap().is_some());
+        for mut child in [own, of_another_cluster] {
+            let _ = (child.kill(), child.wait());
+        }
+        assert_eq!(ended, [true, false]);
     }
 
     /// It has to kill the container before it ends. The test's programs do nothing but look like a guard and its watchdog.
