@@ -19,6 +19,31 @@ pub fn for_cluster(cluster: &Cluster, program: &Path) -> std::process::Command {
     command
 }
 
+/// Runs each test with today's example, and with the one that was released.
+macro_rules! with_both_examples {
+    ($($test:ident),*) => {$(
+        mod $test {
+            #[tokio::test]
+            async fn today() {
+                super::$test("examples/").await;
+            }
+
+            #[tokio::test]
+            async fn as_released() {
+                super::$test("examples/released-").await;
+            }
+        }
+    )*};
+}
+
+with_both_examples!(
+    the_connect_example_prints_the_address_of_a_ready_backend,
+    two_programs_of_the_lock_example_hold_the_key_one_after_the_other,
+    the_storage_of_the_fencing_example_refuses_old_tokens,
+    another_worker_of_the_election_example_leads_when_the_leader_dies,
+    each_server_of_the_documents_example_leads_to_the_open_document
+);
+
 /// A program that ends with the test.
 struct Running(Child);
 
@@ -29,11 +54,10 @@ impl Drop for Running {
     }
 }
 
-#[tokio::test]
-async fn the_connect_example_prints_the_address_of_a_ready_backend() {
+async fn the_connect_example_prints_the_address_of_a_ready_backend(examples: &str) {
     let cluster = Cluster::builder().controllers(1).start().await;
     let backend = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/demo-backend.pl");
-    let mut example = Command::from(for_cluster(&cluster, &binary("examples/connect")));
+    let mut example = Command::from(for_cluster(&cluster, &binary(&format!("{examples}connect"))));
     let output = example.args(["notes", "perl", backend]).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
     let url = format!("http://{}/", String::from_utf8(output.stdout).unwrap().trim());
@@ -41,11 +65,10 @@ async fn the_connect_example_prints_the_address_of_a_ready_backend() {
     assert!(answer.starts_with("key=notes "), "{answer}");
 }
 
-#[tokio::test]
-async fn two_programs_of_the_lock_example_hold_the_key_one_after_the_other() {
+async fn two_programs_of_the_lock_example_hold_the_key_one_after_the_other(examples: &str) {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let run = || async {
-        let mut example = Command::from(for_cluster(&cluster, &binary("examples/lock")));
+        let mut example = Command::from(for_cluster(&cluster, &binary(&format!("{examples}lock"))));
         let output = example.arg("nightly").output().await.unwrap();
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap().trim().parse::<u64>().unwrap()
@@ -54,10 +77,10 @@ async fn two_programs_of_the_lock_example_hold_the_key_one_after_the_other() {
     assert_ne!(first, second);
 }
 
-#[tokio::test]
-async fn the_storage_of_the_fencing_example_refuses_old_tokens() {
+async fn the_storage_of_the_fencing_example_refuses_old_tokens(examples: &str) {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
-    let output = Command::from(for_cluster(&cluster, &binary("examples/fencing"))).output().await.unwrap();
+    let output =
+        Command::from(for_cluster(&cluster, &binary(&format!("{examples}fencing")))).output().await.unwrap();
     assert!(output.status.success(), "{output:?}");
 }
 
@@ -72,11 +95,10 @@ async fn leads(mut output: BufReader<ChildStdout>) -> u64 {
     token.unwrap_or_else(|| panic!("{line:?}")).unwrap()
 }
 
-#[tokio::test]
-async fn another_worker_of_the_election_example_leads_when_the_leader_dies() {
+async fn another_worker_of_the_election_example_leads_when_the_leader_dies(examples: &str) {
     let cluster = Cluster::builder().controllers(1).drones(0).lease(LEASE).start().await;
     let start = |name: &str| {
-        let mut worker = for_cluster(&cluster, &binary("examples/election"));
+        let mut worker = for_cluster(&cluster, &binary(&format!("{examples}election")));
         let mut child = worker.arg(name).stdout(Stdio::piped()).spawn().unwrap();
         let output = BufReader::new(child.stdout.take().unwrap());
         (Running(child), output)
@@ -88,13 +110,13 @@ async fn another_worker_of_the_election_example_leads_when_the_leader_dies() {
     assert!(leads(output).await > earlier);
 }
 
-#[tokio::test]
-async fn each_server_of_the_documents_example_leads_to_the_open_document() {
+async fn each_server_of_the_documents_example_leads_to_the_open_document(examples: &str) {
     let mut cluster = Cluster::builder().controllers(1).drones(0).lease(LEASE).start().await;
     let mut servers = Vec::new();
     for _ in 0..2 {
         let address = cluster.free_addr().to_string();
-        let child = for_cluster(&cluster, &binary("examples/documents")).arg(&address).spawn().unwrap();
+        let child =
+            for_cluster(&cluster, &binary(&format!("{examples}documents"))).arg(&address).spawn().unwrap();
         servers.push((Running(child), format!("http://{address}/notes")));
     }
     let client = reqwest::Client::new();

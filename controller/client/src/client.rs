@@ -34,7 +34,7 @@ const CONNECT_EXTRA_MS: u64 = 12_000;
 const CONFIRMATIONS_MAX: usize = 3;
 
 /// How long a backup may send nothing before it counts as broken.
-const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
+pub(crate) const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// A client of a Holdfast cluster. Clones are cheap, and share the connections and the known leader.
 #[derive(Debug, Clone)]
@@ -457,7 +457,17 @@ impl Client {
 
     /// Whether the controller at `url` can serve linearizable reads. Makes one attempt.
     pub async fn ready_at(&self, url: &str) -> Result<bool, ClientError> {
-        match self.transport.once(&self.get(["ctrl", "ready"]), &normal_url(url)?).await {
+        self.succeeds_at(["ctrl", "ready"], url).await
+    }
+
+    /// Whether the controller at `url` is alive. One attempt; an error if it can't be reached.
+    #[deprecated = "use `ready_at`"]
+    pub async fn health_at(&self, url: &str) -> Result<bool, ClientError> {
+        self.succeeds_at(["pub", "health"], url).await
+    }
+
+    async fn succeeds_at(&self, path: [&str; 2], url: &str) -> Result<bool, ClientError> {
+        match self.transport.once(&self.get(path), &normal_url(url)?).await {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(..) | ClientError::BadResponse { .. }) => Ok(false),
             Err(error) => Err(error),

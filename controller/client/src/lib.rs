@@ -61,6 +61,7 @@
 
 mod client;
 mod clock;
+mod deprecated;
 mod error;
 mod lease;
 mod listing;
@@ -72,6 +73,8 @@ mod transport;
 mod watch;
 
 pub use client::{Client, OutputStream, SnapshotStream};
+#[doc(hidden)]
+pub use deprecated::*;
 pub use error::ClientError;
 pub use lease::{Deadlines, Lease, LeaseState, Lost};
 pub use listing::{BackendFilter, DroneFilter, KeyFilter};

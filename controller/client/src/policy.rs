@@ -5,16 +5,16 @@ use holdfast_api::ApiErrorKind;
 use std::collections::HashMap;
 
 /// How long a request is retried by default, in milliseconds.
-const DEADLINE_MS_DEFAULT: u64 = 30_000;
+pub(crate) const DEADLINE_MS_DEFAULT: u64 = 30_000;
 /// How long a request is retried by default while no controller can be reached, in milliseconds.
-const ALL_UNREACHABLE_MS_DEFAULT: u64 = 30_000;
+pub(crate) const ALL_UNREACHABLE_MS_DEFAULT: u64 = 30_000;
 /// Default time-out of one attempt, in milliseconds: a little more than the 5 s within which a controller answers, if only
 /// with `NoLeader` or `OutcomeUnknown`. `connect` has its own.
-const ATTEMPT_MS_DEFAULT: u64 = 6_000;
+pub(crate) const ATTEMPT_MS_DEFAULT: u64 = 6_000;
 /// Pause after all controllers were asked once without success, in milliseconds. It doubles with each round.
-const BACKOFF_MS_MIN: u64 = 20;
+pub(crate) const BACKOFF_MS_MIN: u64 = 20;
 /// Longest pause between rounds, in milliseconds.
-const BACKOFF_MS_MAX: u64 = 500;
+pub(crate) const BACKOFF_MS_MAX: u64 = 500;
 /// Longest `Retry-After` that is honoured, in milliseconds.
 const RETRY_AFTER_MS_MAX: u64 = 10_000;
 
