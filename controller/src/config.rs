@@ -1,18 +1,20 @@
 //! The flags of `holdfast-controller`, and the settings that follow from them.
 
+use crate::expected::{Expected, Members};
 use crate::tls::{Tls, TlsFlags};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Parser, ValueEnum};
 use holdfast_api::address::{advertised_url, check_host_port};
 use holdfast_api::names::check_cluster;
-use holdfast_api::{ControllerUrl, FieldError};
+use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
 use holdfast_client::{ClientTls, URLS_MAX};
 use holdfast_core::limits::{KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_logging::{Filter, Format};
 use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
-use holdfast_raft_store::{StateMemory, StoreConfig};
+use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
 use holdfast_settings::{
     ControllerAccess, checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text,
+    with_shared_config,
 };
 use reqwest::Url;
 use std::ffi::OsString;
@@ -57,6 +59,15 @@ pub struct Flags {
     /// Address at which the other controllers reach --peer-listen, given to them by --join [default: --peer-listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
     advertise_peer: Option<String>,
+    /// Member id that this controller takes with --initial-cluster or --join; another member's data directory is refused
+    #[arg(long, value_name = "ID", value_parser = number("id", CHOSEN_IDS))]
+    id: Option<u64>,
+    /// Members of a new cluster with their peer addresses. The one with the lowest id runs `cluster init` once all of them wait
+    #[arg(long, value_name = "ID=HOST:PORT,...", value_parser = Members::parse)]
+    initial_cluster: Option<Members>,
+    /// Lease durations for --initial-cluster; a cluster that was formed with other ones is refused
+    #[arg(long, value_name = LeaseConfig::default().to_string())]
+    lease: Option<LeaseConfig>,
     /// Controllers of a running cluster, which this one asks to add it while it belongs to no cluster
     #[arg(
         long,
@@ -270,6 +281,8 @@ pub struct Settings {
     pub advertise_url: String,
     /// Controllers to ask for admission while this one has no name; empty if it is to be named by an operator.
     pub join: Vec<ControllerUrl>,
+    /// What `--id`, `--initial-cluster` and `--lease` say.
+    pub expected: Expected,
     /// How to connect to them and to the other members; by default as the system does.
     pub controllers_tls: Option<ClientTls>,
     /// The certificates of this controller.
@@ -315,7 +328,7 @@ impl Flags {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        holdfast_settings::read(CONFIG_VARIABLE, args, env)
+        holdfast_settings::read(CONFIG_VARIABLE, args, with_shared_config(CONFIG_VARIABLE, env))
     }
 
     /// Fills in what follows from other flags, and checks that they fit together.
@@ -364,6 +377,9 @@ impl Flags {
             None if self.join.is_empty() || says_where(peer_listen) => peer_listen.to_string(),
             None => return Err(missing("advertise-peer", "peer-listen", peer_listen)),
         };
+        // A settings file that all members share may have the list. A controller that joins must never form a cluster.
+        let members = self.initial_cluster.filter(|_| self.join.is_empty());
+        members.as_ref().map(|members| members.address_of(self.id)).transpose()?;
         let access = access(self.auth, self.forward_auth, self.bootstrap_token_file)?;
         if self.protect_metrics && access == Access::Open {
             return Err(FieldError::new("protect-metrics", "can't be given together with --auth none"));
@@ -393,6 +409,7 @@ impl Flags {
             advertise_url,
             controllers_tls: Some(self.join_access.tls()?),
             join: self.join_access.authorise(self.join)?,
+            expected: Expected { id: self.id, members, lease: self.lease },
             tls,
             advertise_peer,
             default_cluster: self.default_cluster,

@@ -14,6 +14,22 @@ const PAUSE_MAX: Duration = Duration::from_secs(5);
 /// How long one request may take with all its attempts, in milliseconds.
 const REQUEST_MS: u64 = 12_000;
 
+async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Result<u64, String> {
+    if settings.expected.lease.is_some() {
+        let cluster = client.cluster_info().await.map_err(|error| error.to_string())?;
+        settings.expected.check_lease(cluster.lease).map_err(|error| error.to_string())?;
+    }
+    let added = client.set_member(request).await.map_err(|error| error.to_string())?;
+    // A process that was added is named at once, and asks no more.
+    if request.id.is_some() && !added.updated {
+        return Err(format!(
+            "member {} exists: if it had another disk, remove it, and give a new --id or none",
+            added.id
+        ));
+    }
+    Ok(added.id)
+}
+
 /// Never returns: the caller drops it when this controller is a member. Without `--join` it does nothing.
 pub async fn ask_until_admitted(settings: &Settings) {
     let Some(tls) = settings.controllers_tls.as_ref().filter(|_| !settings.join.is_empty()) else {
@@ -31,11 +47,11 @@ pub async fn ask_until_admitted(settings: &Settings) {
             return std::future::pending().await;
         }
     };
-    let request = SetMember { id: None, peer_addr: settings.advertise_peer.clone() };
+    let request = SetMember { id: settings.expected.id, peer_addr: settings.advertise_peer.clone() };
     let mut pause = PAUSE_MIN;
     loop {
-        match client.set_member(&request).await {
-            Ok(added) => tracing::info!(id = added.id, "the cluster has added this controller"),
+        match ask(&client, &request, settings).await {
+            Ok(id) => tracing::info!(id, "the cluster has added this controller"),
             Err(error) => {
                 tracing::warn!(%error, "--join: the cluster has not added this controller; trying again")
             }

@@ -49,7 +49,7 @@ fn counted(body: Body, read: Arc<AtomicUsize>) -> Body {
     }))
 }
 
-/// Once `work` has `read` a large body, polls it only while it has the turn. Waiting for a slow client or for the leader takes none.
+/// Once `work` has `read` a large body, polls it only while it has the turn. Waits for a client or the leader take none.
 async fn in_turns<T>(turn: &'static Semaphore, read: &AtomicUsize, work: impl Future<Output = T>) -> T {
     let mut work = std::pin::pin!(work);
     loop {

@@ -134,7 +134,8 @@ fn main() -> ExitCode {
         }
         Err(error) => {
             print_error(&error);
-            let wrong_use = matches!(error, ServeError::Open(OpenError::Config { .. }));
+            let wrong_use =
+                matches!(error, ServeError::Open(OpenError::Config { .. }) | ServeError::Unexpected(_));
             ExitCode::from(if wrong_use { WRONG_USE } else { FAILED })
         }
     }

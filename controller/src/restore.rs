@@ -2,10 +2,11 @@
 //! snapshot restore` starts it, so that the command line program does not contain RocksDB.
 
 use crate::access_secrets;
+use crate::expected::Members;
 use clap::Parser;
 use holdfast_api::FieldError;
 use holdfast_api::lease::parse_duration_ms;
-use holdfast_raft_store::restore::{RestoreError, RestoreOptions, Restored, restore};
+use holdfast_raft_store::restore::{RestoreError, RestoreOptions, Restored, check_empty, restore};
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -13,15 +14,21 @@ use std::path::PathBuf;
 #[derive(Debug, Clone, Parser)]
 #[command(name = "holdfast-controller restore", version)]
 pub struct RestoreFlags {
-    /// The backup
+    /// The backup, or a data directory of format 0
     pub file: PathBuf,
     /// Data directory to make: missing or empty
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
     /// Where the members that are added later reach this one
-    #[arg(long, value_name = "HOST:PORT")]
-    pub advertise_peer: String,
-    /// Make new tokens larger than this one too; needed if this backup was restored before
+    #[arg(long, value_name = "HOST:PORT", required_unless_present = "initial_cluster")]
+    pub advertise_peer: Option<String>,
+    /// Id of the member
+    #[arg(long, hide = true, value_parser = holdfast_settings::number("id", holdfast_raft_store::CHOSEN_IDS))]
+    pub id: Option<u64>,
+    /// All members. Only the first is restored, and its controller adds the others
+    #[arg(long, hide = true, value_parser = Members::parse)]
+    pub initial_cluster: Option<Members>,
+    /// Make new tokens larger than this one too; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN", default_value_t = 0)]
     pub above_token: u64,
     /// Refuse acquisitions for this long, if it is longer than the backup's expiry; needed if the lease durations were
@@ -67,10 +74,29 @@ impl RestoreFlags {
         let admin_secret = self.bootstrap_token_file.as_deref().map(access_secrets::read).transpose();
         let admin_secret =
             admin_secret.map_err(|problem| FieldError::new("bootstrap-token-file", problem))?;
+        let listed = self.initial_cluster.as_ref().map(|members| members.address_of(self.id)).transpose()?;
+        let (member_id, first) = (self.id.unwrap_or(1), self.initial_cluster.as_ref().map(Members::first));
+        if let Some(first) = first.filter(|first| *first != member_id) {
+            if self.file.is_dir() {
+                let problem = format!(
+                    "must be {first}, the lowest of the list: copy the directory to that member, and restore it there"
+                );
+                return Err(FieldError::new("id", problem).into());
+            }
+            check_empty(&self.data_dir)?;
+            return Ok(match self.json {
+                true => json!({"data_dir": self.data_dir, "id": member_id, "added_by": first}).to_string(),
+                false => format!(
+                    "member {member_id} needs no restore: start it with --id and --initial-cluster, and member {first}, which \
+                     is restored and started with the same list, adds it"
+                ),
+            });
+        }
         let options = RestoreOptions {
             file: self.file,
             data_dir: self.data_dir,
-            peer_addr: self.advertise_peer,
+            peer_addr: self.advertise_peer.as_deref().or(listed).unwrap_or_default().to_owned(),
+            member_id,
             above_token: self.above_token,
             quarantine_ms,
             admin_digest: admin_secret.as_deref().map(access_secrets::digest),
@@ -88,6 +114,7 @@ fn as_json(options: &RestoreOptions, restored: &Restored) -> String {
         "backup": restored.backup,
         "index": restored.index,
         "cluster_id": restored.cluster_id,
+        "cluster_id_prefix": restored.cluster_id,
         "quarantine_ms": restored.quarantine_ms,
         "access_tokens": restored.access_tokens,
     })
@@ -103,9 +130,13 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
             kept.join(", ")
         ),
     };
+    let ahead = match restored.is_ahead_of_clock {
+        true => ", which is ahead of this machine's clock: give the next restore --above-token",
+        false => "",
+    };
     format!(
         "member {} of the new cluster {} restored in {} from a backup of cluster {} at index {}\n\
-         tokens continue above {}\n\
+         tokens continue above {}{ahead}\n\
          {} keys are freed and {} backends given up as lost; no key is acquired for {} s after the start\n\
          {access_tokens}\n\
          end every controller of the old cluster before this one is started, then start the others with empty data \

@@ -3,12 +3,14 @@
 use crate::app::App;
 use crate::config::Settings;
 use crate::http;
+use crate::initial_cluster;
 use crate::large_requests::take_turns;
 use crate::listener::{self, Limits};
 use crate::pace::{keep_pace, paces};
 use crate::waiting;
 use axum::middleware::{from_fn, from_fn_with_state};
 use futures::future::OptionFuture;
+use holdfast_api::FieldError;
 use holdfast_logging::notify_started;
 use holdfast_raft_store::disk::is_out_of_space;
 use holdfast_raft_store::{OpenError, Opened, Store};
@@ -33,6 +35,9 @@ pub enum ServeError {
     /// The replica can't be opened.
     #[error(transparent)]
     Open(#[from] OpenError),
+    /// The data directory is not what a flag says.
+    #[error("--{0}")]
+    Unexpected(#[from] FieldError),
     /// The HTTP address can't be bound.
     #[error("can't listen on {addr}: {error}; give another address with --listen or --pub-listen")]
     Listen {
@@ -68,6 +73,10 @@ pub async fn serve(settings: Settings, stop: impl Future<Output = ()>) -> Result
     let mut stop = std::pin::pin!(stop);
     let (listener, store) = match Store::open(settings.store.clone()).await? {
         Opened::Member(store) => {
+            if let Err(wrong) = settings.expected.check(&store) {
+                store.stop().await;
+                return Err(wrong.into());
+            }
             tokio::select! {
                 // Without a leader this controller serves what it can.
                 _ = store.linearizable(CATCH_UP_DEADLINE) => {}
@@ -137,6 +146,7 @@ pub async fn serve_on(
             Some(TcpListener::bind(addr).await.map_err(|error| ServeError::Listen { addr, error })?)
         }
     };
+    let expected = settings.expected.clone();
     let app = App::start(store.clone(), settings, stopping.clone());
     let pace = || from_fn_with_state(paces(), keep_pace);
     let router = http::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
@@ -158,6 +168,7 @@ pub async fn serve_on(
         () = &mut server => return Ok(()),
         () = stop => Ok(()),
         reason = store.failed() => Err(ServeError::Failed(reason)),
+        wrong = initial_cluster::watch(&store, &expected) => Err(wrong.into()),
     };
     if ended.is_ok() {
         tracing::info!("stopping");

@@ -8,6 +8,7 @@ use crate::http::args::Write;
 use crate::http::caller::Caller;
 use crate::http::endpoints::{Endpoint, Endpoints, NONE, Users};
 use crate::http::metrics::Scrape;
+use crate::initial_cluster;
 use crate::join::ask_until_admitted;
 use crate::listener::{self, Limits};
 use crate::not_serving;
@@ -45,6 +46,7 @@ pub async fn wait(
         () = waiting.named() => true,
         () = stop => false,
         () = ask_until_admitted(settings) => false,
+        never = initial_cluster::form(waiting, settings) => match never {},
     };
     finish.cancel();
     // The caller of the init still waits for its answer.

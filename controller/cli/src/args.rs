@@ -296,6 +296,9 @@ pub(crate) struct LogsArgs {
     /// How many of the last lines to print first
     #[arg(long, value_name = "LINES", default_value_t = LOG_LINES_DEFAULT)]
     pub(crate) tail: usize,
+    /// Deprecated: asks for as many lines as the API gives
+    #[arg(long, hide = true)]
+    pub(crate) data_dir: Vec<PathBuf>,
     /// Print new output as it comes, until the backend has ended
     #[arg(long, short)]
     pub(crate) follow: bool,
@@ -400,8 +403,14 @@ Example:
         lease: Option<LeaseConfig>,
     },
     /// Add a controller that waits to be added; it gets a new id
-    #[command(after_help = "Example:\n  holdfast cluster add 10.0.0.4:7201 --wait")]
+    #[command(
+        after_help = "Example:\n  holdfast cluster add 10.0.0.4:7201 --wait",
+        allow_missing_positional = true
+    )]
     Add {
+        /// Deprecated: the id that it gets
+        #[arg(hide = true)]
+        id: Option<u64>,
         /// Peer address of the controller, as the members reach it
         #[arg(value_name = "HOST:PORT", value_parser = checked("the address", check_host_port))]
         peer_addr: String,
@@ -461,7 +470,11 @@ pub(crate) fn read(
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Cli, clap::Error> {
-    holdfast_settings::read(CONFIG_VARIABLE, args, env)
+    holdfast_settings::read(
+        CONFIG_VARIABLE,
+        args,
+        holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
+    )
 }
 
 fn json_object(text: &str) -> Result<Map<String, Value>, FieldError> {

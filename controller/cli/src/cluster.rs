@@ -31,8 +31,8 @@ pub(crate) async fn run(
         ClusterCommand::Init { members, lease } => {
             init(client, urls, &InitCluster { members, lease }, out).await
         }
-        ClusterCommand::Add { peer_addr, wait, wait_timeout_ms } => {
-            add(client, peer_addr, wait.then_some(wait_timeout_ms), out).await
+        ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms } => {
+            add(client, SetMember { id, peer_addr }, wait.then_some(wait_timeout_ms), out).await
         }
         ClusterCommand::Move { id, peer_addr } => {
             let text = format!("member {id} is now reached at {peer_addr}");
@@ -154,8 +154,7 @@ async fn when_free<F: Future<Output = Result<MemberChangeResult, ClientError>>>(
     }
 }
 
-async fn add(client: &Client, peer_addr: String, wait_ms: Option<u64>, out: &Out) -> Result<(), CliError> {
-    let change = SetMember { id: None, peer_addr };
+async fn add(client: &Client, change: SetMember, wait_ms: Option<u64>, out: &Out) -> Result<(), CliError> {
     let mut done = when_free(client, || client.set_member(&change)).await?;
     let id = done.id;
     if let Some(wait_ms) = wait_ms.filter(|_| done.role == "learner") {

@@ -56,15 +56,21 @@ Example:
   holdfast snapshot restore backup --data-dir /var/lib/holdfast/controller-1 --advertise-peer 10.0.0.1:7201 \\
       --bootstrap-token-file /etc/holdfast/bootstrap-token")]
 pub(crate) struct RestoreArgs {
-    /// The backup
+    /// The backup, or the data directory of a stopped controller of format 0
     file: PathBuf,
     /// Data directory to make; it must be missing or empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// Peer address of the new member, as those that are added later reach it
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
-    advertise_peer: String,
-    /// Issue only fencing tokens above this one; needed if the same backup was restored before
+    advertise_peer: Option<String>,
+    /// Deprecated: id of the member
+    #[arg(long, hide = true)]
+    id: Option<String>,
+    /// Deprecated: all members, as their controllers get them
+    #[arg(long, hide = true)]
+    initial_cluster: Option<String>,
+    /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     above_token: Option<u64>,
     /// How long no key can be acquired after the start; needed if the lease was made longer after the backup
@@ -176,17 +182,24 @@ fn shown(summary: &Summary) -> String {
 }
 
 async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
+    if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
+        return Err(CliError::Usage("--advertise-peer HOST:PORT must be given".to_owned()));
+    }
     // Checked here first, so that a damaged backup gets this program's error.
-    check(&args.file)?;
+    if !args.file.is_dir() {
+        check(&args.file)?;
+    }
     let program = beside_this("holdfast-controller")?;
     let mut command = tokio::process::Command::new(&program);
     command.arg("restore").arg(&args.file).arg("--data-dir").arg(&args.data_dir);
-    command.args(["--advertise-peer", &args.advertise_peer]);
-    if let Some(token) = args.above_token {
-        command.args(["--above-token", &token.to_string()]);
-    }
-    if let Some(quarantine) = &args.quarantine {
-        command.args(["--quarantine", quarantine]);
+    for (flag, value) in [
+        ("--advertise-peer", args.advertise_peer),
+        ("--id", args.id),
+        ("--initial-cluster", args.initial_cluster),
+        ("--above-token", args.above_token.map(|token| token.to_string())),
+        ("--quarantine", args.quarantine),
+    ] {
+        command.args(value.map(|value| format!("{flag}={value}")));
     }
     if let Some(file) = &args.bootstrap_token_file {
         command.arg("--bootstrap-token-file").arg(file);

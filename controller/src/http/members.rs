@@ -40,7 +40,12 @@ pub async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChan
         SetMember { id: None, peer_addr } => MemberChange::Add { peer_addr },
         SetMember { id: Some(id), peer_addr } => MemberChange::Move { id, peer_addr },
     };
-    make(&app, change).await
+    make(&app, change).await.map_err(|mut failure| {
+        if failure.kind == ApiErrorKind::NotFound {
+            failure.message.push_str(", and no controller that could take this id waits at the address");
+        }
+        failure
+    })
 }
 
 /// DELETE `/ctrl/cluster/members/{id}`: removes a member forever.

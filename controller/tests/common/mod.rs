@@ -326,6 +326,7 @@ impl Prepared {
             pub_listen: None,
             advertise_url: url,
             join: Vec::new(),
+            expected: Default::default(),
             controllers_tls: None,
             tls: Tls::default(),
             advertise_peer: peer.to_string(),

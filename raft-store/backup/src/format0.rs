@@ -1,5 +1,5 @@
-//! The layouts of format 0, which commit 8c4fa31 wrote. No other module knows them: a [`crate::Reader`] returns the rows of such a
-//! backup as format level 1 has them.
+//! The layouts of format 0, which commit 8c4fa31 wrote. No other module knows them: a [`crate::Reader`] returns the rows of
+//! such a backup as format level 1 has them.
 //!
 //! Only what a summary counts or a restore keeps is converted. Fields that begin with `_` are read and dropped.
 
@@ -57,16 +57,17 @@ pub fn header_of_state(
     }))
 }
 
-/// Whether a restore loses nothing without this log entry. The last leader of a cluster that is stopped appends a few such
+/// Whether a restore can do without this log entry. The last leader of a cluster that is stopped appends a few such
 /// entries that it can no longer commit.
 pub fn is_dispensable(entry: &[u8]) -> bool {
     const COMMAND_AT: usize = 20;
-    let (blank, renew, register, heartbeats, tick) = (0, 3, 6, 7, 14);
+    // Registrations, heartbeats, sweeps, ticks, what sessions propose, and ends that are due. A backend whose last
+    // report is missing counts as lost.
+    const COMMANDS: [u8; 6] = [6, 7, 13, 14, 15, 16];
     match entry {
-        [1, 1, ..] => {
-            entry.get(COMMAND_AT).is_some_and(|it| [renew, register, heartbeats, tick].contains(it))
-        }
-        _ => entry.get(1) == Some(&blank),
+        [1, 1, ..] => entry.get(COMMAND_AT).is_some_and(|it| COMMANDS.contains(it)),
+        // The blank entry of a new leader.
+        _ => entry.starts_with(&[1, 0]),
     }
 }
 

@@ -26,11 +26,12 @@ mod reader;
 mod writer;
 
 pub use inspect::{Summary, inspect};
-pub use reader::{BackupError, Reader, Row};
+pub use reader::{BackupError, Reader};
 pub use writer::Writer;
 
 use bincode::{Decode, Encode};
 use holdfast_core::codec::OneVersion;
+use holdfast_core::kv::Table;
 use holdfast_types::LeaseConfig;
 use std::collections::BTreeMap;
 
@@ -46,6 +47,13 @@ const ROW_HEADER_BYTES: usize = 9;
 const KIND_HEADER: u8 = 1;
 const KIND_ROWS: u8 = 2;
 const KIND_TRAILER: u8 = 3;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Row {
+    pub table: Table,
+    pub key: Vec<u8>,
+    pub value: Vec<u8>,
+}
 
 /// Describes the state in a backup.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

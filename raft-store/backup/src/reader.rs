@@ -2,19 +2,12 @@
 
 use crate::{
     FORMAT, FRAME_BYTES_MAX, FRAME_HEADER_BYTES, Header, KIND_HEADER, KIND_ROWS, KIND_TRAILER, MAGIC,
-    ROW_HEADER_BYTES, Trailer, format0,
+    ROW_HEADER_BYTES, Row, Trailer, format0,
 };
 use holdfast_core::codec::{check_level, decode};
 use holdfast_core::kv::Table;
 use sha2::{Digest, Sha256};
 use std::io::{self, Read};
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Row {
-    pub table: Table,
-    pub key: Vec<u8>,
-    pub value: Vec<u8>,
-}
 
 /// Why a backup cannot be used.
 #[derive(Debug, thiserror::Error)]

@@ -43,7 +43,8 @@ fn open_log(dir: &Path) -> io::Result<Option<(Database, Vec<u8>)>> {
 pub fn refuse(dir: &Path) -> io::Result<()> {
     let Ok(Some(_)) = open_log(dir) else { return Ok(()) };
     Err(io_error(format!(
-        "it has format 0, which must be migrated; nothing was changed. Stop all controllers, and on the first one run \
+        "it has format 0, which must be migrated; nothing was changed. Stop all controllers. With the directory of the one \
+         that led last, run \
          \"holdfast snapshot restore {} --data-dir NEW_DIR --advertise-peer HOST:PORT\" (docs/upgrade.md)",
         dir.display()
     )))

@@ -85,6 +85,8 @@ pub struct Restored {
     pub backup: Summary,
     /// Where the new log begins: every new token is larger.
     pub index: u64,
+    /// The index is not the wall clock's, so a later restore may begin below it.
+    pub is_ahead_of_clock: bool,
     /// The new cluster's id.
     pub cluster_id: String,
     /// Id of its only member.
@@ -145,6 +147,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
     std::fs::remove_file(dir.join(RESTORING)).and_then(|()| sync_dir(dir)).map_err(wrote)?;
     Ok(Restored {
         index: plan.at.index,
+        is_ahead_of_clock: plan.at.index / 1000 > wall_ms(),
         cluster_id: plan.cluster_id,
         member_id: plan.member_id,
         quarantine_ms: plan.quarantine_ms,

@@ -6,6 +6,6 @@ mod group_commit_test;
 mod purge_test;
 mod storage;
 pub mod store;
-mod tables;
+pub mod tables;
 mod tail;
 mod writer;

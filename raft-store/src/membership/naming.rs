@@ -199,7 +199,7 @@ impl Founding {
     }
 }
 
-/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its place in the list, from 1. From format level
+/// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its place in the list, from 1. From
 /// [`CHOSEN_IDS_LEVEL`] on it may be `ID=HOST:PORT`: a new field would change the greeting of peers, which must stay as it is.
 pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
     (1..).zip(members).map(|(place, member)| {

@@ -19,6 +19,7 @@ use holdfast_tls::CertificateDer;
 use std::fs::File;
 use std::io;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -56,6 +57,8 @@ pub struct Shared {
     pub log: LogStore,
     /// The name of this disk, once it has one.
     naming: watch::Sender<Option<Naming>>,
+    /// A member has dialled this address, so a cluster has a member here whose disk this is not.
+    is_expected: AtomicBool,
     openings: Openings,
     /// Held while an init is coordinated here.
     pub initiating: tokio::sync::Mutex<()>,
@@ -101,6 +104,7 @@ impl Waiting {
             config: config.clone(),
             log,
             naming: watch::Sender::new(naming),
+            is_expected: AtomicBool::new(false),
             openings: Openings::new(config.peer_tls.clone()),
             initiating: tokio::sync::Mutex::default(),
             cancel: CancellationToken::new(),
@@ -121,6 +125,11 @@ impl Waiting {
     /// Identity of this process's disk.
     pub fn identity(&self) -> DiskIdentity {
         self.shared.log.disk().identity
+    }
+
+    /// Whether a running cluster has looked for one of its members at this address.
+    pub fn is_expected(&self) -> bool {
+        self.shared.is_expected.load(Ordering::Relaxed)
     }
 
     /// What it waits for, and what to do.
@@ -226,7 +235,10 @@ async fn serve(shared: &Shared, stream: TcpStream, from: SocketAddr) -> io::Resu
         return reply(&mut frames, Greeting::new(OpeningReply::Refused(refusal))).await;
     }
     let answer = match greeting.content {
-        Opening::Hello(_) => OpeningReply::Refused(Refusal::Waiting(identity)),
+        Opening::Hello(_) => {
+            shared.is_expected.store(true, Ordering::Relaxed);
+            OpeningReply::Refused(Refusal::Waiting(identity))
+        }
         Opening::Bind(Bind { identity: meant, naming }) if meant == identity && naming.is_plausible() => {
             let held = shared.name(naming).await?;
             tracing::info!(cluster = %held.cluster_id, member = held.member_id, "this process has a name");

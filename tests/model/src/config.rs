@@ -41,6 +41,8 @@ pub enum Variant {
     RestoreWithoutQuarantine,
     /// A restored cluster counts its log from the place of the backup.
     RestoreWithoutJump,
+    /// A restored cluster counts its log from a fixed distance beyond the backup, and not from the wall clock.
+    RestoreWithoutClock,
 }
 
 /// How a run begins.

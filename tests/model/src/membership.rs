@@ -217,7 +217,7 @@ impl Holdfast {
     pub(crate) fn restore(&self, state: &State, slot: Slot) -> Option<State> {
         let process = state.at(slot)?;
         let restores = state.clusters.len() - 1;
-        let old = self.latest_membership(state, 0)?;
+        let old = self.latest_membership(state, restores as u8)?;
         let alive = old.quorum(|_, node| state.processes().any(|(_, p)| p.identity == node.identity));
         if process.naming.is_some() || alive || restores >= usize::from(self.limits.restores) {
             return None;
@@ -227,7 +227,9 @@ impl Holdfast {
         let mut membership = Membership { voters: bit(1), used: 1, ..Membership::default() };
         membership.set(1, Node { slot, identity: process.identity });
         let entry = Entry { term: 0, kind: Kind::Membership(membership) };
-        let base = if self.is(Variant::RestoreWithoutJump) { 0 } else { 100 };
+        // Each restore takes a backup of the first cluster. The clock runs faster than any log.
+        let clock = if self.is(Variant::RestoreWithoutClock) { 100 } else { 100 * cluster };
+        let base = if self.is(Variant::RestoreWithoutJump) { 0 } else { clock };
         next.clusters.push(Arc::new(Cluster {
             base,
             acknowledged: vec![(entry, 0)],

@@ -43,6 +43,23 @@ fn two_inits(second: Vec<u8>, lost: u8) -> Limits {
     Limits { start, lost, terms: 1, acquires: 0, log: 2, ..Limits::formed(3) }
 }
 
+/// `--initial-cluster`: the first member runs the init with one of these lists whenever its disk waits, also after a loss.
+fn initial_cluster(lists: &[&[u8]], lost: u8) -> Limits {
+    let start = Start::Waiting(lists.iter().map(|list| (0, list.to_vec())).collect());
+    Limits { start, lost, terms: 1, acquires: 0, log: 2, ..Limits::formed(3) }
+}
+
+/// A cluster of one member that is lost and restored twice.
+fn two_restores() -> Limits {
+    Limits { lost: 2, restores: 2, terms: 2, log: 3, ..Limits::formed(1) }
+}
+
+/// A run in which a second cluster is formed at the addresses of the first.
+fn forms_twice(name: &'static str, limits: Limits) -> Scenario {
+    let model = Holdfast::new(limits).watching(Violation::TwoClusters);
+    Scenario { name, model, violates: Some(Violation::TwoClusters.property()) }
+}
+
 /// The protocol. `long` are the bounds of `make model`, the others fit into the tests.
 pub fn protocol(long: bool) -> Vec<Scenario> {
     let three = Limits { symmetry: true, ..Limits::formed(3) };
@@ -63,10 +80,12 @@ pub fn protocol(long: bool) -> Vec<Scenario> {
         holds("two inits, one list", inits(vec![0, 1, 2])),
         holds("two inits, another order", inits(vec![2, 1, 0])),
         holds("two inits, overlapping lists", inits(vec![1, 2])),
+        holds("initial cluster", initial_cluster(&[&[0, 1, 2]], 2)),
         holds("remove", Limits { lost: 1, recovery: true, ..removes.clone() }),
         holds("add", Limits { lost: 0, acquires: 0, ..adds.clone() }),
         Scenario { name: "add, lost disk", model: growing(), violates: None },
         holds("restore", Limits { acquires: 1, ..restore.clone() }),
+        holds("two restores", two_restores()),
     ];
     if long {
         all.extend([
@@ -104,6 +123,9 @@ pub fn variants() -> Vec<Scenario> {
         breaks("move takes the dialed identity", moves, MoveTakesDialedIdentity, TwoHolders),
         breaks("believes a wrong hello", three.clone(), BelievesWrongHello, TwoHolders),
         breaks("restore without jump", restore.clone(), RestoreWithoutJump, TokenShrinks),
+        breaks("restore without the clock", two_restores(), RestoreWithoutClock, TokenShrinks),
+        forms_twice("initial cluster of a majority", initial_cluster(&[&[0, 1, 2], &[0, 1]], 2)),
+        forms_twice("initial cluster, all disks lost", initial_cluster(&[&[0, 1, 2]], 3)),
         breaks("restore without quarantine", restore, RestoreWithoutQuarantine, TwoHolders),
         stuck("sender compared with uncommitted", stale_add(), ComparesUncommitted),
         stuck("learners get uncommitted entries", growing(), LearnersGetUncommitted),

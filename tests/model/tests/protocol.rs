@@ -76,6 +76,16 @@ fn a_restored_cluster_never_meets_the_old_one() {
 }
 
 #[test]
+fn tokens_grow_across_two_restores() {
+    explore("two restores");
+}
+
+#[test]
+fn an_initial_cluster_forms_once_while_one_of_its_disks_is_left() {
+    explore("initial cluster");
+}
+
+#[test]
 fn a_stale_uncommitted_add_blocks_no_one() {
     explore("protocol after a stale add");
 }

@@ -69,6 +69,22 @@ fn a_restore_without_a_jump_of_the_index_makes_a_token_shrink() {
 }
 
 #[test]
+fn a_second_restore_without_the_clock_makes_a_token_shrink() {
+    finds("restore without the clock", Violation::TokenShrinks.property());
+}
+
+#[test]
+fn an_initial_cluster_that_forms_with_a_majority_forms_twice() {
+    finds("initial cluster of a majority", Violation::TwoClusters.property());
+}
+
+/// The limit of `--initial-cluster`, which the manual states.
+#[test]
+fn an_initial_cluster_forms_again_if_all_its_disks_are_lost() {
+    finds("initial cluster, all disks lost", Violation::TwoClusters.property());
+}
+
+#[test]
 fn a_restore_without_quarantine_gives_two_holders() {
     finds("restore without quarantine", Violation::TwoHolders.property());
 }

@@ -163,6 +163,7 @@ pub struct NewMember {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SetMember {
     /// The member whose address changes; absent to add the process that waits at the address, which gets the next id.
+    /// An id that no member ever had adds that process under it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
     /// Where its peers reach it, `HOST:PORT`.

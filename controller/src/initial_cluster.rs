@@ -1,0 +1,98 @@
+//! `--id`, `--initial-cluster` and `--lease`: a cluster that forms without an operator.
+//!
+//! The flags add no protocol. The first member gives the commands that an operator would give: `cluster init`, which needs every
+//! listed process to wait, or after a restore `cluster add` for ids that were never used. So a lost disk waits for the operator.
+
+use crate::access_secrets;
+use crate::config::{Access, Settings};
+use crate::expected::{Expected, Members};
+use holdfast_api::FieldError;
+use holdfast_raft_store::{InitError, InitRequest, MemberChange, Store, Waiting};
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+/// Pause between two attempts.
+const PAUSE: Duration = Duration::from_millis(200);
+/// How long the first member listens before its init. A cluster that has grown beyond the list may outlive all listed disks; its
+/// members dial a lost one several times in this time.
+const LISTEN_FIRST: Duration = Duration::from_secs(2);
+/// How long one read or change of members may take.
+const DEADLINE: Duration = Duration::from_secs(5);
+
+/// At the first member, runs the init once all members wait. The caller drops it when this controller is a member.
+pub async fn form(waiting: &Waiting, settings: &Settings) -> Infallible {
+    if let Some(members) = settings.expected.led_members()
+        && let Err(why) = repeat_init(waiting, settings, members).await
+    {
+        tracing::warn!(
+            "--initial-cluster forms no cluster, and this controller waits for an operator: {why}"
+        );
+    }
+    std::future::pending().await
+}
+
+async fn repeat_init(waiting: &Waiting, settings: &Settings, members: &Members) -> Result<(), String> {
+    let admin_digest = match &settings.access {
+        Access::Tokens { bootstrap_file: Some(file) } => {
+            Some(access_secrets::digest(&access_secrets::read(file)?))
+        }
+        Access::Tokens { bootstrap_file: None } => {
+            return Err("--auth tokens needs --bootstrap-token-file".into());
+        }
+        Access::Open | Access::Forward(_) => None,
+    };
+    let lease = settings.expected.lease.unwrap_or_default();
+    let request = InitRequest { members: members.for_init(), lease, format_level_max: None, admin_digest };
+    let mut silent = None;
+    tokio::time::sleep(LISTEN_FIRST).await;
+    while !waiting.is_expected() {
+        match waiting.init(&request).await {
+            Ok(_) | Err(InitError::AlreadyInitialised { .. }) => return Ok(()),
+            Err(InitError::Busy) => {}
+            Err(InitError::NoAnswer { addr, why }) => {
+                if silent.replace(addr.clone()).as_ref() != Some(&addr) {
+                    tracing::info!("--initial-cluster: waiting for {addr}: {why}");
+                }
+            }
+            // Above all, a member that belongs to a cluster: this controller has lost its disk.
+            Err(error) => return Err(error.to_string()),
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    Err("a running cluster has a member at this address".to_owned())
+}
+
+/// Runs beside a member. Resolves only if its cluster turns out not to be what the flags say.
+pub async fn watch(store: &Store, expected: &Expected) -> FieldError {
+    if let Err(wrong) = expected.check(store) {
+        return wrong;
+    }
+    let mut failures = BTreeMap::new();
+    while expected.lease.is_some() || expected.members.is_some() {
+        if let Ok(point) = store.linearizable(DEADLINE).await
+            && let (Ok(Some(_)), Ok(restored), Ok(used)) =
+                (point.view.cluster(), point.view.restored(), point.view.member_ids())
+        {
+            if let Err(wrong) = expected.check(store) {
+                return wrong;
+            }
+            let listed =
+                expected.led_members().filter(|_| restored.is_some()).into_iter().flat_map(Members::iter);
+            let missing: Vec<_> = listed.filter(|(id, _)| !used.contains(**id)).collect();
+            if missing.is_empty() {
+                break;
+            }
+            for (id, addr) in missing {
+                let add = MemberChange::Move { id: *id, peer_addr: addr.clone() };
+                if let Err(error) = store.change_members(add, DEADLINE).await
+                    && failures.insert(id, error.clone()).as_ref() != Some(&error)
+                {
+                    tracing::warn!(%error, "--initial-cluster: member {id} is added when it waits at {addr}");
+                }
+            }
+        }
+        tokio::time::sleep(PAUSE).await;
+    }
+    std::future::pending().await
+}
