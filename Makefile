@@ -65,11 +65,12 @@ test-deploy: prerequisites-test deb image ## run the commands of the operators' 
 test-kubernetes: ## update the controllers' StatefulSet on a Kubernetes control plane without nodes
 	tests/deploy/update.sh
 
-# Only for a version that is not released yet. The test writes the files and reads them again.
+# For a release. The test writes the files and reads them again. Those of an earlier release are never replaced.
 fixtures: build
+	@test -n "$(NAME)" -a ! -e "tests/fixtures/$(NAME)" || { echo "Give NAME=, a new folder in tests/fixtures." >&2; exit 2; }
 	$(CARGO) build --release --workspace --all-targets
 	$(CARGO) test --release --workspace --test integration -- --exact upgrade::fixtures::what_this_version_writes_is_read
-	@install -D -m 0644 -t tests/fixtures/v0.1 target/tmp/fixtures/*
+	@install -D -m 0644 -t tests/fixtures/$(NAME) target/tmp/fixtures/*
 
 lint: prerequisites ## rustfmt and clippy, no warnings allowed
 	$(CARGO) fmt --all --check

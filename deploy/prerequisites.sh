@@ -50,6 +50,7 @@ has_libclang || missing+=(libclang-dev)
 if [ "$mode" = test ]; then
     command -v script >/dev/null || missing+=(bsdutils)
     command -v faketime >/dev/null || missing+=(faketime)
+    command -v xz >/dev/null || missing+=(xz-utils)
     command -v strace >/dev/null || missing+=(strace)
     has_admin_program ip || missing+=(iproute2)
     has_admin_program iptables || missing+=(iptables)

@@ -132,9 +132,7 @@ eventually 4 "Prometheus scrapes five programs" "curl -s '127.0.0.1:9090/api/v1/
 
 follow 1 operations "Restart and upgrade, one at a time"
 follow 1 upgrade "Upgrade a cluster"
-# No version has a second level yet; `make test-upgrade` builds one.
-follow 1 upgrade "Upgrade a cluster" 2 && fail "a level was accepted that no member knows"
-said ChangeUnsafe
+follow 1 upgrade "Upgrade a cluster" 2
 # A drone whose program was replaced must still start guards.
 on 5 'dpkg -i holdfast.deb >/dev/null'
 follow 1 operations "Follow a request"

@@ -14,12 +14,12 @@ const EXPIRY: Duration = Duration::from_secs(6);
 /// A restore of a young cluster moves the log on by more than this.
 const JUMP: u64 = 1 << 32;
 
-async fn holdfast(args: &[&str]) -> Output {
+pub(crate) async fn holdfast(args: &[&str]) -> Output {
     let mut command = tokio::process::Command::from(command(&binary("holdfast"), None));
     command.args(args).output().await.expect("the command line runs")
 }
 
-fn said(output: &Output) -> String {
+pub(crate) fn said(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 use std::net::SocketAddr;
 
 /// Opens the URL as a browser does for which the DNS leads the cluster's name to the proxy, and expects the backend's answer.
-async fn assert_opens(cluster: &Cluster, proxy: SocketAddr, connected: &ConnectResponse) {
+pub(crate) async fn assert_opens(cluster: &Cluster, proxy: SocketAddr, connected: &ConnectResponse) {
     let url = connected.url.replacen(&cluster.name, &proxy.to_string(), 1);
     let answer = cluster.http.ask(Method::GET, &url, &[("host", &cluster.name)], None).await;
     assert_eq!(answer.ok::<Value>()["SESSION_BACKEND_ID"], connected.backend_id.as_str());

@@ -1,10 +1,33 @@
 //! Every version can be followed by the next (invariant 10).
 
+mod command_lines;
 mod fixtures;
+mod old_programs;
 mod rolling;
+mod stored;
+mod surface;
 
 use holdfast_api::http::StatusResponse;
-use holdfast_tests::harness::{Cluster, binary, command};
+use holdfast_tests::harness::{Cluster, LONG, Process, binary, command};
+use nix::sys::signal::Signal;
+use std::path::{Path, PathBuf};
+
+/// What the programs of a released commit have written.
+fn fixture(commit: &str, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures").join(commit).join(name)
+}
+
+/// A program of a released commit, which `make released` builds.
+fn released(commit: &str, program: &str) -> PathBuf {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released").join(commit).join(program);
+    assert!(path.is_file(), "{} is missing: run `make test-upgrade`", path.display());
+    path
+}
+
+async fn stop(process: &mut Process) {
+    process.signal(Signal::SIGTERM);
+    assert!(process.wait(LONG).await.success(), "{}", process.log());
+}
 
 #[tokio::test]
 async fn a_program_and_its_status_name_the_same_version_and_commit() {

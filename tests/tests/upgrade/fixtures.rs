@@ -7,7 +7,7 @@
 //!   contents.txt                   what is in them, as the version that wrote them saw it
 //! ```
 //!
-//! `make fixtures` writes them again. That is for the time before a release; afterwards they never change.
+//! They never change. `make fixtures NAME=…` writes those of a new release beside them.
 
 use crate::backup::json;
 use holdfast_agent::{Boot, Fate, Judged, Record, judge};

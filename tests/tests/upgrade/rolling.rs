@@ -1,13 +1,19 @@
-//! A cluster is upgraded while clients use it, by a controller of the next format level (`make next-format`).
+//! A cluster of the real programs of commit 1f9606c is upgraded while clients use it.
 
+use super::{released, stop};
 use crate::members::{assert_equal_checksums, assert_no_failure, wait_drones};
 use holdfast_api::ApiErrorKind;
-use holdfast_tests::harness::{Answer, Cluster, EventKind, LONG, binary, wait_until};
+use holdfast_api::http::ConnectResponse;
+use holdfast_tests::harness::{Answer, Cluster, EventKind, LONG, Process, binary, wait_until};
 use holdfast_tests::load::{Load, drones};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
-use std::path::Path;
+use std::net::SocketAddr;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+const LEASE: &str = "renew=2s,soft=40s,hard=50s,expiry=60s";
+const EXPIRY_MS: u64 = 60_000;
 
 /// Replaces the program of every controller, the leader's last, as docs/upgrade.md says.
 async fn replace_all(cluster: &mut Cluster, program: &Path) {
@@ -18,8 +24,7 @@ async fn replace_all(cluster: &mut Cluster, program: &Path) {
 }
 
 async fn replace(cluster: &mut Cluster, index: usize, program: &Path) {
-    cluster.controllers[index].signal(Signal::SIGTERM);
-    assert!(cluster.controllers[index].wait(LONG).await.success());
+    stop(&mut cluster.controllers[index]).await;
     cluster.controllers[index].set_program(program);
     cluster.restart_controller(index);
     cluster.wait_controller(index).await;
@@ -35,21 +40,65 @@ async fn level(cluster: &Cluster, index: usize) -> u64 {
     info["format_level"].as_u64().expect("a level")
 }
 
+/// A drone with running backends, and a proxy for them.
+struct Served {
+    held: Vec<(String, ConnectResponse)>,
+    proxy: (Process, SocketAddr),
+}
+
+impl Served {
+    /// Replaces drone and proxy, starts one more backend, and opens the URLs of all.
+    async fn replace(&mut self, cluster: &mut Cluster, program: impl Fn(&str) -> PathBuf) {
+        cluster.drones[0].signal(Signal::SIGHUP);
+        cluster.drones[0].wait(LONG).await;
+        cluster.drones[0].set_program(&program("holdfast-drone"));
+        cluster.restart_drone(0);
+        self.proxy.0.kill9();
+        self.proxy.0.set_program(&program("holdfast-proxy"));
+        self.proxy.0.start();
+        self.check(cluster).await;
+    }
+
+    /// Starts one more backend, opens the URLs of all, and waits until their keys are renewed.
+    async fn check(&mut self, cluster: &Cluster) {
+        let name = format!("real-{}", self.held.len());
+        let request = cluster.backend().pool("real").request(&name);
+        let answer =
+            wait_until("the drone is back", LONG, async || cluster.client().connect(&request).await).await;
+        cluster.assert_ready(&answer.backend_id).await;
+        self.held.push((name, answer));
+        let now = cluster.info().await.cluster_time;
+        for (name, answer) in &self.held {
+            crate::proxy::assert_opens(cluster, self.proxy.1, answer).await;
+            wait_until("the key is renewed", LONG, async || match cluster.key(name).await.expect("held") {
+                key if key.expires_at > now + EXPIRY_MS => Ok(()),
+                key => Err(key),
+            })
+            .await;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
 async fn an_upgrade_and_a_return_under_load_fail_no_request() {
-    let (present, next) = (binary("holdfast-controller"), binary("next/holdfast-controller"));
-    let mut cluster = Cluster::builder().no_elections().start().await;
+    let old = |program: &str| released("1f9606c", program);
+    let (earlier, todays) = (old("holdfast-controller"), binary("holdfast-controller"));
+    let mut cluster = Cluster::builder().no_elections().waiting().start().await;
+    for index in 0..3 {
+        cluster.controllers[index].kill9();
+        std::fs::remove_dir_all(cluster.dir().join(format!("controller-{}", index + 1))).unwrap();
+        cluster.controllers[index].set_program(&earlier);
+        cluster.restart_controller(index);
+    }
+    cluster.form_again(LEASE).await;
     // In a pool of its own: the load's backends are for simulated drones.
     cluster.drones[0].kill9();
     cluster.drones[0].set_flag("--pool", "real");
     cluster.restart_drone(0);
-    let (client, backend) = (cluster.client(), cluster.backend().pool("real"));
-    let mut held = Vec::new();
-    for name in ["a", "b", "c"] {
-        let answer = client.connect(&backend.request(name)).await.unwrap();
-        cluster.assert_ready(&answer.backend_id).await;
-        held.push((name, answer));
-    }
+    cluster.wait_drone(0).await;
+    let (client, mut served) = (cluster.client(), Served { held: Vec::new(), proxy: cluster.start_proxy() });
+    served.replace(&mut cluster, old).await;
     let urls = cluster.urls();
     let simulated = drones(&cluster.name, 4, &urls);
     wait_drones(&client, 5).await;
@@ -57,37 +106,44 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     let began = load.began();
 
     let leader = cluster.leader().await;
-    replace(&mut cluster, (leader + 1) % 3, &next).await;
+    replace(&mut cluster, (leader + 1) % 3, &todays).await;
     // The others do not know the level.
     let refused = raise_level(&cluster).await.refused(ApiErrorKind::ChangeUnsafe);
     assert!(refused.message.contains(&cluster.id(leader).to_string()), "{refused:?}");
-    replace_all(&mut cluster, &next).await;
-    // The drone is replaced too. Its backends continue.
-    cluster.drones[0].signal(Signal::SIGHUP);
-    cluster.drones[0].wait(LONG).await;
-    cluster.restart_drone(0);
+    // Each version leads the other.
+    for index in [(leader + 1) % 3, leader] {
+        cluster.make_leader(index).await;
+        served.check(&cluster).await;
+        assert_equal_checksums(&cluster).await;
+    }
+    replace_all(&mut cluster, &todays).await;
+    served.check(&cluster).await;
+    served.replace(&mut cluster, binary).await;
     // Until the level is raised one can go back.
-    replace_all(&mut cluster, &present).await;
+    replace_all(&mut cluster, &earlier).await;
+    served.check(&cluster).await;
+    served.replace(&mut cluster, old).await;
     assert_equal_checksums(&cluster).await;
-    replace_all(&mut cluster, &next).await;
+    replace_all(&mut cluster, &todays).await;
     assert_eq!(level(&cluster, 0).await, 1);
     // A member that is away may come back with the earlier version.
     let away = (cluster.leader().await + 1) % 3;
-    cluster.controllers[away].signal(Signal::SIGTERM);
-    assert!(cluster.controllers[away].wait(LONG).await.success());
+    stop(&mut cluster.controllers[away]).await;
     let refused = raise_level(&cluster).await.refused(ApiErrorKind::ChangeUnsafe);
     assert!(refused.message.contains(&format!("member {} does not answer", cluster.id(away))), "{refused:?}");
     cluster.restart_controller(away);
     cluster.wait_controller(away).await;
     assert!(raise_level(&cluster).await.status.is_success());
     assert_eq!(level(&cluster, 0).await, 2);
-    cluster.wait_drone(0).await;
+    // Released drones and proxies work at the new level too.
+    served.check(&cluster).await;
+    served.replace(&mut cluster, binary).await;
 
     let report = load.stop().await;
     assert_no_failure(&report);
     println!("{:?}", report.between(began, report.seen.last().unwrap().ended));
     assert_equal_checksums(&cluster).await;
-    for (name, answer) in &held {
+    for (name, answer) in &served.held {
         let key = cluster.key(name).await.expect("held");
         assert_eq!((&key.backend, key.token), (&answer.backend_id, answer.fencing_token));
         assert_eq!(cluster.journal.kinds(name), [EventKind::Start], "{name} was interrupted");
@@ -96,20 +152,19 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
 
     // From now on the earlier version is refused: with a member's data, and as a new member.
     let follower = (cluster.leader().await + 1) % 3;
-    cluster.controllers[follower].signal(Signal::SIGTERM);
-    assert!(cluster.controllers[follower].wait(LONG).await.success());
-    cluster.controllers[follower].set_program(&present);
+    stop(&mut cluster.controllers[follower]).await;
+    cluster.controllers[follower].set_program(&earlier);
     let said = cluster.controllers[follower].log().len();
     cluster.restart_controller(follower);
     assert!(!cluster.controllers[follower].wait(LONG).await.success());
     let log = cluster.controllers[follower].log();
     assert!(log[said..].contains("format level"), "{}", &log[said..]);
-    cluster.controllers[follower].set_program(&next);
+    cluster.controllers[follower].set_program(&todays);
     cluster.restart_controller(follower);
     cluster.wait_controller(follower).await;
 
     let older = cluster.new_controller(&[]);
-    cluster.controllers[older].set_program(&present);
+    cluster.controllers[older].set_program(&earlier);
     cluster.restart_controller(older);
     let url = format!("{}/ctrl/cluster/members", cluster.url(cluster.leader().await));
     let addr = json!({"peer_addr": cluster.peer_addr(older)});

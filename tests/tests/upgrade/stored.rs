@@ -1,0 +1,175 @@
+//! What the programs of the released commits have stored opens, whole. `tests/fixtures/README.md` describes the files.
+
+use super::{fixture, stop};
+use crate::backup::{holdfast, json, said};
+use holdfast_api::BackendStatus;
+use holdfast_api::http::KeyInfo;
+use holdfast_tests::harness::{Cluster, LONG, files_below};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// Unpacks the data directories and the backup into `stored`. Returns it, and what they hold.
+fn unpack(commit: &str, cluster: &Cluster) -> (PathBuf, Value) {
+    let dir = cluster.dir().join("stored");
+    fs::create_dir(&dir).unwrap();
+    let mut tar = Command::new("tar");
+    assert!(
+        tar.arg("-xf").arg(fixture(commit, "stored.tar.xz")).current_dir(&dir).status().unwrap().success()
+    );
+    (dir, serde_json::from_slice(&fs::read(fixture(commit, "holds.json")).unwrap()).unwrap())
+}
+
+fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+    files_below(dir).into_iter().map(|file| (file.clone(), fs::read(dir.join(file)).unwrap())).collect()
+}
+
+fn held(holds: &Value) -> Vec<KeyInfo> {
+    serde_json::from_value(holds["keys"].clone()).unwrap()
+}
+
+/// Restores into a new directory and starts the cluster's first controller there. Returns the first index.
+pub(super) async fn restore(cluster: &mut Cluster, source: &Path) -> u64 {
+    cluster.controllers.iter_mut().for_each(|controller| controller.kill9());
+    let dir = cluster.dir().join(format!("restored-{}", rand::random::<u32>())).display().to_string();
+    let (source, addr) = (source.display().to_string(), cluster.peer_addr(0));
+    let restored =
+        json(&["snapshot", "restore", &source, "--data-dir", &dir, "--advertise-peer", &addr]).await;
+    cluster.controllers[0].set_flag("--data-dir", &dir);
+    cluster.restart_controller(0);
+    cluster.wait_controller(0).await;
+    restored["index"].as_u64().unwrap()
+}
+
+/// Why a restore is refused.
+pub(super) async fn refusal(source: &Path, into: &Path) -> String {
+    let [source, dir] = [source, into].map(|path| path.to_str().unwrap());
+    let output =
+        holdfast(&["snapshot", "restore", source, "--data-dir", dir, "--advertise-peer", "a:1"]).await;
+    assert!(!output.status.success() && !into.exists(), "{}", said(&output));
+    said(&output)
+}
+
+async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) {
+    let mut cluster = Cluster::builder().controllers(1).drones(0).waiting().start().await;
+    let (stored, holds) = unpack(commit, &cluster);
+    let before = contents(&stored);
+    let summary = json(&["snapshot", "inspect", stored.join("backup").to_str().unwrap()]).await;
+    assert_eq!(
+        (&summary["keys_held"], &summary["format_level"]),
+        (&held(&holds).len().into(), &format_level.into())
+    );
+    let mut above = summary["index"].as_u64().unwrap();
+    for source in sources {
+        let index = restore(&mut cluster, &stored.join(source)).await;
+        assert!(index > std::mem::replace(&mut above, index) + 1_000, "{source}");
+        let client = cluster.client();
+        assert_eq!((cluster.keys().await, cluster.info().await.format_level), (Vec::new(), 1));
+        let backends = client.backends_page(&Default::default(), None).await.unwrap().backends;
+        assert_eq!(Some(backends.len() as u64), summary["backends"].as_u64());
+        assert!(backends.iter().all(|backend| backend.status == BackendStatus::Terminated));
+        assert!(backends.iter().any(|backend| backend.id == holds["ended"]));
+        for key in held(&holds).iter().filter(|key| key.holder.is_none()) {
+            let it = backends.iter().find(|backend| backend.id == key.backend).unwrap();
+            assert_eq!(
+                (&it.key.name, &it.key.namespace, &it.key.tag, &it.drone, it.fencing_token, it.created_at),
+                (&key.name, &key.namespace, &key.tag, &key.drone, key.token, key.acquired_at)
+            );
+        }
+        let drones = client.drones_page(&Default::default(), None).await.unwrap().drones;
+        assert_eq!(drones.iter().map(|drone| (drone.id, &*drone.name)).collect::<Vec<_>>(), [(1, "dr-a")]);
+    }
+    assert!(contents(&stored) == before, "the source was changed");
+}
+
+#[tokio::test]
+async fn the_backup_and_each_data_directory_of_8c4fa31_are_restored() {
+    assert_restores("8c4fa31", 0, &["backup", "c1", "c2", "c3"]).await;
+}
+
+#[tokio::test]
+async fn the_backup_of_1f9606c_is_restored() {
+    assert_restores("1f9606c", 1, &["backup"]).await;
+}
+
+#[tokio::test]
+async fn a_directory_of_format_0_is_left_as_it_is_with_the_step_that_helps() {
+    let mut cluster = Cluster::builder().controllers(1).drones(0).waiting().start().await;
+    let (stored, _) = unpack("8c4fa31", &cluster);
+    let (dir, into, before) = (stored.join("c1"), cluster.dir().join("new"), contents(&stored));
+    let controller = &mut cluster.controllers[0];
+    controller.kill9();
+    controller.set_flag("--data-dir", dir.to_str().unwrap());
+    controller.start();
+    assert_eq!(controller.wait(LONG).await.code(), Some(1));
+    let log = controller.log();
+    assert!(log.contains(&format!("holdfast snapshot restore {} --data-dir", dir.display())), "{log}");
+    assert!(refusal(&dir, &dir.join("new")).await.contains("must be outside"));
+    assert!(refusal(&stored, &into).await.contains("not a data directory of format 0"));
+    let lock = fs::File::open(dir.join("LOCK")).unwrap();
+    lock.lock().unwrap();
+    assert!(refusal(&dir, &into).await.contains("its controller is running"));
+    drop(lock);
+    assert!(contents(&stored) == before, "the source was changed");
+
+    // As after a kill: the state lacks the last second of the log.
+    let wal = fs::File::options().write(true).open(dir.join("state/db-1/000004.log")).unwrap();
+    wal.set_len(wal.metadata().unwrap().len() / 2).unwrap();
+    let refused = refusal(&dir, &into).await;
+    assert!(refused.contains("not stopped cleanly") && refused.contains("SIGTERM"), "{refused}");
+}
+
+#[tokio::test]
+async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
+    // Their membership has ports that the kernel also gives to other tests' connections. Only root can avoid that.
+    // SAFETY: a system call without pointers. It moves this thread, and what the thread starts.
+    if unsafe { libc::unshare(libc::CLONE_NEWNET) } == 0 {
+        assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
+    }
+    let mut cluster = Cluster::builder().drones(0).waiting().start().await;
+    let (stored, holds) = unpack("1f9606c", &cluster);
+    for (id, controller) in (1..).zip(&mut cluster.controllers) {
+        stop(controller).await;
+        controller.set_flag("--data-dir", stored.join(format!("c{id}")).to_str().unwrap());
+        controller.set_flag("--peer-listen", &format!("127.0.0.1:{}", holds["peer"][id.to_string()]));
+        controller.start();
+    }
+    cluster.wait_controllers().await;
+    let lasting = |keys: Vec<KeyInfo>| -> Vec<_> {
+        keys.into_iter().map(|key| KeyInfo { expires_in_ms: 0, ..key }).collect()
+    };
+    assert_eq!(lasting(cluster.keys().await), lasting(held(&holds)));
+    cluster.wait_status(holds["ended"].as_str().unwrap(), BackendStatus::Terminated).await;
+    assert_eq!(cluster.info().await.format_level, 1);
+    json(&["--controller", &cluster.url(0), "cluster", "format-level", "2"]).await;
+    crate::members::assert_equal_checksums(&cluster).await;
+    assert_eq!(lasting(cluster.keys().await), lasting(held(&holds)));
+}
+
+#[tokio::test]
+async fn tokens_grow_when_an_older_backup_is_restored_after_a_newer_one() {
+    let mut cluster = Cluster::builder()
+        .controllers(1)
+        .drones(0)
+        .lease("renew=200ms,soft=1s,hard=1200ms,expiry=2s")
+        .start()
+        .await;
+    let (url, dir) = (cluster.url(0), cluster.dir());
+    let save = async |name: &str| {
+        json(&["--controller", &url, "snapshot", "save", dir.join(name).to_str().unwrap()]).await
+    };
+    save("older").await;
+    crate::members::propose(&cluster, 0, 300).await;
+    save("newer").await;
+    let mut last = 0;
+    for backup in ["newer", "older", "restored", "newer", "newer"] {
+        restore(&mut cluster, &dir.join(backup)).await;
+        let lock = json(&["--controller", &url, "lock", "acquire", "k"]).await;
+        let token = lock["token"].as_u64().unwrap();
+        assert!(token > last && token < 1 << 53, "{token} after {last}, from the backup {backup}");
+        last = token;
+        save("restored").await;
+    }
+}

@@ -1,0 +1,71 @@
+//! No flag, route, parameter, field or value of a released commit disappears. `surface.json` lists them.
+
+use super::fixture;
+use holdfast_tests::harness::{Cluster, binary, command};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Adds the names of all fields and values of enums in a part of the OpenAPI document.
+fn add_fields(part: &Value, found: &mut BTreeSet<String>) {
+    let fields = part["properties"].as_object().into_iter().flat_map(|all| all.keys());
+    found.extend(fields.map(|name| format!("field {name}")));
+    let values = part["enum"].as_array().into_iter().flatten().filter_map(Value::as_str);
+    found.extend(values.map(|value| format!("value {value}")));
+    let members = part.as_object().into_iter().flat_map(|all| all.values());
+    members.chain(part.as_array().into_iter().flatten()).for_each(|inner| add_fields(inner, found));
+}
+
+fn api(document: &Value) -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for (path, methods) in document["paths"].as_object().unwrap() {
+        for (method, operation) in methods.as_object().unwrap() {
+            found.insert(format!("{method} {path}"));
+            for parameter in operation["parameters"].as_array().into_iter().flatten() {
+                let shared = parameter["$ref"].as_str().and_then(|to| document.pointer(&to[1..]));
+                found.insert(format!(
+                    "{method} {path} {}",
+                    shared.unwrap_or(parameter)["name"].as_str().unwrap()
+                ));
+            }
+        }
+    }
+    add_fields(document, &mut found);
+    found
+}
+
+/// What a command prints with `--help` after these words.
+fn help(words: &str) -> String {
+    let mut words = words.split(' ');
+    let output = command(&binary(words.next().unwrap()), None).args(words).arg("--help").output().unwrap();
+    crate::backup::said(&output)
+}
+
+#[tokio::test]
+async fn nothing_that_was_released_has_disappeared() {
+    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
+    let api = api(&cluster.http.get(&format!("{}/ctrl/openapi.json", cluster.url(0))).await.ok());
+    let mut helps = BTreeMap::new();
+    let mut exists = |item: &str| {
+        let Some((words, flag)) = item.split_once(" --") else { return api.contains(item) };
+        let shown: &String = helps.entry(words.to_owned()).or_insert_with(|| help(words));
+        let is_shown = shown.lines().any(|line| {
+            line.split([' ', ',', '[', '='])
+                .filter(|word| !word.is_empty())
+                .take(2)
+                .any(|word| word == format!("--{flag}"))
+        });
+        // A deprecated flag is hidden from the help.
+        shown.contains(&format!("Usage: {words}"))
+            && (is_shown || help(item).contains("a value is required for"))
+    };
+    for absent in ["holdfast keys list --none", "holdfast none --help", "get /ctrl/none", "field none"] {
+        assert!(!exists(absent), "{absent}");
+    }
+    for commit in ["8c4fa31", "1f9606c"] {
+        let surface = std::fs::read(fixture(commit, "surface.json")).unwrap();
+        let mut missing: Vec<String> = serde_json::from_slice(&surface).unwrap();
+        assert!(missing.len() > 100);
+        missing.retain(|item| !exists(item));
+        assert!(missing.is_empty(), "{commit} had {missing:#?}");
+    }
+}
