@@ -8,7 +8,7 @@ const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
 
 /// Three controllers that do not run, with `--id`, `--initial-cluster` and `--lease`. Returns the list too.
 pub(super) async fn planned(ids: [u64; 3], lease: &str) -> (Cluster, String) {
-    let mut cluster = Cluster::builder().waiting().start().await;
+    let mut cluster = Cluster::builder().waiting().drones(1).start().await;
     let members: Vec<_> =
         (0..3).map(|index| format!("{}={}", ids[index], cluster.peer_addr(index))).collect();
     for (controller, id) in cluster.controllers.iter_mut().zip(ids) {

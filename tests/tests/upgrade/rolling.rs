@@ -84,7 +84,7 @@ impl Served {
 async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     let old = |program: &str| released("1f9606c", program);
     let (earlier, todays) = (old("holdfast-controller"), binary("holdfast-controller"));
-    let mut cluster = Cluster::builder().no_elections().waiting().start().await;
+    let mut cluster = Cluster::builder().no_elections().waiting().drones(1).start().await;
     for index in 0..3 {
         cluster.controllers[index].kill9();
         std::fs::remove_dir_all(cluster.dir().join(format!("controller-{}", index + 1))).unwrap();
