@@ -9,7 +9,8 @@
 //!                          └── actions ◀── wakeups ◀── effects of applied entries ◀─────────────┘
 //! ```
 //!
-//! Every controller serves every path. No request is proxied as HTTP, and no type of openraft or RocksDB appears here.
+//! Every controller serves every path. Writes reach the leader as proposals. A few reads that only another controller can
+//! answer are forwarded to it over HTTP (`http/passed_on.rs`). No type of openraft or RocksDB appears here.
 //!
 //! Modules import only from those above them in this list: `ids`, `access_secrets`, `token`, `tls`, `config`, `audit`,
 //! `error`, `wakeups`, `turns`, `live_sessions`, `open_requests`, `drone_clocks`, `schedule`, `metrics`; `proposals`;
@@ -23,7 +24,8 @@
 //!    refused with `Overloaded` or `InvalidRequest`.
 //! 8. *Unknown outcomes are reported as unknown*: every proposal has a deadline. `NoLeader` means that nothing was
 //!    done; otherwise the answer is `OutcomeUnknown`. Only commands that may be applied twice are retried (renewals,
-//!    reports, acknowledgements, the registration of one session).
+//!    reports, acknowledgements). A registration is never retried: a late copy could revive a replaced session and give a
+//!    key two backends.
 
 mod access_secrets;
 mod app;
