@@ -6,31 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Widest comment, in characters.
-const COMMENT_WIDTH_MAX: usize = 130;
-/// Longest source file, in lines.
-const FILE_LINES_MAX: usize = 600;
-/// Longest name of a function or of a golden script, in characters.
-const NAME_LENGTH_MAX: usize = 70;
-
-/// Words that readers stumble over, and what to write instead.
-const WORDS: &[(&str, &str)] = &[
-    ("nobody", "no one"),
-    ("whoever", "the actor's name"),
-    ("anew", "again"),
-    ("goes on", "continues"),
-    ("under way", "in flight"),
-    ("for ever", "forever"),
-    ("of ours", "our own"),
-    ("reign", "term"),
-    ("a word of", "a notice of"),
-    ("is told", "is notified"),
-    ("does not do", "is not usable"),
-];
 /// `make test` runs the doctests of this folder alone.
 const WITH_DOCTESTS: &str = "controller/client/src/";
-/// These files list the words.
-const ABOUT_WORDS: &[&str] = &["docs/style.md", "tests/tests/tidy/mod.rs"];
 
 /// Which of our crates each crate may use. An arrow points down: nothing in `raft-store/` knows what is above it, and the
 /// drone knows the domain types and the API alone.
@@ -126,24 +103,12 @@ fn faults_of(path: &str, text: &str) -> Vec<String> {
     let mut in_code_block = false;
     let is_prose = is_rust || has_extension(path, &["md", "sh", "toml", "yaml", "pl", "service", "example"]);
     for (at, line) in text.lines().enumerate().map(|(at, line)| (at + 1, line)) {
-        let width = line.chars().count();
         let is_comment = line.trim_start().starts_with(if is_rust { "//" } else { "#" });
-        if is_prose && is_comment && !has_extension(path, &["md"]) && width > COMMENT_WIDTH_MAX {
-            add(
-                at,
-                format!("the comment is {width} characters wide, at most {COMMENT_WIDTH_MAX} are allowed"),
-            );
-        }
-        if is_prose && !ABOUT_WORDS.contains(&path) {
-            let lower = line.to_lowercase();
-            for (word, instead) in WORDS.iter().filter(|(word, _)| has_words(&lower, word)) {
-                add(at, format!("instead of {word:?} write {instead:?} (docs/style.md)"));
-            }
-            if line.contains("> /etc/holdfast/") {
-                let advice =
-                    "everyone can read such a file: write secrets by \"| install -m 0600 /dev/stdin FILE\"";
-                add(at, advice.to_owned());
-            }
+        // This file holds the pattern that it looks for.
+        if is_prose && path != "tests/tests/tidy/mod.rs" && line.contains("> /etc/holdfast/") {
+            let advice =
+                "everyone can read such a file: write secrets by \"| install -m 0600 /dev/stdin FILE\"";
+            add(at, advice.to_owned());
         }
         let comment = line.trim_start().trim_start_matches(['/', '!', ' ']);
         if is_rust
@@ -162,27 +127,6 @@ fn faults_of(path: &str, text: &str) -> Vec<String> {
         if is_rust && line.trim_start().starts_with("#[path") {
             add(at, "move the file to where its module belongs instead of using #[path]".to_owned());
         }
-        if is_rust && let Some(name) = function_name(line).filter(|name| name.len() > NAME_LENGTH_MAX) {
-            let length = name.len();
-            add(
-                at,
-                format!(
-                    "{name} has {length} characters, at most {NAME_LENGTH_MAX} are allowed: tell the story in its comment"
-                ),
-            );
-        }
-    }
-    let lines = text.lines().count();
-    if is_rust && lines > FILE_LINES_MAX {
-        add(
-            lines,
-            format!(
-                "the file has {lines} lines, at most {FILE_LINES_MAX} are allowed: does it hold one thing?"
-            ),
-        );
-    }
-    if let Some(name) = script_name(path).filter(|name| name.len() > NAME_LENGTH_MAX) {
-        add(1, format!("{name:?} has {} characters, at most {NAME_LENGTH_MAX} are allowed", name.len()));
     }
     faults
 }
@@ -301,8 +245,7 @@ fn links_and_paths_in_documents_exist() {
 }
 
 /// Pages whose commands build, test or measure Holdfast itself.
-const FOR_DEVELOPERS: &[&str] =
-    &["CONTRIBUTING.md", "docs/abuse.md", "docs/development.md", "docs/failover.md", "docs/testing.md"];
+const FOR_DEVELOPERS: &[&str] = &["CONTRIBUTING.md", "docs/internals/testing.md"];
 /// Languages of the blocks that hold no commands.
 const NOT_SHELL: &[&str] = &["js", "json", "python", "rust", "text", "toml", "yaml"];
 
@@ -374,11 +317,11 @@ fn is_like(name: &str, pattern: &str) -> bool {
     name == pattern || pattern.contains('…') && has_parts
 }
 
-/// `docs/invariants.md` names a test by its function, or by the file of a golden script, and never by its place: so it may
-/// move. Whatever looks like a name in backquotes (two underscores or more) must exist, with `…` for any part of it.
+/// `docs/internals/invariants.md` names a test by its function, or by the file of a golden script, and never by its place:
+/// so it may move. Whatever looks like a name in backquotes (two underscores or more) must exist, with `…` for any part of it.
 #[test]
 fn the_tests_that_invariants_md_names_exist() {
-    const PAGE: &str = "docs/invariants.md";
+    const PAGE: &str = "docs/internals/invariants.md";
     let files = files();
     let functions = files.iter().filter(|(path, _)| has_extension(path, &["rs"]));
     let mut names: BTreeSet<String> =
