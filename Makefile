@@ -92,7 +92,7 @@ doc: prerequisites ## the crates' own documentation, into target/doc; no warning
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --release --workspace --no-deps --document-private-items
 
 .PHONY: reference test-openapi
-reference: prerequisites ## write docs/http.md from the OpenAPI document
+reference: prerequisites ## write docs/reference/http.md from the OpenAPI document
 	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --lib -- the_http_reference
 
 test-openapi: build ## compare a disposable cluster with its OpenAPI document, by schemathesis; EXAMPLES=50, SEED=
@@ -169,8 +169,8 @@ $(ETCD_35): | prerequisites-failover
 
 # Needs root. A run that was interrupted continues.
 failover: SYSTEMS ?= holdfast,etcd,$(ETCD_35)
-failover: build-bench $(ETCD_35) ## the pause of writes after the leader is lost, beside etcd's, into docs/failover.md
-	target/release/bench failover --systems $(SYSTEMS) --page docs/failover.md $(BENCH_FLAGS)
+failover: build-bench $(ETCD_35) ## the pause of writes after the leader is lost, beside etcd's, into docs/reference/performance.md
+	target/release/bench failover --systems $(SYSTEMS) --page docs/reference/performance.md $(BENCH_FLAGS)
 
 bench: build-bench prerequisites-bench $(ETCD_35) ## beside etcd, ZooKeeper and PostgreSQL, into PAGE=target/bench.md; QUICK=1: 64 clients only
 	target/release/bench compare --page $(or $(PAGE),target/bench.md) $(if $(QUICK),--clients 64) $(BENCH_FLAGS)

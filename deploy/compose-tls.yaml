@@ -1,4 +1,4 @@
-# TLS for the cluster of compose.yaml. docs/containers.md says how to use it.
+# TLS for the cluster of compose.yaml. docs/operating/containers.md says how to use it.
 
 x-client: &client
   environment:

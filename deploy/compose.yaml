@@ -1,7 +1,7 @@
 # Three controllers, two drones and a proxy, each on its own address in a private network. Works with `docker compose` and with
 # docker-compose 1.29.
 #
-# docs/containers.md says how to use it.
+# docs/operating/containers.md says how to use it.
 #
 # Settings, by environment:
 #   HOLDFAST_IMAGE        image of all containers (holdfast:dev)

@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Most memory here is allocated by one thread and freed by another, such as a request's answer. The C library's allocator is
-/// slow at that: it took about a fifth of a loaded controller's CPU time. `docs/performance.md` compares others.
+/// slow at that: it took about a fifth of a loaded controller's CPU time. `tests/bench/README.md` names the others.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 

@@ -21,9 +21,9 @@ async fn revoke(server: &Server, name: &str) {
     assert_eq!(status, StatusCode::OK);
 }
 
-/// The roles that `docs/access.md` gives to each endpoint.
+/// The roles that `docs/operating/access.md` gives to each endpoint.
 fn documented() -> BTreeMap<(Method, String), BTreeSet<String>> {
-    let text = include_str!("../../docs/access.md");
+    let text = include_str!("../../docs/operating/access.md");
     let rows = text.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix('|')?.split_once(" | "));
     let endpoints = rows.filter_map(|(endpoint, roles)| {
         let (method, path) = endpoint.split_once(' ')?;
@@ -290,7 +290,7 @@ async fn the_token_of_a_file_opens_nothing_where_the_cluster_is_unknown() {
     server.stop().await;
 }
 
-/// As `docs/backup.md` tells it: without a leader no access token is worth anything.
+/// As `docs/operating/backup.md` tells it: without a leader no access token is worth anything.
 #[tokio::test]
 async fn a_backup_is_made_without_a_majority() {
     let mut servers = Server::start_cluster_with_tokens(2).await;

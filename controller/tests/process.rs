@@ -106,7 +106,7 @@ impl Controller {
     }
 }
 
-/// From the file to the first tokens, as `docs/access.md` tells it.
+/// From the file to the first tokens, as `docs/operating/access.md` tells it.
 #[tokio::test]
 async fn the_token_of_a_file_forms_the_cluster_and_is_its_first() {
     let dir = tempfile::tempdir().unwrap();

@@ -1,4 +1,4 @@
-# Three controllers. docs/containers.md says how to use these files, and what was checked of them.
+# Three controllers. docs/operating/containers.md says how to use these files, and what was checked of them.
 apiVersion: v1
 kind: ConfigMap
 metadata:

@@ -1,4 +1,4 @@
-# Each alert has a section of its name in docs/operations.md, which a test checks.
+# Each alert has a section of its name in docs/operating/monitoring.md, which a test checks.
 groups:
   - name: holdfast-serving
     rules:

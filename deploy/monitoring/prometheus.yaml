@@ -1,5 +1,5 @@
-# Prometheus for a cluster of Holdfast: reads targets.yaml and alerts.yaml beside this file. docs/operations.md says what each
-# alert means and what to do.
+# Prometheus for a cluster of Holdfast: reads targets.yaml and alerts.yaml beside this file. docs/operating/monitoring.md
+# says what each alert means and what to do.
 global:
   # With the default lease, backends may be terminated 10 s after renewals stop. These intervals and the `for` of the alerts
   # that warn of it must fit into that time.

@@ -96,105 +96,105 @@ ip link add lan up type bridge
 for m in 1 2 3 4 5; do boot "$m"; done
 SECONDS=0
 
-for m in 1 2 3 4 5; do follow "$m" install "1. Install the package"; done
+for m in 1 2 3 4 5; do follow "$m" start/install "1. Install the package"; done
 check "systemd finds no fault in the units" "$(on 1 'systemd-analyze verify /usr/lib/systemd/system/holdfast-*' 2>&1)" ""
 on 1 'test -s /usr/share/man/man1/holdfast-cluster-init.1.gz; . /usr/share/bash-completion/completions/holdfast'
-follow 1 install "2. Start the controllers"
-for m in 1 2 3; do follow "$m" install "2. Start the controllers" 2; done
-follow 1 install "3. Form the cluster"
-follow 1 install "3. Form the cluster" 2
-follow 1 install "4. Start a drone and a proxy"
+follow 1 start/install "2. Start the controllers"
+for m in 1 2 3; do follow "$m" start/install "2. Start the controllers" 2; done
+follow 1 start/install "3. Form the cluster"
+follow 1 start/install "3. Form the cluster" 2
+follow 1 start/install "4. Start a drone and a proxy"
 mv "$work"/1/root/{drone,proxy}.env "$work/5/etc/holdfast/"
-follow 5 install "4. Start a drone and a proxy" 2
-follow 1 install "5. Kill the leader"
+follow 5 start/install "4. Start a drone and a proxy" 2
+follow 1 start/install "5. Kill the leader"
 said requests=2
 first=$(notes)
-follow 1 install "6. Back up every hour"
+follow 1 start/install "6. Back up every hour"
 on 1 'saved=$(ls /var/lib/holdfast/backups/* | tail -n 1); touch "${saved%-*}"{-{1970..2020},0-1970}0101T000000Z.backup'
 check "48 backups are kept, and that of another cluster" \
     "$(on 1 'systemctl start holdfast-backup; ls /var/lib/holdfast/backups | wc -l')" 49
 check "the timer waits" "$(on 1 'systemctl is-active holdfast-backup.timer')" active
 for m in 2 4; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"; done
 
-follow 1 operations "Check a machine"
-follow 1 operations "Look at the cluster"
-follow 1 console "Sign in"
-follow 1 tls "A new cluster"
-follow 1 proxy "Run one"
+follow 1 operating/operations "Check a machine"
+follow 1 operating/operations "Look at the cluster"
+follow 1 operating/monitoring "Sign in"
+follow 1 operating/access "A new cluster"
+follow 1 operating/proxy "Run one"
 on 1 'holdfast certs plane.example.com >/dev/null; cp certs/plane.example.com.pem cert.pem; cp certs/plane.example.com-key.pem key.pem'
-on 1 "$(block proxy "Run one" 2) &>proxy.log & echo \$! >pid"
+on 1 "$(block operating/proxy "Run one" 2) &>proxy.log & echo \$! >pid"
 eventually 1 "the proxy is ready, by HTTPS" \
     'cat proxy.log; curl -fsS --cacert certs/ca.pem --resolve plane.example.com:443:127.0.0.1 https://plane.example.com/ready'
 on 1 'kill "$(cat pid)"'
 cp "$(command -v prometheus)" "$work/4/usr/local/bin/"
-follow 4 operations Metrics
+follow 4 operating/monitoring Metrics
 eventually 4 "Prometheus scrapes five programs" "curl -s '127.0.0.1:9090/api/v1/query?query=sum(up)' | grep '\"5\"'"
 
-follow 1 operations "Restart and upgrade, one at a time"
-follow 1 upgrade "Upgrade a cluster"
-follow 1 upgrade "Upgrade a cluster" 2
+follow 1 operating/operations "Restart and upgrade, one at a time"
+follow 1 operating/upgrade "Upgrade a cluster"
+follow 1 operating/upgrade "Upgrade a cluster" 2
 # A drone whose program was replaced must still start guards.
 on 5 'dpkg -i holdfast.deb >/dev/null'
-follow 1 operations "Follow a request"
+follow 1 operating/monitoring "Follow a request"
 eventually 5 "the drone logs the request id" 'journalctl --grep order-7'
-follow 5 drones "Restart and upgrade a drone"
+follow 5 operating/drones "Restart and upgrade a drone"
 eventually 5 "the next drone adopts the backends" 'journalctl --grep adopted'
 
 on 4 'echo HOLDFAST_LISTEN=wrong >/etc/holdfast/controller-x.env'
 on 4 'systemctl start holdfast-controller@x' 2>/dev/null && fail "systemctl start succeeds with a wrong setting"
 on 4 'systemctl stop holdfast-controller@x'
-follow 4 install "2. Start the controllers" 2
-follow 1 operations "Add a member"
-follow 4 operations "Remove a member"
+follow 4 start/install "2. Start the controllers" 2
+follow 1 operating/operations "Add a member"
+follow 4 operating/operations "Remove a member"
 lose_disk 3
 eventually 1 "the lost disk is reported, also if its controller is asked first" \
     'holdfast --controller 10.0.0.3:7101,10.0.0.1:7101 cluster status | grep "lost disk"'
-follow 1 operations "A lost disk"
+follow 1 operating/operations "A lost disk"
 ip -n m2 address add 10.0.0.22/24 dev eth0
 on 2 'echo HOLDFAST_PEER_LISTEN=10.0.0.22:7201 >>/etc/holdfast/controller-1.env; systemctl restart holdfast-controller@1'
-follow 1 operations "Change a member's address"
+follow 1 operating/operations "Change a member's address"
 healthy
-follow 2 operations "Controllers whose states differ"
-follow 1 operations "Controllers whose states differ" 2 && fail "a checksum was accepted although all agree"
+follow 2 operating/operations "Controllers whose states differ"
+follow 1 operating/operations "Controllers whose states differ" 2 && fail "a checksum was accepted although all agree"
 said '\((InvalidRequest|ChangeUnsafe|NotFound)\)'
 on 2 'sed -i /10.0.0.22/d /etc/holdfast/controller-1.env; systemctl start holdfast-controller@1'
 check "one process has held the key through all this" "$(notes)" "$first"
 
 on 1 'mkdir /backups'
-follow 1 backup "Make a backup"
+follow 1 operating/backup "Make a backup"
 lose_disk 3
-follow 1 backup "Without a majority"
-follow 1 backup Restore
-follow 1 backup Restore 2
+follow 1 operating/backup "Without a majority"
+follow 1 operating/backup Restore
+follow 1 operating/backup Restore 2
 on 1 'systemctl start holdfast-controller@1'
-follow 1 backup Restore 3
-follow 1 install "6. Back up every hour"
+follow 1 operating/backup Restore 3
+follow 1 start/install "6. Back up every hour"
 healthy
 
-follow 1 migration "Start above the old fencing tokens"
+follow 1 guides/migration "Start above the old fencing tokens"
 for m in 2 3; do lose_disk "$m"; done
-follow 1 migration "Start above the old fencing tokens" 2
+follow 1 guides/migration "Start above the old fencing tokens" 2
 eventually 1 "the old drone starts a backend, with a token above Plane's" \
     'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +2[0-9]{12}"'
-follow 1 drones "Drain a drone"
+follow 1 operating/drones "Drain a drone"
 on 5 'systemctl stop holdfast-drone'
 on 1 'echo export HOLDFAST_DRONES_LOST_YES=true >>.profile'
-follow 1 drones "A machine that is dead"
+follow 1 operating/drones "A machine that is dead"
 
 say "access.md: another cluster, without the units"
 for m in 1 2 3; do on "$m" 'systemctl stop holdfast-controller@1; : >.profile'; done
 on 1 'rm -r certs'
-follow 1 access "A new cluster with TLS and tokens"
+follow 1 operating/access "A new cluster with TLS and tokens"
 for m in 2 3; do cp -r "$work"/1/root/{certs,bootstrap-token} "$work/$m/root/"; done
 for m in 1 2 3; do
-    on "$m" "$(block access "A new cluster with TLS and tokens" 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
+    on "$m" "$(block operating/access "A new cluster with TLS and tokens" 2 | sed "s/10\.0\.0\.1/10.0.0.$m/g") &>log & echo \$! >pid"
     eventually "$m" "controller $m listens" 'grep listening log'
 done
 # In one shell, since they share variables.
 steps=$(
-    block access "A new cluster with TLS and tokens" 3
-    block access "A new cluster with TLS and tokens" 4
-    block access "A new cluster with TLS and tokens" 5
+    block operating/access "A new cluster with TLS and tokens" 3
+    block operating/access "A new cluster with TLS and tokens" 4
+    block operating/access "A new cluster with TLS and tokens" 5
 )
 on 1 "$steps"
 on 1 'kill "$(cat pid)"'

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Runs docs/quickstart.md, docs/watch.md, the installation of the clients, and the Compose commands of docs/containers.md, on
-# this machine. Needs root, the image holdfast:dev, and the ports and addresses that those pages name.
+# Runs docs/start/quickstart.md, docs/guides/watch.md, the installation of the clients, and the Compose commands of
+# docs/operating/containers.md, on this machine. Needs root, the image holdfast:dev, and the ports and addresses that
+# those pages name.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . deploy/lib.sh
@@ -49,18 +50,18 @@ follow_watch() {
 }
 sees_change() { holdfast run --key room-7 --wait -- true && grep -qzP -- "$1" "$work/watched"; }
 
-follow quickstart Quickstart
-follow quickstart Processes
+follow start/quickstart Quickstart
+follow start/quickstart Processes
 said 'room-1 has token \d+'
-follow quickstart Processes 2
+follow start/quickstart Processes 2
 said '"spawned": false'
-follow quickstart Containers
-follow quickstart Containers 2
+follow start/quickstart Containers
+follow start/quickstart Containers 2
 said 'a container holds room-2'
-follow quickstart "Locks without drones"
+follow start/quickstart "Locks without drones"
 said '(?s)begins.*ends.*begins.*ends'
-follow_watch '(?s)acquired  room-7 by .*released  room-7  token' watch "Watch keys"
-follow_watch 'data: \{"kind":"acquired".*"name":"room-7"' watch "Watch keys" 2
+follow_watch '(?s)acquired  room-7 by .*released  room-7  token' guides/watch "Watch keys"
+follow_watch 'data: \{"kind":"acquired".*"name":"room-7"' guides/watch "Watch keys" 2
 
 # In a copy, so that nothing is installed into the repository.
 mkdir -p "$work"/copy/{docs,node_modules}
@@ -73,7 +74,7 @@ cp -r --parents controller/client/{js,python} "$work/copy"
     follow ../controller/client/python/README "Holdfast for Python"
     python3 -c 'import holdfast; holdfast.Client().keys()'
 )
-follow quickstart Stop
+follow start/quickstart Stop
 
 # This machine's Prometheus stands in for the official image, so that no registry is needed.
 mkdir -p "$work/image/data/prometheus"
@@ -90,9 +91,9 @@ docker build --quiet --tag "$PROMETHEUS_IMAGE" "$work/image" >/dev/null
 is_scraped() { sleep 1 && [[ $(curl -s 'http://10.77.0.41:9090/api/v1/query?query=sum(up)') == *'"6"'* ]]; }
 are_healthy() { sleep 1 && [ "$(docker ps -q --filter "name=$COMPOSE_PROJECT_NAME" --filter health=healthy | wc -l)" -eq 6 ]; }
 
-follow containers Compose
+follow operating/containers Compose
 wait_until "$WAIT_S" is_scraped || fail "Prometheus does not scrape six programs"
-follow containers Compose 2
-follow containers Compose 3
+follow operating/containers Compose 2
+follow operating/containers Compose 3
 wait_until "$WAIT_S" are_healthy || fail "not all six containers are healthy with TLS"
 say "All checks hold."

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs targets of the fuzzer one after the other, all of them by default, and prints a row for each. See docs/abuse.md.
+# Runs targets of the fuzzer one after the other, all of them by default, and prints a row for each. See
+# docs/internals/testing.md.
 #
 #   tests/fuzz/run.sh PROGRAM SECONDS [TARGET...]
 #

@@ -170,7 +170,8 @@ async fn succeed(cluster: &Cluster, script: &str) -> String {
 #[tokio::test]
 async fn the_commands_of_locks_md_succeed() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
-    let said = succeed(&cluster, &blocks(include_str!("../../docs/locks.md")).collect::<String>()).await;
+    let said =
+        succeed(&cluster, &blocks(include_str!("../../docs/guides/locks.md")).collect::<String>()).await;
     assert!(said.contains("nightly has token "), "{said}");
 }
 

@@ -19,7 +19,7 @@ fn read(path: &str) -> String {
 
 #[test]
 fn each_alert_has_a_section_that_says_what_to_do() {
-    let (alerts, operations) = (read("deploy/monitoring/alerts.yaml"), read("docs/operations.md"));
+    let (alerts, operations) = (read("deploy/monitoring/alerts.yaml"), read("docs/operating/monitoring.md"));
     let alerts: BTreeSet<&str> =
         alerts.lines().filter_map(|line| line.trim().strip_prefix("- alert: ")).collect();
     let sections: BTreeSet<&str> = operations

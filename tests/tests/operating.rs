@@ -95,7 +95,10 @@ fn each_error_code_has_a_row_that_says_what_to_do() {
     for code in codes {
         let status = serde_json::from_value::<ApiErrorKind>(json!(code)).unwrap().http_status();
         let row = format!("| `{code}` | {status} |");
-        assert!(include_str!("../../docs/errors.md").contains(&row), "docs/errors.md lacks {row}");
+        assert!(
+            include_str!("../../docs/reference/errors.md").contains(&row),
+            "docs/reference/errors.md lacks {row}"
+        );
     }
 }
 

@@ -36,11 +36,20 @@ fn the_documents_name_only_commands_and_flags_that_exist() {
     assert_eq!(unknown(&command, "cluster add a:1 --json --force"), Some("--force"));
 
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    let pages = fs::read_dir(root.join("docs")).unwrap().map(|entry| entry.unwrap().path());
+    let mut pages = vec![root.join("README.md"), root.join("CONTRIBUTING.md")];
+    let mut folders = vec![root.join("docs")];
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(folder).unwrap() {
+            let path = entry.unwrap().path();
+            if path.is_dir() {
+                folders.push(path);
+            } else if path.extension().is_some_and(|it| it == "md") {
+                pages.push(path);
+            }
+        }
+    }
     let mut checked = 0;
-    for page in
-        pages.chain([root.join("README.md")]).filter(|page| page.extension().is_some_and(|it| it == "md"))
-    {
+    for page in pages {
         let text = fs::read_to_string(&page).unwrap().replace("\\\n", " ");
         // Three backquotes begin and end code as one does.
         for code in text.split('`').skip(1).step_by(2).flat_map(str::lines) {

@@ -8,7 +8,8 @@
 //!
 //! # How to change a format
 //!
-//! The new level is the first that was not released (`docs/upgrade.md`). Most changes below take effect at it, none before.
+//! The new level is the first that was not released (`docs/operating/upgrade.md`). Most changes below take effect at it,
+//! none before.
 //!
 //! - **A field.** Types that are stored or sent by themselves implement [`Format`], nearly all by [`OneVersion`]. To add a
 //!   field, keep the struct as it was under another name, add the field to the type, and implement [`Format`] for it:

@@ -1,7 +1,7 @@
 //! Benchmarks of Holdfast beside etcd, ZooKeeper and PostgreSQL, and its long runs. `bench --help` lists the commands.
 //!
 //! What each row means, and why it is fair, is said where it is measured ([`holdfast`], [`etcd`], [`zookeeper`],
-//! [`postgres`]) and in `docs/benchmarks.md`.
+//! [`postgres`]) and in `tests/bench/README.md`.
 
 mod arrivals;
 mod child;
@@ -35,7 +35,7 @@ use std::process::ExitCode;
 #[derive(Debug, Parser)]
 #[command(
     name = "bench",
-    about = "Benchmarks and long runs of Holdfast; see docs/benchmarks.md",
+    about = "Benchmarks and long runs of Holdfast; see tests/bench/README.md",
     args_override_self = true
 )]
 enum Command {

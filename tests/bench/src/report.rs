@@ -60,7 +60,7 @@ impl Operation {
     }
 }
 
-/// One row of `target/bench.json`. Its fields are fixed: see `docs/benchmarks.md`.
+/// One row of `target/bench.json`. Its fields are fixed: see `tests/bench/README.md`.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Row {
     /// The system.

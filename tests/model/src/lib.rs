@@ -39,8 +39,8 @@
 //!
 //! # The rules
 //!
-//! The rules are those of `docs/architecture.md`, "Membership". Five of them are not obvious, and each has a
-//! [`Variant`] without it that violates a property (`docs/model.md` tells the schedules):
+//! The rules are those of `docs/concepts/design.md`, "Membership". Five of them are not obvious, and each has a
+//! [`Variant`] without it that violates a property (`docs/internals/testing.md` tells the schedules):
 //!
 //! - A receiver compares the identity of a sender with its *applied* membership: an entry that is not
 //!   committed may record another disk under the same id.

@@ -21,7 +21,7 @@
 //! | `world` | the queue of events, the network, clients, the operator, faults |
 //! | `invariants` | what must hold, one file for each |
 //!
-//! `docs/testing.md` says how to run it, what it covers and what it does not.
+//! `docs/internals/testing.md` says how to run it, what it covers and what it does not.
 
 #![allow(clippy::expect_used, reason = "a simulation that cannot go on has found something")]
 #![allow(clippy::cast_possible_truncation, reason = "simulated times and counts are small")]

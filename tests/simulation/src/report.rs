@@ -164,7 +164,7 @@ fn write_row(f: &mut fmt::Formatter<'_>, name: &str, cells: [String; 9]) -> fmt:
     writeln!(f)
 }
 
-/// The [`LASTING_COLUMNS`] of one kind of fault, which `docs/testing.md` explains.
+/// The [`LASTING_COLUMNS`] of one kind of fault, which `docs/internals/testing.md` explains.
 fn lasting_row(phases: &[Measured]) -> [String; 9] {
     let mut waits: Vec<u64> = phases.iter().filter_map(|it| it.wait_ms).collect();
     waits.sort_unstable();

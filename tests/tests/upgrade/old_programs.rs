@@ -1,4 +1,4 @@
-//! A cluster of the real programs of commit 8c4fa31 is migrated, as docs/upgrade.md says.
+//! A cluster of the real programs of commit 8c4fa31 is migrated, as docs/operating/upgrade.md says.
 
 use super::command_lines::planned;
 use super::stored::refusal;

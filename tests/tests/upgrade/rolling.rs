@@ -15,7 +15,7 @@ use std::time::Duration;
 const LEASE: &str = "renew=2s,soft=40s,hard=50s,expiry=60s";
 const EXPIRY_MS: u64 = 60_000;
 
-/// Replaces the program of every controller, the leader's last, as docs/upgrade.md says.
+/// Replaces the program of every controller, the leader's last, as docs/operating/upgrade.md says.
 async fn replace_all(cluster: &mut Cluster, program: &Path) {
     let leader = cluster.leader().await;
     for index in (1..=3).map(|step| (leader + step) % 3) {

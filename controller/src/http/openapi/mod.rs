@@ -1,7 +1,7 @@
 //! GET `/ctrl/openapi.json`: the description of the HTTP API in OpenAPI 3.1.
 //!
 //! Schemas are derived from the types of `holdfast-api`, and roles are taken from the router's list of endpoints. The rest is in
-//! [`operations`]. `docs/http.md` is made from the document, and `make test-openapi` compares a live cluster with it.
+//! [`operations`]. `docs/reference/http.md` is made from the document, and `make test-openapi` compares a live cluster with it.
 
 mod operation;
 mod operations;

@@ -333,7 +333,7 @@ fn process() -> Vec<Operation> {
 fn sockets() -> Vec<Operation> {
     let socket = |path, id, summary| {
         get(path, id, summary)
-            .answers_empty(101, "The WebSocket is open. `docs/sockets.md` describes its messages.")
+            .answers_empty(101, "The WebSocket is open. `docs/reference/sockets.md` describes its messages.")
             .refuses(426, "`InvalidRequest`: the request does not ask for a WebSocket.")
     };
     vec![

@@ -1,4 +1,4 @@
-//! Makes the HTTP reference, `docs/http.md`, from the OpenAPI document.
+//! Makes the HTTP reference, `docs/reference/http.md`, from the OpenAPI document.
 
 use holdfast_api::schemas::NO_CONTROL_CHARACTERS;
 use serde_json::Value;

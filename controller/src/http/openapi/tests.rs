@@ -95,19 +95,21 @@ fn every_code_of_an_error_is_described_under_its_status() {
 
 #[test]
 fn the_http_reference_is_made_from_the_document() {
-    let (path, made) = (concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/http.md"), reference(&document()));
+    let (path, made) =
+        (concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/http.md"), reference(&document()));
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
         std::fs::write(path, &made).unwrap();
     }
     assert!(
         std::fs::read_to_string(path).unwrap() == made,
-        "docs/http.md is out of date: run `make reference`"
+        "docs/reference/http.md is out of date: run `make reference`"
     );
 }
 
-/// Checks that the table under a heading of `docs/sockets.md` has a valid example of each variant of a message.
+/// Checks that the table under a heading of `docs/reference/sockets.md` has a valid example of each variant of a message.
 fn assert_described<Message: DeserializeOwned + std::fmt::Debug>(heading: &str) {
-    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/sockets.md")).unwrap();
+    let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/sockets.md"))
+        .unwrap();
     let section = page.split("\n### ").find(|section| section.starts_with(heading)).unwrap();
     let mut described = BTreeSet::new();
     for example in section.lines().filter_map(|row| row.strip_prefix("| `")?.split('`').next()) {
