@@ -12,7 +12,7 @@ use std::path::PathBuf;
 
 /// Make the data directory of the first member of a new cluster from a backup; the others are added to it
 #[derive(Debug, Clone, Parser)]
-#[command(name = "holdfast-controller restore", version)]
+#[command(name = "holdfast-controller restore", bin_name = "holdfast-controller restore", version)]
 pub struct RestoreFlags {
     /// The backup, or a data directory of format 0
     pub file: PathBuf,
