@@ -4,7 +4,7 @@
 //!        propose / linearizable                    peers (binary streams, own listener)
 //!                │                                        │            ▲
 //!          ┌─────▼─────┐  not leader: forward             ▼            │
-//!          │   Store   │──────────────────────▶  transport::server  transport::network
+//!          │   Store   │──────────────────────▶    peers::server      peers::network
 //!          └─────┬─────┘                                  │            │
 //!                │ leader                                 ▼            │
 //!                ▼                                ┌────────────────────┴─┐
@@ -12,26 +12,30 @@
 //!                                                 └──┬───────────────┬───┘
 //!      LogEntry::new stamps it (raft::stamper)       │ append        │ committed
 //!                                                    ▼               ▼
-//!                                  log: group commit,         state::machine: apply in batches,
+//!                                  log: group commit,         machine: apply in batches,
 //!                                  one writer thread          snapshots = checkpoints
 //!                                                    │               │
 //!                                                 RocksDB log    RocksDB state ──▶ reads, wakeups
 //! ```
 //!
-//! The modules, from top to bottom. Imports form no circle, which a test checks.
+//! The modules, from top to bottom. Imports form no circle, between files or between folders, which a test checks.
 //!
 //! | module | holds |
 //! | --- | --- |
 //! | `open`, `store`, `status`, `backup` | the handle [`Store`]: opens a replica and uses it |
 //! | `forwarding`, `orders` | proposals, reads and operators' orders, on their way to the leader |
-//! | `tasks`, `membership`, `checksums` | what a running replica does by itself, or when the leader is asked |
+//! | `tasks`, `checksums`, `format_level` | what a running replica does by itself, or when the leader is asked |
+//! | `membership` | forming the cluster, and changing its members |
 //! | `replica` | a running replica, as all of the above share it |
+//! | `data_dir` | the data directory of a replica that does not run |
+//! | `peers`, `machine` | openraft's network and state machine |
+//! | `snapshot` | building, sending and installing snapshots |
 //! | `transport` | connections between members |
 //! | `election` | who leads: pulses between members, elections and hand-overs |
-//! | `snapshot`, `state`, `log` | what is on disk |
-//! | `data_dir` | the data directory of a replica that does not run |
+//! | `known` | who belongs to the cluster, and whether their checksums agree |
 //! | `api` | the types of the handle |
-//! | `raft`, `rocksdb`, `system` | openraft, RocksDB and the machine, as this crate uses them |
+//! | `state`, `log` | what is on disk |
+//! | `raft`, `rocksdb`, `system`, `member` | openraft, RocksDB and the machine, as this crate uses them; members' names |
 //!
 //! No type of openraft or RocksDB appears in `api` or [`Store`].
 //!
@@ -52,13 +56,18 @@ mod backup;
 mod checksums;
 mod data_dir;
 mod election;
+mod format_level;
 mod forwarding;
 mod in_flight;
+mod known;
 mod log;
+mod machine;
+mod member;
 mod membership;
 mod open;
 mod orders;
 mod pace;
+mod peers;
 mod raft;
 mod replica;
 mod rocksdb;
@@ -74,8 +83,8 @@ pub use api::*;
 pub use backup::{Backup, BackupRefused};
 pub use holdfast_backup as backup_file;
 pub use in_flight::InFlightNow;
+pub use member::naming::{CHOSEN_IDS, DiskIdentity, MEMBERS_MAX};
 pub use membership::init::{InitError, InitRequest, Initialised};
-pub use membership::naming::{CHOSEN_IDS, DiskIdentity, MEMBERS_MAX};
 pub use membership::waiting::{Waiting, WeakWaiting};
 pub use open::Opened;
 pub use pace::Pace;
@@ -108,7 +117,7 @@ pub mod restore {
 /// What reads bytes from peers and disks, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
-    pub use crate::membership::naming::{Founding, Start};
+    pub use crate::member::naming::{Founding, Start};
     pub use crate::raft::encoding::*;
     pub use crate::rocksdb::sst_check::{check_table, listed};
     pub use crate::rocksdb::wal_check::{Found, examine, masked_crc};
@@ -126,10 +135,10 @@ pub mod simulated {
     pub use crate::election::run::{Elector, hand_over, run as elect};
     pub use crate::election::shared::Election;
     pub use crate::election::timing::Timing;
+    pub use crate::known::standing::{AppliedMembers, Standing};
+    pub use crate::member::naming::{Disk, Me, Naming, Starts};
     pub use crate::membership::changes::check_removal;
     pub use crate::membership::duties::next_of;
-    pub use crate::membership::naming::{Disk, Me, Naming, Starts};
-    pub use crate::membership::standing::{AppliedMembers, Standing};
     pub use crate::open::raft_config;
     pub use crate::raft::stamper::Stamper;
     pub use crate::raft::types::{

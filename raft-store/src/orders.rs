@@ -2,9 +2,9 @@
 
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::checksums::accept::accept_here;
+use crate::format_level::raise_here;
 use crate::forwarding::{LeaderSearch, read_index_at};
 use crate::membership::changes::change_here;
-use crate::membership::format_level::raise_here;
 use crate::replica::Replica;
 use crate::transport::client::RpcError;
 use crate::transport::wire::{Reply, Request};

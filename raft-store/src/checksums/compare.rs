@@ -17,9 +17,9 @@
 //! snapshot before a majority has confirmed the state that it holds, unless too few answer ([`super::known`]); none while
 //! values differ; and none at all once it is in the minority.
 
-use super::known::Seen;
-use super::notes::{self, Note};
 use crate::api::{ChecksumState, ChecksumStatus};
+use crate::known::checksum_notes::{self, Note};
+use crate::known::checksums::Seen;
 use crate::membership::hand_over::hand_over;
 use crate::replica::Replica;
 use crate::state::handle::StateHandle;
@@ -264,7 +264,8 @@ async fn keep_note(
     }
     if *unwritten {
         let (dir, to_write) = (replica.config.data_dir.clone(), wanted.clone());
-        let written = tokio::task::spawn_blocking(move || notes::write_note(&dir, to_write.as_ref())).await;
+        let written =
+            tokio::task::spawn_blocking(move || checksum_notes::write_note(&dir, to_write.as_ref())).await;
         match written.map_err(std::io::Error::other).and_then(|written| written) {
             Ok(()) => *unwritten = false,
             // The note stays in memory, and the next look writes it again.
@@ -361,7 +362,7 @@ async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
     replica.raft.runtime_config().elect(false);
     let (dir, text) = (replica.config.data_dir.clone(), why.clone());
     let mark = async {
-        let marked = tokio::task::spawn_blocking(move || notes::mark_stopped(&dir, &text));
+        let marked = tokio::task::spawn_blocking(move || checksum_notes::mark_stopped(&dir, &text));
         let marked = tokio::time::timeout(MARK_DEADLINE, marked).await.map_err(std::io::Error::other);
         let marked = marked.and_then(|done| done.map_err(std::io::Error::other)?);
         if let Err(error) = marked {

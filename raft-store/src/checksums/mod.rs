@@ -2,5 +2,3 @@
 
 pub mod accept;
 pub mod compare;
-pub mod known;
-mod notes;

@@ -1,7 +1,8 @@
 //! Locks a data directory for one process.
 
 use crate::api::{OpenError, storage};
-use crate::data_dir::{format_file, old_directory};
+use crate::data_dir::old_directory;
+use crate::state::format_file;
 use crate::system::files::sync_parent;
 use std::fs::File;
 use std::os::fd::AsRawFd;

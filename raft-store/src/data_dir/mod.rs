@@ -1,7 +1,6 @@
 //! Data directories of replicas that do not run.
 
 pub mod first_index;
-pub mod format_file;
 pub mod inspect;
 pub mod leftovers;
 pub mod lock;

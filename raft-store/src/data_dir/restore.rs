@@ -21,13 +21,14 @@
 
 use crate::data_dir::first_index::{INDEX_JUMP, first_index};
 use crate::data_dir::lock::{RESTORING, lock_dir};
+use crate::data_dir::old_directory;
 use crate::data_dir::ownership::Owner;
-use crate::data_dir::{format_file, old_directory};
 use crate::log::store::LogStore;
-use crate::membership::naming::{DiskIdentity, Naming};
+use crate::member::naming::{DiskIdentity, Naming};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{CommittedLeader, LeaderId, LogId, Member, StoredMembership, Vote};
 use crate::state::bulk::TableRow;
+use crate::state::format_file;
 use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
 use crate::system::boot_clock::wall_ms;

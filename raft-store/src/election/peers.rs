@@ -2,7 +2,7 @@
 
 use super::pulse::Pulse;
 use super::timing::Timing;
-use crate::membership::naming::PEERS_KNOWN_MAX;
+use crate::member::naming::PEERS_KNOWN_MAX;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 

@@ -1,9 +1,9 @@
 //! Changes of the membership that an operator asks for: add, move, remove.
 
 use super::hand_over::hand_over;
-use super::naming::{CHOSEN_IDS, MEMBERS_MAX};
 use super::reachability::{answer_as_follower, ask_followers, check_leads_to};
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
+use crate::member::naming::{CHOSEN_IDS, MEMBERS_MAX};
 use crate::raft::types::{LogId, Member};
 use crate::replica::Replica;
 use crate::transport::client::{Identified, ask, dial};
@@ -303,7 +303,7 @@ pub async fn write(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::membership::naming::DiskIdentity;
+    use crate::member::naming::DiskIdentity;
 
     #[test]
     fn a_learner_is_no_voter_until_its_promotion_has_ended() {

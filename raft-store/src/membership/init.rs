@@ -13,8 +13,10 @@
 //! emptied: nothing was served yet. After step 4 a restarted coordinator continues by itself. Only the coordinator
 //! writes the initial membership. If others could, a member that had lost its disk could write it a second time.
 
-use super::naming::{CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders};
 use super::waiting::{Shared, Waiting};
+use crate::member::naming::{
+    CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders,
+};
 use crate::transport::client::{Identified, ask};
 use crate::transport::wire::{Bind, Opening, Versions};
 use futures::future::join_all;

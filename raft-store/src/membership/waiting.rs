@@ -4,12 +4,12 @@
 //! one ([`crate::membership::init`]). A process whose init was not answered by all members waits here too, so that
 //! the init can be repeated.
 
-use super::address::host;
-use super::naming::{DiskIdentity, Naming};
 use crate::api::{OpenError, StoreConfig, storage};
-use crate::checksums::known::Checksums;
 use crate::data_dir::lock::lock_whole_dir;
+use crate::known::checksums::Checksums;
 use crate::log::store::LogStore;
+use crate::member::address::host;
+use crate::member::naming::{DiskIdentity, Naming};
 use crate::raft::stamper::Stamper;
 use crate::transport::certificates;
 use crate::transport::frames::reply;

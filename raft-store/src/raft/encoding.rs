@@ -1,7 +1,7 @@
 //! Bytes of what openraft gives us: entries, votes, memberships. Our own structures with bincode behind a version byte,
 //! because openraft promises no stable format of its own types.
 
-use crate::membership::naming::DiskIdentity;
+use crate::member::naming::DiskIdentity;
 use crate::raft::types::{
     CommittedLeader, LeaderId, LogEntry, LogId, Member, Payload, Proposed, SnapshotMeta, StoredMembership,
     Vote,

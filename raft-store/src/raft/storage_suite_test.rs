@@ -1,11 +1,11 @@
 //! openraft's own storage conformance suite on our store.
 
 use crate::log::store::LogStore;
+use crate::machine::{AppliedTo, StateMachine};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::TypeConfig;
 use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
-use crate::state::machine::{AppliedTo, StateMachine};
 use crate::state::memory::StateMemory;
 use openraft::StorageError;
 use openraft::testing::log::{StoreBuilder, Suite};

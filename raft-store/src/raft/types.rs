@@ -1,6 +1,6 @@
 //! The types that openraft is configured with. An entry gets its time in [`LogEntry::new`], and nowhere else.
 
-use crate::membership::naming::DiskIdentity;
+use crate::member::naming::DiskIdentity;
 use crate::raft::responder::ProposalResponder;
 use crate::raft::stamper::Stamper;
 use bytes::Bytes;

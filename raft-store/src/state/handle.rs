@@ -9,10 +9,10 @@ use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, OpenDb, cf, read_error};
 use super::directory::{POINTER, tidy};
 use super::read_only::read_meta;
 use super::write_buffer::lay_over;
-use crate::data_dir::format_file;
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
 use crate::rocksdb::health::{background_errors, check_tables, read_through};
+use crate::state::format_file;
 use crate::state::memory::StateMemory;
 use crate::system::files::{
     copy_or_link_dir, io_error, remove_dir_if_there, sync_dir, sync_parent, write_durably,

@@ -7,10 +7,10 @@ mod checkpoint_test;
 mod database;
 pub mod directory;
 pub mod entry;
+pub mod format_file;
 #[cfg(test)]
 mod formats_test;
 pub mod handle;
-pub mod machine;
 pub mod memory;
 #[cfg(test)]
 mod new_actions_test;

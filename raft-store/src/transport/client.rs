@@ -4,13 +4,13 @@ use super::certificates;
 use super::directory::{Directory, Problem};
 use super::frames::{Frames, HELLO_TIMEOUT};
 use super::opening::{OpenError, open};
-use super::protocol_1;
 use super::wire::{Bind, Greeting, Mode, Opening, OpeningReply, Refusal, Reply, Request, Versions};
 use crate::election::pulse::Pulse;
-use crate::membership::address::host;
-use crate::membership::naming::{DiskIdentity, Naming};
+use crate::member::address::host;
+use crate::member::naming::{DiskIdentity, Naming};
 use crate::raft::types::Member;
 use crate::system::boot_clock::{boot_ms, since_ms};
+use crate::transport::protocol_1;
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode, encode};
@@ -351,8 +351,8 @@ mod tests {
     use super::super::frames::reply;
     use super::super::opening::Openings;
     use super::*;
-    use crate::membership::naming::{Disk, Me, Starts};
-    use crate::membership::standing::Standing;
+    use crate::known::standing::Standing;
+    use crate::member::naming::{Disk, Me, Starts};
     use tokio::net::TcpListener;
     use tokio::sync::watch;
 

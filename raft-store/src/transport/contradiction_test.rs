@@ -2,9 +2,9 @@
 //! when a majority has lost what it promised, so a stranger plays it here.
 
 use crate::api::StoreConfig;
+use crate::known::standing::Standing;
+use crate::member::naming::{Disk, DiskIdentity, Me, Starts};
 use crate::membership::init::InitRequest;
-use crate::membership::naming::{Disk, DiskIdentity, Me, Starts};
-use crate::membership::standing::Standing;
 use crate::open::Opened;
 use crate::raft::encoding::{WireLogId, WireVote};
 use crate::raft::types::Member;

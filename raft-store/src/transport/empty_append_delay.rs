@@ -78,7 +78,7 @@ impl EmptyAppendDelay {
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::raft::types::{CommittedLeader, LeaderId, LogEntry, Payload, Vote};
 
@@ -87,7 +87,7 @@ pub(super) mod tests {
     }
 
     /// An append of the entries in `(prev, last]`.
-    pub(in crate::transport) fn append(prev: u64, last: u64, commit: u64) -> Request {
+    pub(crate) fn append(prev: u64, last: u64, commit: u64) -> Request {
         Request {
             vote: Vote { leader_id: LeaderId { term: 2, voted_for: 1 }, committed: true },
             prev_log_id: id(prev),

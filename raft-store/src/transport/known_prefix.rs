@@ -51,8 +51,8 @@ mod tests {
     use super::super::empty_append_delay::tests::append;
     use super::*;
     use crate::election::timing::Timing;
-    use crate::membership::naming::{Disk, DiskIdentity, Me, Starts};
-    use crate::membership::standing::Standing;
+    use crate::known::standing::Standing;
+    use crate::member::naming::{Disk, DiskIdentity, Me, Starts};
     use crate::raft::encoding::WireLogId;
 
     struct Leader(Election, Directory);

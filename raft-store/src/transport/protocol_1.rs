@@ -1,9 +1,9 @@
 //! Elections beside members of protocol 1, which send no pulses and rely on openraft's pre-vote and leader lease.
 
-use super::wire::{Request, VoteAsk, VoteReply};
 use crate::election::pulse::{Pulse, Role};
 use crate::raft::encoding::{WireLogId, WireVote};
 use crate::raft::types::TypeConfig;
+use crate::transport::wire::{Request, VoteAsk, VoteReply};
 use openraft::raft::{VoteRequest, VoteResponse};
 use std::time::Duration;
 

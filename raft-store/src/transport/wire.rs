@@ -13,7 +13,7 @@
 use super::leader_link::Leadership;
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::election::pulse::Pulse;
-use crate::membership::naming::{DiskIdentity, Naming, Starts};
+use crate::member::naming::{DiskIdentity, Naming, Starts};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry, encode_entry};
 use crate::raft::types::{LogEntry, TypeConfig};
 use bincode::{Decode, Encode};

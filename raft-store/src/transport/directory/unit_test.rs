@@ -1,8 +1,8 @@
 //! What a directory concludes from dials, acknowledgements, starts and certificates.
 
 use super::*;
-use crate::membership::naming::Disk;
-use crate::membership::standing::AppliedMembers;
+use crate::known::standing::AppliedMembers;
+use crate::member::naming::Disk;
 use holdfast_tls::PeerFiles;
 
 fn directory() -> Directory {

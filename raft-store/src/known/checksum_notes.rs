@@ -13,7 +13,7 @@ const STOPPED: &str = "STOPPED-FOR-GOOD";
 const NOTE: &str = "CHECKSUMS-DIFFER";
 
 /// The split that a replica has learned of.
-pub(super) type Note = ChecksumSplit;
+pub type Note = ChecksumSplit;
 
 fn read_if_there(path: &Path) -> io::Result<Option<Vec<u8>>> {
     match std::fs::read(path) {
@@ -24,13 +24,13 @@ fn read_if_there(path: &Path) -> io::Result<Option<Vec<u8>>> {
 }
 
 /// Why the replica of this data directory was stopped for good, if it was. An unreadable reason counts too.
-pub(super) fn stopped(dir: &Path) -> io::Result<Option<String>> {
+pub fn stopped(dir: &Path) -> io::Result<Option<String>> {
     let why = read_if_there(&dir.join(STOPPED))?;
     Ok(why.map(|bytes| String::from_utf8_lossy(&bytes).trim().to_owned()))
 }
 
 /// Durably stops the replica of this data directory.
-pub(super) fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
+pub fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
     let mark = dir.join(STOPPED);
     // On a full disk an empty file may still fit. It counts too.
     write_durably(&mark, format!("{why}\n").as_bytes()).or_else(|_| {
@@ -39,7 +39,7 @@ pub(super) fn mark_stopped(dir: &Path, why: &str) -> io::Result<()> {
 }
 
 /// The note, if there is one. A damaged note is an error.
-pub(super) fn read_note(dir: &Path) -> io::Result<Option<Note>> {
+pub fn read_note(dir: &Path) -> io::Result<Option<Note>> {
     let path = dir.join(NOTE);
     let Some(bytes) = read_if_there(&path)? else { return Ok(None) };
     let note = decode(&bytes).map_err(|error| {
@@ -50,7 +50,7 @@ pub(super) fn read_note(dir: &Path) -> io::Result<Option<Note>> {
 }
 
 /// Durably writes the note, or removes it.
-pub(super) fn write_note(dir: &Path, note: Option<&Note>) -> io::Result<()> {
+pub fn write_note(dir: &Path, note: Option<&Note>) -> io::Result<()> {
     let path = dir.join(NOTE);
     match note {
         Some(note) => write_durably(&path, &encode(note)),

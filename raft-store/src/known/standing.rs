@@ -1,7 +1,7 @@
 //! Who belongs to the cluster and where, as the peer transport needs it.
 
-use super::address::MemberAddrs;
-use super::naming::DiskIdentity;
+use crate::member::address::MemberAddrs;
+use crate::member::naming::DiskIdentity;
 use crate::raft::types::{Member, StoredMembership};
 use holdfast_core::records::MemberIdsRecord;
 use std::collections::{BTreeMap, BTreeSet};

@@ -1,24 +1,24 @@
 //! Serving the peers.
 
-use super::contradiction::{contradicts, snapshot_contradicts};
-use super::directory::Directory;
-use super::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply};
-use super::leader_link::Leadership;
-use super::opening::Openings;
-use super::protocol_1;
-use super::wire::{
-    Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Reply,
-    Request, StreamReply, Witness,
-};
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::election::shared::Election;
-use crate::membership::naming::Naming;
+use crate::machine::Raft;
+use crate::member::naming::Naming;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::rocksdb::open_files;
 use crate::snapshot::messages::SnapshotReply;
 use crate::snapshot::receive::{SnapshotReceiver, receive_header};
-use crate::state::machine::Raft;
+use crate::transport::contradiction::{contradicts, snapshot_contradicts};
+use crate::transport::directory::Directory;
+use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply};
+use crate::transport::leader_link::Leadership;
+use crate::transport::opening::Openings;
+use crate::transport::protocol_1;
+use crate::transport::wire::{
+    Append, Greeting, Mode, Opening, OpeningReply, ProposeRefusal, ProposedReply, ReadIndexReply, Reply,
+    Request, StreamReply, Witness,
+};
 use bytes::{BufMut, Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode, encode};

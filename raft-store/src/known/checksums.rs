@@ -1,8 +1,8 @@
 //! What a replica knows of the checksums. Shared with the peer transport, which must not read the state.
 
-use super::notes::{self, Note};
 use crate::api::{ChecksumState, ChecksumStatus, OpenError, storage};
-use crate::membership::naming::PEERS_KNOWN_MAX;
+use crate::known::checksum_notes::{self, Note};
+use crate::member::naming::PEERS_KNOWN_MAX;
 use holdfast_core::checksums::Published;
 use holdfast_core::limits::CHECKSUMS_KEPT;
 use holdfast_core::outcome::Refusal;
@@ -21,33 +21,33 @@ const CONFIRM_WAIT: Duration = Duration::from_secs(5);
 pub struct Checksums {
     known: Mutex<Seen>,
     /// The newest index at which a majority has this replica's value.
-    pub(super) agreed: watch::Sender<u64>,
+    pub agreed: watch::Sender<u64>,
     /// This replica is in the minority.
-    pub(super) stopped: AtomicBool,
+    pub stopped: AtomicBool,
     /// A snapshot that ends there waits to be confirmed; 0 if none does.
     awaited: AtomicU64,
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Seen {
-    pub(super) own: Published,
-    pub(super) others: BTreeMap<u64, Published>,
-    pub(super) status: ChecksumStatus,
+pub struct Seen {
+    pub own: Published,
+    pub others: BTreeMap<u64, Published>,
+    pub status: ChecksumStatus,
     /// Values differ without a majority, as far as is known here: at this index.
-    pub(super) split: Option<u64>,
+    pub split: Option<u64>,
     /// The state has the record of a split, so that applying an acquisition refuses it.
-    pub(super) recorded: bool,
-    pub(super) note: Option<Note>,
+    pub recorded: bool,
+    pub note: Option<Note>,
 }
 
 impl Checksums {
     /// Reads what an earlier run left in the data directory. Refuses to open one whose replica was stopped for good.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let reading = || storage("reading what is known of checksums", dir);
-        if let Some(why) = notes::stopped(dir).map_err(reading())? {
+        if let Some(why) = checksum_notes::stopped(dir).map_err(reading())? {
             return Err(storage("opening the data directory", dir)(why));
         }
-        let note = notes::read_note(dir).map_err(reading())?;
+        let note = checksum_notes::read_note(dir).map_err(reading())?;
         let this = Self::default();
         {
             let mut seen = this.seen();
@@ -66,7 +66,7 @@ impl Checksums {
     }
 
     /// Everything, locked.
-    pub(super) fn seen(&self) -> MutexGuard<'_, Seen> {
+    pub fn seen(&self) -> MutexGuard<'_, Seen> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -77,7 +77,7 @@ impl Checksums {
     }
 
     /// A member has told which checksums it has published.
-    pub(super) fn answered(&self, member: u64, published: Vec<(u64, u64)>) {
+    pub fn answered(&self, member: u64, published: Vec<(u64, u64)>) {
         let mut seen = self.seen();
         if seen.others.len() < PEERS_KNOWN_MAX || seen.others.contains_key(&member) {
             seen.others.insert(member, published.into_iter().take(CHECKSUMS_KEPT).collect());
@@ -195,7 +195,7 @@ mod tests {
     fn a_replica_that_was_stopped_for_good_is_not_opened() {
         let dir = tempfile::tempdir().unwrap();
         assert!(Checksums::open(dir.path()).is_ok());
-        notes::mark_stopped(dir.path(), "its checksum differs; remove this member").unwrap();
+        checksum_notes::mark_stopped(dir.path(), "its checksum differs; remove this member").unwrap();
         let refused = Checksums::open(dir.path()).unwrap_err().to_string();
         assert!(refused.contains("remove this member"), "{refused}");
     }
@@ -204,7 +204,7 @@ mod tests {
     fn what_was_learned_of_a_split_holds_over_a_restart_without_a_leader() {
         let dir = tempfile::tempdir().unwrap();
         let note = Note { index: 64, values: vec![(1, 7), (2, 8)] };
-        notes::write_note(dir.path(), Some(&note)).unwrap();
+        checksum_notes::write_note(dir.path(), Some(&note)).unwrap();
         let checksums = Checksums::open(dir.path()).unwrap();
         assert_eq!(checksums.refusal(), Some(Refusal::ChecksumsDiffer { index: 64 }));
         assert_eq!(checksums.status().state, ChecksumState::Split);

@@ -1,19 +1,19 @@
 //! openraft's view of the peers.
 
-use super::client::{RpcClient, RpcClients, RpcError, connect};
-use super::confirmations::Moment;
-use super::directory::{Directory, Problem};
-use super::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay};
-use super::frames::{APPENDS_IN_FLIGHT_MAX, Frames};
-use super::known_prefix::skip_known;
-use super::learner_gate::{LearnerGate, PROMOTION_POLL};
-use super::spares::Spares;
-use super::wire::{Append, AppendReply, Mode, Reply, Request, StreamReply, VoteAsk};
 use crate::election::shared::Election;
 use crate::raft::types::{Member, TypeConfig, Vote};
 use crate::snapshot::build::SnapshotOf;
 use crate::snapshot::send::SnapshotSender;
 use crate::snapshot::store::{SnapshotData, Snapshots};
+use crate::transport::client::{RpcClient, RpcClients, RpcError, connect};
+use crate::transport::confirmations::Moment;
+use crate::transport::directory::{Directory, Problem};
+use crate::transport::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay};
+use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames};
+use crate::transport::known_prefix::skip_known;
+use crate::transport::learner_gate::{LearnerGate, PROMOTION_POLL};
+use crate::transport::spares::Spares;
+use crate::transport::wire::{Append, AppendReply, Mode, Reply, Request, StreamReply, VoteAsk};
 use bytes::Bytes;
 use futures::{Sink, SinkExt, Stream, StreamExt, stream};
 use holdfast_core::codec::{decode, encode};
@@ -385,8 +385,8 @@ impl RaftNetworkV2<C> for PeerNetwork {
 
 #[cfg(test)]
 mod tests {
-    use super::super::empty_append_delay::tests::append;
     use super::*;
+    use crate::transport::empty_append_delay::tests::append;
     use futures::channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded};
 
     /// Longer than any test.

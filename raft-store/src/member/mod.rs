@@ -1,0 +1,4 @@
+//! The names and addresses of members.
+
+pub mod address;
+pub mod naming;

@@ -1,0 +1,4 @@
+//! Both ends of Raft's traffic: openraft's network, and the server that takes what peers send.
+
+pub mod network;
+pub mod server;
