@@ -1,19 +1,19 @@
 //! What every request and session shares.
 
-use crate::backend_usage::BackendUsage;
-use crate::client_limits::ClientLimit;
-use crate::closed_sessions::ClosedSessions;
-use crate::config::Settings;
 use crate::connected_proxies::ConnectedProxies;
-use crate::drone_clocks::DroneClocks;
+use crate::drones::backend_usage::BackendUsage;
+use crate::drones::closed_sessions::ClosedSessions;
+use crate::drones::drone_clocks::DroneClocks;
+use crate::drones::live_sessions::LiveSessions;
+use crate::drones::schedule::DroneCache;
 use crate::error::Failure;
-use crate::leader_changes::SeenLeaders;
-use crate::live_sessions::LiveSessions;
-use crate::metrics::Metrics;
-use crate::open_requests::OpenRequests;
+use crate::limits::client_limits::ClientLimit;
+use crate::limits::open_requests::OpenRequests;
+use crate::limits::turns::Turns;
 use crate::proposals::Proposals;
-use crate::schedule::DroneCache;
-use crate::turns::Turns;
+use crate::reporting::leader_changes::SeenLeaders;
+use crate::reporting::metrics::Metrics;
+use crate::settings::config::Settings;
 use crate::wakeups::Wakeups;
 use holdfast_api::ApiErrorKind;
 use holdfast_core::command::{Command, Idempotency};

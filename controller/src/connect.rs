@@ -12,10 +12,11 @@
 //! the proposal or from a linearizable read.
 
 use crate::app::{App, Consistency};
+use crate::drones::schedule::DroneList;
 use crate::error::Failure;
-use crate::schedule::DroneList;
+use crate::secrets::ids;
+use crate::secrets::token;
 use crate::wakeups::{Subscription, Topic};
-use crate::{ids, token};
 use holdfast_api::http::{ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};

@@ -1,6 +1,6 @@
 //! The answer to a refused request, and which answer each error below gives.
 
-use crate::ids;
+use crate::secrets::ids;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};

@@ -12,10 +12,8 @@
 //! Every controller serves every path. Writes reach the leader as proposals. A few reads that only another controller can
 //! answer are forwarded to it over HTTP (`http/passed_on.rs`). No type of openraft or RocksDB appears here.
 //!
-//! Modules import only from those above them in this list: `ids`, `access_secrets`, `token`, `tls`, `config`, `audit`,
-//! `error`, `wakeups`, `turns`, `live_sessions`, `open_requests`, `drone_clocks`, `schedule`, `metrics`; `proposals`;
-//! `connected_proxies`, `client_limits`; `app`; `client_socket`, `listener`; `socket`; `connect`, `session`, `proxies`; `http`;
-//! `not_serving`; `join`; `waiting`, `disk_full`; `serve`.
+//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`; `app`, which every request
+//! shares; `socket`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
 //!
@@ -27,39 +25,21 @@
 //!    reports, acknowledgements). A registration is never retried: a late copy could revive a replaced session and give a
 //!    key two backends.
 
-mod access_secrets;
 mod app;
-mod audit;
-mod backend_usage;
-mod client_limits;
-mod client_socket;
-mod closed_sessions;
-pub mod config;
 mod connect;
 mod connected_proxies;
-pub mod disk_full;
-mod drone_clocks;
+mod drones;
 mod error;
-mod expected;
 mod http;
-mod ids;
-mod initial_cluster;
-mod join;
-mod large_requests;
-mod leader_changes;
-mod listener;
-mod live_sessions;
-mod log_budget;
-mod metrics;
-mod not_serving;
-mod open_requests;
-mod pace;
+mod lifecycle;
+mod limits;
 mod proposals;
 mod proxies;
-pub mod restore;
-mod schedule;
-pub mod serve;
+mod reporting;
+mod secrets;
+mod server;
 mod session;
+mod settings;
 mod socket;
 #[cfg(test)]
 mod test_records;
@@ -67,24 +47,24 @@ mod test_records;
 #[doc(hidden)]
 pub mod simulated {
     pub use crate::connect::{Step, step};
-    pub use crate::schedule::DroneList;
+    pub use crate::drones::schedule::DroneList;
     pub use crate::session::decisions::*;
 }
-pub mod tls;
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
 #[doc(hidden)]
 pub use http::endpoint_roles;
-mod token;
-mod turns;
-mod waiting;
 mod wakeups;
+
+pub use lifecycle::{disk_full, restore, serve};
+pub use server::tls;
+pub use settings::config;
 
 /// What reads input from the network, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
     pub use crate::http::args::parse_object;
+    pub use crate::secrets::token::{read as read_token, seal_position, unseal_position};
     pub use crate::session::frames::{Frame, read as read_frame};
     pub use crate::session::registration::check as check_drone_handshake;
     pub use crate::socket::handshake::read as read_handshake;
-    pub use crate::token::{read as read_token, seal_position, unseal_position};
 }

@@ -10,11 +10,11 @@ use super::endpoints::{self, Endpoint, Users};
 use super::read_body::ReadBody;
 use super::shortened::shortened;
 use crate::app::App;
-use crate::audit::{Act, AuditLog, shown_body};
-use crate::config::{Access, Settings};
 use crate::error::Failure;
-use crate::ids;
-use crate::metrics::Metrics;
+use crate::reporting::audit::{Act, AuditLog, shown_body};
+use crate::reporting::metrics::Metrics;
+use crate::secrets::ids;
+use crate::settings::config::{Access, Settings};
 use axum::body::HttpBody;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::header::{
@@ -345,7 +345,7 @@ async fn from_any_page(request: Request, next: Next) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::listener::{Limits, serve};
+    use crate::server::listener::{Limits, serve};
     use axum::routing::get;
     use holdfast_tls::{ServerFiles, ServerTls};
     use std::time::SystemTime;

@@ -2,8 +2,8 @@
 
 use super::caller::{AccessToken, Caller};
 use super::endpoints::Users;
-use crate::access_secrets::{self, SECRET_BYTES_MAX};
 use crate::error::Failure;
+use crate::secrets::access_secrets::{self, SECRET_BYTES_MAX};
 use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;

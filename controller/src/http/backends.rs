@@ -7,7 +7,7 @@ use super::passed_on::{pass_on, was_passed_on};
 use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use crate::token::{seal_position, unseal_position};
+use crate::secrets::token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};

@@ -11,8 +11,8 @@
 //! | that submits a form, or did not ask whether it may send JSON | another content type than `application/json` |
 
 use super::shortened::shortened;
-use crate::config::Settings;
 use crate::error::Failure;
+use crate::settings::config::Settings;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST, ORIGIN};
 use axum::http::request::Parts;
 use axum::http::uri::Authority;

@@ -2,8 +2,8 @@
 
 use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
-use crate::config::Access;
 use crate::error::Failure;
+use crate::settings::config::Access;
 use crate::wakeups::Topic;
 use axum::Json;
 use axum::extract::{FromRequestParts, State};

@@ -6,7 +6,7 @@ use super::caller::Caller;
 use super::keys::check_key;
 use crate::app::App;
 use crate::error::Failure;
-use crate::metrics::HolderKind;
+use crate::reporting::metrics::HolderKind;
 use crate::wakeups::Topic;
 use axum::Json;
 use axum::extract::State;

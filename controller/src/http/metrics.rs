@@ -4,9 +4,9 @@
 //! their sum over the controllers is that of the cluster.
 
 use crate::app::App;
-use crate::drone_clocks::SHOWN_MAX;
+use crate::drones::drone_clocks::SHOWN_MAX;
 use crate::error::Failure;
-use crate::open_requests::Places;
+use crate::limits::open_requests::Places;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;

@@ -42,7 +42,7 @@ pub fn not_ready(reason: &str) -> Response {
     let body: Value = json!({
         "ready": false,
         "reason": reason,
-        "id": crate::ids::error_id(),
+        "id": crate::secrets::ids::error_id(),
         "kind": "Other",
         "code": "NoLeader",
         "message": reason,

@@ -3,7 +3,7 @@
 //! Other requests are not logged: there can be more than ten thousand a second.
 
 use super::shortened::shortened;
-use crate::log_budget;
+use crate::limits::log_budget;
 use axum::extract::{FromRequestParts, Request};
 use axum::http::HeaderValue;
 use axum::http::request::Parts;

@@ -4,10 +4,10 @@
 use super::args::{PathArgs, QueryArgs};
 use super::caller::Caller;
 use crate::app::App;
-use crate::client_socket::EarlyBytes;
 use crate::error::Failure;
-use crate::open_requests::Places;
+use crate::limits::open_requests::Places;
 use crate::proxies::{self, Client};
+use crate::server::client_socket::EarlyBytes;
 use crate::session::{self, Origin};
 use crate::socket::handshake;
 use axum::Extension;

@@ -2,10 +2,10 @@
 
 use super::answers::scan;
 use super::args::{QueryArgs, Write, encode_cursor};
-use crate::access_secrets::digest;
 use crate::app::App;
 use crate::error::Failure;
-use crate::ids;
+use crate::secrets::access_secrets::digest;
+use crate::secrets::ids;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;

@@ -5,11 +5,11 @@
 //! held, locks included, since every descriptor is close-on-exec. Until then this process answers on its address why it
 //! does not serve.
 
-use crate::config::Settings;
 use crate::http::access;
 use crate::http::metrics::Scrape;
-use crate::listener::{self, Limits};
-use crate::not_serving;
+use crate::lifecycle::not_serving;
+use crate::server::listener::{self, Limits};
+use crate::settings::config::Settings;
 use axum::Router;
 use holdfast_raft_store::disk::{free_bytes, has_room, remove_leftovers};
 use std::future::Future;

@@ -3,9 +3,9 @@
 //! The flags add no protocol. The first member gives the commands that an operator would give: `cluster init`, which needs every
 //! listed process to wait, or after a restore `cluster add` for ids that were never used. So a lost disk waits for the operator.
 
-use crate::access_secrets;
-use crate::config::{Access, Settings};
-use crate::expected::{Expected, Members};
+use crate::secrets::access_secrets;
+use crate::settings::config::{Access, Settings};
+use crate::settings::expected::{Expected, Members};
 use holdfast_api::FieldError;
 use holdfast_raft_store::{InitError, InitRequest, MemberChange, Store, Waiting};
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 //!
 //! A repeated request changes nothing: the cluster knows the process by its disk.
 
-use crate::config::Settings;
+use crate::settings::config::Settings;
 use holdfast_client::api::http::SetMember;
 use holdfast_client::{Client, RequestOptions};
 use std::time::Duration;

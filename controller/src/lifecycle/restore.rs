@@ -1,8 +1,8 @@
 //! `holdfast-controller restore`: makes the data directory of a new cluster's first member from a backup. `holdfast
 //! snapshot restore` starts it, so that the command line program does not contain RocksDB.
 
-use crate::access_secrets;
-use crate::expected::Members;
+use crate::secrets::access_secrets;
+use crate::settings::expected::Members;
 use clap::Parser;
 use holdfast_api::FieldError;
 use holdfast_api::lease::parse_duration_ms;

@@ -1,13 +1,13 @@
 //! The life of the process: open, serve, stop.
 
 use crate::app::App;
-use crate::config::Settings;
 use crate::http;
-use crate::initial_cluster;
-use crate::large_requests::take_turns;
-use crate::listener::{self, Limits};
-use crate::pace::{keep_pace, paces};
-use crate::waiting;
+use crate::lifecycle::initial_cluster;
+use crate::lifecycle::waiting;
+use crate::limits::large_requests::take_turns;
+use crate::limits::pace::{keep_pace, paces};
+use crate::server::listener::{self, Limits};
+use crate::settings::config::Settings;
 use axum::middleware::{from_fn, from_fn_with_state};
 use futures::future::OptionFuture;
 use holdfast_api::FieldError;
@@ -52,7 +52,7 @@ pub enum ServeError {
 }
 
 impl ServeError {
-    /// Whether there was too little disk space. [`crate::disk_full`] waits for more.
+    /// Whether there was too little disk space. [`crate::lifecycle::disk_full`] waits for more.
     pub fn is_out_of_space(&self) -> bool {
         match self {
             Self::Failed(why) => is_out_of_space(why),

@@ -1,17 +1,17 @@
 //! The life of a controller that is not a member of a cluster yet: it says so, forms a cluster if it is asked to, and
 //! asks a running cluster to add it if it was started with `--join`.
 
-use crate::config::Settings;
 use crate::error::Failure;
 use crate::http::access;
 use crate::http::args::Write;
 use crate::http::caller::Caller;
 use crate::http::endpoints::{Endpoint, Endpoints, NONE, Users};
 use crate::http::metrics::Scrape;
-use crate::initial_cluster;
-use crate::join::ask_until_admitted;
-use crate::listener::{self, Limits};
-use crate::not_serving;
+use crate::lifecycle::initial_cluster;
+use crate::lifecycle::join::ask_until_admitted;
+use crate::lifecycle::not_serving;
+use crate::server::listener::{self, Limits};
+use crate::settings::config::Settings;
 use axum::Json;
 use axum::Router;
 use axum::extract::State;

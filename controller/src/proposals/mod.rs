@@ -10,7 +10,7 @@ pub mod batcher;
 pub mod collector;
 pub mod signs_of_life;
 
-use crate::metrics::{Metrics, command_kind};
+use crate::reporting::metrics::{Metrics, command_kind};
 use batcher::Batcher;
 use collector::Tasks;
 use holdfast_core::command::{Command, Idempotency, Proposal};

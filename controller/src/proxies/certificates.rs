@@ -1,7 +1,7 @@
 //! The lease of a cluster's certificate, which one proxy at a time has. The state machine decides about it.
 
 use crate::app::App;
-use crate::ids;
+use crate::secrets::ids;
 use crate::socket::End;
 use holdfast_api::names::check_text;
 use holdfast_api::proxy::{CertManagerRequest, CertManagerResponse};

@@ -9,7 +9,7 @@ mod routes;
 mod session;
 
 use crate::app::App;
-use crate::client_socket::EarlyBytes;
+use crate::server::client_socket::EarlyBytes;
 use crate::socket::{Connection, End, handshake, service};
 use axum::extract::ws::WebSocket;
 use dns::DnsSession;

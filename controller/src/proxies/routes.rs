@@ -4,8 +4,8 @@
 //! One linearizable read is enough for that. This replica's later states are newer, whichever of them gives the answer.
 
 use crate::app::App;
+use crate::secrets::token::{self, Token};
 use crate::socket::End;
-use crate::token::{self, Token};
 use crate::wakeups::Topic;
 use holdfast_api::BackendState;
 use holdfast_api::proxy::RouteInfo;
@@ -99,8 +99,8 @@ fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::secrets::token::Payload;
     use crate::test_records;
-    use crate::token::Payload;
     use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
     use holdfast_core::codec::encode;
     use holdfast_core::kv::{MemState, Table, Writes, keys};

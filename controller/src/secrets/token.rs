@@ -12,7 +12,7 @@
 //!
 //! A *static* token belongs to a backend, whose record has it: `s.BACKEND.SECRET`.
 
-use crate::ids;
+use crate::secrets::ids;
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use chacha20poly1305::aead::{Aead, KeyInit, Payload as Sealed};

@@ -12,7 +12,7 @@
 //! - A connection keeps its place until its socket is closed, also after an upgrade.
 //! - With TLS a connection also waits during its handshake.
 
-use crate::client_socket::{EarlyBytes, Socket};
+use crate::server::client_socket::{EarlyBytes, Socket};
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::ConnectInfo;
@@ -294,7 +294,7 @@ async fn secure(
     let Some(tls) = tls else { return Some(Stream::Plain(socket)) };
     let until = connection.deadline()?;
     let accepted = tokio::select! {
-        accepted = crate::tls::accept(tls, socket) => accepted,
+        accepted = crate::server::tls::accept(tls, socket) => accepted,
         () = connection.evicted.notified() => return None,
         () = tokio::time::sleep_until(until) => return None,
         () = stopping.cancelled() => return None,

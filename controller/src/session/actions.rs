@@ -5,7 +5,7 @@
 //! there are, new ones do not wait for them.
 
 use super::drone::Drone;
-use crate::log_budget;
+use crate::limits::log_budget;
 use crate::socket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;

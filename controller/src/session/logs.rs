@@ -3,7 +3,7 @@
 //! No reader delays the session: lines that a slow one has no room for are dropped, and a line says so.
 
 use super::drone::Drone;
-use crate::live_sessions::LogsWanted;
+use crate::drones::live_sessions::LogsWanted;
 use crate::socket::End;
 use holdfast_api::drone::{LogLines, MessageToDrone, ReadLogs};
 use std::collections::BTreeMap;

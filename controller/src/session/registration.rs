@@ -5,7 +5,7 @@ use super::backend_list::BackendList;
 use super::drone::Drone;
 use super::session::{BEHIND_MAX, Session};
 use crate::app::App;
-use crate::ids;
+use crate::secrets::ids;
 use crate::socket::End;
 use crate::socket::Outbox;
 use crate::socket::handshake::{self, TEXT_BYTES_MAX, check_version};

@@ -2,7 +2,7 @@
 
 use super::registration::{Origin, register};
 use crate::app::App;
-use crate::client_socket::EarlyBytes;
+use crate::server::client_socket::EarlyBytes;
 use crate::socket::Connection;
 use axum::extract::ws::WebSocket;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! The flags of `holdfast-controller`, and the settings that follow from them.
 
-use crate::expected::{Expected, Members};
-use crate::tls::{Tls, TlsFlags};
+use crate::server::tls::{Tls, TlsFlags};
+use crate::settings::expected::{Expected, Members};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Parser, ValueEnum};
 use holdfast_api::address::{advertised_url, check_host_port};

@@ -73,8 +73,8 @@ fn origin(modules: &Modules, module: &str, name: &str) -> Option<String> {
     })
 }
 
-/// The imports that are part of a circle.
-fn circular_imports(modules: &Modules) -> Vec<String> {
+/// The imports that are part of a circle: of files, or of the folders at the top of the crate.
+fn circular_imports(modules: &Modules, by_folder: bool) -> Vec<String> {
     let is_within = |inner: &str, outer: &str| inner == outer || inner.starts_with(&format!("{outer}::"));
     let mut arrows: BTreeMap<(String, String), BTreeSet<String>> = BTreeMap::new();
     for (from, code) in modules {
@@ -82,7 +82,10 @@ fn circular_imports(modules: &Modules) -> Vec<String> {
         let starts = starts.filter(|(at, _)| !code[..*at].ends_with("::"));
         for path in starts.flat_map(|(at, _)| take_paths(&mut &code[at..])) {
             let to = resolve(modules, from, &path);
-            if !is_within(from, &to) && !is_within(&to, from) {
+            let folder = |module: &str| module.split("::").take(2).collect::<Vec<_>>().join("::");
+            if by_folder && folder(from) != folder(&to) && ![from, &to].contains(&&"crate".to_owned()) {
+                arrows.entry((folder(from), folder(&to))).or_default().insert(path);
+            } else if !by_folder && !is_within(from, &to) && !is_within(&to, from) {
                 arrows.entry((from.clone(), to)).or_default().insert(path);
             }
         }
@@ -120,7 +123,11 @@ fn modules_form_no_import_circle() {
     assert!(crates["raft-store"].len() > 50, "the modules of raft-store were not found");
     let mut problems = Vec::new();
     for (folder, modules) in &crates {
-        problems.extend(circular_imports(modules).iter().map(|import| format!("{folder}: {import}")));
+        let mut circular = circular_imports(modules, false);
+        if ["raft-store", "controller"].contains(&folder.as_str()) {
+            circular.extend(circular_imports(modules, true));
+        }
+        problems.extend(circular.iter().map(|import| format!("{folder}: {import}")));
     }
     assert!(
         problems.is_empty(),
@@ -133,7 +140,11 @@ fn modules_form_no_import_circle() {
 fn a_circle_is_found_through_groups_and_re_exports() {
     let imports_with = |b: &str| {
         let files = [("crate", "pub use a::A;"), ("crate::a", "use super::{b::{self, B}};"), ("crate::b", b)];
-        circular_imports(&files.map(|(module, text)| (module.to_owned(), production_code(text))).into()).len()
+        circular_imports(
+            &files.map(|(module, text)| (module.to_owned(), production_code(text))).into(),
+            false,
+        )
+        .len()
     };
     assert_eq!(imports_with("#[cfg(test)]\nmod tests;\nuse crate::A;"), 2);
     assert_eq!(imports_with("/// See [`crate::A`].\n#[cfg(test)]\nmod tests {\n    use crate::A;\n}"), 0);

@@ -1,0 +1,9 @@
+//! The life of the process: restore, wait for a cluster, serve, wait for disk space.
+
+pub mod disk_full;
+pub mod initial_cluster;
+pub mod join;
+pub mod not_serving;
+pub mod restore;
+pub mod serve;
+pub mod waiting;

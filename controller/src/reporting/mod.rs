@@ -1,0 +1,5 @@
+//! What operators are shown: metrics, the audit log, and changes of leader.
+
+pub mod audit;
+pub mod leader_changes;
+pub mod metrics;

@@ -1,0 +1,5 @@
+//! Access tokens, connection tokens, and random names.
+
+pub mod access_secrets;
+pub mod ids;
+pub mod token;
