@@ -60,7 +60,7 @@ pub use run::run;
 pub use adopt::Link;
 pub use data_dir::DataDir;
 pub use event::{Event, SessionEvent};
-pub use holdfast_discovery::Discovery;
+pub use holdfast_program::discovery::Discovery;
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;
 pub use runtime::{BackendSpec, Runtime};

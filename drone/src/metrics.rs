@@ -3,7 +3,7 @@
 use crate::event::Event;
 use holdfast_agent::Load;
 use holdfast_api::BackendStatus;
-use holdfast_metrics::Report;
+use holdfast_program::metrics::Report;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
@@ -18,7 +18,7 @@ pub async fn serve(address: SocketAddr, events: mpsc::Sender<Event>) {
     match TcpListener::bind(address).await {
         Ok(listener) => {
             info!(%address, "serves metrics");
-            holdfast_metrics::serve(listener, || report(events.clone())).await;
+            holdfast_program::metrics::serve(listener, || report(events.clone())).await;
         }
         Err(error) => warn!("cannot serve metrics: --metrics-listen {address}: {error}"),
     }

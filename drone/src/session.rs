@@ -20,7 +20,7 @@ use holdfast_api::drone::{
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::message;
-use holdfast_discovery::{
+use holdfast_program::discovery::{
     Discovery, Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, send,
 };
 use rand::Rng;

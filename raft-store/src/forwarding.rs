@@ -22,7 +22,7 @@ use bytes::Bytes;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, Proposal};
 use holdfast_core::outcome::Outcome;
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
 use std::sync::Arc;

@@ -21,7 +21,7 @@ use crate::transport::early_election::Follower;
 use crate::transport::leader_link::LeaderLink;
 use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
 use bytes::Bytes;
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::instant::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ClientWriteError, RaftError};

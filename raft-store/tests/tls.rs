@@ -2,9 +2,9 @@
 
 use crate::common;
 use crate::common::replicas::{Cluster, DEADLINE, register};
-use holdfast_authority::{Authority, Issued};
 use holdfast_core::command::Proposal;
 use holdfast_raft_store::MemberChange;
+use holdfast_tls::authority::{Authority, Issued};
 use holdfast_tls::{PeerFiles, PeerTls};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;

@@ -12,7 +12,7 @@ use holdfast_client::api::names::check_cluster;
 use holdfast_client::api::watch::KeyPosition;
 use holdfast_client::api::{ControllerUrl, FieldError, LeaseConfig, request_id};
 use holdfast_logging::{Filter, Format};
-use holdfast_settings::{ControllerAccess, checked, duration_ms, number};
+use holdfast_program::settings::{ControllerAccess, checked, duration_ms, number};
 use serde_json::{Map, Value};
 use std::ffi::OsString;
 use std::ops::RangeInclusive;
@@ -470,10 +470,10 @@ pub(crate) fn read(
     args: impl IntoIterator<Item = impl Into<OsString>>,
     env: impl Fn(&str) -> Option<OsString>,
 ) -> Result<Cli, clap::Error> {
-    holdfast_settings::read(
+    holdfast_program::settings::read(
         CONFIG_VARIABLE,
         args,
-        holdfast_settings::with_shared_config(CONFIG_VARIABLE, env),
+        holdfast_program::settings::with_shared_config(CONFIG_VARIABLE, env),
     )
 }
 
@@ -509,7 +509,7 @@ mod tests {
 
     #[test]
     fn clap_accepts_the_command_line() {
-        holdfast_settings::command::<Cli>(CONFIG_VARIABLE).debug_assert();
+        holdfast_program::settings::command::<Cli>(CONFIG_VARIABLE).debug_assert();
     }
 
     #[test]

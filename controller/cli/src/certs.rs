@@ -3,9 +3,9 @@
 use crate::error::CliError;
 use crate::output::Out;
 use clap::Args;
-use holdfast_authority::{Authority, Issued};
 use holdfast_client::api::FieldError;
 use holdfast_client::api::address::check_host_port;
+use holdfast_tls::authority::{Authority, Issued};
 use serde_json::json;
 use std::fs::{DirBuilder, OpenOptions};
 use std::io::{ErrorKind, Write};
@@ -60,7 +60,7 @@ impl Files {
 pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
     let CertsArgs { dir, hosts } = args;
     let made =
-        |error: holdfast_authority::Error| CliError::Failed(format!("no certificate was made: {error}"));
+        |error: holdfast_tls::authority::Error| CliError::Failed(format!("no certificate was made: {error}"));
     let files: Vec<(&String, Files)> = hosts.iter().map(|host| (host, Files::new(dir, host))).collect();
     // Before anything is written.
     for path in files.iter().flat_map(|(_, files)| [&files.certificate, &files.key]) {

@@ -7,7 +7,7 @@ use clap::{Args, Subcommand};
 use holdfast_client::Client;
 use holdfast_client::api::limits::WAIT_MS_MAX;
 use holdfast_client::api::lock::{AcquireLock, HeldLock, LockLease};
-use holdfast_settings::duration_ms;
+use holdfast_program::settings::duration_ms;
 use nix::unistd::{Pid, getppid};
 use serde_json::json;
 use std::ops::RangeInclusive;

@@ -12,7 +12,7 @@ use clap::{Args, Subcommand};
 use holdfast_backup::{Summary, inspect};
 use holdfast_client::Client;
 use holdfast_client::api::address::check_host_port;
-use holdfast_settings::{checked, number};
+use holdfast_program::settings::{checked, number};
 use serde_json::json;
 use std::fs::File;
 use std::io::{BufReader, Write};

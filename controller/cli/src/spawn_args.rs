@@ -4,7 +4,7 @@ use clap::Args;
 use holdfast_client::api::FieldError;
 use holdfast_client::api::lease::parse_duration_ms;
 use holdfast_client::api::names::{check_name, check_subdomain};
-use holdfast_settings::checked;
+use holdfast_program::settings::checked;
 
 /// How to start the backend, besides what it runs.
 #[derive(Debug, Default, Args)]

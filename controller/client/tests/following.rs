@@ -6,7 +6,9 @@ use futures::TryStreamExt;
 use holdfast_client::api::http::{ConnectRequest, SpawnConfig};
 use holdfast_client::api::{ApiErrorKind, BackendStatus, KeyConfig, TerminationKind};
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
-use holdfast_fake_controller::{CONNECTED, Fake, closed_url, json, led_by, refusal, retry_after, sse};
+use holdfast_program::fake_controller::{
+    CONNECTED, Fake, closed_url, json, led_by, refusal, retry_after, sse,
+};
 use std::time::{Duration, Instant};
 
 fn client(urls: &[&str]) -> Client {

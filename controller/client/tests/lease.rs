@@ -5,7 +5,7 @@
 use holdfast_client::api::ApiErrorKind;
 use holdfast_client::api::lock::AcquireLock;
 use holdfast_client::{Client, Lease, LeaseState, Lost, RequestOptions};
-use holdfast_fake_controller::{Fake, json, led_by, refusal};
+use holdfast_program::fake_controller::{Fake, json, led_by, refusal};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};

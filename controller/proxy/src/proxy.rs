@@ -12,7 +12,7 @@ use crate::response::{self, Own};
 use crate::route::Route;
 use crate::routes::{Answer, Lookup, Routes};
 use crate::tunnel;
-use holdfast_metrics::Report;
+use holdfast_program::metrics::Report;
 use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;

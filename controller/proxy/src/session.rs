@@ -16,7 +16,7 @@ use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::drone::VersionInfo;
 use holdfast_api::message;
 use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, ProxyHandshake, RouteInfoRequest};
-use holdfast_discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
+use holdfast_program::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};

@@ -404,7 +404,7 @@ mod tests {
     async fn the_service_is_asked_over_tls_if_its_certificate_is_trusted() {
         let dir = tempfile::tempdir().unwrap();
         let until = SystemTime::now() + Duration::from_secs(600);
-        let (authority, ca) = holdfast_authority::Authority::create(until).unwrap();
+        let (authority, ca) = holdfast_tls::authority::Authority::create(until).unwrap();
         let issued = authority.issue(&["127.0.0.1"], until).unwrap();
         let [ca, certificate, key] = [ca.certificate, issued.certificate, issued.key].map(|text| {
             let path = dir.path().join(ids::error_id());

@@ -529,7 +529,7 @@ mod tests {
     async fn silent_tls_handshakes_give_way_and_end() {
         let dir = tempfile::tempdir().unwrap();
         let until = std::time::SystemTime::now() + PATIENCE * 60;
-        let (authority, ca) = holdfast_authority::Authority::create(until).unwrap();
+        let (authority, ca) = holdfast_tls::authority::Authority::create(until).unwrap();
         let issued = authority.issue(&["127.0.0.1"], until).unwrap();
         let write = |name: &str, text: &str| {
             std::fs::write(dir.path().join(name), text).unwrap();

@@ -14,7 +14,7 @@ use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_core::limits::ACTIONS_PER_READ_MAX;
 use holdfast_core::records::{PendingAction, SpawnTarget};
 use holdfast_core::view::DueAction;
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 

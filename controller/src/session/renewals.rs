@@ -21,8 +21,8 @@ use holdfast_core::command::{FromDrone, Renew, RenewKey};
 use holdfast_core::kv::keys::page_number;
 use holdfast_core::limits::RENEWALS_PER_ENTRY_MAX;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
-use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::ProposeError;
+use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, VecDeque};
 use std::time::{Duration, Instant};
 

@@ -10,12 +10,12 @@ use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
 use holdfast_client::{ClientTls, URLS_MAX};
 use holdfast_core::limits::{KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_logging::{Filter, Format};
-use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
-use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
-use holdfast_settings::{
+use holdfast_program::settings::{
     ControllerAccess, checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text,
     with_shared_config,
 };
+use holdfast_raft_store::disk::DISK_RESERVE_BYTES_DEFAULT;
+use holdfast_raft_store::{CHOSEN_IDS, StateMemory, StoreConfig};
 use reqwest::Url;
 use std::ffi::OsString;
 use std::net::SocketAddr;
@@ -328,7 +328,7 @@ impl Flags {
         args: impl IntoIterator<Item = impl Into<OsString>>,
         env: impl Fn(&str) -> Option<OsString>,
     ) -> Result<Self, clap::Error> {
-        holdfast_settings::read(CONFIG_VARIABLE, args, with_shared_config(CONFIG_VARIABLE, env))
+        holdfast_program::settings::read(CONFIG_VARIABLE, args, with_shared_config(CONFIG_VARIABLE, env))
     }
 
     /// Fills in what follows from other flags, and checks that they fit together.

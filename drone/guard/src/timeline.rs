@@ -1,7 +1,7 @@
 //! When a guard asks its backend to end, and when it kills. Pure; all times in milliseconds of `CLOCK_BOOTTIME`.
 
 use crate::{EndNow, Update};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 /// What the guard has to do.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

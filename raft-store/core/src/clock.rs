@@ -5,7 +5,7 @@
 //! there is no leader, and never runs ahead of real time (invariant 3).
 
 use crate::command::Stamp;
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 /// Time without a leader after which heartbeats of earlier terms are no longer trusted to be fresh, in milliseconds.
 pub const LONG_OUTAGE_MS: u64 = 5_000;

@@ -8,7 +8,7 @@ use crate::raft::encoding::encode_entry;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::system::files::io_error;
 use futures::{Stream, TryStreamExt};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{OptionalSend, entry::RaftEntry};
 use std::fmt::Debug;

@@ -11,7 +11,7 @@ use crate::rocksdb::options::synced;
 use crate::system::files::io_error;
 use crate::system::io_timing::IoTimer;
 use holdfast_core::codec::encode;
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use openraft::storage::IOFlushed;
 use rocksdb::{WriteBatch, WriteOptions};
 use std::io;

@@ -12,8 +12,8 @@
 
 use bincode::{Decode, Encode};
 use holdfast_core::codec::OneVersion;
-use holdfast_planted::{Bug, planted};
 use holdfast_types::LeaseConfig;
+use holdfast_types::planted::{Bug, planted};
 use std::fmt;
 use std::ops::RangeInclusive;
 

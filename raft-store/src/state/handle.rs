@@ -21,7 +21,7 @@ use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
 use holdfast_core::codec::{check_level, decode};
 use holdfast_core::kv::{ReadState, Row, StateError, Table, Writes, format_level, keys};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{Direction, IteratorMode, ReadOptions};
 use std::cell::Cell;

@@ -21,7 +21,7 @@ use bytes::Bytes;
 use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX, OneVersion, PROGRAM};
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::Outcome;
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
     TransferLeaderRequest, VoteRequest, VoteResponse,

@@ -1,7 +1,7 @@
 //! What a run is asked to be.
 
 use crate::world::{Fault, Lasting};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 /// Settings of a run. Everything else follows from the seed.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -12,45 +12,35 @@ const WITH_DOCTESTS: &str = "controller/client/src/";
 /// Which of our crates each crate may use. An arrow points down: nothing in `raft-store/` knows what is above it, and the
 /// drone knows the domain types and the API alone.
 const ARROWS: &[(&str, &[&str])] = &[
-    ("holdfast-planted", &[]),
     ("holdfast-types", &[]),
-    ("holdfast-core", &["planted", "types"]),
-    ("holdfast-backup", &["core", "types"]),
-    ("holdfast-authority", &[]),
-    ("holdfast-tls", &["authority"]),
-    ("holdfast-raft-store", &["authority", "backup", "core", "planted", "tls", "types"]),
     ("holdfast-api", &["types"]),
     ("holdfast-logging", &[]),
-    ("holdfast-metrics", &[]),
-    ("holdfast-settings", &["logging", "tls", "types"]),
-    ("holdfast-fake-controller", &["api"]),
-    ("holdfast-discovery", &["api", "fake-controller", "tls"]),
-    ("holdfast-proxy", &["api", "discovery", "logging", "metrics", "settings", "tls"]),
-    ("holdfast-client", &["api", "fake-controller", "tls"]),
-    (
-        "holdfast-cli",
-        &["api", "authority", "backup", "client", "fake-controller", "guard", "logging", "settings"],
-    ),
-    (
-        "holdfast-controller",
-        &["api", "authority", "client", "core", "logging", "planted", "raft-store", "settings", "tls"],
-    ),
-    ("holdfast-guard", &["logging", "planted", "types"]),
-    ("holdfast-agent", &["api", "guard", "planted"]),
-    ("holdfast-drone", &["agent", "api", "discovery", "guard", "logging", "metrics", "settings"]),
+    ("holdfast-tls", &[]),
+    ("holdfast-program", &["api", "logging", "tls", "types"]),
+    ("holdfast-core", &["types"]),
+    ("holdfast-backup", &["core", "types"]),
+    ("holdfast-raft-store", &["backup", "core", "tls", "types"]),
+    ("holdfast-proxy", &["api", "logging", "program", "tls"]),
+    ("holdfast-client", &["api", "tls"]),
+    ("holdfast-cli", &["api", "backup", "client", "guard", "logging", "program", "tls"]),
+    ("holdfast-controller", &["api", "client", "core", "logging", "program", "raft-store", "tls", "types"]),
+    ("holdfast-guard", &["logging", "types"]),
+    ("holdfast-agent", &["api", "guard", "types"]),
+    ("holdfast-drone", &["agent", "api", "guard", "logging", "program"]),
     ("holdfast-model", &["agent", "api", "core", "types"]),
-    ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "planted", "raft-store"]),
+    ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "raft-store", "types"]),
     ("holdfast-tests", &["agent", "api", "client", "core", "drone", "raft-store"]),
     ("holdfast-fuzz", &["agent", "api", "backup", "controller", "core", "guard", "proxy", "raft-store"]),
     ("holdfast-bench", &["agent", "api", "client", "tests"]),
 ];
-/// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones.
-const TEST_ARROWS: &[(&str, &str)] = &[("controller", "tests")];
+/// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones, and the
+/// client's a fake controller.
+const TEST_ARROWS: &[(&str, &str)] = &[("controller", "tests"), ("client", "program")];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =
     &[("rocksdb", &["raft-store"]), ("openraft", &["raft-store", "simulation"])];
 /// Crates without an async runtime, network or database: the compiler keeps them so, because they have none to use.
-const SMALL: &[&str] = &["planted", "types", "core", "backup", "api", "agent", "guard"];
+const SMALL: &[&str] = &["logging", "types", "core", "backup", "api", "agent", "guard"];
 const LARGE: &[&str] = &["tokio", "rocksdb", "openraft", "reqwest", "axum", "hyper"];
 
 fn root() -> &'static Path {

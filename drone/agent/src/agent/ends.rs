@@ -5,7 +5,7 @@ use super::{ACTIONS_PER_BACKEND_MAX, Agent, Effect, End, Phase};
 use crate::backend_state::Lifecycle;
 use crate::journal::EndNote;
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
 impl Agent {

@@ -7,7 +7,7 @@ use crate::journal::{Fate, Judged, Record};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_guard::{EndNow, Update};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use tracing::{info, warn};
 
 impl Agent {

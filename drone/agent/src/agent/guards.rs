@@ -3,7 +3,7 @@
 
 use super::{Agent, End, Phase};
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use tracing::warn;
 
 /// How long a guard is waited for once it is late, in milliseconds. It counts from when this process notices: after a pause of

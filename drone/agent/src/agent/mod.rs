@@ -61,7 +61,7 @@ use holdfast_api::http::RunOptions;
 use holdfast_api::lease::{EXPIRY_MS_MAX, KILL_MS_MAX};
 use holdfast_api::limits::RENEW_KEYS_MAX;
 use holdfast_api::{Deadlines, LeaseConfig, TerminationKind, TerminationReason};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use session::Listing;

@@ -9,7 +9,7 @@ use holdfast_api::drone::{
 };
 use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
 use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use tracing::{debug, warn};
 
 /// Directories that take longer to read are named before it is known what they hold, in milliseconds after the start.

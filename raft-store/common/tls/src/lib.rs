@@ -13,6 +13,8 @@
 //! 2. A [`Stream`] without TLS does what its socket does: no copy, no allocation, no system call more.
 //! 3. The same problem has the same text each time, so that logs can leave out repetitions.
 
+#[cfg(any(test, feature = "authority"))]
+pub mod authority;
 mod client;
 mod error;
 mod files;

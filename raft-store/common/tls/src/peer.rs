@@ -185,9 +185,9 @@ impl ServerCertVerifier for Verifier {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::authority::{Authority, Issued};
     use crate::client::ClientTls;
     use crate::error::explain;
-    use holdfast_authority::{Authority, Issued};
     use std::path::Path;
     use std::time::{Duration, SystemTime};
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};

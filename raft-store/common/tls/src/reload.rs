@@ -186,7 +186,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let (first, second) = (dir.path().join("cert.pem"), dir.path().join("key.pem"));
         let ends = SystemTime::UNIX_EPOCH + Duration::from_secs(4_000_000_000);
-        let (authority, _) = holdfast_authority::Authority::create(ends).unwrap();
+        let (authority, _) = crate::authority::Authority::create(ends).unwrap();
         let write = |until: SystemTime| {
             let issued = authority.issue(&["a"], until).unwrap();
             std::fs::write(&first, issued.certificate).unwrap();

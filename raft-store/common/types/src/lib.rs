@@ -14,6 +14,8 @@ pub mod lease;
 pub mod limits;
 pub mod names;
 pub mod offer;
+#[doc(hidden)]
+pub mod planted;
 pub mod schemas;
 
 pub use access::{AccessGrant, AccessRole};

@@ -10,7 +10,7 @@ use crate::records::{
     KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
 };
 use crate::view::{holder_of, is_eligible};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig};
 
 /// The drone that gets a new backend.

@@ -10,7 +10,7 @@ use crate::records::{
     ActionRecord, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, PendingAction, Presence,
     SpawnTarget,
 };
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn register_drone(&mut self, register: &RegisterDrone) -> Result<Outcome, StateError> {

@@ -8,7 +8,7 @@ use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{IDEMPOTENCY_KEEP_MS, IDEMPOTENCY_RECORDS_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::IdempotencyRecord;
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Runs a command unless an answer is recorded under its key. Returns the answer and whether it is a recorded one.

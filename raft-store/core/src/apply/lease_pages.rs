@@ -13,7 +13,7 @@ use super::step::Step;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{SWEEP_KEYS_MAX, SWEEP_PAGES_MAX};
 use crate::records::{BackendRecord, KeyRecord, LeasePage, PagedLease, Presence};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Takes a key out of its page or out of the expiry index, whichever has it.

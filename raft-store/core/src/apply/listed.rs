@@ -6,8 +6,8 @@ use crate::command::Listed;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::outcome::Outcome;
 use crate::records::{ActionRecord, BackendRecord, DroneRecord, PendingAction, Presence, SpawnTarget};
-use holdfast_planted::{Bug, planted};
 use holdfast_types::BackendStatus;
+use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn listed(&mut self, listed: &Listed) -> Result<Outcome, StateError> {

@@ -5,7 +5,7 @@ use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::SUPPLIED_ID_KEEP_MS;
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{BackendRecord, KeyChange, KeyHolder, KeyRecord};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {

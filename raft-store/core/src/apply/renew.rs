@@ -6,8 +6,8 @@ use crate::kv::{ReadState, StateError, keys};
 use crate::limits::LEASES_PER_PAGE_MAX;
 use crate::outcome::{Outcome, Refusal, RenewOutcome, RenewedKey};
 use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence};
-use holdfast_planted::{Bug, planted};
 use holdfast_types::LeaseConfig;
+use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Reads and writes each of the drone's pages once at most.

@@ -10,7 +10,7 @@ use crate::command::{ReportStates, StateReport};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::outcome::{Outcome, ReportOutcome};
 use crate::records::{BackendRecord, DroneRecord, Presence};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {

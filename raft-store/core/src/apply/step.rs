@@ -9,7 +9,7 @@ use crate::records::{
     KeyRecord, ProgressRecord,
 };
 use crate::view::View;
-use holdfast_planted::{Bug, planted, wall_ms};
+use holdfast_types::planted::{Bug, planted, wall_ms};
 use std::collections::BTreeSet;
 
 /// Number of the `Spawn` action within its entry. `Terminate` actions are numbered from 1.

@@ -6,7 +6,7 @@ use crate::command::{Sweep, SweepKey};
 use crate::kv::{ReadState, StateError, Table, drone_of, keys, name_of};
 use crate::limits::{DRAINED_DRONE_KEEP_MS, DRONE_KEEP_MS, SWEEP_KEYS_MAX, SWEEP_RECORDS_MAX};
 use crate::outcome::{Outcome, Wakeup};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn sweep(&mut self, sweep: &Sweep) -> Result<Outcome, StateError> {

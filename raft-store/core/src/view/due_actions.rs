@@ -4,7 +4,7 @@ use super::View;
 use crate::codec::decode;
 use crate::kv::{ReadState, StateError, Table, damaged, each_row, keys};
 use crate::records::{ActionRecord, BackendRecord, DroneRecord, PendingAction, SpawnTarget};
-use holdfast_planted::{Bug, planted};
+use holdfast_types::planted::{Bug, planted};
 
 /// An action that is due, with its id on the wire.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -66,7 +66,7 @@ fn applied(ids: &[u64]) -> AppliedMembers {
 fn certificates_from_before_members_were_known_are_checked_later() {
     use futures::FutureExt;
     let until = std::time::SystemTime::now() + std::time::Duration::from_secs(3_600);
-    let (authority, ca) = holdfast_authority::Authority::create(until).unwrap();
+    let (authority, ca) = holdfast_tls::authority::Authority::create(until).unwrap();
     let issue = |name: &str| authority.issue(&[name], until).unwrap();
     let (right, wrong) = (issue("10.0.0.2"), issue("10.0.0.9"));
     let dir = tempfile::tempdir().unwrap();
@@ -84,7 +84,7 @@ fn certificates_from_before_members_were_known_are_checked_later() {
     let hello = Hello { from: 2, ..directory.hello(1, &member(1), Mode::Rpc) };
     let mut greeting = Greeting::new(());
     certificates::tell(&mut greeting, &MemberAddrs::default());
-    let connected = |issued: &holdfast_authority::Issued| {
+    let connected = |issued: &holdfast_tls::authority::Issued| {
         let certificate = CertificateDer::from(issued.der.clone());
         directory.until_refuted(&hello, &greeting, Some(&certificate)).now_or_never()
     };
@@ -105,7 +105,7 @@ fn certificates_from_before_members_were_known_are_checked_later() {
 
 #[test]
 fn a_certificate_must_be_that_of_the_member_that_shows_it() {
-    use holdfast_authority::Authority;
+    use holdfast_tls::authority::Authority;
     let until = std::time::SystemTime::now() + std::time::Duration::from_secs(3_600);
     let (authority, _) = Authority::create(until).unwrap();
     let issued = |names: &[&str]| CertificateDer::from(authority.issue(names, until).unwrap().der);

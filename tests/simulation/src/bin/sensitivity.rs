@@ -4,8 +4,8 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "this program talks to a person")]
 
 use clap::Parser;
-use holdfast_planted::{Bug, plant};
 use holdfast_simulation::{Failure, Options, run};
+use holdfast_types::planted::{Bug, plant};
 use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};

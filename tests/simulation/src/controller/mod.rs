@@ -13,11 +13,11 @@ pub use leader::{propose, read, submit};
 use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;
 use bytes::Bytes;
-use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
     Directory, DiskJudge, Election, LogId, Member, Moment, ProposeRefusal, Proposed, ProposedReply,
     ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
 };
+use holdfast_types::planted::{Bug, planted};
 use openraft::ReadPolicy;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;

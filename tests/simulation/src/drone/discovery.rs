@@ -1,4 +1,5 @@
-//! Which controller a drone connects to in a run with a lasting fault, as in `controller/discovery`. In other runs it is often
+//! Which controller a drone connects to in a run with a lasting fault, as in `holdfast_program::discovery`.
+//! In other runs it is often
 //! a random one, which searches better for broken safety but says nothing about the time that a drone needs.
 
 use crate::runtime::enter;

@@ -7,11 +7,11 @@ use crate::runtime::SimRuntime;
 use crate::world::later;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
     APPENDS_IN_FLIGHT_MAX, Directory, Election, LearnerGate, LogId, Member, Moment, ProposeRefusal,
     ProposedReply, Pulse, ReadIndexReply, TypeConfig, Vote, skip_known,
 };
+use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, Select2};
 use openraft::base::{BoxFuture, BoxStream};

@@ -12,10 +12,10 @@ use holdfast_core::command::Proposal;
 use holdfast_core::kv::{Head, MemState, Table, Txn};
 use holdfast_core::outcome::Wakeup;
 use holdfast_core::view::View;
-use holdfast_planted::{Bug, planted};
 use holdfast_raft_store::simulated::{
     AppliedMembers, LogEntry, LogId, Response, SnapshotMeta, Stamper, StoredMembership, apply_entry,
 };
+use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::{Watch, WatchReceiver, WatchSender};

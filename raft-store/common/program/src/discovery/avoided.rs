@@ -1,6 +1,6 @@
 //! Controllers that have failed, and for how long others are preferred. No IO in here.
 
-use crate::CONTROLLERS_MAX;
+use crate::discovery::CONTROLLERS_MAX;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;

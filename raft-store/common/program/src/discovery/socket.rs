@@ -1,6 +1,6 @@
 //! The WebSocket of a drone or a proxy to a controller: connecting, the handshake, and frames within time limits.
 
-use crate::Discovery;
+use crate::discovery::Discovery;
 use futures::{Sink, SinkExt, Stream, StreamExt};
 use holdfast_api::drone::ControllerHandshake;
 use holdfast_api::message;

@@ -1,0 +1,385 @@
+//! The settings of Holdfast's programs: flags, environment variables and a TOML file, by one rule for all of them.
+//!
+//! A program describes its flags, with their defaults and checks, by clap's derive. [`read`] looks up what the environment
+//! and the file say about each flag and makes that the flag's default. So clap alone knows which value is in force, the
+//! order of precedence follows from its own rules, and `--help` shows the defaults that this very call would use.
+
+mod controllers;
+mod values;
+
+pub use controllers::ControllerAccess;
+pub use values::{checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text};
+
+use clap::builder::{BoolishValueParser, OsStr};
+use clap::error::ErrorKind;
+use clap::parser::ValueSource;
+use clap::{Arg, ArgAction, Command, CommandFactory, Error, FromArgMatches};
+use holdfast_logging::Filter;
+use holdfast_types::{Build, FieldError};
+use std::error::Error as _;
+use std::ffi::OsString;
+use std::io::Read;
+use std::path::Path;
+use std::process::ExitCode;
+use toml::{Table, Value};
+
+/// The variable that sets the log filter of many Rust programs. A flag may declare such a second variable (`env = "RUST_LOG"`).
+/// It counts if neither the command line, nor our own variable, nor the file has a value.
+const RUST_LOG: &str = "RUST_LOG";
+/// Id and name of the flag whose value must not stand on the command line, which every user of the machine can read.
+const SECRET: (&str, &str) = ("access_token", "token");
+/// Largest settings file, in bytes.
+const FILE_BYTES_MAX: u64 = 1024 * 1024;
+
+/// Reads the settings of a program from its arguments (the first one is the program), from the environment, and from the
+/// file that `--config` or else the variable `config_variable` names. `--help` and `--version` are errors too, as in clap.
+pub fn read<P: CommandFactory + FromArgMatches>(
+    config_variable: &str,
+    args: impl IntoIterator<Item = impl Into<OsString>>,
+    env: impl Fn(&str) -> Option<OsString>,
+) -> Result<P, Error> {
+    // An empty variable counts as absent: this is how a service manager's or a container's file unsets one.
+    let env = |name: &str| env(name).filter(|value| !value.is_empty());
+    let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
+    let file = config_flag(&args).or_else(|| env(config_variable));
+    let mut command = file
+        .as_deref()
+        .map_or(Ok(Table::new()), |file| read_table(Path::new(file)))
+        .and_then(|table| with_defaults(command::<P>(config_variable), table, &env, "HOLDFAST", ""))
+        .map_err(|problem| {
+            let file = file.unwrap_or_default();
+            match command::<P>(config_variable).try_get_matches_from(&args) {
+                // Help is available also with a broken file.
+                Err(help) if !help.use_stderr() => help,
+                _ => usage_error(&format!("settings file {}: {problem}", Path::new(&file).display())),
+            }
+        })?;
+    let matches = command.try_get_matches_from_mut(args).and_then(|matches| {
+        let (id, name) = SECRET;
+        let has_secret = command.get_arguments().any(|arg| arg.get_id() == id);
+        if has_secret && matches.value_source(id) == Some(ValueSource::CommandLine) {
+            return Err(usage_error(&format!(
+                "{name} must not be given on the command line, which every user can read: use --{name}-file or {}",
+                variable("HOLDFAST", name)
+            )));
+        }
+        Ok(matches)
+    });
+    matches.and_then(|mut matches| P::from_arg_matches_mut(&mut matches)).map_err(|error| {
+        // Our own checks name the flag and the value themselves.
+        match error.source().and_then(|source| source.downcast_ref::<FieldError>()) {
+            Some(wrong) => usage_error(wrong),
+            None => error,
+        }
+    })
+}
+
+/// An environment in which `HOLDFAST_CONFIG` stands in for `config_variable`. Deprecated: it names one file for all programs.
+pub fn with_shared_config(
+    config_variable: &str,
+    env: impl Fn(&str) -> Option<OsString>,
+) -> impl Fn(&str) -> Option<OsString> {
+    move |name| match env(name).filter(|value| !value.is_empty()) {
+        None if name == config_variable => env("HOLDFAST_CONFIG"),
+        value => value,
+    }
+}
+
+/// A program's command line as its help and its completions show it: with `--config`, and with what [`read`] does.
+pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
+    let command = P::command().version(Build::current().to_string());
+    let has_commands = command.has_subcommands();
+    let heading = command.get_arguments().next().and_then(Arg::get_help_heading).map(str::to_owned);
+    let mut config = Arg::new("config")
+        .long("config")
+        .value_name("FILE")
+        .help(format!("TOML file with settings [env: {config_variable}]"))
+        .global(has_commands);
+    if let Some(heading) = heading {
+        config = config.help_heading(heading);
+    }
+    let flag = command.get_arguments().find_map(Arg::get_long).unwrap_or("config");
+    let mut help = format!(
+        "Each flag can also be set by an environment variable (--{flag} by {}; an empty one counts as absent)\n\
+         and in a TOML file ({flag} = \"...\"). The command line comes first, then the environment, the file, and the default.",
+        variable("HOLDFAST", flag)
+    );
+    if let Some(own) = command.get_after_help() {
+        help.push_str(&format!("\n\n{own}"));
+    }
+    command.arg(config).after_help(help)
+}
+
+/// An error of wrong use that shows where to read on.
+pub fn usage_error(problem: &(impl std::fmt::Display + ?Sized)) -> Error {
+    Error::raw(ErrorKind::ValueValidation, format!("{problem}\n\nFor more information, try '--help'.\n"))
+}
+
+/// Prints the error, or the help that was asked for, and returns the exit code that goes with it. A standard error that takes
+/// nothing does not stop the program.
+pub fn report(error: &Error) -> ExitCode {
+    if error.use_stderr() {
+        holdfast_logging::line(error.render().to_string().trim_end());
+    } else {
+        // Where stdout is closed there is no one to read the help.
+        let _ = error.print();
+    }
+    ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(2))
+}
+
+/// The value of `--config`, wherever it stands before a `--`. It is needed before clap parses the command line, since the
+/// file changes the defaults.
+fn config_flag(args: &[OsString]) -> Option<OsString> {
+    let mut rest = args.iter().skip(1).take_while(|arg| *arg != "--");
+    while let Some(arg) = rest.next() {
+        if arg == "--config" {
+            return rest.next().cloned();
+        }
+        if let Some(file) = arg.to_str().and_then(|arg| arg.strip_prefix("--config=")) {
+            return Some(file.into());
+        }
+    }
+    None
+}
+
+fn read_table(file: &Path) -> Result<Table, String> {
+    let mut text = String::new();
+    let file = std::fs::File::open(file).map_err(|error| error.to_string())?;
+    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(|error| error.to_string())?;
+    if text.len() as u64 > FILE_BYTES_MAX {
+        return Err(format!("must be at most {FILE_BYTES_MAX} bytes"));
+    }
+    text.parse().map_err(|error: toml::de::Error| {
+        // The error's own text quotes the line, which may hold an access token.
+        let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+        format!("line {}: {}", 1 + before.filter(|byte| *byte == b'\n').count(), error.message())
+    })
+}
+
+/// Makes what the environment and `file` say the defaults of `command`'s flags, and does the same for its subcommands.
+/// `prefix` begins the names of its variables, and `path` its names in the file.
+fn with_defaults(
+    command: Command,
+    mut file: Table,
+    env: &impl Fn(&str) -> Option<OsString>,
+    prefix: &str,
+    path: &str,
+) -> Result<Command, String> {
+    let mut problem = None;
+    let mut command = command.mut_args(|mut arg| {
+        let Some(long) = arg.get_long().map(str::to_owned) else { return arg };
+        // Which file to read cannot be said in the file.
+        if long == "config" {
+            return arg;
+        }
+        // clap must not read a flag's second variable: it would prefer it to our own variable and to the file.
+        let second = arg.get_env().and_then(|name| name.to_str()).map(str::to_owned);
+        arg = arg.env(None::<&str>);
+        if matches!(arg.get_action(), ArgAction::SetTrue) {
+            arg = arg.value_parser(BoolishValueParser::new());
+        }
+        let in_file = take(&mut file, &long).map(|value| texts(&value));
+        let in_env = env(&variable(prefix, &long)).map(|value| vec![value]);
+        let values = match (in_env, in_file) {
+            (Some(values), _) | (None, Some(Some(values))) => values,
+            (None, None) => {
+                let second = second.and_then(|name| Some((env(&name)?, name)));
+                match second.filter(|(value, name)| name != RUST_LOG || is_log_filter(value)) {
+                    Some((value, _)) => vec![value],
+                    None => return arg,
+                }
+            }
+            (None, Some(None)) => {
+                problem =
+                    Some(format!("{path}{long} must be a text, a number, a truth value, or a list of them"));
+                return arg;
+            }
+        };
+        // The help must not show the token of a URL like https://TOKEN@HOST.
+        if values.iter().any(|value| value.to_string_lossy().contains('@')) {
+            arg = arg.hide_default_value(true);
+        }
+        arg.required(false).default_values(values.into_iter().map(OsStr::from))
+    });
+    let names: Vec<String> = command.get_subcommands().map(|sub| sub.get_name().to_owned()).collect();
+    for name in names {
+        let table = match take(&mut file, &name) {
+            None => Table::new(),
+            Some(Value::Table(table)) => table,
+            Some(_) => return Err(format!("{path}{name} must be a table")),
+        };
+        command = command.mut_subcommand(&name, |sub| {
+            let unchanged = sub.clone();
+            let path = format!("{path}{name}.");
+            with_defaults(sub, table, env, &variable(prefix, &name), &path).unwrap_or_else(|error| {
+                problem = Some(error);
+                unchanged
+            })
+        });
+    }
+    match (problem, file.keys().next()) {
+        (Some(problem), _) => Err(problem),
+        (None, Some(unknown)) => Err(format!("{path}{unknown} is not a setting")),
+        (None, None) => Ok(command),
+    }
+}
+
+/// Whether `value`, from `RUST_LOG`, can be used; logs a warning if not. The variable is often set for other programs, so it
+/// must not keep this one from starting.
+fn is_log_filter(value: &std::ffi::OsStr) -> bool {
+    let problem = match value.to_str().map(str::parse::<Filter>) {
+        Some(Ok(_)) => return true,
+        Some(Err(error)) => error.to_string(),
+        None => "not UTF-8".to_owned(),
+    };
+    holdfast_logging::line(&format!("warning: {RUST_LOG}={value:?} is ignored: {problem}"));
+    false
+}
+
+/// `data-dir` under `HOLDFAST` is `HOLDFAST_DATA_DIR`.
+fn variable(prefix: &str, name: &str) -> String {
+    format!("{prefix}_{}", name.replace('-', "_").to_uppercase())
+}
+
+/// In TOML a name may also be written with underscores.
+fn take(table: &mut Table, name: &str) -> Option<Value> {
+    table.remove(name).or_else(|| table.remove(&name.replace('-', "_")))
+}
+
+/// The value as it would be written on the command line.
+fn texts(value: &Value) -> Option<Vec<OsString>> {
+    match value {
+        Value::String(text) => Some(vec![text.into()]),
+        Value::Integer(number) => Some(vec![number.to_string().into()]),
+        Value::Boolean(truth) => Some(vec![truth.to_string().into()]),
+        Value::Array(values) => {
+            values.iter().map(texts).collect::<Option<Vec<_>>>().map(|values| values.concat())
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use clap::{Args, Parser, Subcommand};
+
+    #[derive(Debug, Parser)]
+    #[command(name = "program")]
+    struct Program {
+        #[arg(long)]
+        data_dir: String,
+        #[arg(long, global = true, value_delimiter = ',', default_value = "a,b")]
+        url: Vec<String>,
+        #[arg(long)]
+        json: bool,
+        #[arg(long, env = "RUST_LOG", default_value = "info")]
+        log: Filter,
+        #[arg(long, default_value = "1s", value_parser = duration_ms("pause", 50..=2_000))]
+        pause: u64,
+        #[command(subcommand)]
+        command: Option<Sub>,
+    }
+
+    #[derive(Debug, Subcommand)]
+    enum Sub {
+        List(List),
+    }
+
+    #[derive(Debug, Args)]
+    struct List {
+        #[arg(long, default_value_t = 5)]
+        rows: u8,
+    }
+
+    /// Reads with `file` as the settings file; an empty one is not given.
+    fn parse(args: &[&str], env: &[(&str, &str)], file: &str) -> Result<Program, String> {
+        let on_disk = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&on_disk, file).unwrap();
+        let env = |name: &str| match name {
+            "PROGRAM_CONFIG" => (!file.is_empty()).then(|| on_disk.path().into()),
+            _ => env.iter().find(|(n, _)| *n == name).map(|(_, value)| value.into()),
+        };
+        read("PROGRAM_CONFIG", ["program"].iter().chain(args), env).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn the_first_source_that_has_a_value_wins() {
+        let (args, env, file) = (["--data-dir=flag"], [("HOLDFAST_DATA_DIR", "env")], "data-dir = \"file\"");
+        assert_eq!(parse(&args, &env, file).unwrap().data_dir, "flag");
+        assert_eq!(parse(&[], &env, file).unwrap().data_dir, "env");
+        assert_eq!(parse(&[], &[("HOLDFAST_DATA_DIR", "")], file).unwrap().data_dir, "file");
+        assert!(parse(&[], &[], "").unwrap_err().contains("--data-dir"));
+        assert_eq!(parse(&args, &[], "").unwrap().url, ["a", "b"]);
+    }
+
+    #[test]
+    fn rust_log_comes_after_the_file_and_is_ignored_if_it_is_invalid() {
+        let log = |args: &[&str], env: &[(&str, &str)], file: &str| {
+            let args = [&["--data-dir=d"], args].concat();
+            parse(&args, env, file).map(|program| program.log.to_string())
+        };
+        let (rust_log, file) = (("RUST_LOG", "debug"), "log = \"warn\"");
+        assert_eq!(log(&[], &[("HOLDFAST_LOG", "error"), rust_log], file).unwrap(), "error");
+        assert_eq!(log(&[], &[("HOLDFAST_LOG", ""), rust_log], file).unwrap(), "warn");
+        assert_eq!(log(&[], &[rust_log], "").unwrap(), "debug");
+        let invalid = "info,foo=verbose";
+        assert_eq!(log(&[], &[("RUST_LOG", invalid)], "").unwrap(), "info");
+        // What was written for this program must be valid.
+        assert!(log(&[&format!("--log={invalid}")], &[], "").unwrap_err().contains(invalid));
+        assert!(log(&[], &[("HOLDFAST_LOG", invalid)], "").unwrap_err().contains(invalid));
+        assert!(log(&[], &[], &format!("log = \"{invalid}\"")).unwrap_err().contains(invalid));
+    }
+
+    #[test]
+    fn lists_switches_and_commands_are_set_by_all_sources() {
+        let file = "data_dir = \"d\"\nurl = [\"x\", \"y,z\"]\njson = true\n[list]\nrows = 7";
+        let program = parse(&["list"], &[], file).unwrap();
+        assert!(program.json);
+        assert_eq!(program.url, ["x", "y", "z"]);
+        assert!(matches!(program.command, Some(Sub::List(List { rows: 7 }))));
+        let env = [("HOLDFAST_URL", "v,w"), ("HOLDFAST_JSON", "0"), ("HOLDFAST_LIST_ROWS", "8")];
+        let program = parse(&["list"], &env, file).unwrap();
+        assert!(!program.json);
+        assert_eq!(program.url, ["v", "w"]);
+        assert!(matches!(program.command, Some(Sub::List(List { rows: 8 }))));
+    }
+
+    #[test]
+    fn a_mistake_in_the_file_is_named() {
+        for (file, message) in [
+            ("colour = 1", "colour is not a setting"),
+            ("config = \"x\"", "config is not a setting"),
+            ("[list]\nrow = 1", "list.row is not a setting"),
+            ("list = 1", "list must be a table"),
+            ("pause = 1.5", "pause must be a text, a number"),
+            ("pause", "expected"),
+            ("\ntoken = hf-secret", "line 2: string values must be quoted"),
+            ("pause = \"20ms\"", "pause must be 50..=2000 ms, got 20 ms"),
+        ] {
+            let error = parse(&["--data-dir=d"], &[], file).unwrap_err();
+            assert!(error.contains(message) && !error.contains("hf-secret"), "{file}: {error}");
+        }
+    }
+
+    #[test]
+    fn the_help_shows_what_would_be_in_force() {
+        let env = [("HOLDFAST_PAUSE", "2s")];
+        let help = parse(&["--help"], &env, "").unwrap_err();
+        for line in ["[default: 2s]", "[default: info]", "--config <FILE>", "--data-dir by HOLDFAST_DATA_DIR"]
+        {
+            assert!(help.contains(line), "{line}: {help}");
+        }
+    }
+
+    #[test]
+    fn the_file_is_found_before_the_command_line_is_parsed() {
+        let flag = |args: &[&str]| config_flag(&args.iter().map(OsString::from).collect::<Vec<_>>());
+        assert_eq!(flag(&["p", "list", "--config", "x"]), Some("x".into()));
+        assert_eq!(flag(&["p", "--config=y", "list"]), Some("y".into()));
+        assert_eq!(flag(&["p", "list", "--", "--config", "x"]), None);
+        assert!(parse(&["--config=/no/such", "--help"], &[], "").unwrap_err().contains("Usage"));
+        let error = parse(&["--config=/no/such"], &[], "").unwrap_err();
+        assert!(error.contains("settings file /no/such: No such file"), "{error}");
+    }
+}
