@@ -4,8 +4,9 @@ use crate::proposals::Proposer;
 use holdfast_core::command::Command;
 use holdfast_core::limits::PROXIES_KEEP_MS;
 use holdfast_core::records::ConnectedProxy;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
 
@@ -31,7 +32,7 @@ struct List {
 
 impl ConnectedProxies {
     fn list(&self) -> MutexGuard<'_, List> {
-        self.0.list.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.list.lock()
     }
 
     /// Adds a proxy, until the result is dropped.

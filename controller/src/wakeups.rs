@@ -9,8 +9,9 @@
 //! whole state was replaced, every task is woken.
 
 use holdfast_core::outcome::{Renewal, Wakeup};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{broadcast, watch};
 
 /// Changed backends that can wait for each session that follows them all.
@@ -70,7 +71,7 @@ impl Default for Wakeups {
 
 impl Wakeups {
     fn topics(&self) -> MutexGuard<'_, Topics> {
-        self.topics.lock().unwrap_or_else(PoisonError::into_inner)
+        self.topics.lock()
     }
 
     /// The ids of all backends whose state changes, each after the change is in the state. `None` if the whole state was

@@ -1,13 +1,13 @@
 //! Ports for backends.
 
 use holdfast_api::LeaseConfig;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::ops::Range;
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::UnixDatagram;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Ports to choose from. Between the choice and the moment at which the backend listens no process has the port, so it must
@@ -27,7 +27,7 @@ static TRIAL: Mutex<()> = Mutex::new(());
 
 /// Does what starts a child while no port is being tried.
 pub(crate) fn between_trials<T>(start: impl FnOnce() -> T) -> T {
-    let _no_trial = TRIAL.lock().unwrap_or_else(PoisonError::into_inner);
+    let _no_trial = TRIAL.lock();
     start()
 }
 

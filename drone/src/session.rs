@@ -23,8 +23,8 @@ use holdfast_api::message;
 use holdfast_program::discovery::{
     Discovery, Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, send,
 };
+use parking_lot::Mutex;
 use rand::Rng;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -117,10 +117,6 @@ impl Session {
         Self { identity, clock, discovery, inputs, session: 0, renewal_wait: Mutex::default() }
     }
 
-    fn renewal_wait(&self) -> MutexGuard<'_, RenewalWait> {
-        self.renewal_wait.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Keeps a session until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut backoff = BACKOFF_MIN;
@@ -146,7 +142,7 @@ impl Session {
                     End::Stalled(other) => {
                         warn!(controller = url, "{end}");
                         self.discovery.avoid(&url);
-                        self.renewal_wait().finished(Instant::now());
+                        self.renewal_wait.lock().finished(Instant::now());
                         moved_to = Some(other.clone());
                     }
                     End::Socket(SocketError::Closed { code: CLOSE_NAME_TAKEN, .. }) => {
@@ -210,7 +206,7 @@ impl Session {
         }
         let (sender, queue) = mpsc::channel(QUEUE_MAX);
         self.session += 1;
-        self.renewal_wait().new_session();
+        self.renewal_wait.lock().new_session();
         let session = self.session;
         let connected = SessionEvent::Connected { session, handshake, sender };
         if self.inputs.send(Event::Session(connected)).await.is_err() {
@@ -270,7 +266,7 @@ impl Session {
                         return End::Full;
                     }
                     if taken.iter().any(|message| matches!(message, MessageFromDrone::RenewKeys(_))) {
-                        self.renewal_wait().requested(Instant::now());
+                        self.renewal_wait.lock().requested(Instant::now());
                     }
                     frames.extend(taken.drain(..).filter_map(|message| frame(&message)));
                 }
@@ -299,7 +295,7 @@ impl Session {
                         message,
                         MessageToDrone::RenewKeysResponse(_) | MessageToDrone::RenewKeyResponse(_)
                     ) {
-                        self.renewal_wait().finished(Instant::now());
+                        self.renewal_wait.lock().finished(Instant::now());
                     }
                     let message = SessionEvent::Message { session: self.session, message };
                     if self.inputs.send(Event::Session(message)).await.is_err() {
@@ -326,7 +322,7 @@ impl Session {
 
     /// Returns when a renewal is overdue and there is another controller to try.
     async fn watch_renewals(&self, url: &str) -> End {
-        let is_overdue = || self.renewal_wait().is_overdue(Instant::now());
+        let is_overdue = || self.renewal_wait.lock().is_overdue(Instant::now());
         loop {
             sleep(RENEWAL_CHECK_INTERVAL).await;
             // The response may arrive during the search.

@@ -19,9 +19,10 @@ use holdfast_core::outcome::Wakeup;
 use openraft::OptionalSend;
 use openraft::entry::EntryPayload;
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine, Snapshot};
+use parking_lot::Mutex;
 use std::io;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::Instant;
 use tokio::sync::{oneshot, watch};
 
@@ -116,7 +117,7 @@ impl Applier {
 
     fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let began = Instant::now();
-        let mut head = self.head.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut head = self.head.lock();
         let mut txn = Txn::after(&self.state, head.take());
         if self.wakeups.tells_renewals() {
             txn.tell_renewals();
@@ -209,7 +210,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             if applied >= meta.last_log_id {
                 return Ok(false);
             }
-            *applier.head.lock().unwrap_or_else(PoisonError::into_inner) = None;
+            *applier.head.lock() = None;
             install(&applier.state, &applier.snapshots, &snapshot, &meta)?;
             applier.publish_progress()?;
             Ok(true)

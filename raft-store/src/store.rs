@@ -20,7 +20,8 @@ use holdfast_core::command::Proposal;
 use holdfast_core::outcome::Wakeup;
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 
@@ -227,14 +228,14 @@ impl Store {
 
     /// Stops the replica's tasks and closes its databases.
     pub async fn stop(&self) {
-        let background = std::mem::take(&mut *self.background.lock().unwrap_or_else(PoisonError::into_inner));
+        let background = std::mem::take(&mut *self.background.lock());
         let ended =
             tokio::task::spawn_blocking(move || background.into_iter().for_each(Background::end)).await;
         if let Err(error) = ended {
             tracing::warn!(%error, "waiting for the background threads failed");
         }
         self.replica.stop().await;
-        let thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let thread = self.thread.lock().take();
         if let Some(thread) = thread
             && let Err(error) = tokio::task::spawn_blocking(move || thread.end()).await
         {

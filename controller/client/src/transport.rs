@@ -7,10 +7,11 @@ use bytes::{Bytes, BytesMut};
 use holdfast_api::http::{ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REQUEST_ID_HEADER};
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl};
 use holdfast_tls::ClientTls;
+use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, Url};
 use serde::de::DeserializeOwned;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -149,7 +150,7 @@ impl Transport {
     /// Sends `call` until the outcome is definite or `options` allow no further attempt.
     pub(crate) async fn run(&self, call: &Call, options: &RequestOptions) -> Result<Reply, ClientError> {
         let mut plan = Plan::new(options, call.changes_state, self.now_ms());
-        let first = self.lock_targets().order(self.now_ms()).into_iter().next();
+        let first = self.targets.lock().order(self.now_ms()).into_iter().next();
         let Some(mut url) = first else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
@@ -202,14 +203,9 @@ impl Transport {
         u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn lock_targets(&self) -> MutexGuard<'_, Targets> {
-        // No change of the targets can panic half-way, so they are sound even if the lock is poisoned.
-        self.targets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn decide(&self, plan: &mut Plan, url: &str, attempt: &Attempt, leader: Option<&str>) -> Decision {
         let now_ms = self.now_ms();
-        let mut targets = self.lock_targets();
+        let mut targets = self.targets.lock();
         match attempt {
             Attempt::NotConnected(_) | Attempt::Lost(_) => targets.failed(url, now_ms),
             Attempt::Refused(error, ..) if error.kind == ApiErrorKind::NoLeader => targets.leaderless(url),
@@ -246,7 +242,7 @@ impl Transport {
 
     /// Requests the list of members in the background if `version` is newer than the known one.
     fn learn_members(&self, url: &str, version: u64) {
-        if !self.lock_targets().wants_members(version, self.now_ms()) {
+        if !self.targets.lock().wants_members(version, self.now_ms()) {
             return;
         }
         let (url, targets) = (url.to_owned(), Arc::clone(&self.targets));
@@ -261,19 +257,19 @@ impl Transport {
             let Ok(Some(info)) = answer.await else { return };
             let urls = member_urls(&info);
             let complete = urls.len() == info.members.len();
-            let mut targets = targets.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut targets = targets.lock();
             targets.set_members(&url, version, &urls, complete);
         });
     }
 
     /// Lets later calls go to the members that the controller at `from` has listed, each with its token.
     pub(crate) fn follow_members(&self, from: &str, info: &ClusterInfo) {
-        self.lock_targets().follow(from, &member_urls(info));
+        self.targets.lock().follow(from, &member_urls(info));
     }
 
     /// Adds the access token for the controller at `url`, if it needs one.
     fn authorised(&self, request: RequestBuilder, url: &str) -> RequestBuilder {
-        match self.lock_targets().token(url) {
+        match self.targets.lock().token(url) {
             // The header counts as sensitive: it is left out where requests are printed.
             Some(token) => request.bearer_auth(token.secret()),
             None => request,

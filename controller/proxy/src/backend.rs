@@ -3,9 +3,10 @@
 use crate::limits::Limits;
 use crate::request_body::RequestBody;
 use hyper::client::conn::http1::SendRequest;
+use parking_lot::Mutex;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -93,17 +94,13 @@ impl Backend {
 
     pub(crate) fn set_ended(&self) {
         self.has_ended.store(true, Ordering::Relaxed);
-        self.lock_idle().clear();
-    }
-
-    fn lock_idle(&self) -> std::sync::MutexGuard<'_, Vec<Idle>> {
-        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+        self.idle.lock().clear();
     }
 
     /// A connection that waits. A request that `is_repeatable` can be sent again if the backend closes it at this moment.
     pub(crate) fn take_connection(&self, is_repeatable: bool) -> Option<Connection> {
         let idle_max = if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES };
-        let mut idle = self.lock_idle();
+        let mut idle = self.idle.lock();
         while idle.last().is_some_and(|last| last.since.elapsed() <= idle_max) {
             let ready = idle.pop().map(|last| last.connection).filter(Connection::is_ready);
             if ready.is_some() {
@@ -119,13 +116,13 @@ impl Backend {
             return;
         }
         if let Ok(place) = places.idle.clone().try_acquire_owned() {
-            self.lock_idle().push(Idle { connection, since: Instant::now(), _place: place });
+            self.idle.lock().push(Idle { connection, since: Instant::now(), _place: place });
         }
     }
 
     /// Closes connections that have waited for too long.
     pub(crate) fn close_idle(&self) {
-        let mut idle = self.lock_idle();
+        let mut idle = self.idle.lock();
         let old = idle.partition_point(|waiting| waiting.since.elapsed() > IDLE_MAX);
         idle.drain(..old);
     }

@@ -3,9 +3,10 @@
 use holdfast_api::http::BackendMetrics;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
 use holdfast_api::names::check_name;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::Value;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// By the session that sent them, and by backend.
 type Figures = HashMap<String, HashMap<String, BackendMetrics>>;
@@ -16,7 +17,7 @@ pub struct BackendUsage(Arc<Mutex<Figures>>);
 
 impl BackendUsage {
     fn lock(&self) -> MutexGuard<'_, Figures> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// `session` is that of the backend's drone: what other drones say of it does not count.

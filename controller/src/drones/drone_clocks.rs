@@ -16,8 +16,9 @@
 //! controller cannot tell its own clock from the drone's, and such clocks are outside the fault model.
 
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Of the heartbeats within this time, in milliseconds, only the least delayed one counts.
@@ -104,7 +105,7 @@ pub struct DroneClocks(Arc<Mutex<Rows>>);
 
 impl DroneClocks {
     fn rows(&self) -> MutexGuard<'_, Rows> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Begins to measure the clock of a session's drone, until the result is dropped.

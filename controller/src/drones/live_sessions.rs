@@ -5,8 +5,9 @@
 //! asks the other one's session, which pings its drone and answers when it hears from it.
 
 use holdfast_api::drone::LogLines;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::error::TrySendError;
 use tokio::sync::{mpsc, oneshot};
@@ -54,7 +55,7 @@ pub struct LiveSessions(Arc<Mutex<HashMap<String, mpsc::Sender<Question>>>>);
 
 impl LiveSessions {
     fn lock(&self) -> MutexGuard<'_, HashMap<String, mpsc::Sender<Question>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Adds a session, until the result is dropped.

@@ -7,11 +7,12 @@ use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
 use holdfast_core::records::DroneRecord;
 use holdfast_core::view::{View, is_eligible};
+use parking_lot::RwLock;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use std::borrow::Cow;
 use std::collections::HashMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
@@ -159,7 +160,7 @@ pub struct DroneCache {
 
 impl DroneCache {
     fn known(&self) -> Option<Known> {
-        self.known.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.known.read().clone()
     }
 
     /// A list that is [still valid](DroneList::valid_for), or an older one while another request reads a new one. `state`
@@ -223,8 +224,7 @@ impl DroneCache {
         let list =
             read.await.unwrap_or_else(|error| Err(StateError::Read(format!("the drones: {error}"))))?;
         let list = Arc::new(list);
-        *self.known.write().unwrap_or_else(PoisonError::into_inner) =
-            Some(Known { at, valid_for: list.valid_for(), list: Arc::clone(&list) });
+        *self.known.write() = Some(Known { at, valid_for: list.valid_for(), list: Arc::clone(&list) });
         Ok(list)
     }
 }
@@ -456,7 +456,7 @@ mod tests {
         cache.get(|| (View(state(1)), 100)).await.unwrap();
         let mut aged = cache.known().unwrap();
         (aged.at, aged.valid_for) = (Instant::now() - Duration::from_secs(40), Duration::from_secs(52));
-        *cache.known.write().unwrap() = Some(aged);
+        *cache.known.write() = Some(aged);
         let list = cache.get(|| (View(state(2)), 100)).now_or_never().unwrap().unwrap();
         assert_eq!(drones(&list), 1);
         drop(cache.reading.lock().await);
@@ -470,8 +470,7 @@ mod tests {
         {
             let (cache, read_again) = (Arc::new(DroneCache::default()), AtomicU32::new(0));
             cache.get(|| (View(state(drones)), 100)).await.unwrap();
-            cache.known.write().unwrap().as_mut().unwrap().at =
-                Instant::now() - age - Duration::from_millis(1);
+            cache.known.write().as_mut().unwrap().at = Instant::now() - age - Duration::from_millis(1);
             let again = || {
                 read_again.fetch_add(1, Ordering::SeqCst);
                 (View(state(drones)), 100)

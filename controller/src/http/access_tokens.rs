@@ -11,7 +11,7 @@ use holdfast_api::{AccessGrant, ApiErrorKind};
 use holdfast_core::records::{AccessTokenRecord, FIRST_ACCESS_TOKEN};
 use holdfast_raft_store::{ReadError, Store};
 use std::path::Path;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -61,12 +61,12 @@ pub struct KnownTokens {
     /// When the last attempt to catch up with the leader began, and how it ended.
     last_attempt: Mutex<Option<(Instant, Result<(), ReadError>)>>,
     /// When the last successful one began: this replica knows what was revoked before.
-    current_as_of: std::sync::Mutex<Option<Instant>>,
+    current_as_of: parking_lot::Mutex<Option<Instant>>,
 }
 
 impl KnownTokens {
     pub fn new(store: Store) -> Self {
-        Self { store, last_attempt: Mutex::default(), current_as_of: std::sync::Mutex::default() }
+        Self { store, last_attempt: Mutex::default(), current_as_of: parking_lot::Mutex::default() }
     }
 
     /// The access token of a request to an endpoint for those `users`. The caller checks whether it is one of theirs.
@@ -105,7 +105,7 @@ impl KnownTokens {
     async fn catch_up(&self, age: Duration) -> Result<(), Failure> {
         let asked = Instant::now();
         let is_current = || {
-            let as_of = *self.current_as_of.lock().unwrap_or_else(PoisonError::into_inner);
+            let as_of = *self.current_as_of.lock();
             as_of.is_some_and(|as_of| as_of + age >= asked)
         };
         if is_current() {
@@ -123,7 +123,7 @@ impl KnownTokens {
                 let began = Instant::now();
                 let result = self.store.linearizable(deadline).await.map(drop);
                 if result.is_ok() {
-                    *self.current_as_of.lock().unwrap_or_else(PoisonError::into_inner) = Some(began);
+                    *self.current_as_of.lock() = Some(began);
                 }
                 *last = Some((began, result.clone()));
                 result

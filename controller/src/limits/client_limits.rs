@@ -2,10 +2,11 @@
 
 use crate::error::Failure;
 use holdfast_api::ApiErrorKind;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub enum Client {
@@ -58,7 +59,7 @@ impl ClientLimit {
     }
 
     fn counts(&self) -> MutexGuard<'_, HashMap<Client, usize>> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 
     /// Takes a place for each of those that a request counts for.

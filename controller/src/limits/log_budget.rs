@@ -2,7 +2,7 @@
 //!
 //! journald drops all lines of a unit that writes more than 10,000 within 30 s, those of the audit log too.
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// Most lines within one [`PERIOD`].
@@ -30,7 +30,7 @@ impl Budget {
 
 /// Whether one more line about a named request may be logged now.
 pub fn take_line() -> bool {
-    let number = BUDGET.lock().unwrap_or_else(PoisonError::into_inner).count(Instant::now());
+    let number = BUDGET.lock().count(Instant::now());
     if number == LINES_MAX + 1 {
         tracing::info!(target: "holdfast::request", "too many requests have ids: the others of this second are not logged");
     }

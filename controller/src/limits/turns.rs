@@ -3,8 +3,9 @@
 //! At each controller only the one that has waited longest asks for the key, so a release does not wake thousands of requests
 //! that all propose an entry. Waiting programs mostly ask the leader, since clients prefer it, and are served in order there.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::OwnedMutexGuard;
 use tokio::time::Instant;
 
@@ -27,7 +28,7 @@ pub struct Turn {
 
 impl Turns {
     fn queues(&self) -> MutexGuard<'_, HashMap<Key, Queue>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Waits for a turn until the deadline. `None`: others are still waiting or asking.

@@ -15,8 +15,9 @@ use batcher::Batcher;
 use collector::Tasks;
 use holdfast_core::command::{Command, Idempotency, Proposal};
 use holdfast_raft_store::{Answer, ProposeError, Store};
+use parking_lot::Mutex;
 use signs_of_life::SignsOfLife;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// How long an entry that is proposed again and again may look for a leader each time.
@@ -54,10 +55,6 @@ pub struct Proposer {
 }
 
 impl Proposer {
-    fn contact(&self) -> MutexGuard<'_, Contact> {
-        self.contact.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn leads(&self) -> bool {
         self.store.leader().borrow().as_ref().is_some_and(|leader| leader.id == self.store.id())
     }
@@ -73,14 +70,14 @@ impl Proposer {
         match &answer {
             Ok(answer) => {
                 self.metrics.committed(kind, began.elapsed());
-                self.contact().answered(answer.index, Instant::now());
+                self.contact.lock().answered(answer.index, Instant::now());
             }
             Err(ProposeError::OutcomeUnknown(_)) if self.leads() => {
                 let applied = self.store.local().applied;
-                self.contact().failed_as_leader(applied, Instant::now());
+                self.contact.lock().failed_as_leader(applied, Instant::now());
             }
             Err(ProposeError::NoLeader | ProposeError::OutcomeUnknown(_) | ProposeError::Unfit(_)) => {
-                self.contact().failed(Instant::now());
+                self.contact.lock().failed(Instant::now());
             }
             Err(ProposeError::TooLarge(..) | ProposeError::Overloaded | ProposeError::Stopped(_)) => {}
         }
@@ -95,13 +92,13 @@ impl Proposer {
     /// How long this replica has not applied an entry that was reported as applied. Such a replica still forwards
     /// proposals, but what it reads from its own state is out of date.
     pub fn behind_for(&self) -> Duration {
-        self.contact().behind_for(self.store.local().applied, Instant::now())
+        self.contact.lock().behind_for(self.store.local().applied, Instant::now())
     }
 
     /// How long proposals have failed for want of a leader: from the first to the last failure since a proposal
     /// succeeded. The time after the last failure proves nothing and does not count.
     pub fn failing_for(&self) -> Duration {
-        self.contact().failing.map_or(Duration::ZERO, |(first, last)| last.duration_since(first))
+        self.contact.lock().failing.map_or(Duration::ZERO, |(first, last)| last.duration_since(first))
     }
 }
 

@@ -8,14 +8,15 @@
 //! A request never waits for it: a thread of its own writes the file. What can't be written there goes to the controller's log
 //! (invariant 9). A controller that stops waits for that thread; one that is killed loses the lines that still wait.
 
+use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
 use std::fs::OpenOptions;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, TrySendError, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Lines that can wait for the file.
@@ -68,7 +69,7 @@ struct ThreadEnd {
 
 impl Drop for ThreadEnd {
     fn drop(&mut self) {
-        let ended = self.ended.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let ended = self.ended.get_mut();
         if ended.recv_timeout(self.wait_max) == Err(RecvTimeoutError::Timeout) {
             tracing::error!("the last lines of the audit log were not written in time");
         }

@@ -1,8 +1,9 @@
 //! The socket of a client, and how much is read of it before the client is known.
 
+use parking_lot::Mutex;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -20,13 +21,9 @@ struct Early {
 }
 
 impl EarlyBytes {
-    fn locked(&self) -> MutexGuard<'_, Early> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Allows `bytes` more bytes, or any number with `None`. The last read may exceed the limit.
     pub fn limit(&self, bytes: Option<usize>) {
-        let mut early = self.locked();
+        let mut early = self.0.lock();
         early.left = bytes;
         if let Some(reader) = early.reader.take() {
             reader.wake();
@@ -34,7 +31,7 @@ impl EarlyBytes {
     }
 
     fn poll_may_read(&self, cx: &Context<'_>) -> Poll<()> {
-        let mut early = self.locked();
+        let mut early = self.0.lock();
         if early.left == Some(0) {
             early.reader = Some(cx.waker().clone());
             return Poll::Pending;
@@ -43,7 +40,7 @@ impl EarlyBytes {
     }
 
     fn count(&self, bytes: usize) {
-        if let Some(left) = &mut self.locked().left {
+        if let Some(left) = &mut self.0.lock().left {
             *left = left.saturating_sub(bytes);
         }
     }

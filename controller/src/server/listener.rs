@@ -24,11 +24,12 @@ use hyper::service::{Service, service_fn};
 use hyper::{Request, Response};
 use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
@@ -73,10 +74,6 @@ impl Limits {
         let connections = left.clamp(CONNECTIONS_MIN, CONNECTIONS_MAX);
         Self { connections: usize::try_from(connections).unwrap_or(usize::MAX), idle: IDLE_TIMEOUT }
     }
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Serves `router` until `stopping` is cancelled; then accepts nothing more and waits until all requests are answered.
@@ -169,7 +166,7 @@ impl Connections {
         if let Ok(place) = self.places.clone().try_acquire_owned() {
             return Some(place);
         }
-        let (_, evicted) = locked(&self.waiting).pop_first()?;
+        let (_, evicted) = self.waiting.lock().pop_first()?;
         evicted.notify_one();
         tokio::time::timeout(EVICTION_TIMEOUT, self.places.clone().acquire_owned()).await.ok()?.ok()
     }
@@ -200,8 +197,8 @@ impl Connection {
     }
 
     fn set_deadline(&self, deadline: Option<Instant>) {
-        let before = std::mem::replace(&mut *locked(&self.deadline), deadline);
-        let mut waiting = locked(&self.all.waiting);
+        let before = std::mem::replace(&mut *self.deadline.lock(), deadline);
+        let mut waiting = self.all.waiting.lock();
         if let Some(before) = before {
             waiting.remove(&(before, self.id));
         }
@@ -211,7 +208,7 @@ impl Connection {
     }
 
     fn deadline(&self) -> Option<Instant> {
-        *locked(&self.deadline)
+        *self.deadline.lock()
     }
 }
 

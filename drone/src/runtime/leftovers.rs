@@ -12,12 +12,13 @@ use holdfast_guard::processes::{self, Process};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::io;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::process::{Child, Command};
 use tokio::sync::Semaphore;
@@ -65,7 +66,7 @@ impl Family {
     }
 
     fn known(&self) -> MutexGuard<'_, HashSet<i32>> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// Starts a guard. `command` must not wait for the exec.
@@ -399,7 +400,7 @@ mod tests {
         let _alone = ONE_HUNTER.blocking_lock();
         let family = Family::new().unwrap();
         let mark_of = |_| {
-            assert!(family.known.try_lock().is_ok());
+            assert!(family.known.try_lock().is_some());
             Ok(None)
         };
         family.hunt_by(mark_of, OWN, 0).unwrap();

@@ -3,8 +3,8 @@
 use super::peers::{Links, Peers};
 use super::pulse::{Pulse, Role};
 use super::timing::Timing;
+use parking_lot::{Mutex, MutexGuard};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 
@@ -62,11 +62,11 @@ impl Election {
     }
 
     pub(super) fn peers(&self) -> MutexGuard<'_, Peers> {
-        self.peers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.peers.lock()
     }
 
     pub(super) fn own(&self) -> MutexGuard<'_, Pulse> {
-        self.own.lock().unwrap_or_else(PoisonError::into_inner)
+        self.own.lock()
     }
 
     pub(super) fn hear(&self, from: u64, pulse: Pulse, trip: Option<Duration>) {

@@ -6,10 +6,10 @@ use crate::member::naming::PEERS_KNOWN_MAX;
 use holdfast_core::checksums::Published;
 use holdfast_core::limits::CHECKSUMS_KEPT;
 use holdfast_core::outcome::Refusal;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -67,7 +67,7 @@ impl Checksums {
 
     /// Everything, locked.
     pub fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+        self.known.lock()
     }
 
     /// A member says which checksums it has published; the answer is what this one has.

@@ -4,9 +4,9 @@ use crate::member::address::MemberAddrs;
 use crate::member::naming::DiskIdentity;
 use crate::raft::types::{Member, StoredMembership};
 use holdfast_core::records::MemberIdsRecord;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -66,20 +66,20 @@ impl Standing {
     /// Sets the membership in force.
     pub fn set_in_force(&self, stored: &StoredMembership) {
         let members = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
-        *self.members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+        *self.members.lock() = members;
         let learners = stored.membership().learner_ids().collect();
-        *self.learners.lock().unwrap_or_else(PoisonError::into_inner) = learners;
+        *self.learners.lock() = learners;
         self.index.store(stored.log_id().map_or(0, |at| at.index), Ordering::Relaxed);
     }
 
     /// Sets the learner that this leader does not make a voter yet, and why.
     pub fn set_awaits(&self, awaits: Option<(u64, String)>) {
-        *self.awaits.lock().unwrap_or_else(PoisonError::into_inner) = awaits;
+        *self.awaits.lock() = awaits;
     }
 
     /// Why this leader does not make that learner a voter yet.
     pub fn awaits(&self, id: u64) -> Option<String> {
-        let awaits = self.awaits.lock().unwrap_or_else(PoisonError::into_inner);
+        let awaits = self.awaits.lock();
         awaits.as_ref().filter(|(learner, _)| *learner == id).map(|(_, why)| why.clone())
     }
 
@@ -110,12 +110,12 @@ impl Standing {
 
     /// Address and disk of a member, by the membership in force.
     pub fn member(&self, id: u64) -> Option<Member> {
-        self.members.lock().unwrap_or_else(PoisonError::into_inner).get(&id).cloned()
+        self.members.lock().get(&id).cloned()
     }
 
     /// Peer addresses of the members that are committed.
     pub fn committed_addrs(&self) -> MemberAddrs {
-        let members = self.members.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let members = self.members.lock().clone();
         let committed = |(id, member): (u64, Member)| {
             (self.committed_identity(id) == Some(member.identity)).then_some((id, member.peer_addr))
         };
@@ -124,7 +124,7 @@ impl Standing {
 
     /// Whether a member votes, by the membership in force.
     pub fn is_voter(&self, id: u64) -> bool {
-        !self.learners.lock().unwrap_or_else(PoisonError::into_inner).contains(&id)
+        !self.learners.lock().contains(&id)
     }
 
     /// The disk of a member, by the membership that is applied here, and so committed.

@@ -26,12 +26,13 @@ use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::may_wait_for_disk;
 use bytes::Bytes;
 use holdfast_core::codec::{decode, encode};
+use parking_lot::Mutex;
 use rocksdb::{Direction, IteratorMode};
 use std::io;
 use std::ops::Range;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 
 /// The log of one replica. Cloning it is cheap.
 #[derive(Clone)]
@@ -110,7 +111,7 @@ impl LogStore {
                 }
             }
         })?;
-        *shared.writer.lock().unwrap_or_else(PoisonError::into_inner) = Some(writer);
+        *shared.writer.lock() = Some(writer);
         Ok(this)
     }
 
@@ -171,7 +172,7 @@ impl LogStore {
             let _ = purger.join();
         }
         let _ = self.shared.queue.send(Op::Stop);
-        let writer = self.shared.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let writer = self.shared.writer.lock().take();
         if let Some(writer) = writer {
             let _ = writer.join();
         }

@@ -13,10 +13,11 @@ use crate::system::io_timing::IoTimer;
 use holdfast_core::codec::encode;
 use holdfast_types::planted::{Bug, planted};
 use openraft::storage::IOFlushed;
+use parking_lot::{Mutex, MutexGuard};
 use rocksdb::{WriteBatch, WriteOptions};
 use std::io;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, mpsc};
 use tokio::sync::oneshot;
 
 /// Most operations in one batch.
@@ -83,15 +84,15 @@ pub struct Shared {
 
 impl Shared {
     pub fn tail(&self) -> MutexGuard<'_, Tail> {
-        self.tail.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tail.lock()
     }
 
     pub fn naming(&self) -> MutexGuard<'_, Option<Naming>> {
-        self.naming.lock().unwrap_or_else(PoisonError::into_inner)
+        self.naming.lock()
     }
 
     pub fn purger(&self) -> MutexGuard<'_, Option<std::thread::JoinHandle<()>>> {
-        self.purger.lock().unwrap_or_else(PoisonError::into_inner)
+        self.purger.lock()
     }
 }
 
@@ -99,7 +100,7 @@ impl Drop for Shared {
     /// Waits for the writer, so that the database is closed before the directory is opened again.
     fn drop(&mut self) {
         let _ = self.queue.send(Op::Stop);
-        let writer = self.writer.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let writer = self.writer.lock().take();
         if let Some(writer) = writer
             && writer.thread().id() != std::thread::current().id()
         {

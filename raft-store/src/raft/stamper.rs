@@ -3,8 +3,8 @@
 use crate::system::boot_clock::boot_ms;
 use holdfast_core::clock::ClusterClock;
 use holdfast_core::command::Stamp;
+use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// This node's [`ClusterClock`] and its inputs.
 pub struct Stamper {
@@ -47,7 +47,7 @@ impl Stamper {
             self.last_in_log_ms.load(Ordering::Acquire).max(self.last_applied_ms.load(Ordering::Acquire));
         let logged = if logged == 0 { anchor_ms } else { logged };
         let leaderless_ms = self.term_began(term);
-        let mut clock = self.clock.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clock = self.clock.lock();
         clock.stamp(term, now_ms, logged, leaderless_ms)
     }
 
@@ -55,7 +55,7 @@ impl Stamper {
     /// it had heard of none since its start. The first call in a term measures that, so it must come before the first
     /// [`Self::heard_of_leader`] of the term.
     pub fn term_began(&self, term: u64) -> Option<u64> {
-        let mut outage = self.outage.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut outage = self.outage.lock();
         match *outage {
             Some((known, leaderless_ms)) if known == term => leaderless_ms,
             _ => {
@@ -69,7 +69,7 @@ impl Stamper {
 
     /// Cluster time now, while this node leads `term`.
     pub fn now_ms(&self, term: u64) -> Option<u64> {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner).now_ms(term, (self.boot_ms)())
+        self.clock.lock().now_ms(term, (self.boot_ms)())
     }
 
     /// Call it after a message of a leader, or while this node leads with a quorum.

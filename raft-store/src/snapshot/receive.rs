@@ -9,8 +9,9 @@ use crate::transport::frames::Frames;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode, encode};
+use parking_lot::Mutex;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{Mutex as AsyncMutex, MutexGuard};
 use tokio_util::sync::CancellationToken;
@@ -39,7 +40,7 @@ impl Turns {
     pub async fn enter(&self, vote: Vote) -> Option<Turn<'_>> {
         let cancelled = CancellationToken::new();
         {
-            let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut current = self.current.lock();
             if let Some((held, earlier)) = current.as_ref() {
                 if *held > vote {
                     return None;

@@ -15,10 +15,11 @@ use crate::snapshot::transfers::Transfers;
 use crate::state::read_only::read_meta;
 use crate::system::files::{remove_dir_if_there, remove_entry, sync_dir};
 use crate::system::raft_thread::without_waiting;
+use parking_lot::Mutex;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 /// A complete snapshot. Its directory is deleted once it was replaced and no one holds it any more.
 pub struct SnapshotDir {
@@ -162,7 +163,7 @@ impl Snapshots {
 
     /// Makes a directory that was built aside (complete and synced) the current snapshot, unless a newer one is there.
     pub fn publish(&self, aside: &Path, meta: &SnapshotMeta) -> io::Result<Arc<SnapshotDir>> {
-        let _alone = self.publishing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = self.publishing.lock();
         let index = meta.last_log_id.map_or(0, |id| id.index);
         if let Some((held, dir)) = self.current()
             && held.last_log_id >= meta.last_log_id
@@ -177,7 +178,7 @@ impl Snapshots {
         sync_dir(&self.root)?;
         let dir = Arc::new(SnapshotDir { path, replaced: AtomicBool::new(false) });
         let now = Some((meta.clone(), dir.clone()));
-        let old = std::mem::replace(&mut *self.current.lock().unwrap_or_else(PoisonError::into_inner), now);
+        let old = std::mem::replace(&mut *self.current.lock(), now);
         if let Some((_, old)) = old {
             old.replaced.store(true, Ordering::Release);
         }
@@ -191,6 +192,6 @@ impl Snapshots {
 
     /// The newest complete snapshot.
     pub fn current(&self) -> Option<(SnapshotMeta, Arc<SnapshotDir>)> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.lock().clone()
     }
 }

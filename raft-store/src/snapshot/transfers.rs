@@ -4,9 +4,9 @@
 //! broken transfer is to continue with, and would let the log be purged beyond what the follower needs next. Under many writes
 //! a large snapshot would then never be followed by anything but the next snapshot.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// Longest time for which one transfer puts off newer snapshots, and with them the purging of the log.
@@ -59,7 +59,7 @@ pub struct Transfers {
 
 impl Transfers {
     fn all(&self) -> MutexGuard<'_, BTreeMap<u64, Transfer>> {
-        self.transfers.lock().unwrap_or_else(PoisonError::into_inner)
+        self.transfers.lock()
     }
 
     /// Notes progress of a transfer to `target`: of a snapshot of so many bytes that ends at `index`.

@@ -9,7 +9,6 @@ use holdfast_core::codec::{decode, encode};
 use holdfast_core::kv::{ReadState, Row, StateError, Table};
 use rocksdb::{DB, Direction, FlushOptions, IteratorMode, ReadOptions, Snapshot, WriteBatch, WriteOptions};
 use std::io;
-use std::sync::PoisonError;
 
 /// A row with its table.
 pub type TableRow = (Table, Vec<u8>, Vec<u8>);
@@ -34,7 +33,7 @@ impl StateHandle {
     /// Writes rows of a state that is being built, without a log: durable after [`Self::finish_load`] alone.
     pub fn load(&self, rows: impl IntoIterator<Item = TableRow>) -> io::Result<()> {
         let current = self.current();
-        let _alone = current.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+        let _alone = current.flushing.lock();
         let mut batch = WriteBatch::default();
         let rows: Vec<TableRow> = rows.into_iter().collect();
         for (table, key, value) in &rows {

@@ -13,14 +13,15 @@ use crate::system::io_timing::IoTimer;
 use crate::system::raft_thread::{may_wait_for_disk, without_waiting};
 use holdfast_core::codec::encode;
 use holdfast_core::kv::{StateError, Table};
+use parking_lot::{Mutex, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamily, ColumnFamilyDescriptor, DB, DataBlockIndexType, Options,
     ReadOptions, WriteBatch,
 };
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// Bits per row of the filters that save looking for a row that is not there.
 const BLOOM_BITS: f64 = 10.0;
@@ -135,18 +136,18 @@ impl OpenDb {
 
     /// What is not in the database yet.
     pub fn layers(&self) -> RwLockReadGuard<'_, Layers> {
-        self.layers.read().unwrap_or_else(PoisonError::into_inner)
+        self.layers.read()
     }
 
     pub fn layers_mut(&self) -> RwLockWriteGuard<'_, Layers> {
-        self.layers.write().unwrap_or_else(PoisonError::into_inner)
+        self.layers.write()
     }
 
     /// Writes everything committed so far to the database, durably.
     #[track_caller]
     pub fn flush(&self) -> io::Result<()> {
         may_wait_for_disk();
-        let mut state = self.flushing.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut state = self.flushing.lock();
         if let Err(error) = &*state {
             return Err(io_error(error));
         }

@@ -22,6 +22,7 @@ use crate::system::raft_thread::may_wait_for_disk;
 use holdfast_core::codec::{check_level, decode};
 use holdfast_core::kv::{ReadState, Row, StateError, Table, Writes, format_level, keys};
 use holdfast_types::planted::{Bug, planted};
+use parking_lot::{Mutex, RwLock};
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{Direction, IteratorMode, ReadOptions};
 use std::cell::Cell;
@@ -29,7 +30,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::Ordering;
 use std::sync::mpsc::{RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, Mutex, PoisonError, RwLock, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Bytes committed in memory at which the flusher writes them to the database.
@@ -62,15 +63,15 @@ struct Shared {
 
 impl Shared {
     fn current(&self) -> Arc<OpenDb> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 }
 
 impl Drop for Shared {
     /// Waits for the flusher, so that the database is closed before the directory is opened again.
     fn drop(&mut self) {
-        self.wake.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        let flusher = self.flusher.get_mut().unwrap_or_else(PoisonError::into_inner).take();
+        self.wake.get_mut().take();
+        let flusher = self.flusher.get_mut().take();
         if let Some(flusher) = flusher
             && flusher.thread().id() != std::thread::current().id()
         {
@@ -131,7 +132,7 @@ impl StateHandle {
         let flusher = std::thread::Builder::new()
             .name("state-flusher".into())
             .spawn(move || run_flusher(&weak, &woken))?;
-        *shared.flusher.lock().unwrap_or_else(PoisonError::into_inner) = Some(flusher);
+        *shared.flusher.lock() = Some(flusher);
         Ok(Self { shared })
     }
 
@@ -186,13 +187,13 @@ impl StateHandle {
         if bytes >= FLUSH_BYTES_MAX {
             return current.flush();
         }
-        if let Ok(state) = current.flushing.try_lock()
+        if let Some(state) = current.flushing.try_lock()
             && let Err(error) = &*state
         {
             return Err(io_error(error));
         }
         if bytes >= FLUSH_BYTES
-            && let Some(wake) = &*self.shared.wake.lock().unwrap_or_else(PoisonError::into_inner)
+            && let Some(wake) = &*self.shared.wake.lock()
         {
             // Full means that it is woken already.
             let _ = wake.try_send(());
@@ -308,7 +309,7 @@ impl StateHandle {
     /// Copies one instant of the state to `dir` (which must not exist) and returns what it holds, read from the copy.
     pub fn checkpoint(&self, dir: &Path) -> io::Result<SnapshotMeta> {
         {
-            let _copying = self.shared.copying.lock().unwrap_or_else(PoisonError::into_inner);
+            let _copying = self.shared.copying.lock();
             let current = self.current();
             current.flush()?;
             Checkpoint::new(&current.db).map_err(io_error)?.create_checkpoint(dir).map_err(io_error)?;
@@ -318,7 +319,7 @@ impl StateHandle {
 
     /// Replaces the whole state by the database in `source`, which stays as it is: builds aside, syncs, swaps.
     pub fn replace(&self, source: &Path) -> io::Result<()> {
-        let _copying = self.shared.copying.lock().unwrap_or_else(PoisonError::into_inner);
+        let _copying = self.shared.copying.lock();
         let old = self.current();
         let number = old.number + 1;
         let root = &self.shared.root;
@@ -335,7 +336,7 @@ impl StateHandle {
             new.db.delete_range_cf(lost, &[][..], &[u8::MAX; 8][..]).map_err(io_error)?;
         }
         write_durably(&root.join(POINTER), format!("{number}\n").as_bytes())?;
-        *self.shared.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
+        *self.shared.current.write() = Arc::new(new);
         old.replaced.is_replaced.store(true, Ordering::Release);
         Ok(())
     }

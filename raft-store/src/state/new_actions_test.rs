@@ -61,7 +61,7 @@ proptest! {
         for life in turns.split(|turn| matches!(turn, Turn::Replace)) {
             let db = state.current();
             // This test takes the place of the flusher.
-            let flusher = db.flushing.lock().unwrap();
+            let flusher = db.flushing.lock();
             let mut aside = None;
             for turn in life {
                 if let Turn::Entry { drone_id, ago, is_there } = *turn {
@@ -93,7 +93,7 @@ fn an_action_that_is_acknowledged_soon_never_reaches_the_database() {
     commit(&state, 1, keys::action(1, 1, 0), Some(Vec::new()));
     state.make_durable().unwrap();
     let db = state.current();
-    let flusher = db.flushing.lock().unwrap();
+    let flusher = db.flushing.lock();
     commit(&state, 2, keys::action(1, 2, 0), Some(Vec::new()));
     commit(&state, 3, keys::action(1, 2, 0), None);
     drop(flusher);

@@ -16,7 +16,7 @@
 //! bound.
 
 use holdfast_core::kv::Table;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 
 #[derive(Debug, Default)]
 struct Known {
@@ -56,7 +56,7 @@ impl Drop for Writing<'_> {
 
 impl LowerBounds {
     fn known(&self) -> MutexGuard<'_, Known> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// The bound of a table. Take the snapshot after this, and use the bound only if [`Self::still_holds`] after that.

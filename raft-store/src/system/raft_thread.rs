@@ -5,12 +5,12 @@
 //! busy HTTP threads can't delay a heartbeat. In return nothing may block here: files and databases belong to other
 //! threads (`log-writer`, `state`, the blocking pool).
 
+use parking_lot::Mutex;
 use std::backtrace::Backtrace;
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::io;
 use std::panic::Location;
-use std::sync::{Mutex, PoisonError};
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
@@ -33,7 +33,7 @@ pub(crate) fn may_wait_for_disk() {
 
 #[cold]
 fn report(place: &Location<'_>) {
-    if DISK_WAITS.lock().unwrap_or_else(PoisonError::into_inner).insert(place.to_string()) {
+    if DISK_WAITS.lock().insert(place.to_string()) {
         tracing::error!(%place, backtrace = %Backtrace::capture(), "the raft thread may wait for a disk here");
     }
 }
@@ -41,7 +41,7 @@ fn report(place: &Location<'_>) {
 /// Places in the code that may have waited for a disk on a raft thread of this process: for tests, which expect none.
 #[doc(hidden)]
 pub fn disk_waits() -> BTreeSet<String> {
-    DISK_WAITS.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    DISK_WAITS.lock().clone()
 }
 
 /// Does work that waits for a disk and has no result: here, or on a thread of its own if this is a raft thread.

@@ -15,11 +15,12 @@ use bytes::{BufMut, Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode, encode};
 use holdfast_tls::PeerTls;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
@@ -175,7 +176,7 @@ impl RpcClient {
         }
         let id = live.next_id.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
-        live.pending.lock().unwrap_or_else(PoisonError::into_inner).insert(id, answer);
+        live.pending.lock().insert(id, answer);
         let _forget = Forget { live: &live, id };
         let body = encode(request);
         let mut frame = BytesMut::with_capacity(8 + body.len());
@@ -251,7 +252,7 @@ impl RpcClients {
 
     /// The client for a member, which is `node` by the membership in force.
     pub fn get(&self, target: u64, node: Member) -> Arc<RpcClient> {
-        let mut clients = self.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients = self.clients.lock();
         match clients.get(&target) {
             Some(client) if client.node == node => client.clone(),
             _ => {
@@ -282,8 +283,7 @@ struct Forget<'a> {
 
 impl Drop for Forget<'_> {
     fn drop(&mut self) {
-        let given_up =
-            self.live.pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.id).is_some();
+        let given_up = self.live.pending.lock().remove(&self.id).is_some();
         if given_up {
             self.live.close_if_silent();
         }
@@ -309,8 +309,7 @@ fn start(Connection { frames, protocol, .. }: Connection) -> Live {
             heard.store(boot_ms(), Ordering::Relaxed);
             let Some((id, body)) = frame.split_first_chunk::<8>() else { break };
             let Ok(reply) = decode::<Reply>(body) else { break };
-            let waiting =
-                pending.lock().unwrap_or_else(PoisonError::into_inner).remove(&u64::from_le_bytes(*id));
+            let waiting = pending.lock().remove(&u64::from_le_bytes(*id));
             if let Some(waiting) = waiting {
                 let _ = waiting.send(reply);
             }
@@ -341,7 +340,7 @@ fn start(Connection { frames, protocol, .. }: Connection) -> Live {
         }
         closed.store(true, Ordering::Release);
         // Dropping the senders ends all waiting requests.
-        pending.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        pending.lock().clear();
     });
     live
 }

@@ -5,9 +5,9 @@
 //! Here each answer counts for its own request alone.
 
 use crate::raft::types::LogId;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Notify;
 
 /// A moment of a leadership. A later one is greater.
@@ -32,10 +32,6 @@ pub struct Confirmations {
 type Voted = (u64, Option<LogId>, bool);
 
 impl Confirmations {
-    fn accepted(&self) -> MutexGuard<'_, BTreeMap<u64, Moment>> {
-        self.accepted.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A number above all earlier ones. Take it before an append is sent, and before openraft is asked for a read index.
     pub fn next_number(&self) -> u64 {
         self.numbers.fetch_add(1, Ordering::SeqCst)
@@ -43,29 +39,29 @@ impl Confirmations {
 
     /// `member` knew of no higher vote when it got the append that was `sent` then. Its log need not have matched.
     pub fn record(&self, member: u64, sent: Moment) {
-        self.accepted().entry(member).and_modify(|newest| *newest = sent.max(*newest)).or_insert(sent);
+        self.accepted.lock().entry(member).and_modify(|newest| *newest = sent.max(*newest)).or_insert(sent);
         self.changed.notify_waiters();
     }
 
     /// Whether `member` has accepted any append of `term`. openraft also counts those that [`super::known_prefix`] answers.
     pub fn has_accepted(&self, member: u64, term: u64) -> bool {
-        self.accepted().get(&member).is_some_and(|sent| sent.term == term)
+        self.accepted.lock().get(&member).is_some_and(|sent| sent.term == term)
     }
 
     /// `member` has granted its vote in `term`.
     pub fn record_vote(&self, member: u64, term: u64, last_log_id: Option<LogId>) {
-        self.votes.lock().unwrap_or_else(PoisonError::into_inner).insert(member, (term, last_log_id, true));
+        self.votes.lock().insert(member, (term, last_log_id, true));
     }
 
     /// The end of that member's log when it granted its vote in `term`, and whether this is the first call for that vote.
     pub fn log_of_voter(&self, member: u64, term: u64) -> Option<(LogId, bool)> {
-        let mut votes = self.votes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut votes = self.votes.lock();
         let (_, end, is_new) = votes.get_mut(&member).filter(|(voted_in, ..)| *voted_in == term)?;
         Some(((*end)?, std::mem::take(is_new)))
     }
 
     fn has_quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) -> bool {
-        let accepted = self.accepted();
+        let accepted = self.accepted.lock();
         let confirms = |voter: &&u64| {
             **voter == me || accepted.get(voter).is_some_and(|sent| sent.term == since.term && *sent > since)
         };

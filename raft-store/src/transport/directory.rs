@@ -11,9 +11,10 @@ use crate::member::address::MemberAddrs;
 use crate::member::naming::{Disk, DiskIdentity, Me, Naming, PEERS_KNOWN_MAX, Start, Starts};
 use crate::raft::types::{Member, StoredMembership};
 use holdfast_tls::{CertificateDer, PeerTls};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, watch};
 
 /// Why this node can't reach a member.
@@ -95,10 +96,6 @@ pub struct Directory {
     changed: watch::Sender<u64>,
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Directory {
     /// A directory that knows this member only.
     pub fn new(me: Me, url: String, standing: Standing) -> Self {
@@ -174,7 +171,7 @@ impl Directory {
         if self.tls.is_some()
             && let Some(told) = certificates::told(greeting)
         {
-            locked(&self.told_addrs).insert(by, told);
+            self.told_addrs.lock().insert(by, told);
         }
     }
 
@@ -187,7 +184,7 @@ impl Directory {
             return Ok(());
         }
         let here = self.standing.member(id).map(|member| member.peer_addr);
-        let mut told = locked(&self.told_addrs);
+        let mut told = self.told_addrs.lock();
         told.retain(|by, _| !self.standing.is_gone(*by));
         let newer = told.values().filter(|told| told.index > self.standing.index());
         let addrs = here.iter().chain(newer.filter_map(|told| told.addrs.get(&id))).map(String::as_str);
@@ -330,7 +327,7 @@ impl Directory {
 
     /// Logs a refused hello. The same refusal is logged once, because a refused member retries many times a second.
     pub fn refused(&self, id: u64, identity: DiskIdentity, refusal: &Refusal) {
-        let mut refused = locked(&self.refused);
+        let mut refused = self.refused.lock();
         if refused.get(&id) == Some(refusal) {
             tracing::debug!(from = id, %refusal, "refused a peer again");
         } else {
@@ -350,7 +347,7 @@ impl Directory {
     /// How a dial to a member ended: `None` if the member was reached. An answer that comes after that of a newer dial is
     /// ignored: it can be that of a process that has ended since.
     pub fn dialled(&self, id: u64, dial: Dial, problem: Option<Problem>) {
-        let mut contacts = locked(&self.contacts);
+        let mut contacts = self.contacts.lock();
         let contact = contacts.entry(id).or_default();
         if dial < contact.newest {
             return;
@@ -379,15 +376,15 @@ impl Directory {
 
     /// Called while this node does not lead: what it found as a leader does not hold in the next term.
     fn forget_losses(&self) {
-        locked(&self.snapshot_refusals).clear();
-        for contact in locked(&self.contacts).values_mut() {
+        self.snapshot_refusals.lock().clear();
+        for contact in self.contacts.lock().values_mut() {
             contact.problem.take_if(|problem| *problem == Problem::LostAcknowledged);
         }
     }
 
     /// Records why a member refuses a snapshot; `None` once it accepts one.
     pub fn set_snapshot_refusal(&self, id: u64, why: Option<String>) {
-        let mut refusals = locked(&self.snapshot_refusals);
+        let mut refusals = self.snapshot_refusals.lock();
         let Some(why) = why else {
             refusals.remove(&id);
             return;
@@ -399,22 +396,22 @@ impl Directory {
     }
 
     pub fn snapshot_refusal(&self, id: u64) -> Option<String> {
-        locked(&self.snapshot_refusals).get(&id).cloned()
+        self.snapshot_refusals.lock().get(&id).cloned()
     }
 
     /// What keeps this node from talking to a member, as far as it knows.
     pub fn problem(&self, id: u64) -> Option<Problem> {
-        locked(&self.contacts).get(&id)?.problem.clone()
+        self.contacts.lock().get(&id)?.problem.clone()
     }
 
     /// A follower has acknowledged everything up to `index` while this node led `term`.
     pub fn acknowledged(&self, id: u64, term: u64, index: u64) {
-        let mut acknowledged = locked(&self.acknowledged);
+        let mut acknowledged = self.acknowledged.lock();
         let known = acknowledged.entry(id).or_insert((term, index));
         if term > known.0 {
             *known = (term, index);
             drop(acknowledged);
-            if let Some(contact) = locked(&self.contacts).get_mut(&id) {
+            if let Some(contact) = self.contacts.lock().get_mut(&id) {
                 contact.problem.take_if(|problem| *problem == Problem::LostAcknowledged);
             }
         } else if term == known.0 {
@@ -424,7 +421,7 @@ impl Directory {
 
     /// Whether a follower has acknowledged `index` while this node led `term`.
     pub fn has_acknowledged(&self, id: u64, term: u64, index: u64) -> bool {
-        locked(&self.acknowledged).get(&id).is_some_and(|(in_term, upto)| *in_term == term && *upto >= index)
+        self.acknowledged.lock().get(&id).is_some_and(|(in_term, upto)| *in_term == term && *upto >= index)
     }
 
     /// Whether a follower that lacks `index` has acknowledged it in this same term. No other leader can have had it
@@ -433,7 +430,7 @@ impl Directory {
     pub fn has_lost(&self, id: u64, term: u64, index: u64) -> bool {
         let lost = self.has_acknowledged(id, term, index);
         if lost {
-            locked(&self.contacts).entry(id).or_default().set(id, Some(Problem::LostAcknowledged));
+            self.contacts.lock().entry(id).or_default().set(id, Some(Problem::LostAcknowledged));
         }
         lost
     }
@@ -446,12 +443,12 @@ impl Directory {
     /// Notified when the connection that appends to a member must send the commit index at once. Call it for members
     /// only: they are few, and no entry is ever removed.
     pub fn hurry(&self, id: u64) -> Arc<Notify> {
-        locked(&self.hurries).entry(id).or_default().clone()
+        self.hurries.lock().entry(id).or_default().clone()
     }
 
     /// Records the URL of a peer's HTTP API, and its versions.
     pub fn learn(&self, id: u64, url: &str, versions: &Versions) {
-        let mut introduced = locked(&self.introduced);
+        let mut introduced = self.introduced.lock();
         let room = introduced.len() < PEERS_KNOWN_MAX || introduced.contains_key(&id);
         let is_known = introduced.get(&id).is_some_and(|known| known.0 == url && known.1 == *versions);
         if room && !is_known {
@@ -462,12 +459,12 @@ impl Directory {
 
     /// URL of a member, once known.
     pub fn url_of(&self, id: u64) -> Option<String> {
-        locked(&self.introduced).get(&id).map(|(url, _)| url.clone())
+        self.introduced.lock().get(&id).map(|(url, _)| url.clone())
     }
 
     /// Versions of a member, once known.
     pub fn versions_of(&self, id: u64) -> Option<Versions> {
-        locked(&self.introduced).get(&id).map(|(_, versions)| versions.clone())
+        self.introduced.lock().get(&id).map(|(_, versions)| versions.clone())
     }
 
     /// Changes whenever something new is learnt of a member.

@@ -17,10 +17,10 @@ use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode_small, encode};
 use holdfast_tls::{PeerTls, Stream, explain};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
@@ -149,7 +149,7 @@ impl Openings {
     }
 
     fn log(&self, from: IpAddr, why: String) {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         logged.retain(|_, at| at.elapsed() < LOG_AGAIN);
         if logged.len() < REASONS_MAX && !logged.contains_key(&(from, why.clone())) {
             tracing::warn!(%from, why, "refused the connection of a controller");

@@ -6,8 +6,8 @@ use super::frames::Frames;
 use super::wire::Mode;
 use crate::raft::types::Member;
 use futures::{FutureExt, StreamExt};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 #[derive(Default)]
 pub struct Spares(Mutex<BTreeMap<u64, (Member, Frames)>>);
@@ -15,7 +15,7 @@ pub struct Spares(Mutex<BTreeMap<u64, (Member, Frames)>>);
 impl Spares {
     /// Without the connections that the peer has closed: it sends nothing unless it is asked.
     fn open(&self) -> MutexGuard<'_, BTreeMap<u64, (Member, Frames)>> {
-        let mut spares = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut spares = self.0.lock();
         spares.retain(|_, (_, frames)| frames.next().now_or_never().is_none());
         spares
     }

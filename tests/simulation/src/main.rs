@@ -6,11 +6,11 @@ use clap::{Parser, ValueEnum};
 use holdfast_simulation::{
     Campaign, Connected, Fault, Lasting, MINUTES_DEFAULT, Operation, Options, Outcome, run,
 };
+use parking_lot::Mutex;
 use std::io::Write;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
 
 /// Lines of the event log that are shown of a failure.
@@ -186,7 +186,7 @@ fn run_one(arguments: &Arguments, seed: u64) -> std::io::Result<bool> {
 fn run_all(arguments: &Arguments) -> std::io::Result<bool> {
     let campaign = arguments.journal.as_deref().map(Campaign::resume).transpose()?.unwrap_or_default();
     let shared = Mutex::new((arguments.seeds.clone(), campaign));
-    let lock = || shared.lock().unwrap_or_else(PoisonError::into_inner);
+    let lock = || shared.lock();
     let began = Instant::now();
     let next_seed = || {
         let (seeds, campaign) = &mut *lock();

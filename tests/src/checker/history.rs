@@ -1,11 +1,11 @@
 //! What clients asked of keys and what they were answered, each with its real beginning and end.
 
 use nix::time::{ClockId, clock_gettime};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{BufRead, BufReader, BufWriter, Write};
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// `CLOCK_BOOTTIME` in microseconds, the clock of histories.
 pub fn boot_us() -> u64 {
@@ -89,13 +89,9 @@ impl History {
         lines.map(|line| serde_json::from_str(&line?).map_err(std::io::Error::other)).collect()
     }
 
-    fn inner(&self) -> MutexGuard<'_, (Vec<Operation>, BufWriter<File>)> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Adds an operation that has ended or was given up.
     pub fn record(&self, operation: Operation) {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         let line = serde_json::to_string(&operation).expect("an operation as JSON");
         writeln!(inner.1, "{line}").expect("writing the history");
         inner.0.push(operation);
@@ -106,12 +102,12 @@ impl History {
         let is_answered = |operation: &&Operation| {
             operation.ended_us.is_some() && !matches!(operation.action, Action::Spawn { .. })
         };
-        self.inner().0.iter().filter(is_answered).count()
+        self.0.lock().0.iter().filter(is_answered).count()
     }
 
     /// Everything so far. The file holds as much when this returns.
     pub fn operations(&self) -> Vec<Operation> {
-        let mut inner = self.inner();
+        let mut inner = self.0.lock();
         inner.1.flush().expect("writing the history");
         inner.0.clone()
     }

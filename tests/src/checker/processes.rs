@@ -5,9 +5,10 @@
 
 use crate::harness::boot_ms;
 use holdfast_api::http::KeyPage;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{sleep, spawn};
 use std::time::Duration;
 
@@ -185,40 +186,36 @@ impl ProcessWatch {
         watch
     }
 
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// What is wrong so far.
     pub fn problems(&self) -> Vec<String> {
-        self.seen().problems.clone()
+        self.seen.lock().problems.clone()
     }
 
     /// How often the table was looked at.
     pub fn looks(&self) -> u64 {
-        self.seen().looks
+        self.seen.lock().looks
     }
 
     /// The longest time between the beginnings of two looks, in milliseconds.
     pub fn longest_pause_ms(&self) -> u64 {
-        self.seen().longest_pause_ms
+        self.seen.lock().longest_pause_ms
     }
 
     /// By backend id.
     pub fn lives(&self) -> BTreeMap<String, Life> {
-        self.seen().lives.clone()
+        self.seen.lock().lives.clone()
     }
 
     /// One of them.
     pub fn life(&self, backend: &str) -> Option<Life> {
-        self.seen().lives.get(backend).cloned()
+        self.seen.lock().lives.get(backend).cloned()
     }
 
     /// Waits until a look that began after now has found nothing of a backend, and gives the last moment at which one had.
     pub async fn gone(&self, backend: &str, patience: Duration) -> u64 {
         let from_ms = boot_ms();
         crate::harness::wait_until(&format!("nothing of {backend} is left"), patience, async || {
-            let seen = self.seen();
+            let seen = self.seen.lock();
             let life = seen.lives.get(backend).cloned();
             match life {
                 Some(life) if seen.last_look_ms <= from_ms.max(life.last_ms) => Err(Some(life)),
@@ -233,7 +230,7 @@ impl ProcessWatch {
     pub(crate) fn keys(&self, asked_ms: u64, page: KeyPage) {
         let (came_ms, mut held) = (boot_ms(), BTreeMap::new());
         for key in page.keys.into_iter().filter(|key| key.expires_in_ms > 0) {
-            self.seen().expires((asked_ms, came_ms), key.token, key.expires_in_ms.unsigned_abs());
+            self.seen.lock().expires((asked_ms, came_ms), key.token, key.expires_in_ms.unsigned_abs());
             held.insert(key.name, key.token);
         }
         self.holders(asked_ms, came_ms, held);
@@ -241,7 +238,7 @@ impl ProcessWatch {
 
     /// See [`Seen::holders`].
     fn holders(&self, asked_ms: u64, came_ms: u64, held: BTreeMap<String, u64>) {
-        self.seen().holders(asked_ms, came_ms, &held);
+        self.seen.lock().holders(asked_ms, came_ms, &held);
     }
 }
 
@@ -291,7 +288,7 @@ fn look(seen: &Mutex<Seen>, mark: &[u8], skip: Option<&BTreeSet<u32>>) {
             problems.push(format!("two backends of {key} at {end_ms}: {still:?}"));
         }
     }
-    let mut seen = seen.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut seen = seen.lock();
     seen.found(begin_ms, end_ms, &found);
     problems.into_iter().for_each(|problem| seen.problem(problem));
 }

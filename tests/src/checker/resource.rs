@@ -2,12 +2,13 @@
 //!
 //! Lines over TCP: `KEY <tab> TOKEN <tab> BACKEND` each, answered by `ok` or `no HIGHEST`.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::spawn;
 
 /// Refused writes that are kept as they were.
@@ -83,7 +84,7 @@ fn serve(stream: &TcpStream, books: &Mutex<Books>) -> std::io::Result<()> {
         let (Some(key), Some(Ok(token)), Some(backend)) = (key, token.map(str::parse), backend) else {
             return Err(std::io::Error::other(format!("not a write: {line:?}")));
         };
-        let answer = books.lock().unwrap_or_else(PoisonError::into_inner).write(key, token, backend);
+        let answer = books.lock().write(key, token, backend);
         let answer = answer.map_or_else(|highest| format!("no {highest}\n"), |()| "ok\n".to_owned());
         (&*stream).write_all(answer.as_bytes())?;
     }
@@ -128,28 +129,24 @@ impl Resource {
         self.addr
     }
 
-    fn books(&self) -> MutexGuard<'_, Books> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Accepted writes of a backend.
     pub fn accepted(&self, backend: &str) -> u64 {
-        self.books().accepted.get(backend).copied().unwrap_or(0)
+        self.books.lock().accepted.get(backend).copied().unwrap_or(0)
     }
 
     /// Refused writes.
     pub fn refused(&self) -> u64 {
-        self.books().refused
+        self.books.lock().refused
     }
 
     /// The accepted writes of a key, in their order.
     pub fn turns(&self, key: &str) -> Vec<Turn> {
-        self.books().turns.get(key).cloned().unwrap_or_default()
+        self.books.lock().turns.get(key).cloned().unwrap_or_default()
     }
 
     /// Writes that had to be refused, and lower tokens that were accepted after higher ones.
     pub fn problems(&self) -> Vec<String> {
-        let books = self.books();
+        let books = self.books.lock();
         let mut problems: Vec<String> =
             books.refused_kept.iter().map(|what| format!("the resource refused {what}")).collect();
         for (key, turns) in &books.turns {

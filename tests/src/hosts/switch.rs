@@ -6,6 +6,7 @@
 
 use super::line::{Line, Lines};
 use crate::harness::Namespace;
+use parking_lot::{Mutex, MutexGuard};
 use rand::Rng;
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, HashMap};
@@ -13,8 +14,8 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::OpenOptionsExt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 /// The name of each host's device.
@@ -112,7 +113,7 @@ impl Switch {
 
     /// The faulty lines, to be looked at or changed.
     pub(super) fn lines(&self) -> MutexGuard<'_, Lines> {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner)
+        self.lines.lock()
     }
 }
 
@@ -161,7 +162,7 @@ impl Work {
             let Some(to) = target(frame).and_then(|address| self.places.get(&address)).copied() else {
                 continue;
             };
-            let line = lines.lock().unwrap_or_else(PoisonError::into_inner).get(&(from, to)).copied();
+            let line = lines.lock().get(&(from, to)).copied();
             match line {
                 // Addresses are always found, so that a line works as soon as it is whole again.
                 Some(line) if frame[ETHERTYPE..ETHERTYPE + 2] != ARP => self.pass(from, to, line, frame),

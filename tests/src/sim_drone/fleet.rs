@@ -9,9 +9,10 @@ use holdfast_api::drone::{BackendsPage, ListedBackend, MessageFromDrone, Message
 use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
 use holdfast_client::ClientTls;
 use holdfast_drone::{Discovery, DroneClock, Event, Identity, Session, SessionEvent, random_id};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -81,7 +82,7 @@ impl Fleet {
 
     /// All sessions that were opened after a moment of `CLOCK_BOOTTIME`, in milliseconds.
     pub fn arrivals(&self, after_ms: u64) -> Vec<Arrival> {
-        let arrivals = self.arrivals.lock().unwrap_or_else(PoisonError::into_inner);
+        let arrivals = self.arrivals.lock();
         arrivals.iter().copied().filter(|arrival| arrival.boot_ms > after_ms).collect()
     }
 
@@ -123,7 +124,7 @@ impl Drone {
         match event {
             SessionEvent::Connected { sender, .. } => {
                 let arrival = Arrival { drone: self.number, boot_ms: boot_ms() };
-                self.arrivals.lock().unwrap_or_else(PoisonError::into_inner).push(arrival);
+                self.arrivals.lock().push(arrival);
                 self.stats.connected.fetch_add(1, Ordering::Relaxed);
                 self.session = Some(sender);
                 let listed = self.behaviour.listed();

@@ -2,8 +2,9 @@
 
 use holdfast_api::BackendState;
 use holdfast_api::drone::{Action, ActionMessage, ListedBackend, MessageFromDrone, MessageToDrone};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Instant;
 
 /// Who a simulated drone says it is.
@@ -34,7 +35,7 @@ impl Disk {
     }
 
     pub(super) fn backends(&self) -> MutexGuard<'_, BTreeMap<String, ListedBackend>> {
-        self.backends.lock().unwrap_or_else(PoisonError::into_inner)
+        self.backends.lock()
     }
 
     /// Removes what is left of a backend whose end is acknowledged, as a drone does.

@@ -10,12 +10,13 @@ use crate::power::Shim;
 use holdfast_api::LeaseConfig;
 use holdfast_api::http::{ConnectResponse, DronePage, InitCluster};
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 
@@ -329,7 +330,7 @@ impl Site {
 
     /// Takes back what a fault that was interrupted has left.
     pub(super) async fn mend_all(&self) {
-        self.lines.lock().unwrap_or_else(PoisonError::into_inner).by_id.clear();
+        self.lines.lock().by_id.clear();
         self.net.heal();
         if let Some(engine) = &self.engine {
             let mut engine = engine.lock().await;
@@ -392,7 +393,7 @@ impl Site {
 
     /// Makes lines faulty until [`Self::mend_lines`] with the number that this gives.
     pub(super) fn break_lines(&self, lines: Lines) -> u64 {
-        let mut faults = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut faults = self.lines.lock();
         faults.next_id += 1;
         let id = faults.next_id;
         faults.by_id.insert(id, lines);
@@ -401,7 +402,7 @@ impl Site {
     }
 
     pub(super) fn mend_lines(&self, id: u64) {
-        let mut faults = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut faults = self.lines.lock();
         faults.by_id.remove(&id);
         self.net.set_lines(faults.together());
     }

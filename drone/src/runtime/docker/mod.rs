@@ -50,11 +50,12 @@ use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::FieldError;
 use holdfast_api::http::{DockerExecutable, Executable};
 use holdfast_guard::{Arm, ContainerTarget, Containment};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -127,12 +128,8 @@ struct Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        lock(&self.all).remove(&self.backend);
+        self.all.lock().remove(&self.backend);
     }
-}
-
-fn lock(watched: &Mutex<HashSet<String>>) -> MutexGuard<'_, HashSet<String>> {
-    watched.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The permit in a backend's directory.
@@ -191,11 +188,11 @@ impl DockerRuntime {
     }
 
     fn watched(&self) -> HashSet<String> {
-        lock(&self.watched).clone()
+        self.watched.lock().clone()
     }
 
     fn watch_over(&self, backend: &str) -> Watched {
-        lock(&self.watched).insert(backend.to_owned());
+        self.watched.lock().insert(backend.to_owned());
         Watched { all: Arc::clone(&self.watched), backend: backend.to_owned() }
     }
 

@@ -2,9 +2,10 @@
 
 use crate::error::TlsError;
 use crate::files::expiry;
+use parking_lot::{Mutex, RwLock};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, MissedTickBehavior, interval};
@@ -106,7 +107,7 @@ impl<T> Reloading<T> {
     }
 
     pub(crate) fn current(&self) -> Arc<T> {
-        self.current.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.current.read().clone()
     }
 
     pub(crate) fn name(&self) -> &Path {
@@ -116,7 +117,7 @@ impl<T> Reloading<T> {
 
 impl<T: Send + Sync> Reload for Reloading<T> {
     fn reload(&self, always: bool) {
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut seen = self.seen.lock();
         let now: Vec<_> = self.files.iter().map(version).collect();
         if *seen == now && !always {
             return;
@@ -125,8 +126,8 @@ impl<T: Send + Sync> Reload for Reloading<T> {
         let certificate = self.name().display();
         match (self.make)() {
             Ok(new) => {
-                *self.current.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(new);
-                *self.expiry.write().unwrap_or_else(PoisonError::into_inner) = expiry(self.name());
+                *self.current.write() = Arc::new(new);
+                *self.expiry.write() = expiry(self.name());
                 tracing::info!(%certificate, "certificates were read again; connections from now on use them");
             }
             Err(error) => {
@@ -136,7 +137,7 @@ impl<T: Send + Sync> Reload for Reloading<T> {
     }
 
     fn expiry(&self) -> (&Path, Option<SystemTime>) {
-        (self.name(), *self.expiry.read().unwrap_or_else(PoisonError::into_inner))
+        (self.name(), *self.expiry.read())
     }
 }
 

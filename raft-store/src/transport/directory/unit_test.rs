@@ -94,13 +94,13 @@ fn certificates_from_before_members_were_known_are_checked_later() {
     };
     // It has applied an older membership, to which neither it nor its leader belongs.
     directory.keep_current(&in_force([3, 4]), false);
-    assert_eq!((connected(&wrong), locked(&directory.told_addrs).len()), (None, 0));
+    assert_eq!((connected(&wrong), directory.told_addrs.lock().len()), (None, 0));
 
     published.send_replace(applied(&[1, 2]));
     directory.keep_current(&in_force([1, 2]), false);
     assert!(connected(&wrong).unwrap().to_string().contains("issued for [10.0.0.9]"));
-    assert_eq!(locked(&directory.told_addrs).len(), 0);
-    assert_eq!((connected(&right), locked(&directory.told_addrs).len()), (None, 1));
+    assert_eq!(directory.told_addrs.lock().len(), 0);
+    assert_eq!((connected(&right), directory.told_addrs.lock().len()), (None, 1));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn a_certificate_must_be_that_of_the_member_that_shows_it() {
     assert!(refused(2, &by_host).unwrap().contains("issued for [10.0.0.2], and not for member-2.c"));
     let told = |by, index, addr: &str| {
         let addrs = BTreeMap::from([(2, addr.to_owned())]);
-        locked(&directory.told_addrs).insert(by, MemberAddrs { index, addrs });
+        directory.told_addrs.lock().insert(by, MemberAddrs { index, addrs });
     };
     told(1, 0, "10.0.0.2:1");
     assert!(refused(2, &by_host).is_some(), "this member knows as much itself");

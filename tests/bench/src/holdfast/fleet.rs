@@ -9,11 +9,12 @@ use super::http::HttpClient;
 use super::{Cluster, connect, connect_body};
 use crate::place::Place;
 use crate::problem::{During, Problem, Result};
+use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 use std::ops::Range;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::runtime::Handle;
 use tokio::sync::{mpsc, oneshot};
@@ -71,10 +72,6 @@ struct Shared {
     /// How long each round of renewals took until all its keys were answered.
     round_times: Mutex<Vec<Duration>>,
     stop: AtomicBool,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// All drones of a run.
@@ -142,8 +139,8 @@ impl Life {
                     };
                     kept = drone.into_kept();
                     let published = &self.shared.published[self.number];
-                    let last = *lock(published);
-                    *lock(published) = Published { established: None, unsettled: 1, ..last };
+                    let last = *published.lock();
+                    *published.lock() = Published { established: None, unsettled: 1, ..last };
                     match ended {
                         Ok(None) => {}
                         Ok(Some(back)) => {
@@ -196,10 +193,10 @@ impl Life {
             if let Some((since, _)) =
                 self.timed.take_if(|(_, answers)| drone.counts.answered >= *answers || drone.held.is_empty())
             {
-                lock(&self.shared.round_times).push(since.elapsed());
+                self.shared.round_times.lock().push(since.elapsed());
             }
             self.renew_due(drone).await?;
-            *lock(&self.shared.published[self.number]) = Published {
+            *self.shared.published[self.number].lock() = Published {
                 counts: drone.counts,
                 held: drone.held.len(),
                 lost_sessions: self.lost_sessions,
@@ -331,8 +328,9 @@ impl Fleet {
 
     /// Takes the times of the rounds of renewals since the last call. A round that is still waiting counts with its age.
     pub fn take_round_times(&self) -> Vec<Duration> {
-        let mut times = std::mem::take(&mut *lock(&self.shared.round_times));
-        times.extend(self.shared.published.iter().filter_map(|one| Some(lock(one).waiting_since?.elapsed())));
+        let mut times = std::mem::take(&mut *self.shared.round_times.lock());
+        times
+            .extend(self.shared.published.iter().filter_map(|one| Some(one.lock().waiting_since?.elapsed())));
         times
     }
 
@@ -340,7 +338,7 @@ impl Fleet {
     pub fn published_of(&self, drones: Range<usize>) -> Published {
         let mut all = Published::default();
         for one in &self.shared.published[drones] {
-            let one = *lock(one);
+            let one = *one.lock();
             all.held += one.held;
             all.unsettled += one.unsettled;
             all.counts.lapsed += one.counts.lapsed;
@@ -356,7 +354,7 @@ impl Fleet {
 
     /// Returns for each drone when its present session was established.
     pub fn sessions(&self) -> Vec<Option<Instant>> {
-        self.shared.published.iter().map(|one| lock(one).established).collect()
+        self.shared.published.iter().map(|one| one.lock().established).collect()
     }
 
     /// Returns the backends and tokens that the drones hold.
@@ -406,23 +404,23 @@ impl Notes {
     /// Notes a request that is answered now and was due at `asked`.
     pub fn answered(&self, asked: Instant) {
         let answered = Instant::now();
-        lock(&self.samples).push(Sample { answered, took: answered - asked });
+        self.samples.lock().push(Sample { answered, took: answered - asked });
     }
 
     /// Notes a request that failed.
     pub fn failed(&self, problem: &Problem) {
         self.errors.fetch_add(1, Ordering::Relaxed);
-        lock(&self.first_error).get_or_insert_with(|| problem.to_string());
+        self.first_error.lock().get_or_insert_with(|| problem.to_string());
     }
 
     /// Takes the samples that came since the last call.
     pub fn take(&self) -> Vec<Sample> {
-        std::mem::take(&mut lock(&self.samples))
+        std::mem::take(&mut self.samples.lock())
     }
 
     /// Returns the number of failed requests and the first error.
     pub fn errors(&self) -> (u64, Option<String>) {
-        (self.errors.load(Ordering::Relaxed), lock(&self.first_error).clone())
+        (self.errors.load(Ordering::Relaxed), self.first_error.lock().clone())
     }
 }
 

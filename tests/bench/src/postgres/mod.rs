@@ -17,11 +17,12 @@ use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
 use holdfast_tests::harness::PortBlock;
 use nix::sys::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 use statements::{CLUSTER, Connection};
 use std::net::SocketAddr;
 use std::ops::Deref;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -179,7 +180,7 @@ impl Pool {
     }
 
     fn free(&self) -> MutexGuard<'_, Vec<Connection>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+        self.free.lock()
     }
 }
 

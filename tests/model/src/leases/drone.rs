@@ -1,10 +1,10 @@
 //! What a drone decides about leases. The real agent is asked: it is given the history that led to the present lease, and
 //! then what arrives. So an answer depends on ages alone, and each question is asked once.
 
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::{Mutex, PoisonError};
 
 use holdfast_agent::{Agent, DroneClock, Effect, Input, Start};
 use holdfast_api::drone::{
@@ -45,7 +45,7 @@ fn once<K: Hash + Eq + Copy, V: Copy>(
     question: K,
     answer: impl FnOnce() -> V,
 ) -> V {
-    let mut known = known.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut known = known.lock();
     *known.entry(question).or_insert_with(answer)
 }
 

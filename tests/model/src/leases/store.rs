@@ -7,11 +7,12 @@
 //! - Rows that no modelled command reads are left out: checksums, histories, and the indexes of the sweeps.
 //!   Orders to end a backend are left out too: they may be lost, and end a backend earlier than its lease does.
 
+use parking_lot::Mutex;
 use std::collections::hash_map::{DefaultHasher, Entry};
 use std::collections::{BTreeSet, HashMap};
 use std::fmt;
 use std::hash::{Hash, Hasher};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use holdfast_core::apply::{Position, apply};
 use holdfast_core::codec::{decode, encode};
@@ -164,19 +165,19 @@ impl Machine {
             execute(&mut rows, 9, NOW_MS, list);
             execute(&mut rows, 9, NOW_MS, commands::heartbeat(drone, drone, CLOCK_MS));
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         self.intern(&mut known, &rows)
     }
 
     /// How many different states and changes there were.
     pub fn sizes(&self) -> (usize, usize) {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.known.lock();
         (known.stores.len(), known.changes.len())
     }
 
     /// The state after a change, and what an entry has done.
     pub fn after(&self, store: &Store, change: Change) -> (Arc<Store>, Effect) {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if let Some(after) = known.changes.get(&(store.digest, change)) {
             return after.clone();
         }

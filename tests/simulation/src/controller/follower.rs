@@ -5,7 +5,6 @@ use crate::raft::{Answer, Ask, AskError, REFUSED, Raft, Simulated, StateMachine,
 use crate::runtime::boot_ms;
 use holdfast_raft_store::simulated::{DiskSeen, DiskWaits, Election, Elector, Follower, LeaderLink, Pulse};
 use openraft::raft::TransferLeaderRequest;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 impl Controller {
@@ -28,7 +27,7 @@ impl Elector for Controller {
 
     fn may_lead(&self) -> bool {
         let waits = DiskWaits { log_ms: self.log.syncing_ms(), state_ms: None };
-        let mut disk = self.disk.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut disk = self.disk.lock();
         disk.judge(DiskSeen { now_ms: boot_ms(), free: None, waits }).is_none() && self.stopped().is_none()
     }
 

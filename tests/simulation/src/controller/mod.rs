@@ -21,7 +21,8 @@ use holdfast_types::planted::{Bug, planted};
 use openraft::ReadPolicy;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// What the tasks of a process share.

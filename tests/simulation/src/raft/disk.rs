@@ -4,9 +4,10 @@ use super::state::Image;
 use crate::dice::Dice;
 use holdfast_raft_store::DiskIdentity;
 use holdfast_raft_store::simulated::{LogEntry, LogId, Naming, SnapshotMeta, Starts, Vote};
+use parking_lot::Mutex;
 use rand::Rng;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// A log: entries, and what else is stored beside them.

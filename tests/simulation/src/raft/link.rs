@@ -21,8 +21,9 @@ use openraft::raft::{
     AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -62,7 +63,7 @@ impl Turn {
 
     /// Waits until the append before this one is handled. False if that was lost. A duplicate waits for nothing.
     pub async fn comes(self) -> bool {
-        let turn = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let turn = self.0.lock().take();
         let Some((before, taken)) = turn else { return true };
         if let Some(before) = before
             && before.await.is_err()

@@ -12,11 +12,12 @@ use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
 use openraft::async_runtime::AsyncRuntime;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
+use parking_lot::Mutex;
 use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, RangeBounds};
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::oneshot;
 
 /// Most entries that one replication read returns.
@@ -55,14 +56,10 @@ struct Inner {
 #[derive(Clone)]
 pub struct LogStore(Arc<Inner>);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl LogStore {
     /// The log that is on the disk.
     pub fn open(member: u64, disk: &SharedDisk, state: SharedState, stamper: Arc<Stamper>) -> Self {
-        let seen = lock(disk).log.clone();
+        let seen = disk.lock().log.clone();
         stamper.last_in_log_ms.store(seen.last_stamp_ms(), Ordering::Release);
         Self(Arc::new(Inner {
             member,
@@ -76,12 +73,12 @@ impl LogStore {
 
     /// The last entry that is known to be committed.
     pub fn committed(&self) -> Option<LogId> {
-        lock(&self.0.seen).committed
+        self.0.seen.lock().committed
     }
 
     /// A vote is given to a candidate. It must be durable, or this member could vote twice in a term.
     pub fn has_given(&self, vote: Vote) {
-        if lock(&self.0.disk).log.vote < Some(vote) {
+        if self.0.disk.lock().log.vote < Some(vote) {
             let what =
                 format!("member {} has given the vote {vote}, which is not on its disk", self.0.member);
             observe(|it| it.check("acknowledged_is_durable", Err(what)));
@@ -90,15 +87,15 @@ impl LogStore {
 
     /// The process has crashed: the first of the writes in flight may have reached the disk.
     pub fn crash(&self, dice: &mut Dice) {
-        let Queue { ops, has_failed, .. } = std::mem::take(&mut *lock(&self.0.queue));
-        let survivors = if has_failed || lock(&self.0.disk).lies { 0 } else { dice.index(ops.len() + 1) };
+        let Queue { ops, has_failed, .. } = std::mem::take(&mut *self.0.queue.lock());
+        let survivors = if has_failed || self.0.disk.lock().lies { 0 } else { dice.index(ops.len() + 1) };
         for op in ops.into_iter().take(survivors) {
             self.write(&op);
         }
     }
 
     fn send(&self, op: Op) {
-        let mut queue = lock(&self.0.queue);
+        let mut queue = self.0.queue.lock();
         queue.ops.push(op);
         if !std::mem::replace(&mut queue.is_writing, true) {
             drop(queue);
@@ -114,31 +111,31 @@ impl LogStore {
 
     /// For how long the sync in flight has taken, in milliseconds.
     pub fn syncing_ms(&self) -> Option<u64> {
-        let queue = lock(&self.0.queue);
+        let queue = self.0.queue.lock();
         queue.sync_began_ms.map(|began_ms| boot_ms().saturating_sub(began_ms))
     }
 
     /// Writes what is queued, with one sync for all that has come until it begins.
     async fn write_all(self) {
         loop {
-            let count = lock(&self.0.queue).ops.len();
-            if lock(&self.0.disk).lies {
+            let count = self.0.queue.lock().ops.len();
+            if self.0.disk.lock().lies {
                 self.finish_early(count);
             }
-            let sync_time = lock(&self.0.disk).sync_time();
-            lock(&self.0.queue).sync_began_ms = Some(boot_ms());
+            let sync_time = self.0.disk.lock().sync_time();
+            self.0.queue.lock().sync_began_ms = Some(boot_ms());
             SimRuntime::sleep(sync_time).await;
-            lock(&self.0.queue).sync_began_ms = None;
-            let written: Vec<Op> = lock(&self.0.queue).ops.drain(..count).collect();
-            let fails = lock(&self.0.disk).fails || lock(&self.0.queue).has_failed;
-            lock(&self.0.queue).has_failed = fails;
+            self.0.queue.lock().sync_began_ms = None;
+            let written: Vec<Op> = self.0.queue.lock().ops.drain(..count).collect();
+            let fails = self.0.disk.lock().fails || self.0.queue.lock().has_failed;
+            self.0.queue.lock().has_failed = fails;
             for op in written {
                 if !fails {
                     self.write(&op);
                 }
                 finish(op, fails);
             }
-            let mut queue = lock(&self.0.queue);
+            let mut queue = self.0.queue.lock();
             if queue.ops.is_empty() {
                 queue.is_writing = false;
                 return;
@@ -149,7 +146,7 @@ impl LogStore {
     /// Says of the first operations that they are done, although they are not.
     fn finish_early(&self, count: usize) {
         let mut told = Vec::new();
-        for op in lock(&self.0.queue).ops.iter_mut().take(count) {
+        for op in self.0.queue.lock().ops.iter_mut().take(count) {
             told.push(match op {
                 Op::Append(_, callback) => Op::Append(Vec::new(), callback.take()),
                 Op::Vote(vote, done) => Op::Vote(*vote, done.take()),
@@ -161,7 +158,7 @@ impl LogStore {
     }
 
     fn write(&self, op: &Op) {
-        let mut disk = lock(&self.0.disk);
+        let mut disk = self.0.disk.lock();
         let log = &mut disk.log;
         match op {
             Op::Append(entries, _) => {
@@ -175,7 +172,7 @@ impl LogStore {
             Op::Truncate(from, _) => log.truncate(*from),
             Op::Purge(upto, _) => log.purge(*upto),
         }
-        log.committed = lock(&self.0.seen).committed;
+        log.committed = self.0.seen.lock().committed;
     }
 }
 
@@ -211,15 +208,15 @@ impl RaftLogReader<Simulated> for LogStore {
         range: RB,
     ) -> io::Result<Vec<LogEntry>> {
         let (start, end) = bounds(&range);
-        Ok(lock(&self.0.seen).read(start, end))
+        Ok(self.0.seen.lock().read(start, end))
     }
 
     async fn read_vote(&mut self) -> io::Result<Option<Vote>> {
-        Ok(lock(&self.0.seen).vote)
+        Ok(self.0.seen.lock().vote)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> io::Result<Vec<LogEntry>> {
-        let entries = lock(&self.0.seen).read(start, end.min(start + READ_ENTRIES_MAX));
+        let entries = self.0.seen.lock().read(start, end.min(start + READ_ENTRIES_MAX));
         // Never a gap: what was purged meanwhile is for a snapshot to bring.
         let follows = entries.first().is_some_and(|first| first.log_id.index == start);
         Ok(if follows { entries } else { Vec::new() })
@@ -230,7 +227,7 @@ impl RaftLogStorage<Simulated> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<Simulated>> {
-        let seen = lock(&self.0.seen);
+        let seen = self.0.seen.lock();
         Ok(LogState { last_purged_log_id: seen.purged, last_log_id: seen.last() })
     }
 
@@ -244,17 +241,17 @@ impl RaftLogStorage<Simulated> for LogStore {
         } else {
             self.wait(|done| Op::Vote(*vote, done)).await?;
         }
-        lock(&self.0.seen).vote = Some(*vote);
+        self.0.seen.lock().vote = Some(*vote);
         Ok(())
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        lock(&self.0.seen).committed = committed;
+        self.0.seen.lock().committed = committed;
         Ok(())
     }
 
     async fn read_committed(&mut self) -> io::Result<Option<LogId>> {
-        let seen = lock(&self.0.seen);
+        let seen = self.0.seen.lock();
         Ok(seen.committed.min(seen.last()))
     }
 
@@ -265,7 +262,7 @@ impl RaftLogStorage<Simulated> for LogStore {
     {
         let entries: Vec<LogEntry> = entries.into_iter().collect();
         {
-            let (mut seen, now_ns) = (lock(&self.0.seen), now_ns());
+            let (mut seen, now_ns) = (self.0.seen.lock(), now_ns());
             for entry in &entries {
                 if let Some(stamp) = entry.stamp() {
                     self.0.stamper.last_in_log_ms.store(stamp.cluster_time_ms, Ordering::Release);
@@ -281,21 +278,21 @@ impl RaftLogStorage<Simulated> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> io::Result<()> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
         {
-            let mut seen = lock(&self.0.seen);
+            let mut seen = self.0.seen.lock();
             if seen.committed.is_some_and(|committed| committed.index >= from) {
                 return Err(io::Error::other("a leader wants committed entries removed"));
             }
             seen.truncate(from);
         }
         self.wait(|done| Op::Truncate(from, done)).await?;
-        let stamp_ms = lock(&self.0.seen).last_stamp_ms();
+        let stamp_ms = self.0.seen.lock().last_stamp_ms();
         self.0.stamper.last_in_log_ms.store(stamp_ms, Ordering::Release);
         Ok(())
     }
 
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let continues = {
-            let mut seen = lock(&self.0.seen);
+            let mut seen = self.0.seen.lock();
             let continues = seen.last().is_some_and(|last| last.index >= upto.index);
             seen.purge(upto);
             if seen.entries.is_empty() {

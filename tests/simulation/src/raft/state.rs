@@ -22,9 +22,10 @@ use openraft::async_runtime::watch::{Watch, WatchReceiver, WatchSender};
 use openraft::entry::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft_rt_sim::{SimWatch, SimWatchSender};
+use parking_lot::Mutex;
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 /// How often the state is made durable, in nanoseconds.
@@ -75,10 +76,6 @@ struct Inner {
 #[derive(Clone)]
 pub struct SharedState(Arc<Inner>);
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl SharedState {
     /// The state that is on the disk.
     pub fn open(
@@ -87,7 +84,7 @@ impl SharedState {
         stamper: Arc<Stamper>,
         members: tokio::sync::watch::Sender<AppliedMembers>,
     ) -> Self {
-        let image = Image::clone(&lock(disk).state);
+        let image = Image::clone(&disk.lock().state);
         let index = image.last.map_or(0, |last| last.index);
         let state = Self(Arc::new(Inner {
             owner,
@@ -97,17 +94,17 @@ impl SharedState {
             members,
             applied: SimWatch::channel(index).0,
         }));
-        state.publish(&lock(&state.0.current));
+        state.publish(&state.0.current.lock());
         state
     }
 
     /// Looks at the state.
     pub fn read<T>(&self, look: impl FnOnce(&View<&MemState>) -> T) -> T {
-        look(&View(&lock(&self.0.current).image.rows))
+        look(&View(&self.0.current.lock().image.rows))
     }
 
     pub fn applied(&self) -> Option<LogId> {
-        lock(&self.0.current).image.last
+        self.0.current.lock().image.last
     }
 
     /// Cluster time of the last entry, in milliseconds.
@@ -121,7 +118,7 @@ impl SharedState {
 
     /// A copy of everything.
     pub fn image(&self) -> Image {
-        lock(&self.0.current).image.clone()
+        self.0.current.lock().image.clone()
     }
 
     /// Waits until an entry is applied here. Returns whether that was in time.
@@ -133,9 +130,9 @@ impl SharedState {
 
     /// Makes the state durable as it is.
     pub fn make_durable(&self) {
-        let mut current = lock(&self.0.current);
+        let mut current = self.0.current.lock();
         current.durable_ns = now_ns();
-        lock(&self.0.disk).state = Arc::new(current.image.clone());
+        self.0.disk.lock().state = Arc::new(current.image.clone());
     }
 
     /// Says how far entries are applied, also while no one waits for it.
@@ -156,7 +153,7 @@ impl SharedState {
     }
 
     fn apply(&self, entry: &LogEntry) -> io::Result<Response> {
-        let mut current = lock(&self.0.current);
+        let mut current = self.0.current.lock();
         let Current { image, head, durable_ns } = &mut *current;
         let mut txn = Txn::after(&image.rows, head.take());
         let (response, wakeups) = apply_entry(&mut txn, entry)?;
@@ -225,7 +222,7 @@ impl RaftSnapshotBuilder<Simulated> for Copier {
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
         let image = Arc::new(self.0.image());
         let meta = SnapshotMeta { last_log_id: image.last, last_membership: image.membership.clone() };
-        lock(&self.0.0.disk).snapshot = Some((meta.clone(), image.clone()));
+        self.0.0.disk.lock().snapshot = Some((meta.clone(), image.clone()));
         Ok(Snapshot { meta, snapshot: image })
     }
 }
@@ -235,7 +232,7 @@ impl RaftStateMachine<Simulated> for StateMachine {
     type SnapshotBuilder = Copier;
 
     async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
-        let current = lock(&self.0.0.current);
+        let current = self.0.0.current.lock();
         Ok((current.image.last, current.image.membership.clone()))
     }
 
@@ -262,7 +259,7 @@ impl RaftStateMachine<Simulated> for StateMachine {
             return Ok(());
         }
         {
-            let mut current = lock(&self.0.0.current);
+            let mut current = self.0.0.current.lock();
             *current = Current { image: Image::clone(&snapshot), head: None, durable_ns: now_ns() };
             if planted(Bug::SnapshotWithoutATable) {
                 let rows = &mut current.image.rows;
@@ -270,7 +267,7 @@ impl RaftStateMachine<Simulated> for StateMachine {
                 let lost = lost.map(|(place, _)| (place.clone(), None)).collect();
                 rows.commit(lost);
             }
-            let mut disk = lock(&self.0.0.disk);
+            let mut disk = self.0.0.disk.lock();
             disk.state = snapshot.clone();
             disk.snapshot = Some((meta.clone(), snapshot));
             drop(disk);
@@ -282,7 +279,7 @@ impl RaftStateMachine<Simulated> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
-        let current = lock(&self.0.0.disk).snapshot.clone();
+        let current = self.0.0.disk.lock().snapshot.clone();
         Ok(current.map(|(meta, snapshot)| Snapshot { meta, snapshot }))
     }
 }

@@ -10,8 +10,9 @@ use holdfast_raft_store::simulated::{
     elect_early, raft_config,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
+use parking_lot::MutexGuard;
 use std::collections::BTreeMap;
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// Name of the cluster.
 const CLUSTER: &str = "simulated";
@@ -65,7 +66,7 @@ pub fn random_clock(dice: &mut Dice) -> Clock {
 
 impl Host {
     pub fn disk(&self) -> MutexGuard<'_, Disk> {
-        self.disk.lock().unwrap_or_else(PoisonError::into_inner)
+        self.disk.lock()
     }
 
     pub fn controller(&self) -> Option<&Arc<Controller>> {
@@ -284,8 +285,7 @@ impl World {
         let dice = Dice::new(self.dice.roll());
         let new = shared(dice);
         {
-            let (old, mut new) =
-                (self.hosts[host].disk(), new.lock().unwrap_or_else(PoisonError::into_inner));
+            let (old, mut new) = (self.hosts[host].disk(), new.lock());
             new.lies = self.options.disks_lie;
             if !self.options.checks_identity {
                 new.identity = old.identity;

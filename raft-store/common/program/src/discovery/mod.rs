@@ -16,9 +16,9 @@ use holdfast_api::address::advertised_url;
 use holdfast_api::credentials::Credentials;
 use holdfast_api::http::{ClusterInfo, LEADER_HEADER, MEMBERS_HEADER};
 use holdfast_tls::ClientTls;
+use parking_lot::Mutex;
 use reqwest::{RequestBuilder, StatusCode};
 use std::collections::BTreeSet;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use tracing::debug;
@@ -92,13 +92,9 @@ impl Discovery {
         })
     }
 
-    fn learned(&self) -> MutexGuard<'_, Learned> {
-        self.learned.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn get(&self, controller: &str, path: &str) -> RequestBuilder {
         let request = self.http.get(format!("{controller}{path}"));
-        match self.learned().credentials.token(controller) {
+        match self.learned.lock().credentials.token(controller) {
             // The header counts as sensitive: it is left out where requests are printed.
             Some(token) => request.bearer_auth(token.secret()),
             None => request,
@@ -171,7 +167,7 @@ impl Discovery {
                 }
                 let named = text(LEADER_HEADER);
                 let named = named.and_then(|named| advertised_url("leader", named).ok());
-                Some(named.filter(|named| self.learned().credentials.follow(url, named)))
+                Some(named.filter(|named| self.learned.lock().credentials.follow(url, named)))
             }
             Err(e) => {
                 let why = holdfast_tls::explain(&e).unwrap_or_else(|| e.to_string());
@@ -183,26 +179,26 @@ impl Discovery {
 
     /// All controllers that are known.
     fn everyone(&self) -> Vec<String> {
-        let learned = self.learned();
+        let learned = self.learned.lock();
         let others = learned.members.iter().filter(|url| !self.configured.contains(url));
         self.configured.iter().chain(others).cloned().collect()
     }
 
     /// Asks for the members if that number is news.
     async fn learn_members(&self, url: &str, version: u64) {
-        if version <= self.learned().version {
+        if version <= self.learned.lock().version {
             return;
         }
         let Ok(answer) = self.get(url, "/ctrl/cluster?consistency=local").send().await else { return };
         if matches!(answer.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) {
             // The access token of a drone or a proxy may not allow this question, which is not asked again then.
-            self.learned().version = version;
+            self.learned.lock().version = version;
             return;
         }
         let Ok(info) = answer.json::<ClusterInfo>().await else { return };
         let named =
             info.members.iter().filter_map(|member| advertised_url("member", member.url.as_deref()?).ok());
-        let mut learned = self.learned();
+        let mut learned = self.learned.lock();
         let known = named.clone().count();
         let urls: Vec<String> =
             named.filter(|named| learned.credentials.follow(url, named)).take(CONTROLLERS_MAX).collect();

@@ -142,7 +142,7 @@ impl Discovery {
         };
         let stream = stream.map_err(|error| explain(&error).unwrap_or_else(|| text(&error)))?;
         let mut request = purpose.url(controller).into_client_request().map_err(|error| text(&error))?;
-        if let Some(token) = self.learned().credentials.token(controller) {
+        if let Some(token) = self.learned.lock().credentials.token(controller) {
             let mut value = HeaderValue::try_from(format!("Bearer {}", token.secret()));
             if let Ok(value) = &mut value {
                 value.set_sensitive(true);
