@@ -72,9 +72,19 @@ fixtures: build
 	$(CARGO) test --release --workspace --test integration -- --exact upgrade::fixtures::what_this_version_writes_is_read
 	@install -D -m 0644 -t tests/fixtures/$(NAME) target/tmp/fixtures/*
 
-lint: prerequisites ## rustfmt and clippy, no warnings allowed
+lint: prerequisites lint-scripts ## rustfmt, clippy and lint-scripts, no warnings allowed
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --release --workspace --all-targets -- -D warnings
+
+LINT_TOOLS := target/tools/lint
+$(LINT_TOOLS)/installed: tests/lint/requirements.txt | prerequisites-lint
+	python3 -m venv --clear $(@D)
+	$(@D)/bin/pip install --quiet --disable-pip-version-check --requirement $<
+	@touch $@
+
+.PHONY: lint-scripts prerequisites-lint
+lint-scripts: prerequisites-lint $(LINT_TOOLS)/installed ## shellcheck, ruff, mypy, ESLint and tsc on the scripts that are not exempt
+	tests/lint/run.sh
 
 verify: test ## what CI runs
 
@@ -207,6 +217,9 @@ prerequisites-bench:
 
 prerequisites-failover:
 	@deploy/prerequisites.sh failover
+
+prerequisites-lint:
+	@deploy/prerequisites.sh lint
 
 prerequisites-test:
 	@deploy/prerequisites.sh test

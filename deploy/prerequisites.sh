@@ -4,6 +4,7 @@
 #
 #   deploy/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   deploy/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
+#   deploy/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   deploy/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   deploy/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
 #   deploy/prerequisites.sh failover also networks, etcd, and pip to download another version of it
@@ -34,9 +35,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | deb | deploy | openapi | bench | failover) ;;
+    build | test | lint | deb | deploy | openapi | bench | failover) ;;
     *)
-        echo "usage: deploy/prerequisites.sh [build|test|deb|deploy|openapi|bench|failover]" >&2
+        echo "usage: deploy/prerequisites.sh [build|test|lint|deb|deploy|openapi|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -59,6 +60,12 @@ if [ "$mode" = test ]; then
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }
     # Ubuntu has it only as a snap, which containers can't run. Without it, the test of the console says that it was left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
+fi
+if [ "$mode" = lint ]; then
+    command -v shellcheck >/dev/null || missing+=(shellcheck)
+    [ -x /usr/bin/eslint ] || missing+=(eslint)
+    [ -x /usr/bin/tsc ] || missing+=(node-typescript)
+    python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
 if [ "$mode" = openapi ]; then
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
