@@ -6,8 +6,8 @@
 use clap::Parser;
 use holdfast_simulation::{Failure, Options, run};
 use holdfast_types::planted::{Bug, plant};
-use parking_lot::Mutex;
 use std::process::ExitCode;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice them.
