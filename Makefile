@@ -11,7 +11,7 @@ export HOLDFAST_COMMIT
 .DEFAULT_GOAL := help
 .PHONY: verify fix tidy doc deny release released fixtures test-upgrade torture sensitivity
 .PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-overload bench-proxy soak soak-elections clean
-.PHONY: prerequisites prerequisites-test prerequisites-bench build-bench lint-bench fuzz failover prerequisites-failover
+.PHONY: prerequisites prerequisites-test prerequisites-bench build-bench check-bench lint-bench fuzz failover prerequisites-failover
 
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -86,7 +86,7 @@ $(LINT_TOOLS)/installed: tests/lint/requirements.txt | prerequisites-lint
 lint-scripts: prerequisites-lint $(LINT_TOOLS)/installed ## shellcheck, ruff, mypy, ESLint and tsc on the scripts that are not exempt
 	tests/lint/run.sh
 
-verify: test ## what CI runs
+verify: test doc check-bench ## what CI runs
 
 fix: prerequisites ## format, and apply clippy's suggestions
 	$(CARGO) clippy --release --workspace --all-targets --fix --allow-dirty --allow-staged
@@ -99,7 +99,7 @@ tidy: ## check style, links and arrows between crates in a second
 	@target/tidy --quiet
 
 doc: prerequisites ## the crates' own documentation, into target/doc; no warnings allowed
-	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --release --workspace --no-deps --document-private-items
+	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --release --workspace --no-deps --document-private-items --keep-going
 
 .PHONY: reference test-openapi
 reference: prerequisites ## write docs/reference/http.md from the OpenAPI document
@@ -163,8 +163,11 @@ build-bench: build
 	$(CARGO) build --release --workspace --examples --bin test-backend
 	cd tests/bench && $(CARGO) build --release
 
-lint-bench: ## rustfmt, clippy and unit tests of the benchmarks, which `make test` leaves out
-	cd tests/bench && $(CARGO) fmt --check && $(CARGO) clippy --release --all-targets -- -D warnings && $(CARGO) test --release
+check-bench: prerequisites ## rustfmt and clippy on the benchmarks, which `make test` leaves out
+	cd tests/bench && $(CARGO) fmt --check && $(CARGO) clippy --release --all-targets -- -D warnings
+
+lint-bench: check-bench ## the same, and their unit tests
+	cd tests/bench && $(CARGO) test --release
 
 figures: build-bench ## connects per second, and the time to the next connect after the leader was killed
 	target/release/bench compare --systems holdfast --operations acquire --clients 1,16,64 --json target/figures.json

@@ -90,7 +90,7 @@ impl Outbox {
         self.by_backend.contains(backend_id)
     }
 
-    /// Whether [`WAITING_MAX`] is reached.
+    /// Whether `WAITING_MAX` is reached.
     pub fn is_full(&self) -> bool {
         self.waiting.len() >= WAITING_MAX
     }

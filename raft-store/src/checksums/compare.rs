@@ -14,8 +14,8 @@
 //! leaves nothing behind.
 //!
 //! A snapshot makes its receiver agree with its sender, so a wrong state must not spread by one. A replica sends no
-//! snapshot before a majority has confirmed the state that it holds, unless too few answer ([`super::known`]); none while
-//! values differ; and none at all once it is in the minority.
+//! snapshot before a majority has confirmed the state that it holds, unless too few answer
+//! ([`crate::known::checksums`]); none while values differ; and none at all once it is in the minority.
 
 use crate::api::{ChecksumState, ChecksumStatus};
 use crate::known::checksum_notes::{self, Note};

@@ -104,12 +104,12 @@ impl Election {
         self.timing.0 + self.round_trip(member) * 2
     }
 
-    /// See [`super::peers::Link::latest`]; zero without a link.
+    /// See `Link::latest`; zero without a link.
     pub fn round_trip(&self, member: u64) -> Duration {
         self.links().get(&member).map_or(Duration::ZERO, |link| link.latest)
     }
 
-    /// See [`Outlook::leader`].
+    /// See `Outlook::leader`.
     pub fn leader(&self) -> Option<u64> {
         self.outlook.borrow().leader
     }

@@ -141,7 +141,7 @@ pub struct Naming {
 /// The arguments of `cluster init`. Each founding member has them, so that each of them can be the first leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Founding {
-    /// The founding members: see [`founders`].
+    /// The founding members: see `founders`.
     pub members: Vec<String>,
     /// Id of the one that the operator asked, and that alone writes the initial membership.
     pub coordinator: u64,

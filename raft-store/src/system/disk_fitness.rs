@@ -71,7 +71,7 @@ pub struct Waits {
 /// What the decision depends on.
 #[derive(Debug, Clone, Copy)]
 pub struct Seen {
-    /// Now, as [`boot_ms`].
+    /// Now, as `boot_ms`.
     pub now_ms: u64,
     /// Unknown until it was first asked, or while it can't be.
     pub free: Option<u64>,

@@ -14,7 +14,7 @@ use tokio::sync::Notify;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Moment {
     pub term: u64,
-    /// From [`Confirmations::next_number`].
+    /// From `Confirmations::next_number`.
     pub number: u64,
 }
 
