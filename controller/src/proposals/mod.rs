@@ -3,20 +3,20 @@
 //! ```text
 //!   requests ─────────────────────────────────▶ Proposer ──▶ Store::propose
 //!   drone sessions ────────────▶ Batcher ─────────▲ ▲
-//!   drone and proxy sessions ──▶ SignsOfLife ───────┘    one entry for what many sessions ask for
+//!   drone and proxy sessions ──▶ signs_of_life ─────┘    one entry for what many sessions ask for
 //! ```
 
 pub mod batcher;
 pub mod collector;
-pub mod signs_of_life;
+mod signs_of_life;
 
 use crate::reporting::metrics::{Metrics, command_kind};
 use batcher::Batcher;
-use collector::Tasks;
-use holdfast_core::command::{Command, Idempotency, Proposal};
+use collector::{Collector, Tasks};
+use holdfast_core::command::{Command, HeartbeatItem, Idempotency, Proposal};
 use holdfast_raft_store::{Answer, ProposeError, Store};
 use parking_lot::Mutex;
-use signs_of_life::SignsOfLife;
+use signs_of_life::{propose_heartbeats, propose_keep_alives};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -30,16 +30,19 @@ const RETRY_PAUSE: Duration = Duration::from_millis(50);
 pub struct Proposals {
     pub proposer: Proposer,
     pub batcher: Batcher,
-    pub signs_of_life: SignsOfLife,
+    heartbeats: Collector<HeartbeatItem>,
+    keep_alives: Collector<String>,
 }
 
 impl Proposals {
-    /// Starts the batchers.
+    /// Starts the collectors. Entries of heartbeats end within [`DEADLINE`], and so need no bound.
     pub fn start(store: Store, metrics: Metrics, tasks: Tasks<'_>) -> Self {
         let proposer = Proposer { store, metrics, contact: Arc::default() };
+        let (one, other) = (proposer.clone(), proposer.clone());
         Self {
             batcher: Batcher::start(&proposer, tasks),
-            signs_of_life: SignsOfLife::start(&proposer, tasks),
+            heartbeats: collector::start(tasks, usize::MAX, move |all| propose_heartbeats(one.clone(), all)),
+            keep_alives: collector::start(tasks, 1, move |all| propose_keep_alives(other.clone(), all)),
             proposer,
         }
     }

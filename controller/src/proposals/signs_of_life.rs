@@ -3,8 +3,7 @@
 //! Neither is answered. A lost heartbeat is replaced by the next. A proxy's next keep-alive may be 7 s away, so those are
 //! proposed until they are known to be applied. Their backends count as in use at that later time: no limit ends one early.
 
-use super::collector::{self, Collector, Tasks};
-use super::{DEADLINE, Proposer};
+use super::{DEADLINE, Proposals, Proposer};
 use holdfast_api::LeaseConfig;
 use holdfast_core::command::{Command, HeartbeatItem};
 use std::time::Duration;
@@ -18,22 +17,8 @@ const WAITS_PER_RENEW: u64 = 100;
 /// But no longer than this, however long the lease is: a drone keeps its name only while its heartbeats are recorded.
 const WAIT_MAX: Duration = Duration::from_millis(300);
 
-/// Proposes heartbeats and keep-alives. One that finds its queue full is dropped, since a newer one follows.
-pub struct SignsOfLife {
-    heartbeats: Collector<HeartbeatItem>,
-    keep_alives: Collector<String>,
-}
-
-impl SignsOfLife {
-    /// Starts the tasks that make the entries. Those of heartbeats end within [`DEADLINE`], and so need no bound.
-    pub fn start(proposer: &Proposer, tasks: Tasks<'_>) -> Self {
-        let (one, other) = (proposer.clone(), proposer.clone());
-        Self {
-            heartbeats: collector::start(tasks, usize::MAX, move |all| propose_heartbeats(one.clone(), all)),
-            keep_alives: collector::start(tasks, 1, move |all| propose_keep_alives(other.clone(), all)),
-        }
-    }
-
+/// One that finds its queue full is dropped, since a newer one follows.
+impl Proposals {
     /// Has a heartbeat recorded with the next entry. `is_first`: of its session.
     pub fn heartbeat(&self, heartbeat: HeartbeatItem, is_first: bool, lease: &LeaseConfig) {
         if self.heartbeats.try_send((heartbeat, 1, wait_max(is_first, lease))).is_err() {
@@ -64,7 +49,7 @@ fn latest(mut items: Vec<HeartbeatItem>) -> Vec<HeartbeatItem> {
     items
 }
 
-async fn propose_keep_alives(proposer: Proposer, mut in_use: Vec<String>) {
+pub(super) async fn propose_keep_alives(proposer: Proposer, mut in_use: Vec<String>) {
     in_use.sort_unstable();
     in_use.dedup();
     if let Err(error) = proposer.propose_until_known(&Command::KeepAlives(in_use)).await {
@@ -72,7 +57,7 @@ async fn propose_keep_alives(proposer: Proposer, mut in_use: Vec<String>) {
     }
 }
 
-async fn propose_heartbeats(proposer: Proposer, all: Vec<HeartbeatItem>) {
+pub(super) async fn propose_heartbeats(proposer: Proposer, all: Vec<HeartbeatItem>) {
     if let Err(error) = proposer.propose(Command::Heartbeats(latest(all)), None, DEADLINE).await {
         tracing::debug!(%error, "heartbeats were not recorded");
     }

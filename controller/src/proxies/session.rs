@@ -130,7 +130,7 @@ impl ProxySession {
 
     fn keep_alive(&mut self, backend: String) -> Result<(), End> {
         match self.life(&backend)? {
-            Life::Lives { has_idle_limit: true } => self.app.proposals.signs_of_life.keep_alive(backend),
+            Life::Lives { has_idle_limit: true } => self.app.proposals.keep_alive(backend),
             Life::Lives { has_idle_limit: false } => {}
             Life::Ended => self.remove(backend),
             // This replica may lag behind the one that gave the route. A wrong answer would cut a living backend off.

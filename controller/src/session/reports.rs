@@ -25,7 +25,7 @@ pub struct Reports {
     queue: VecDeque<BackendEvent>,
     /// Event ids of the reports that are queued or in flight.
     unanswered: HashSet<i64>,
-    is_in_flight: bool,
+    pub is_in_flight: bool,
 }
 
 /// Reports that were proposed.
@@ -39,10 +39,6 @@ impl Reports {
         if self.queue.len() < QUEUED_MAX && self.unanswered.insert(event.event_id) {
             self.queue.push_back(event);
         }
-    }
-
-    pub fn is_in_flight(&self) -> bool {
-        self.is_in_flight
     }
 
     /// The next proposal, if one can begin now.

@@ -154,7 +154,7 @@ impl Session {
         loop {
             self.drone.outbox.clear();
             self.begin_records()?;
-            if !(self.reports.is_in_flight()
+            if !(self.reports.is_in_flight
                 || self.acknowledgements.is_in_flight()
                 || self.notices.is_in_flight())
             {
@@ -250,7 +250,7 @@ impl Session {
                     clock_error_ppm: self.clock.error_ppm(),
                 };
                 let is_first = !std::mem::replace(&mut self.has_heartbeat, true);
-                self.drone.app.proposals.signs_of_life.heartbeat(item, is_first, &self.drone.lease);
+                self.drone.app.proposals.heartbeat(item, is_first, &self.drone.lease);
             }
             MessageFromDrone::RenewKey(renew) => self.renewals.push(renewals::Request::single(renew, heard)),
             MessageFromDrone::RenewKeys(renew) => self.renewals.push(renewals::Request::batch(renew, heard)),
