@@ -191,7 +191,7 @@ bench: build-bench prerequisites-bench $(ETCD_35) ## beside etcd, ZooKeeper and 
 bench-million: build-bench ## a million held keys on 1,000 drones for ten minutes, into target/million.svg; half an hour
 	target/release/bench million $(BENCH_FLAGS)
 
-bench-overload: build-bench ## floods, a mass end and a mass expiry with a million keys; half an hour
+bench-overload: build-bench ## floods, a mass end and a mass expiry with a million keys; 10 to 30 minutes
 	target/release/bench overload $(BENCH_FLAGS)
 
 soak-elections: build-bench ## count elections and pauses during an hour at full load

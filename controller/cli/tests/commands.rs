@@ -62,7 +62,7 @@ async fn each_kind_of_failure_has_its_exit_code() {
         &["cluster", "init"],
         &["cluster", "init", "--members", "a:1", "--lease", "hard=59s"],
         &["cluster", "add"],
-        &["cluster", "add", "4", "a:1"],
+        &["cluster", "add", "a:1", "b:1"],
         &["cluster", "move", "a:1"],
         &["cluster", "remove", "a:1"],
         &["no-such-command"],
