@@ -279,7 +279,7 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         enable_pre_vote: Some(true),
         // A restarted leader must not continue in its old term: its clock has lost its base.
         enable_leader_restore: Some(false),
-        // No member may lack what it acknowledged: a lost disk has lost its id too (see `membership::naming`).
+        // No member may lack what it acknowledged: a lost disk has lost its id too (see `member::naming`).
         allow_log_reversion: Some(false),
         backoff: "50ms".into(),
         ..Config::default()

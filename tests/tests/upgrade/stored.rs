@@ -123,9 +123,10 @@ async fn a_directory_of_format_0_is_left_as_it_is_with_the_step_that_helps() {
 
 #[tokio::test]
 async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
-    // Their membership has ports that the kernel also gives to other tests' connections. Only root can avoid that.
+    // Their membership has ports that the kernel also gives to other tests' connections. Root can avoid that, if
+    // this test has the process to itself: one thread starts the programs of all tests in it.
     // SAFETY: a system call without pointers. It moves this thread, and what the thread starts.
-    if unsafe { libc::unshare(libc::CLONE_NEWNET) } == 0 {
+    if std::env::var_os("NEXTEST").is_some() && unsafe { libc::unshare(libc::CLONE_NEWNET) } == 0 {
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     }
     let mut cluster = Cluster::builder().drones(0).waiting().start().await;
