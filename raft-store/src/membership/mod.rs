@@ -7,9 +7,9 @@
 //! ```
 //!
 //! *Ids belong to disks.* The membership records the disk identity of each member, which never changes. A new member gets
-//! the next id that was never used, and asking again with the same disk gives the same id. Its disk is named only once the
-//! entry that adds it is committed ([`crate::transport::client`]): before that the entry may be removed from the logs, and
-//! the id given to another.
+//! an id that was never used: the next, unless the operator chooses one. Asking again with the same disk gives the same id.
+//! Its disk is named only once the entry that adds it is committed ([`crate::transport::client`]): before that the entry may
+//! be removed from the logs, and the id given to another.
 //!
 //! *What survives a change of leader.* All of it is in the membership entries of the log: a learner exists only to be
 //! promoted, so each leader promotes every learner that has caught up (`duties::Step::Promote`), while so many voters

@@ -162,8 +162,8 @@ async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
     }
 }
 
-/// Purges the log up to the entry that raised the format level, once a snapshot holds it. A member that is added later may
-/// run a version that has dropped the level before, and could not apply the entries of that time.
+/// Purges the log up to the entry that raised the format level, once a snapshot holds it. A member that is added later then
+/// applies no entry of an earlier level.
 async fn drop_earlier_levels(replica: &Replica, asked_boot_ms: &mut Option<u64>) -> Result<(), StateError> {
     let since = View(replica.storage.state.clone()).format_since()?;
     let purged = replica.raft.metrics().borrow_watched().purged.map_or(0, |at| at.index);
