@@ -17,7 +17,7 @@ help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
 demo: build ## build, then watch a key survive the death of the leader; ends by itself
-	@deploy/demo.sh
+	@tests/deploy/demo.sh
 
 # With all targets, so that what the tests start is built with the same features as the tests, and once.
 # Only the client library has doctests, which `make tidy` checks: others
@@ -52,14 +52,14 @@ image: build ## the container image holdfast:dev
 
 # Needs root, Docker, and the ports of `holdfast dev`.
 test-deploy: prerequisites-test deb image ## run the commands of the operators' documents on the package, the image and the manifests
-	@deploy/prerequisites.sh deploy
+	@.ci/prerequisites.sh deploy
 	tests/deploy/machines.sh
 	tests/deploy/quickstart.sh
 	python3 -m venv target/tools/python
 	target/tools/python/bin/pip install --quiet kubernetes-validate==1.37.0
 	target/tools/python/bin/kubernetes-validate --strict deploy/kubernetes/*.yaml
 	target/tools/python/bin/python tests/deploy/pods.py
-	deploy/demo.sh
+	tests/deploy/demo.sh
 
 # Needs root, and etcd, kube-apiserver, kube-controller-manager and kubectl in PATH.
 test-kubernetes: ## update the controllers' StatefulSet on a Kubernetes control plane without nodes
@@ -106,7 +106,7 @@ reference: prerequisites ## write docs/reference/http.md from the OpenAPI docume
 	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --lib -- the_http_reference
 
 test-openapi: build ## compare a disposable cluster with its OpenAPI document, by schemathesis; EXAMPLES=50, SEED=
-	@deploy/prerequisites.sh openapi
+	@.ci/prerequisites.sh openapi
 	tests/openapi/run.sh --max-examples $(or $(EXAMPLES),50) $(if $(SEED),--seed $(SEED))
 
 deny: ## licences, sources and known vulnerabilities of all dependencies (deny.toml)
@@ -213,16 +213,16 @@ clean: ## remove target/
 	$(CARGO) clean
 
 prerequisites:
-	@deploy/prerequisites.sh
+	@.ci/prerequisites.sh
 
 prerequisites-bench:
-	@deploy/prerequisites.sh bench
+	@.ci/prerequisites.sh bench
 
 prerequisites-failover:
-	@deploy/prerequisites.sh failover
+	@.ci/prerequisites.sh failover
 
 prerequisites-lint:
-	@deploy/prerequisites.sh lint
+	@.ci/prerequisites.sh lint
 
 prerequisites-test:
-	@deploy/prerequisites.sh test
+	@.ci/prerequisites.sh test

@@ -4,7 +4,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-deploy/prerequisites.sh deb
+.ci/prerequisites.sh deb
 PATH=$PATH:$PWD/target/tools/bin
 # Unoptimised: it runs for seconds, and would take minutes to optimise.
 command -v cargo-deb >/dev/null || cargo install --debug --locked --root target/tools cargo-deb@3.8.0

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Takes commands from the documents. To be sourced after deploy/lib.sh, by a script that has a directory $work.
+# Takes commands from the documents. To be sourced after tests/deploy/lib.sh, by a script that has a directory $work.
 
 # block PAGE HEADING [NUMBER]: prints the first, or that, `sh` block below a heading of docs/PAGE.md.
 # `make tidy` looks for these three arguments in the scripts to find blocks that no test runs, so write them without variables.

@@ -5,7 +5,7 @@
 # Needs root. Processes, mounts and network are in namespaces that end with this script. The root is kept in target/.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-. deploy/lib.sh
+. tests/deploy/lib.sh
 . tests/deploy/documents.sh
 
 readonly ROOT=$PWD/target/debian-root

@@ -4,7 +4,7 @@
 # those pages name.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-. deploy/lib.sh
+. tests/deploy/lib.sh
 . tests/deploy/documents.sh
 unset "${!HOLDFAST_@}"
 

@@ -4,7 +4,7 @@
 # namespaces that end with this script.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
-. deploy/lib.sh
+. tests/deploy/lib.sh
 
 readonly MANIFEST=${MANIFEST:-deploy/kubernetes/controllers.yaml}
 

@@ -1,4 +1,4 @@
-//! The compose file on this machine's container engine: `deploy/compose-test.sh`, where there is an engine.
+//! The compose file on this machine's container engine: `tests/deploy/compose-test.sh`, where there is an engine.
 
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
@@ -20,7 +20,7 @@ const TIDY_WITHIN: Duration = Duration::from_secs(60);
 fn the_compose_file_survives_the_loss_of_its_leader() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let mut child = Command::new("bash")
-        .args(["-c", "exec deploy/compose-test.sh 2>&1"])
+        .args(["-c", "exec tests/deploy/compose-test.sh 2>&1"])
         .current_dir(root)
         .stdin(Stdio::null())
         .stdout(Stdio::piped())

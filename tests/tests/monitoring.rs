@@ -34,7 +34,7 @@ fn each_alert_has_a_section_that_says_what_to_do() {
 /// Runs `promtool`, and shows what it says if it finds a fault.
 fn promtool(args: &[&str], stdin: Stdio) {
     let ran = command(Path::new("promtool"), None).args(args).stdin(stdin).output();
-    let ran = ran.expect("promtool, which deploy/prerequisites.sh installs");
+    let ran = ran.expect("promtool, which .ci/prerequisites.sh installs");
     let said = [ran.stdout, ran.stderr].concat();
     assert!(ran.status.success(), "promtool {args:?}: {}", String::from_utf8_lossy(&said));
 }
@@ -140,7 +140,7 @@ async fn alerts_and_dashboard_show_a_failover() {
         .arg(format!("--web.listen-address={address}"))
         .stderr(fs::File::create(&log).unwrap())
         .spawn()
-        .expect("prometheus, which deploy/prerequisites.sh installs");
+        .expect("prometheus, which .ci/prerequisites.sh installs");
     let prometheus = Prometheus { url: format!("http://{address}"), http: http.clone() };
 
     let held = cluster.connect_ready("held").await;

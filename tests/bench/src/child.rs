@@ -27,7 +27,7 @@ pub fn unprivileged() -> Result<Option<User>> {
         return Ok(None);
     }
     let user = User::from_name(UNPRIVILEGED).during("looking for the user postgres")?;
-    user.during("there is no user postgres (deploy/prerequisites.sh bench)").map(Some)
+    user.during("there is no user postgres (.ci/prerequisites.sh bench)").map(Some)
 }
 
 /// Makes a command that runs as `user`, without the environment variables that begin with `prefix`.

@@ -135,7 +135,7 @@ impl Network {
             panic!(
                 "a network of namespaces cannot be made: {problem}\nTests on hosts of their own need the right to make \
                  network namespaces and TAP devices (run them as root, in a container with --privileged) and the program \
-                 ip (deploy/prerequisites.sh test)"
+                 ip (.ci/prerequisites.sh test)"
             )
         })
     }

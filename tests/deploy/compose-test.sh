@@ -6,8 +6,8 @@
 # Exit codes: 0 all checks hold; 1 one does not; 77 there is no container engine here.
 # Needs the binaries in target/release (make build).
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-. deploy/lib.sh
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+. tests/deploy/lib.sh
 # A setting meant for another cluster must not reach this one.
 unset "${!HOLDFAST_@}"
 

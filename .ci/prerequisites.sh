@@ -2,14 +2,14 @@
 # Installs what a build of Holdfast needs besides Rust, on Debian and its relatives: by apt-get, only what is missing, and
 # without output if nothing is.
 #
-#   deploy/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
-#   deploy/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
-#   deploy/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
-#   deploy/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
-#   deploy/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
-#   deploy/prerequisites.sh failover also networks, etcd, and pip to download another version of it
-#   deploy/prerequisites.sh deb      also what a Debian package is built with
-#   deploy/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
+#   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
+#   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
+#   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
+#   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
+#   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
+#   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
+#   .ci/prerequisites.sh deb      also what a Debian package is built with
+#   .ci/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
 #
 # Services that it installs are neither started nor enabled, although Debian's packages would do both.
 set -euo pipefail
@@ -37,7 +37,7 @@ mode=${1:-build}
 case "$mode" in
     build | test | lint | deb | deploy | openapi | bench | failover) ;;
     *)
-        echo "usage: deploy/prerequisites.sh [build|test|lint|deb|deploy|openapi|bench|failover]" >&2
+        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|bench|failover]" >&2
         exit 2
         ;;
 esac

@@ -3,8 +3,8 @@
 # the leader under it. Every ✓ is a check; the first one that fails ends the demo with exit code 1. The demo ends by itself
 # and leaves nothing running. It needs the binaries in target/release and what every Debian has.
 set -euo pipefail
-cd "$(dirname "${BASH_SOURCE[0]}")/.."
-. deploy/lib.sh
+cd "$(dirname "${BASH_SOURCE[0]}")/../.."
+. tests/deploy/lib.sh
 # A setting meant for another cluster must not reach this one.
 unset "${!HOLDFAST_@}"
 
