@@ -1,6 +1,7 @@
 //! What every request and session shares.
 
 use crate::connected_proxies::ConnectedProxies;
+use crate::cut_off::CutOff;
 use crate::drones::backend_usage::BackendUsage;
 use crate::drones::closed_sessions::ClosedSessions;
 use crate::drones::drone_clocks::DroneClocks;
@@ -73,6 +74,7 @@ pub struct Shared {
     pub turns: Turns,
     /// See [`LIST_COMPARISONS_MAX`].
     pub list_comparisons: Arc<Semaphore>,
+    cut_off: CutOff,
     cluster: OnceLock<ClusterRecord>,
 }
 
@@ -124,6 +126,9 @@ impl App {
         let leaders = SeenLeaders::new();
         let (watching, until) = (leaders.clone().watch(store.clone()), stopping.clone());
         tasks.spawn(async move { until.run_until_cancelled(watching).await });
+        let cut_off = CutOff::default();
+        let (checking, until) = (cut_off.clone().check(store.clone(), READ_DEADLINE), stopping.clone());
+        tasks.spawn(async move { until.run_until_cancelled(checking).await });
         Self(Arc::new(Shared {
             http: http_client(&settings),
             connects: ClientLimit::new(per_client, ("connects in progress", "--connects-per-client")),
@@ -149,6 +154,7 @@ impl App {
             open: OpenRequests::default(),
             turns: Turns::default(),
             list_comparisons: Arc::new(Semaphore::new(LIST_COMPARISONS_MAX)),
+            cut_off,
             cluster: OnceLock::new(),
         }))
     }
@@ -171,6 +177,25 @@ impl App {
         match consistency {
             Consistency::Linearizable => Ok(self.store.linearizable(READ_DEADLINE).await?),
             Consistency::Local => Ok(self.store.local()),
+        }
+    }
+
+    /// Resolves when this controller is found to have lost the majority.
+    ///
+    /// Do not end status streams with it: a browser's `EventSource` gives up for good when its reconnection is refused, so
+    /// they must outlast an outage. Clients that know other controllers move on by themselves.
+    pub async fn cut_off(&self) {
+        self.cut_off.noticed().await;
+    }
+
+    /// Resolves with the refusal for a waiting request once this controller can no longer serve it.
+    pub async fn interrupted(&self) -> Failure {
+        tokio::select! {
+            () = self.stopping.cancelled() => Failure::stopping(),
+            () = self.cut_off() => Failure::new(
+                ApiErrorKind::NoLeader,
+                "this controller has lost contact with the majority and cannot tell whether the wait is over; nothing was done",
+            ),
         }
     }
 

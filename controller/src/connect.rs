@@ -263,7 +263,7 @@ async fn wait(
         () = key.changed() => Ok(()),
         () = backend.changed() => Ok(()),
         () = tokio::time::sleep_until(deadline) => Err(still_held(holder)),
-        () = app.stopping.cancelled() => Err(Failure::stopping()),
+        failure = app.interrupted() => Err(failure),
     }
 }
 
@@ -372,12 +372,14 @@ async fn wait_for_drone(
     deadline: Instant,
 ) -> Result<Vec<i32>, Failure> {
     let _place = app.open.waiting_connects.take()?;
+    let mut interrupted = std::pin::pin!(app.interrupted());
     while plan.expects_drone(&drones) && Instant::now() < deadline {
-        if app.stopping.is_cancelled() {
-            return Err(Failure::stopping());
-        }
         // All that wait share one reading of this replica's state, ten times a second.
-        drones = app.drones.newer_than(Instant::now(), local_state(app)).await?;
+        drones = tokio::select! {
+            biased;
+            failure = &mut interrupted => return Err(failure),
+            newer = app.drones.newer_than(Instant::now(), local_state(app)) => newer?,
+        };
         let candidates = plan.pick(app, &drones, own_term);
         if !candidates.is_empty() {
             return Ok(candidates);

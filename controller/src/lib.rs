@@ -28,6 +28,7 @@
 mod app;
 mod connect;
 mod connected_proxies;
+mod cut_off;
 mod drones;
 mod error;
 mod http;

@@ -1,0 +1,48 @@
+//! Notices that this controller has lost the majority, on behalf of all requests that wait for a change of its state.
+//!
+//! Such a request is woken by what this replica applies. On a replica that is cut off nothing would ever wake it, and its client
+//! would take the silence for "no change".
+
+use holdfast_raft_store::Store;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{sleep, timeout};
+
+/// Pause between two checks. There are none while no request waits.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+/// How long no leader may be known. An ordinary election is shorter.
+const LEADERLESS_MAX: Duration = Duration::from_secs(2);
+
+/// Clones share the check.
+#[derive(Debug, Clone, Default)]
+pub struct CutOff(watch::Sender<()>);
+
+impl CutOff {
+    /// Resolves when a check fails.
+    pub async fn noticed(&self) {
+        // `self` holds a sender, so this cannot fail.
+        let _ = self.0.subscribe().changed().await;
+    }
+
+    /// Checks forever that a linearizable read completes within `deadline`.
+    pub async fn check(self, store: Store, deadline: Duration) {
+        loop {
+            sleep(CHECK_EVERY).await;
+            if self.0.receiver_count() == 0 {
+                continue;
+            }
+            tokio::select! {
+                read = store.linearizable(deadline) => if read.is_ok() { continue },
+                () = stays_leaderless(&store) => {}
+            }
+            self.0.send_replace(());
+        }
+    }
+}
+
+async fn stays_leaderless(store: &Store) {
+    let mut leader = store.leader();
+    while leader.wait_for(Option::is_none).await.is_ok()
+        && timeout(LEADERLESS_MAX, leader.wait_for(Option::is_some)).await.is_ok()
+    {}
+}
