@@ -41,13 +41,93 @@ async fn a_program_acquires_renews_and_releases_a_key() {
 }
 
 #[tokio::test]
-async fn a_repeated_acquisition_gets_its_own_lock_and_no_added_time() {
+async fn a_repeated_acquisition_gets_its_own_lock_for_as_long_as_it_promises() {
     let server = Server::start().await;
-    let body = json!({"name": "job", "holder": "cron", "wait_ms": 60_000});
-    let send = || server.request("POST", "/ctrl/key/acquire", &[("idempotency-key", "a")], Some(&body));
-    let first = send().await;
-    assert_eq!(first.0, StatusCode::OK);
-    assert_eq!(send().await, first);
+    for header in ["idempotency-key", "x-holdfast-claim"] {
+        let (body, headers) = (json!({"name": header, "holder": "cron"}), [(header, "a")]);
+        let send = || server.request("POST", "/ctrl/key/acquire", &headers, Some(&body));
+        let expiry = || server.store.local().view.key("", header).unwrap().unwrap().expires_at_ms;
+        let (first, expired_at_ms) = (send().await, expiry());
+        assert_eq!(first.0, StatusCode::OK);
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        assert_eq!(send().await, first);
+        assert!(expiry() >= expired_at_ms + 90, "the same deadlines, counted from later, need a renewal");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_claim_is_remembered_only_while_it_holds_its_key_and_can_be_withdrawn() {
+    let server = Server::start().await;
+    let body = json!({"name": "job", "holder": "cron"});
+    let send = async |id| {
+        let headers = [("x-holdfast-claim", id), ("idempotency-key", id)];
+        server.request("POST", "/ctrl/key/acquire", &headers, Some(&body)).await
+    };
+    assert_eq!(send("a").await.0, StatusCode::OK);
+    assert_eq!(server.store.local().view.progress().unwrap().idempotency_records, 0);
+    for (claim, updated) in [("b", false), ("a", true)] {
+        let withdrawn = post(&server, "withdraw", json!({"name": "job", "claim": claim})).await;
+        assert_eq!(withdrawn, (StatusCode::OK, json!({"updated": updated})));
+    }
+    assert_eq!(send("b").await.1["code"], "NotHolder", "its withdrawal has overtaken it");
+    assert_eq!(send("c").await.0, StatusCode::OK);
+    server.stop().await;
+}
+
+/// Both waiters would otherwise sleep for two minutes, and the queue alone would refuse the third.
+#[tokio::test]
+async fn a_controller_without_a_majority_does_not_say_that_a_key_is_held() {
+    let servers = Server::start_cluster(2).await;
+    assert_eq!(post(&servers[0], "acquire", json!({"name": "job", "holder": "a"})).await.0, StatusCode::OK);
+    let ask = |wait_ms: u64| {
+        post(&servers[0], "acquire", json!({"name": "job", "holder": "b", "wait_ms": wait_ms}))
+    };
+    let latecomer = async {
+        while !servers[0].text("/metrics", &[]).await.contains("wait for a key or a drone\"} 2\n") {
+            tokio::task::yield_now().await;
+        }
+        servers[1].stop().await;
+        ask(0).await
+    };
+    let refusals = tokio::join!(ask(120_000), ask(120_000), latecomer);
+    for (_, refusal) in <[_; 3]>::from(refusals) {
+        assert!(refusal["code"] == "NoLeader" || refusal["code"] == "OutcomeUnknown", "{refusal}");
+    }
+    servers[0].stop().await;
+}
+
+#[tokio::test]
+async fn a_retry_waits_only_for_the_rest_and_keeps_its_place() {
+    let server = Server::start().await;
+    let (_, held) = post(&server, "acquire", json!({"name": "job", "holder": "first"})).await;
+    let ask = async |holder: &str, waited: &str| {
+        let body = json!({"name": "job", "holder": holder, "wait_ms": 3_600_000});
+        server.request("POST", "/ctrl/key/acquire", &[("x-holdfast-waited-ms", waited)], Some(&body)).await
+    };
+    assert_eq!(ask("late", "3599900").await.1["code"], "KeyHeld");
+    assert_eq!(ask("wrong", "soon").await.0, StatusCode::BAD_REQUEST);
+    let until_waiting = async |count: usize| {
+        while !server
+            .text("/metrics", &[])
+            .await
+            .contains(&format!("wait for a key or a drone\"}} {count}\n"))
+        {
+            tokio::task::yield_now().await;
+        }
+    };
+    let retry = async {
+        until_waiting(1).await;
+        let release = async {
+            until_waiting(2).await;
+            post(&server, "release", json!({"name": "job", "token": held["token"]})).await
+        };
+        tokio::join!(ask("retried", "600000"), release).0
+    };
+    tokio::select! {
+        new = ask("new", "0") => panic!("the newcomer was served first: {new:?}"),
+        retried = retry => assert_eq!(retried.0, StatusCode::OK),
+    }
     server.stop().await;
 }
 

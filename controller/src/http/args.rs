@@ -16,7 +16,6 @@ use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
-use holdfast_api::http::IDEMPOTENCY_HEADER;
 use holdfast_api::limits::{BODY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 use holdfast_api::names::check_name;
 use holdfast_api::{ApiErrorKind, FieldError};
@@ -161,7 +160,7 @@ impl<S: Send + Sync> FromRequest<S> for Write {
 
     async fn from_request(request: Request, _: &S) -> Result<Self, Failure> {
         let (parts, body) = request.into_parts();
-        let key = idempotency_key(&parts.headers)?;
+        let key = id_header(&parts.headers, "Idempotency-Key")?;
         // With `Expect` the client sends its body only after an interim answer.
         let waits = parts.headers.contains_key(header::EXPECT);
         let body = tokio::time::timeout(BODY_TIMEOUT, read_body(body, waits)).await.map_err(|_| {
@@ -283,15 +282,16 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     Ok(value)
 }
 
-fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, FieldError> {
-    let Some(value) = headers.get(IDEMPOTENCY_HEADER) else { return Ok(None) };
+/// A header that identifies a request over its attempts.
+pub fn id_header(headers: &HeaderMap, name: &'static str) -> Result<Option<String>, FieldError> {
+    let Some(value) = headers.get(name) else { return Ok(None) };
     let bytes = value.as_bytes();
     let valid =
         (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&bytes.len()) && bytes.iter().all(u8::is_ascii_graphic);
     match value.to_str() {
         Ok(key) if valid => Ok(Some(key.to_owned())),
         _ => Err(FieldError::new(
-            "Idempotency-Key",
+            name,
             format!("must be 1 to {IDEMPOTENCY_KEY_BYTES_MAX} visible ASCII characters"),
         )),
     }
@@ -377,16 +377,16 @@ mod tests {
     fn idempotency_keys_are_visible_ascii_within_the_bound() {
         let key = |text: &[u8]| {
             let value = axum::http::HeaderValue::from_bytes(text).unwrap();
-            idempotency_key(&HeaderMap::from_iter([(
-                axum::http::HeaderName::from_static(IDEMPOTENCY_HEADER),
-                value,
-            )]))
+            id_header(
+                &HeaderMap::from_iter([(axum::http::HeaderName::from_static("idempotency-key"), value)]),
+                "Idempotency-Key",
+            )
         };
         assert_eq!(key(b"a-1"), Ok(Some("a-1".to_owned())));
         for bad in [&b""[..], b"a b", "ä".as_bytes(), &[b'a'; 129]] {
             assert_eq!(key(bad).map_err(|e| e.field), Err("Idempotency-Key"));
         }
-        assert_eq!(idempotency_key(&HeaderMap::new()), Ok(None));
+        assert_eq!(id_header(&HeaderMap::new(), "Idempotency-Key"), Ok(None));
     }
 
     #[test]

@@ -4,6 +4,7 @@ use super::answers::Replayable;
 use super::args::{Clients, Write};
 use super::caller::Caller;
 use super::request_log::RequestId;
+use super::waited::Waited;
 use crate::app::App;
 use crate::error::Failure;
 use crate::limits::log_budget;
@@ -18,10 +19,12 @@ pub async fn connect(
     caller: Caller,
     Clients(clients): Clients,
     RequestId(request_id): RequestId,
+    waited: Waited,
     write: Write,
 ) -> Result<Replayable<Json<ConnectResponse>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
-    let request: ConnectRequest = write.json()?;
+    let mut request: ConnectRequest = write.json()?;
+    request.wait_ms = Some(waited.share_of(request.capped_wait_ms()));
     if let Some(key) = &request.key {
         caller.check_namespace(&key.namespace)?;
     }

@@ -1,46 +1,49 @@
 //! Keys that programs hold themselves, without a drone.
 
+mod attempt;
+
 use super::answers::{Replayable, update};
-use super::args::{Clients, Write};
+use super::args::{Clients, Write, id_header};
 use super::caller::Caller;
 use super::keys::check_key;
+use super::waited::Waited;
 use crate::app::App;
 use crate::error::Failure;
 use crate::reporting::metrics::HolderKind;
 use crate::wakeups::Topic;
+use attempt::{Attempt, claim_id};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::DrainResult;
-use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
-use holdfast_api::{ApiErrorKind, LeaseConfig};
-use holdfast_core::command::{Command, Idempotency, Lock, LockToken};
+use axum::http::HeaderMap;
+use holdfast_api::http::{CLAIM_HEADER, DrainResult};
+use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
+use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
+use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
 use holdfast_core::outcome::{Outcome, Refusal};
 use std::time::Duration;
-use tokio::time::Instant;
-
-/// How often a request in the queue looks whether another attempt of it has acquired the key. Changes of the key don't wake it,
-/// so that they don't wake the whole queue.
-const RECORD_POLL_EVERY: Duration = Duration::from_millis(500);
+use tokio::time::{Instant, sleep_until};
 
 /// POST `/ctrl/key/acquire`.
 pub async fn acquire(
     State(app): State<App>,
     caller: Caller,
     Clients(clients): Clients,
+    waited: Waited,
+    headers: HeaderMap,
     write: Write,
 ) -> Result<Replayable<Json<LockLease>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
     let request: AcquireLock = write.json()?;
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
-    let expiry_ms = match request.ttl_ms {
-        Some(ttl_ms) => Some(checked_ttl(ttl_ms, &app.cluster().await?.lease)?),
-        None => None,
-    };
-    let deadline = Instant::now() + Duration::from_millis(request.capped_wait_ms());
-    let lock = Lock { key, holder: request.holder, expiry_ms };
+    let claim = id_header(&headers, CLAIM_HEADER)?;
+    let cluster = app.cluster().await?;
+    let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster.lease)).transpose()?;
+    let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
+    let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
+    let attempt = Attempt::new(&app, lock, claim.as_deref(), write.idempotency)?;
     tokio::select! {
-        lock = wait_for_lock(&app, lock, write.idempotency, deadline) => lock,
+        lock = wait_for_lock(&app, &key, attempt, wait, waited) => lock,
         () = caller.withdrawn(&app) => Err(Failure::withdrawn()),
     }
 }
@@ -58,50 +61,67 @@ fn checked_ttl(ttl_ms: u64, cluster: &LeaseConfig) -> Result<u64, Failure> {
     }
 }
 
+/// Only an entry in the log says that a key is held: this controller's queue and state may be out of date (invariant 8).
 async fn wait_for_lock(
     app: &App,
-    lock: Lock,
-    idempotency: Option<Idempotency>,
-    deadline: Instant,
+    KeyConfig { namespace, name, .. }: &KeyConfig,
+    mut attempt: Attempt,
+    wait: Duration,
+    Waited(waited_ms): Waited,
 ) -> Result<Replayable<Json<LockLease>>, Failure> {
     let received = Instant::now();
-    let (namespace, name) = (&lock.key.namespace, &lock.key.name);
-    let _place = if deadline > received { Some(app.open.waiting_connects.take()?) } else { None };
-    let turn = tokio::select! {
-        // The place in the queue is taken first, and a request that has its turn at once reads nothing.
-        biased;
-        turn = app.turns.wait(namespace, name, deadline) => turn,
-        // Those ahead of it would wait for the key that its own program holds.
-        () = answer_recorded(app, idempotency.as_ref()) => None,
+    let deadline = received + wait;
+    let queued = if wait.is_zero() {
+        None
+    } else {
+        Some((app.open.waiting_connects.take()?, app.turns.join(namespace, name, waited_ms.unwrap_or(0))))
     };
-    // The program of a repeated request may hold the key already, or its first attempt may have the turn. Only an entry tells
-    // (invariant 8).
-    if turn.is_none() && idempotency.is_none() {
-        return Err(Failure::new(ApiErrorKind::KeyHeld, "the key is held, and others wait for it"));
-    }
-    let topic = Topic::Key { namespace: namespace.clone(), name: name.clone() };
-    // It begins before the proposal that may find the key held.
-    let mut freed = app.wakeups.subscribe(topic);
     loop {
+        if let Some((_, ticket)) = &queued {
+            tokio::select! {
+                biased;
+                () = ticket.first() => {}
+                // Those ahead of it would wait for the key that its own program holds.
+                () = attempt.held_already() => {}
+                () = sleep_until(deadline) => {}
+                failure = app.interrupted() => return Err(failure),
+            }
+        }
+        // It begins before the proposal that may find the key held.
+        let mut freed =
+            app.wakeups.subscribe(Topic::Key { namespace: namespace.clone(), name: name.clone() });
         let asked = Instant::now();
-        let answer = app.propose(Command::Lock(lock.clone()), idempotency.clone()).await?;
-        match answer.outcome {
+        let answer = attempt.propose().await?;
+        let outcome = match answer.outcome {
+            // The key may be about to expire, and its first attempt may be withdrawn. A renewal settles both.
+            Outcome::Locked { token, .. } if answer.replayed => {
+                let held = LockToken { namespace: namespace.clone(), name: name.clone(), token };
+                match app.propose(Command::RenewLock(held), None).await?.outcome {
+                    Outcome::Refused(Refusal::NotHolder) => continue,
+                    renewed => renewed,
+                }
+            }
+            outcome => outcome,
+        };
+        match outcome {
             Outcome::Locked { token, lease } => {
-                let body = Json(granted(token, &lease, asked - received, answer.replayed));
+                attempt.hand_over();
                 if !answer.replayed {
                     app.metrics.acquired(HolderKind::Program);
                 }
-                return Ok(Replayable { body, replayed: answer.replayed });
+                return Ok(Replayable {
+                    body: Json(granted(token, &lease, asked - received)),
+                    replayed: answer.replayed,
+                });
             }
             Outcome::Refused(Refusal::Held { .. }) if Instant::now() < deadline => tokio::select! {
                 () = freed.changed() => {}
-                // One more proposal tells who holds it.
-                () = tokio::time::sleep_until(deadline) => {}
-                () = app.stopping.cancelled() => return Err(Failure::stopping()),
+                () = sleep_until(deadline) => {}
+                failure = app.interrupted() => return Err(failure),
             },
             Outcome::Refused(Refusal::NotHolder) => {
-                let message = "the key was acquired under this Idempotency-Key before, and was released or has expired since; \
-                               acquire it again under another one";
+                let message = "this request was withdrawn, or the key that it acquired earlier has been released or has \
+                               expired; acquire it again with a new Idempotency-Key";
                 return Err(Failure::new(ApiErrorKind::NotHolder, message));
             }
             other => return Err(Failure::unexpected(&other)),
@@ -109,26 +129,11 @@ async fn wait_for_lock(
     }
 }
 
-/// Completes when this replica knows that another attempt of a request has acquired the key.
-async fn answer_recorded(app: &App, idempotency: Option<&Idempotency>) {
-    let Some(Idempotency { key, .. }) = idempotency else { return std::future::pending().await };
-    while !has_record(app, key) {
-        tokio::time::sleep(RECORD_POLL_EVERY).await;
-    }
-}
-
-fn has_record(app: &App, idempotency_key: &str) -> bool {
-    let local = app.store.local();
-    matches!(local.view.idempotency(idempotency_key), Ok(Some(record)) if record.expires_at_ms > local.now_ms)
-}
-
-/// The deadlines of a program whose request waited here for so long before the key was acquired.
+/// The deadlines of a program whose request waited here for so long before the key was acquired or renewed.
 ///
 /// The program counts from when it sent the request. Without the wait, a long one would use up the lease before it begins. The
-/// two clocks may be 5 % off in opposite directions, so a tenth is left out. A recorded answer tells of an acquisition that may
-/// be older than the request that asks for it again: then nothing is added.
-fn granted(token: u64, lease: &LeaseConfig, waited: Duration, replayed: bool) -> LockLease {
-    let waited = if replayed { Duration::ZERO } else { waited };
+/// two clocks may be 5 % off in opposite directions, so a tenth is left out.
+fn granted(token: u64, lease: &LeaseConfig, waited: Duration) -> LockLease {
     let waited_ms = u64::try_from(waited.as_millis()).unwrap_or(0) / 10 * 9;
     LockLease {
         token,
@@ -148,7 +153,7 @@ fn held(caller: &Caller, write: &Write) -> Result<LockToken, Failure> {
 /// POST `/ctrl/key/renew`. An `Idempotency-Key` has no effect: a recorded answer would tell of an older renewal.
 pub async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
     match app.propose(Command::RenewLock(held(&caller, &write)?), None).await?.outcome {
-        Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO, false))),
+        Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO))),
         other => Err(Failure::unexpected(&other)),
     }
 }
@@ -161,6 +166,19 @@ pub async fn release(
 ) -> Result<Replayable<Json<DrainResult>>, Failure> {
     let command = Command::Unlock(held(&caller, &write)?);
     update(&app, command, Write { idempotency: None, ..write }).await
+}
+
+/// POST `/ctrl/key/withdraw`. Answers whether the claim held the key until now.
+pub async fn withdraw(
+    State(app): State<App>,
+    caller: Caller,
+    write: Write,
+) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    let WithdrawClaim { name, namespace, claim } = write.json()?;
+    check_key(&name, &namespace)?;
+    caller.check_namespace(&namespace)?;
+    let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
+    update(&app, Command::Withdraw { namespace, name, what }, Write { idempotency: None, ..write }).await
 }
 
 #[cfg(test)]
@@ -199,7 +217,7 @@ mod tests {
             let lease = LeaseConfig::default().with_expiry(ttl_ms).unwrap();
             // The controller receives the request after `sent_ms`, and asks for the key after the wait.
             let measured = Duration::from_millis((waited_ms as f64 * controller) as u64);
-            let granted = granted(7, &lease, measured, false);
+            let granted = granted(7, &lease, measured);
             let acquired_ms = (sent_ms + waited_ms + answered_ms) as f64;
             let ended_ms = granted.hard_in_ms as f64 / program + lease.kill_ms() as f64;
             let expired_ms = acquired_ms + lease.expiry_ms as f64 / leader;

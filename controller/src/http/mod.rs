@@ -31,6 +31,7 @@ mod sockets;
 mod sse;
 mod tokens;
 mod unknown_backend;
+mod waited;
 mod watch;
 
 use crate::app::App;
@@ -136,6 +137,7 @@ fn control() -> Endpoints<App> {
         .add(POST, "/ctrl/key/acquire", Connectors, NONE, locks::acquire)
         .add(POST, "/ctrl/key/renew", Connectors, NONE, locks::renew)
         .add(POST, "/ctrl/key/release", Connectors, NONE, locks::release)
+        .add(POST, "/ctrl/key/withdraw", Connectors, NONE, locks::withdraw)
         .add(POST, "/ctrl/key/prevent-renewal", Admins, NONE, set_renewal(false))
         .add(POST, "/ctrl/key/allow-renewal", Admins, NONE, set_renewal(true))
         .add(

@@ -1,57 +1,80 @@
 //! Programs that wait for the same key take turns.
 //!
 //! At each controller only the one that has waited longest asks for the key, so a release does not wake thousands of requests
-//! that all propose an entry. Waiting programs mostly ask the leader, since clients prefer it, and are served in order there.
+//! that all propose an entry. The wait counts from a program's first attempt, so a retry keeps its place. Waiting programs mostly
+//! ask the leader, since clients prefer it, and are served in order there.
 
-use parking_lot::{Mutex, MutexGuard};
-use std::collections::HashMap;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
-use tokio::sync::OwnedMutexGuard;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// Namespace and name.
 type Key = (String, String);
-/// It serves waiting tasks in the order of their arrival.
-type Queue = Arc<tokio::sync::Mutex<()>>;
+/// When a wait began, in milliseconds since [`Queues::epoch`], and a number that breaks ties.
+type Rank = (i128, u64);
+
+#[derive(Debug)]
+struct Queues {
+    by_key: HashMap<Key, BTreeMap<Rank, Arc<Notify>>>,
+    epoch: Instant,
+    joined: u64,
+}
 
 /// The keys for which programs wait.
-#[derive(Debug, Clone, Default)]
-pub struct Turns(Arc<Mutex<HashMap<Key, Queue>>>);
+#[derive(Debug, Clone)]
+pub struct Turns(Arc<Mutex<Queues>>);
 
-/// The right to ask for a key, until it is dropped.
+impl Default for Turns {
+    fn default() -> Self {
+        Self(Arc::new(Mutex::new(Queues { by_key: HashMap::new(), epoch: Instant::now(), joined: 0 })))
+    }
+}
+
+/// A position in a queue, until it is dropped.
 #[derive(Debug)]
-pub struct Turn {
+pub struct Ticket {
     turns: Turns,
     key: Key,
-    guard: Option<OwnedMutexGuard<()>>,
+    rank: Rank,
+    moved_up: Arc<Notify>,
 }
 
 impl Turns {
-    fn queues(&self) -> MutexGuard<'_, HashMap<Key, Queue>> {
-        self.0.lock()
-    }
-
-    /// Waits for a turn until the deadline. `None`: others are still waiting or asking.
-    pub async fn wait(&self, namespace: &str, name: &str, deadline: Instant) -> Option<Turn> {
-        let key = (namespace.to_owned(), name.to_owned());
-        // Even if the wait is cancelled, this drops the queue that no one needs.
-        let mut turn = Turn { turns: self.clone(), key: key.clone(), guard: None };
-        let queue = self.queues().entry(key).or_default().clone();
-        turn.guard = match queue.clone().try_lock_owned() {
-            Ok(guard) => Some(guard),
-            Err(_) => tokio::time::timeout_at(deadline, queue.lock_owned()).await.ok(),
-        };
-        turn.guard.is_some().then_some(turn)
+    /// Queues a program that began to wait so many milliseconds ago.
+    pub fn join(&self, namespace: &str, name: &str, waited_ms: u64) -> Ticket {
+        let (key, moved_up) = ((namespace.to_owned(), name.to_owned()), Arc::new(Notify::new()));
+        let mut queues = self.0.lock();
+        queues.joined += 1;
+        let rank = (queues.epoch.elapsed().as_millis().cast_signed() - i128::from(waited_ms), queues.joined);
+        queues.by_key.entry(key.clone()).or_default().insert(rank, moved_up.clone());
+        Ticket { turns: self.clone(), key, rank, moved_up }
     }
 }
 
-impl Drop for Turn {
+impl Ticket {
+    /// Waits until no one here has waited longer. That can change again, when an older request is retried.
+    pub async fn first(&self) {
+        while !self.is_first() {
+            self.moved_up.notified().await;
+        }
+    }
+
+    fn is_first(&self) -> bool {
+        let queues = self.turns.0.lock();
+        queues.by_key.get(&self.key).and_then(|queue| queue.keys().next()) == Some(&self.rank)
+    }
+}
+
+impl Drop for Ticket {
     fn drop(&mut self) {
-        self.guard = None;
-        let mut queues = self.turns.queues();
-        // Clones are made only under this lock.
-        if queues.get(&self.key).is_some_and(|queue| Arc::strong_count(queue) == 1) {
-            queues.remove(&self.key);
+        let mut queues = self.turns.0.lock();
+        let Some(queue) = queues.by_key.get_mut(&self.key) else { return };
+        queue.remove(&self.rank);
+        match queue.values().next() {
+            Some(first) => first.notify_one(),
+            None => drop(queues.by_key.remove(&self.key)),
         }
     }
 }
@@ -59,31 +82,21 @@ impl Drop for Turn {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::time::Duration;
+    use futures::FutureExt;
 
     #[tokio::test]
-    async fn turns_come_in_the_order_of_arrival_and_leave_nothing_behind() {
+    async fn turns_come_in_the_order_in_which_waits_began_and_leave_nothing_behind() {
         let turns = Turns::default();
-        let soon = || Instant::now() + Duration::from_secs(1);
-        let first = turns.wait("", "k", soon()).await.unwrap();
-        let other = turns.wait("n", "k", soon()).await.unwrap();
-        assert!(turns.wait("", "k", Instant::now()).await.is_none(), "the first has its turn");
-        let (sender, mut served) = tokio::sync::mpsc::unbounded_channel();
-        for number in 0..3 {
-            let (turns, sender) = (turns.clone(), sender.clone());
-            tokio::spawn(async move {
-                let turn = turns.wait("", "k", Instant::now() + Duration::from_secs(60)).await;
-                sender.send((number, turn.is_some())).unwrap();
-            });
-            tokio::task::yield_now().await;
-        }
-        assert!(served.try_recv().is_err());
-        drop((first, other, sender));
-        let mut order = Vec::new();
-        while let Some(next) = served.recv().await {
-            order.push(next);
-        }
-        assert_eq!(order, [(0, true), (1, true), (2, true)]);
-        assert!(turns.queues().is_empty());
+        let (early, late, other) = (turns.join("", "k", 0), turns.join("", "k", 0), turns.join("n", "k", 0));
+        assert!(early.is_first() && !late.is_first() && other.is_first());
+        let retried = turns.join("", "k", u64::MAX);
+        assert!(retried.is_first() && !early.is_first());
+        let mut waiting = Box::pin(late.first());
+        drop(retried);
+        assert!(early.is_first() && waiting.as_mut().now_or_never().is_none());
+        drop(early);
+        assert!(waiting.now_or_never().is_some());
+        drop((late, other));
+        assert!(turns.0.lock().by_key.is_empty());
     }
 }

@@ -127,6 +127,7 @@ mod tests {
             acquired_at_ms: 0,
             expires_at_ms: key_expires_at_ms,
             indexed_at_ms: key_expires_at_ms,
+            claim: None,
         };
         let mut writes = Writes::new();
         writes.insert((Table::Backends, b"ba-1".to_vec()), Some(encode(backend)));

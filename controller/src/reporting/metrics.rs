@@ -193,7 +193,7 @@ fn code(kind: ApiErrorKind) -> String {
 /// The name of a command's kind. Each of the frequent kinds has its own.
 pub fn command_kind(command: &Command) -> &'static str {
     match command {
-        Command::Acquire(_) | Command::Lock(_) => "acquire",
+        _ if command.acquires() => "acquire",
         Command::Batch(_) => "batch",
         Command::Heartbeats(_) => "heartbeats",
         _ => "other",

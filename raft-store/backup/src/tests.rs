@@ -32,6 +32,7 @@ fn key_record(n: u64, filler: usize) -> Vec<u8> {
         acquired_at_ms: 1,
         expires_at_ms: 2,
         indexed_at_ms: 2,
+        claim: None,
     })
 }
 

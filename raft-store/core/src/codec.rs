@@ -40,7 +40,9 @@ use std::cell::Cell;
 pub const PROGRAM: &str = env!("CARGO_PKG_VERSION");
 /// The format level that is in force until a cluster is formed.
 pub const FORMAT_LEVEL_FIRST: u32 = 1;
-/// The newest format level that this program knows. At level 2 the first members of a cluster may choose their ids.
+/// From this level on, a lock's key stores the claim that acquired it, and a full table of idempotency records refuses nothing.
+pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
+/// The newest format level that this program knows. At level 2 the first members of a cluster may also choose their ids.
 pub const FORMAT_LEVEL_MAX: u32 = 2;
 
 /// The version byte of types that have had one layout only.
@@ -71,6 +73,11 @@ pub trait Format: Sized {
 
 /// A [`Format`] that has had one layout only.
 pub trait OneVersion: Encode + Decode<()> {}
+
+/// A [`Format`] whose bytes depend on the value alone.
+pub trait SameAtAllLevels: Format {}
+
+impl<T: OneVersion> SameAtAllLevels for T {}
 
 impl<T: OneVersion> Format for T {
     fn write(&self, _level: u32, to: &mut Vec<u8>) {
@@ -137,7 +144,7 @@ pub fn encode_at(value: &impl Format, level: u32) -> Vec<u8> {
 }
 
 /// Encodes a value that looks the same at all levels.
-pub fn encode<T: OneVersion>(value: &T) -> Vec<u8> {
+pub fn encode<T: SameAtAllLevels>(value: &T) -> Vec<u8> {
     encode_at(value, FORMAT_LEVEL_FIRST)
 }
 

@@ -2,7 +2,7 @@
 //!
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
-use crate::codec::{FORMAT_LEVEL_FIRST, OneVersion};
+use crate::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, OneVersion};
 use crate::records::ConnectedProxy;
 use bincode::{Decode, Encode};
 use holdfast_types::{
@@ -155,6 +155,20 @@ pub enum Command {
     RevokeAccessToken {
         name: String,
     },
+    /// As [`Self::Lock`], and stores with the key which request acquired it (`apply/claims.rs`).
+    Claim {
+        lock: Lock,
+        /// The same in all attempts of one request.
+        claim: u128,
+        /// Random for each attempt.
+        attempt: u64,
+    },
+    /// Frees a key that was acquired for a program and never handed to it.
+    Withdraw {
+        namespace: String,
+        name: String,
+        what: Withdrawal,
+    },
 }
 
 impl Command {
@@ -187,12 +201,21 @@ impl Command {
             | Self::UndoDroneLost { .. }
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
+            Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
         }
     }
 
     /// Whether it can acquire a key.
     pub fn acquires(&self) -> bool {
-        matches!(self, Self::Acquire(_) | Self::Lock(_))
+        matches!(self, Self::Acquire(_)) || self.lock().is_some()
+    }
+
+    /// The key that it acquires for a program.
+    pub fn lock(&self) -> Option<&Lock> {
+        match self {
+            Self::Lock(lock) | Self::Claim { lock, .. } => Some(lock),
+            _ => None,
+        }
     }
 }
 
@@ -307,6 +330,19 @@ pub struct Lock {
     pub holder: String,
     /// Expiry after the acquisition and each renewal, in cluster time; by default, and at most, the cluster's.
     pub expiry_ms: Option<u64>,
+}
+
+/// What a [`Command::Withdraw`] takes back.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum Withdrawal {
+    /// The controller that served this attempt never responded with the token.
+    Attempt {
+        attempt: u64,
+        /// The attempt's `Idempotency-Key`, whose record goes with the key.
+        recorded_as: Option<String>,
+    },
+    /// The client has given up all attempts of this claim.
+    Claim(u128),
 }
 
 /// A key that a program holds.

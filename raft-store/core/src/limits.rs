@@ -6,8 +6,8 @@ const DAY_MS: u64 = 24 * HOUR_MS;
 
 /// How long the answer to a request with an `Idempotency-Key` is kept.
 pub const IDEMPOTENCY_KEEP_MS: u64 = 10 * 60 * 1000;
-/// Most idempotency records. Past it a connect whose key has no name of its own is refused, since repeating it would start
-/// another backend. Other requests can be repeated without harm and are applied without a record.
+/// Past this many idempotency records, only requests that cannot be repeated without one get one: connects with a generated key,
+/// whose records are no more than the backends that started. Format level 1 refuses those, and locks, instead.
 pub const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
 /// No program acquires a key while so many are held: twice as many as a cluster was measured with. Backends still do. They are
 /// bounded by what drones can run, and no program may keep them from starting.

@@ -7,7 +7,7 @@ mod key;
 mod key_event;
 mod lease_page;
 
-pub use key::{KeyHolder, KeyRecord};
+pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease};
 

@@ -8,12 +8,12 @@ use bincode::{Decode, Encode};
 use holdfast_core::codec::{Format, OneVersion, decode, encode, encode_at};
 use holdfast_core::command::{
     ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, Renew,
-    RenewKey, ReportStates, Stamp, StateReport, Sweep, SweepKey,
+    RenewKey, ReportStates, Stamp, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, BackendAccess, BackendDrone,
-    BackendLimits, BackendRecord, CertificateRecord, ChecksumSplit, ChecksumsRecord, ClusterRecord,
+    BackendLimits, BackendRecord, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord,
     DroneRecord, DroneSession, HeartbeatRecord, IdempotencyRecord, KeyChange, KeyEventRecord, KeyHolder,
     KeyRecord, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence,
     ProgressRecord, ProxiesRecord, RestoredRecord, Revocation, SpawnTarget,
@@ -148,6 +148,16 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
             "lock",
             plain(Command::Lock(Lock { key: key(), holder: text("cron on h1"), expiry_ms: Some(30_000) })),
         ),
+        (
+            "claim",
+            plain(Command::Claim {
+                lock: Lock { key: key(), holder: text("cron on h1"), expiry_ms: None },
+                claim: 1 << 100,
+                attempt: 300,
+            }),
+        ),
+        ("withdraw_attempt", withdraw(Withdrawal::Attempt { attempt: 300, recorded_as: Some(text("x")) })),
+        ("withdraw_claim", withdraw(Withdrawal::Claim(1 << 100))),
         ("renew_lock", plain(Command::RenewLock(locked()))),
         ("unlock", plain(Command::Unlock(locked()))),
         (
@@ -317,7 +327,7 @@ fn line<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &str,
     let mut longer = bytes.clone();
     longer.push(0);
     assert!(decode::<T>(&longer).is_err(), "{kind} {name} with a byte too many");
-    for version in (0..=255).filter(|version| *version != VERSION) {
+    for version in (0..=255).filter(|version| *version != bytes[0]) {
         let mut other = bytes.clone();
         other[0] = version;
         assert!(decode::<T>(&other).is_err(), "{kind} {name} of version {version}");
@@ -392,10 +402,14 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         acquired_at_ms: 1000,
         expires_at_ms: 61_000,
         indexed_at_ms: 61_000,
+        claim: None,
     };
     line(&mut out, "record", "key", &key);
     let program = KeyHolder::Program { name: "cron on h1".to_owned(), expiry_ms: 30_000 };
-    line(&mut out, "record", "locked_key", &KeyRecord { holder: program, ..key });
+    let locked = KeyRecord { holder: program, ..key };
+    line(&mut out, "record", "locked_key", &locked);
+    let claim = Some(Claim { id: 1 << 100, only_attempt: Some(300) });
+    line(&mut out, "record", "claimed_key", &KeyRecord { claim, ..locked });
     let lease = PagedLease { backend_id: "b1".into(), token: 77, expires_at_ms: 91_000, is_renewable: true };
     line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease] });
     line(&mut out, "record", "backend", &backend());
@@ -470,6 +484,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     member_ids.set_members([3, 9, 4]);
     line(&mut out, "record", "member-ids", &member_ids);
     line(&mut out, "record", "proxies", &ProxiesRecord { at_ms: 1000, proxies: vec![proxy("px-a")] });
+    let withdraw = |what| plain(Command::Withdraw { namespace: text("n"), name: text("k"), what });
     let certificate = CertificateRecord {
         proxy: "px-a".to_owned(),
         lease_id: "l1".to_owned(),

@@ -2,7 +2,7 @@
 //! change run with `UPDATE_GOLDENFILES=1` and read the difference.
 //!
 //! Entries (each takes `idem=KEY digest=N` and `at=TIME`, an own stamp):
-//! `form [renew= soft= hard= expiry= keep= history= admin=HASH]` ·
+//! `form [renew= soft= hard= expiry= keep= history= admin=HASH level=]` ·
 //! `drone NAME INCARNATION SESSION [take_over=true pool= data= from= labels="NAME:VALUE" max_backends=]` (a Plane drone unless
 //! it gives a data id) · `list DRONE [BACKEND[:STATUS]…]` (the whole list of its session) ·
 //! `listed DRONE SESSION BACKEND@TOKEN…` (one entry of a list) ·
@@ -13,7 +13,8 @@
 //! `drain NAME [deadline=]` · `undrain NAME` · `lost NAME INCARNATION` · `undo_lost NAME` ·
 //! `stopping DRONE SESSION` · `enforce_time_limits` · `revoke_tokens BACKEND USER` ·
 //! `activity DRONE INCARNATION NUMBER BACKEND busy|IDLE_FOR [token=]` · `sweep [KEY INDEXED_AT TOKEN]` · `sweep_records` ·
-//! `create_token NAME HASH role= [ns= expires=]` · `revoke_token NAME` ·
+//! `lock KEY PROGRAM [expiry= claim= attempt=]` · `renew_lock KEY TOKEN` · `unlock KEY TOKEN` ·
+//! `withdraw KEY claim=|attempt= [record=]` · `create_token NAME HASH role= [ns= expires=]` · `revoke_token NAME` ·
 //! `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` · `certificate CLUSTER PROXY lease ID|txt VALUE|release` ·
 //! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //!
@@ -27,7 +28,7 @@ use crate::show::{seconds, show_action, show_outcome, show_wakeup, show_writes};
 use goldenscript::{ArgumentConsumer, Command as ScriptCommand};
 use holdfast_core::command::{
     ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, Renew,
-    RenewKey, ReportStates, Stamp, StateReport, Sweep, SweepKey,
+    RenewKey, ReportStates, Stamp, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::keys;
 use holdfast_types::{
@@ -146,6 +147,7 @@ impl World {
                 let mut command = form(lease(args)?, keep_ms);
                 if let Command::FormCluster(form) = &mut command {
                     form.key_events_kept = args.lookup_parse("history")?.unwrap_or(form.key_events_kept);
+                    form.format_level = args.lookup_parse("level")?.unwrap_or(form.format_level);
                     form.admin_digest = args.lookup("admin").map(|arg| arg.value.clone());
                 }
                 command
@@ -333,8 +335,23 @@ impl World {
             "lock" => {
                 let (namespace, tag) = (text_arg(args, "ns"), text_arg(args, "tag"));
                 let expiry_ms = time_arg(args, "expiry")?;
+                let (claim, attempt) = (args.lookup_parse("claim")?, args.lookup_parse("attempt")?);
                 let key = KeyConfig { name: next(args, "the key")?, namespace, tag };
-                Command::Lock(Lock { key, holder: next(args, "the program")?, expiry_ms })
+                let lock = Lock { key, holder: next(args, "the program")?, expiry_ms };
+                match claim.zip(attempt) {
+                    Some((claim, attempt)) => Command::Claim { lock, claim, attempt },
+                    None => Command::Lock(lock),
+                }
+            }
+            "withdraw" => {
+                let what = match args.lookup_parse("claim")? {
+                    Some(claim) => Withdrawal::Claim(claim),
+                    None => Withdrawal::Attempt {
+                        attempt: args.lookup_parse("attempt")?.ok_or("give claim= or attempt=")?,
+                        recorded_as: args.lookup_parse("record")?,
+                    },
+                };
+                Command::Withdraw { namespace: String::new(), name: next(args, "the key")?, what }
             }
             "renew_lock" | "unlock" => {
                 let namespace = text_arg(args, "ns");

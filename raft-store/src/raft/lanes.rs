@@ -30,9 +30,12 @@ impl Lane {
     /// A batch that mixes lanes, as those of earlier versions do, takes the first of them.
     pub fn of(command: &Command) -> Self {
         match command {
-            Command::Acquire(_) | Command::Lock(_) | Command::Unlock(_) | Command::Terminate { .. } => {
-                Self::Requests
-            }
+            Command::Acquire(_)
+            | Command::Lock(_)
+            | Command::Claim { .. }
+            | Command::Withdraw { .. }
+            | Command::Unlock(_)
+            | Command::Terminate { .. } => Self::Requests,
             Command::RenewLock(_) => Self::LockRenewals,
             Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
             _ => Self::Renewals,

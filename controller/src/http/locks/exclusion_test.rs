@@ -1,5 +1,5 @@
 //! Programs hold one key on the real state machine, with the deadlines of [`granted`], in random schedules: requests are
-//! repeated, wait and arrive late, holders have equal names, clocks are up to 5 % off, leaders change, backups are restored.
+//! repeated, wait, arrive late and are withdrawn, holders have equal names, clocks are up to 5 % off, leaders change, backups are restored.
 //!
 //! After each step the worst future is tried on a copy: with the fastest leader, and also after a restore at this moment, no
 //! other program gets the key while one may still work by any answer that it was sent.
@@ -9,7 +9,9 @@ use holdfast_api::lock::LockLease;
 use holdfast_api::{KeyConfig, LeaseConfig};
 use holdfast_core::apply::{Applied, Position, apply};
 use holdfast_core::codec::encode;
-use holdfast_core::command::{Command, FormCluster, Idempotency, Lock, LockToken, Proposal, Stamp};
+use holdfast_core::command::{
+    Command, FormCluster, Idempotency, Lock, LockToken, Proposal, Stamp, Withdrawal,
+};
 use holdfast_core::kv::{MemState, Table, Txn, keys};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{ProgressRecord, RestoredRecord};
@@ -27,7 +29,14 @@ const FASTEST: u64 = 105;
 /// Steps choose among so many of the newest requests or attempts.
 const RECENT: usize = 3;
 
-type Rule = fn(u64, &LeaseConfig, Duration, bool) -> LockLease;
+/// What a controller does.
+#[derive(Clone, Copy)]
+struct Rule {
+    granted: fn(u64, &LeaseConfig, Duration) -> LockLease,
+    renews_replays: bool,
+}
+
+const RIGHT: Rule = Rule { granted, renews_replays: true };
 
 #[derive(Debug, Clone)]
 enum Step {
@@ -40,6 +49,8 @@ enum Step {
     Acquire {
         ttl_ms: u64,
         rate: u64,
+        /// Under a claim, and under an `Idempotency-Key`.
+        under: (bool, bool),
     },
     /// The program that got one of the last answers sends a renewal.
     Renew(usize),
@@ -50,8 +61,11 @@ enum Step {
         request: usize,
         rate: u64,
     },
-    /// A controller proposes a request that waits there.
-    Propose(usize),
+    /// A controller takes the next step for a request that waits there. Its connection may close meanwhile.
+    Propose {
+        attempt: usize,
+        closes: bool,
+    },
     Restore,
 }
 
@@ -61,12 +75,12 @@ fn schedules() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         8 => (tenths_of_seconds, prop_oneof![5 => rate(), 1 => Just(0)])
             .prop_map(|(tenths, leader_rate)| Step::Pass { ms: tenths * 100, leader_rate }),
-        4 => (prop_oneof![3 => Just(LEASE.expiry_ms), 2 => 0..100_000_u64], rate())
-            .prop_map(|(ttl_ms, rate)| Step::Acquire { ttl_ms, rate }),
+        4 => (prop_oneof![3 => Just(LEASE.expiry_ms), 2 => 0..100_000_u64], rate(), any::<(bool, bool)>())
+            .prop_map(|(ttl_ms, rate, under)| Step::Acquire { ttl_ms, rate, under }),
         3 => (0..RECENT).prop_map(Step::Renew),
         2 => (0..RECENT).prop_map(Step::Release),
         10 => (0..RECENT, rate()).prop_map(|(request, rate)| Step::Arrive { request, rate }),
-        12 => (0..RECENT).prop_map(Step::Propose),
+        16 => (0..RECENT, prop::bool::weighted(0.3)).prop_map(|(attempt, closes)| Step::Propose { attempt, closes }),
         1 => Just(Step::Restore),
     ];
     prop::collection::vec(step, 0..80)
@@ -87,7 +101,7 @@ impl Store {
             lease,
             terminated_keep_ms: 1,
             key_events_kept: 1,
-            format_level: 1,
+            format_level: 2,
             admin_digest: None,
         };
         assert_eq!(self.apply(Command::FormCluster(form), None).outcome, Outcome::Formed(true));
@@ -127,13 +141,13 @@ impl Store {
     /// Whether another program gets the key after so much real time under the fastest leader.
     fn grants_after(mut self, ms: u64) -> bool {
         self.cluster_time_ms += ms * FASTEST / 100;
-        matches!(self.apply(lock(None), None).outcome, Outcome::Locked { .. })
+        matches!(self.apply(Command::Lock(lock(None)), None).outcome, Outcome::Locked { .. })
     }
 }
 
-fn lock(expiry_ms: Option<u64>) -> Command {
+fn lock(expiry_ms: Option<u64>) -> Lock {
     let key = KeyConfig { name: "k".to_owned(), ..KeyConfig::default() };
-    Command::Lock(Lock { key, holder: "the same for all".to_owned(), expiry_ms })
+    Lock { key, holder: "the same for all".to_owned(), expiry_ms }
 }
 
 fn held(token: u64) -> LockToken {
@@ -151,7 +165,24 @@ struct Since {
 struct Request {
     command: Command,
     idempotency: Option<Idempotency>,
-    first_sent: Since,
+    /// Of the program's clock.
+    rate: u64,
+}
+
+/// A request at a controller.
+struct Attempt {
+    request: Request,
+    /// The program counts from no later than this: a repetition under a fixed key may be a call of its own.
+    arrived: Since,
+    next: Next,
+}
+
+#[derive(Clone, Copy)]
+enum Next {
+    Ask,
+    Renew { token: u64, waited_ms: u64 },
+    Withdraw,
+    Nothing,
 }
 
 /// What an answer allows its program.
@@ -169,8 +200,7 @@ struct World {
     lease: LeaseConfig,
     store: Store,
     requests: Vec<Request>,
-    /// Requests at controllers, since their arrival.
-    attempts: Vec<(Request, Since)>,
+    attempts: Vec<Attempt>,
     works: Vec<Work>,
     released: BTreeSet<u64>,
 }
@@ -182,49 +212,86 @@ fn recent<T: Clone>(all: &[T], back: usize) -> Option<T> {
 impl World {
     /// `None` if the step is not possible now, or is refused.
     fn step(&mut self, step: &Step, rule: Rule) -> Option<()> {
-        let now_ms = self.now_ms;
-        let now = |rate| Since { ms: now_ms, rate };
         match *step {
             Step::Pass { ms, leader_rate } => {
                 self.now_ms += ms;
                 self.store.cluster_time_ms += ms * leader_rate / 100;
             }
-            Step::Acquire { ttl_ms, rate } => {
+            Step::Acquire { ttl_ms, rate, under: (has_claim, has_key) } => {
                 // The state machine must bound a ttl by itself, without the check of the handler.
-                let command = lock(Some(ttl_ms));
-                let idempotency =
-                    Some(Idempotency { key: self.requests.len().to_string(), body_digest: [0; 16] });
-                self.requests.push(Request { command, idempotency, first_sent: now(rate) });
+                let (lock, id) = (lock(Some(ttl_ms)), self.requests.len());
+                let command = if has_claim {
+                    Command::Claim { lock, claim: id as u128, attempt: 0 }
+                } else {
+                    Command::Lock(lock)
+                };
+                let idempotency = has_key.then(|| Idempotency { key: id.to_string(), body_digest: [0; 16] });
+                self.requests.push(Request { command, idempotency, rate });
             }
             Step::Renew(back) => {
                 let Work { token, rate, .. } = recent(&self.works, back)?;
                 let command = Command::RenewLock(held(token));
-                self.requests.push(Request { command, idempotency: None, first_sent: now(rate) });
+                self.requests.push(Request { command, idempotency: None, rate });
             }
             Step::Release(back) => {
                 let Work { token, rate, .. } = recent(&self.works, back)?;
                 self.released.insert(token);
                 let command = Command::Unlock(held(token));
-                self.requests.push(Request { command, idempotency: None, first_sent: now(rate) });
+                self.requests.push(Request { command, idempotency: None, rate });
             }
             Step::Arrive { request, rate } => {
-                self.attempts.push((recent(&self.requests, request)?, now(rate)))
+                let mut request = recent(&self.requests, request)?;
+                if let Command::Claim { attempt, .. } = &mut request.command {
+                    *attempt = self.attempts.len() as u64;
+                }
+                self.attempts.push(Attempt {
+                    request,
+                    arrived: Since { ms: self.now_ms, rate },
+                    next: Next::Ask,
+                });
             }
-            Step::Propose(back) => {
-                let (Request { command, idempotency, first_sent }, arrived) = recent(&self.attempts, back)?;
-                let acquires = matches!(command, Command::Lock(_));
-                let Applied { outcome, replayed, .. } = self.store.apply(command, idempotency);
-                let Outcome::Locked { token, lease } = outcome else { return None };
-                let last = self.works.last().map(|work| work.token);
-                assert!(if acquires && !replayed { Some(token) > last } else { Some(token) == last });
-                let waited_ms = if acquires { (now_ms - arrived.ms) * arrived.rate / 100 } else { 0 };
-                let answer = rule(token, &lease, Duration::from_millis(waited_ms), replayed);
-                let until_ms = first_sent.ms + answer.hard_in_ms * 100 / first_sent.rate + lease.kill_ms();
-                self.works.push(Work { token, rate: first_sent.rate, until_ms });
+            Step::Propose { attempt, closes } => {
+                let number = (0..self.attempts.len()).rev().cycle().nth(attempt)?;
+                self.attempts[number].next = self.propose(number, closes, rule);
             }
             Step::Restore => self.store = self.store.restored(self.lease),
         }
         Some(())
+    }
+
+    fn propose(&mut self, number: usize, closes: bool, rule: Rule) -> Next {
+        let Attempt { request: Request { command, idempotency, rate }, arrived, next } =
+            &self.attempts[number];
+        let acquires = command.acquires();
+        let (applied, waited_ms) = match *next {
+            Next::Ask => {
+                let waited_ms = if acquires { (self.now_ms - arrived.ms) * arrived.rate / 100 } else { 0 };
+                (self.store.apply(command.clone(), idempotency.clone()), waited_ms)
+            }
+            Next::Renew { token, waited_ms } => {
+                (self.store.apply(Command::RenewLock(held(token)), None), waited_ms)
+            }
+            Next::Withdraw => {
+                let recorded_as = idempotency.as_ref().map(|idempotency| idempotency.key.clone());
+                let what = Withdrawal::Attempt { attempt: number as u64, recorded_as };
+                self.store
+                    .apply(Command::Withdraw { namespace: String::new(), name: "k".to_owned(), what }, None);
+                return Next::Withdraw;
+            }
+            Next::Nothing => return Next::Nothing,
+        };
+        if closes {
+            return Next::Withdraw;
+        }
+        let Outcome::Locked { token, lease } = applied.outcome else { return Next::Ask };
+        if applied.replayed && rule.renews_replays {
+            return Next::Renew { token, waited_ms };
+        }
+        assert!(Some(token) >= self.works.last().map(|work| work.token));
+        let answer = (rule.granted)(token, &lease, Duration::from_millis(waited_ms));
+        let until_ms = arrived.ms + answer.hard_in_ms * 100 / rate + lease.kill_ms();
+        self.works.push(Work { token, rate: *rate, until_ms });
+        Next::Nothing
     }
 
     fn can_two_work(&self) -> bool {
@@ -252,7 +319,7 @@ proptest! {
     #[test]
     fn no_two_programs_work_under_one_key(steps in schedules()) {
         for lease in [LEASE, LeaseConfig::default()] {
-            prop_assert_eq!(first_overlap(&steps, lease, granted), None);
+            prop_assert_eq!(first_overlap(&steps, lease, RIGHT), None);
         }
     }
 }
@@ -260,13 +327,15 @@ proptest! {
 #[test]
 fn the_schedules_find_wrong_rules_of_counting() {
     let wrong: [(&str, Rule); 3] = [
-        ("a recorded answer adds its wait", |token, lease, waited, _| granted(token, lease, waited, false)),
-        ("1 % more of a wait is added", |token, lease, waited, replayed| {
-            granted(token, lease, waited * 101 / 100, replayed)
-        }),
-        ("deadlines are 9 ms late", |token, lease, _, _| {
-            granted(token, lease, Duration::from_millis(10), false)
-        }),
+        ("a replay is not renewed", Rule { renews_replays: false, ..RIGHT }),
+        (
+            "1 % more of a wait is added",
+            Rule { granted: |token, lease, waited| granted(token, lease, waited * 101 / 100), ..RIGHT },
+        ),
+        (
+            "deadlines are 9 ms late",
+            Rule { granted: |token, lease, _| granted(token, lease, Duration::from_millis(10)), ..RIGHT },
+        ),
     ];
     for (name, rule) in wrong {
         let mut runner = TestRunner::deterministic();

@@ -3,7 +3,7 @@
 use super::ACCESS_TOKEN;
 use axum::http::Method;
 use holdfast_api::AccessRole;
-use holdfast_api::http::REPLAYED_HEADER;
+use holdfast_api::http::{REPLAYED_HEADER, WAITED_HEADER};
 use holdfast_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 use holdfast_api::schemas::{ErrorJson, integer, matching, of_type, words};
 use utoipa::ToSchema;
@@ -130,6 +130,13 @@ impl Operation {
             Type::Boolean,
             "Present if this is the answer to an earlier request.",
         )
+    }
+
+    /// Its body has `wait_ms`.
+    pub fn waits(self) -> Self {
+        let about = "Milliseconds since the first attempt, which count against `wait_ms`. With this header one attempt waits \
+                     at most 20 s and is then refused: repeat it while time is left.";
+        self.header(WAITED_HEADER, integer(0, u64::MAX), about)
     }
 
     pub fn body<T: ToSchema>(mut self) -> Self {

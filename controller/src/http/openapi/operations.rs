@@ -5,12 +5,13 @@ use crate::http::logs::{TAIL_DEFAULT, TAIL_MAX};
 use axum::http::Method;
 use holdfast_api::access_tokens::{AccessInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::http::{
-    BackendPage, BackendStatusMessage, Checksum, ClusterState, ClusterView, ConnectRequest, ConnectResponse,
-    DrainRequest, DrainResult, DronePage, FormatLevel, InitCluster, InitResult, KeyInfo, KeyName, KeyPage,
-    LeaderChanges, LostRequest, MemberChangeResult, RevokeRequest, SetMember, StatusResponse, TransferLeader,
+    BackendPage, BackendStatusMessage, CLAIM_HEADER, Checksum, ClusterState, ClusterView, ConnectRequest,
+    ConnectResponse, DrainRequest, DrainResult, DronePage, FormatLevel, InitCluster, InitResult, KeyInfo,
+    KeyName, KeyPage, LeaderChanges, LostRequest, MemberChangeResult, RevokeRequest, SetMember,
+    StatusResponse, TransferLeader,
 };
-use holdfast_api::limits::{KEY_NAME_BYTES_MAX, NAME_BYTES_MAX};
-use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+use holdfast_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, KEY_NAME_BYTES_MAX, NAME_BYTES_MAX};
+use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
 use holdfast_api::schemas::{
     AccessTokenName, BackendId, ClusterName, DroneName, Name, Namespace, Pool, Position, integer, matching,
     of_type, text, words,
@@ -96,6 +97,7 @@ fn backends() -> Vec<Operation> {
     vec![
         post("/ctrl/connect", "connect", "Get the backend of a key, and start one if the key is free")
             .about("A request with a key is safe to repeat. One without a key needs an `Idempotency-Key` for that.")
+            .waits()
             .body::<ConnectRequest>()
             .answers::<ConnectResponse>("The backend, which may not be ready yet.")
             .recorded()
@@ -181,9 +183,17 @@ fn locks() -> Vec<Operation> {
         post("/ctrl/key/acquire", "acquireKey", "Acquire a key for the calling program")
             .about(
                 "Count the deadlines on `CLOCK_BOOTTIME` from the moment when you *first* sent the request, also if you \
-                 repeated it. They include the time for which it waited. Send an `Idempotency-Key`: a repetition without \
-                 one finds the key held.",
+                 repeated it. They include the time for which it waited. Send a claim or an `Idempotency-Key`: a \
+                 repetition without one finds the key held. A repetition renews the key. If the connection closes before \
+                 the response, the key is freed again.",
             )
+            .header(
+                CLAIM_HEADER,
+                matching("^[!-~]+$", IDEMPOTENCY_KEY_BYTES_MAX),
+                "A random id, the same in all attempts of one request and never used again. It replaces the \
+                 `Idempotency-Key` from format level 2 on, and is stored only while the key is held.",
+            )
+            .waits()
             .body::<AcquireLock>()
             .answers::<LockLease>("The caller holds the key.")
             .recorded()
@@ -199,6 +209,11 @@ fn locks() -> Vec<Operation> {
         post("/ctrl/key/release", "releaseKey", "Free a key, after the work that relies on it has ended")
             .body::<HeldLock>()
             .answers::<DrainResult>("`updated` says whether the token held the key until now."),
+        post("/ctrl/key/withdraw", "withdrawClaim", "Give up an acquisition whose token never arrived")
+            .about("Frees the key if the claim holds it, and refuses attempts of the claim that arrive later.")
+            .body::<WithdrawClaim>()
+            .answers::<DrainResult>("`updated` says whether the claim held the key until now.")
+            .refuses(409, "`ChangeUnsafe`: the cluster is at format level 1."),
     ]
 }
 

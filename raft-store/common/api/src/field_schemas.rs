@@ -35,7 +35,7 @@ named_schemas! {
     UserData = of_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)));
     /// A position in the history of keys: a log index, and perhaps the number of an event within that entry.
     Position = of_type(Type::String).pattern(Some(r"^[0-9]+(\.[0-9]+)?$"));
-    /// Milliseconds. More than 120000 counts as 120000.
+    /// Milliseconds. One request waits at most 120000.
     WaitMs = integer(0, u64::MAX);
     /// Milliseconds of cluster time.
     DrainMs = integer(0, DRAIN_DEADLINE_MS_MAX);

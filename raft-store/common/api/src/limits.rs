@@ -24,6 +24,9 @@ pub const USER_BYTES_MAX: usize = 256;
 pub const HOLDER_BYTES_MAX: usize = 256;
 /// Longest wait of a connect request, in milliseconds; a longer `wait_ms` is capped to it.
 pub const WAIT_MS_MAX: u64 = 120_000;
+/// Longest wait of one attempt that says how long its client has waited, in milliseconds. It is well below the default timeouts
+/// of nginx and HAProxy.
+pub const WAIT_SLICE_MS: u64 = 20_000;
 /// `wait_ms` of a connect request that gives none, in milliseconds.
 pub const WAIT_MS_DEFAULT: u64 = 30_000;
 /// Most keys in one `RenewKeys` message.

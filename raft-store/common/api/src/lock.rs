@@ -1,5 +1,5 @@
-//! Keys that programs hold themselves, without a drone: bodies of POST `/ctrl/key/acquire`, `/ctrl/key/renew` and
-//! `/ctrl/key/release`.
+//! Keys that programs hold themselves, without a drone: bodies of POST `/ctrl/key/acquire`, `/ctrl/key/renew`,
+//! `/ctrl/key/release` and `/ctrl/key/withdraw`.
 //!
 //! A program counts its deadlines on its own `CLOCK_BOOTTIME`, from the moment when it *first* sent the request. So a slow
 //! network can only make them early.
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
 /// POST `/ctrl/key/acquire`. A held key is never acquired, not even by the program that holds it. Only a repetition under the
-/// same `Idempotency-Key` gets the same answer, and `NotHolder` once the key was released or has expired.
+/// same claim or `Idempotency-Key` gets the same token again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AcquireLock {
     /// Name of the key.
@@ -32,8 +32,8 @@ pub struct AcquireLock {
     /// expiry.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// How long to wait while another holds the key, in milliseconds; by default not at all. A longer wait than two
-    /// minutes takes several requests.
+    /// How long to wait while another holds the key, in milliseconds; by default not at all. The client libraries
+    /// honour any wait, in several requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
@@ -52,7 +52,7 @@ impl AcquireLock {
         Ok(key)
     }
 
-    /// How long to wait, in milliseconds.
+    /// How long one request waits at most, in milliseconds.
     pub fn capped_wait_ms(&self) -> u64 {
         self.wait_ms.unwrap_or(0).min(WAIT_MS_MAX)
     }
@@ -70,6 +70,20 @@ pub struct HeldLock {
     pub namespace: String,
     /// The fencing token under which it is held.
     pub token: u64,
+}
+
+/// POST `/ctrl/key/withdraw`: gives up an acquisition whose token the caller never got.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct WithdrawClaim {
+    /// Name of the key.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// Its namespace.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// The `x-holdfast-claim` of the acquisition.
+    pub claim: String,
 }
 
 /// A program holds the key. All times count from the moment when it first sent the request.

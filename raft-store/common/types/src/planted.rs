@@ -42,6 +42,8 @@ bugs! {
     ListFreesKeys,
     /// After a restore keys can be acquired at once.
     NoQuarantineAfterRestore,
+    /// An attempt that was given up frees its key although another attempt has handed it out.
+    ReceivedLockIsWithdrawn,
 
     // Time.
     /// Each replica applies entries by its own clock.

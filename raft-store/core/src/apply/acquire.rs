@@ -6,8 +6,8 @@ use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{CANDIDATES_MAX, SUPPLIED_IDS_MAX, TOKEN_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{
-    ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, DroneRecord, HeartbeatRecord,
-    KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
+    ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, Claim, DroneRecord,
+    HeartbeatRecord, KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
 };
 use crate::view::{holder_of, is_eligible};
 use holdfast_types::planted::{Bug, planted};
@@ -76,6 +76,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         expired: Option<KeyRecord>,
         holder: KeyHolder,
         expiry_ms: u64,
+        claim: Option<Claim>,
     ) -> Result<u64, StateError> {
         let token = if planted(Bug::TokenFromTheClock) { self.now_ms } else { self.at.index };
         ensure(token <= TOKEN_MAX, || format!("token {token} is above 2^53"))?;
@@ -96,6 +97,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             acquired_at_ms: self.now_ms,
             expires_at_ms,
             indexed_at_ms: expires_at_ms,
+            claim,
         };
         self.put_key(&key.namespace, &key.name, &record);
         self.file_key(&key.namespace, &key.name, &record);
@@ -140,7 +142,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let expiry_ms =
             if planted(Bug::ExpiryWithoutMargin) { lease.hard_terminate_ms } else { lease.expiry_ms };
         let ends_a_backend = expired.is_some();
-        let token = self.hold(key, expired, holder, expiry_ms)?;
+        let token = self.hold(key, expired, holder, expiry_ms, None)?;
 
         if ends_a_backend {
             // It may have been one of this drone's.

@@ -2,7 +2,8 @@
 //! tells of. The answer to [`Command::Lock`] is repeated only while the key is held under its token, because a program begins its
 //! work with it (invariant 1).
 
-use super::step::Step;
+use super::step::{Step, count_down};
+use crate::codec::FORMAT_LEVEL_CLAIMS;
 use crate::command::{Command, Idempotency};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{IDEMPOTENCY_KEEP_MS, IDEMPOTENCY_RECORDS_MAX};
@@ -11,13 +12,13 @@ use crate::records::IdempotencyRecord;
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    /// Runs a command unless an answer is recorded under its key. Returns the answer and whether it is a recorded one.
+    /// Runs a command unless an answer is recorded under its key.
     pub(super) fn run_once(
         &mut self,
         Idempotency { key, body_digest }: &Idempotency,
         command: &Command,
-    ) -> Result<(Outcome, bool), StateError> {
-        let refused = |refusal| Ok((Outcome::Refused(refusal), false));
+    ) -> Result<Outcome, StateError> {
+        let refused = |refusal| Ok(Outcome::Refused(refusal));
         let known = self.view().idempotency(key)?;
         let is_full = known.is_none() && self.progress.idempotency_records >= IDEMPOTENCY_RECORDS_MAX;
         if let Some(record) = known.filter(|record| record.expires_at_ms > self.now_ms) {
@@ -27,7 +28,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             if !self.is_still_held(command, &record.outcome)? && !planted(Bug::LostLockIsReplayed) {
                 return refused(Refusal::NotHolder);
             }
-            return Ok((record.outcome, true));
+            self.replayed = true;
+            return Ok(record.outcome);
         }
         // Repeating one of these would start another backend, or find the key held by the caller itself.
         let needs_record = match command {
@@ -35,23 +37,33 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Command::Lock(_) => true,
             _ => false,
         };
-        if is_full && needs_record {
+        if is_full && needs_record && self.format_level < FORMAT_LEVEL_CLAIMS {
             return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
         }
         let outcome = self.run(command)?;
         // A request that was refused or has to wait may get another answer when it is repeated.
-        if !is_full && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
+        if (needs_record || !is_full) && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
             self.remember(key, *body_digest, &outcome)?;
         }
-        Ok((outcome, false))
+        Ok(outcome)
     }
 
-    fn remember(&mut self, key: &str, body_digest: [u8; 16], outcome: &Outcome) -> Result<(), StateError> {
+    pub(super) fn forget(&mut self, key: &str) -> Result<(), StateError> {
+        let Some(record) = self.view().idempotency(key)? else { return Ok(()) };
+        self.txn.delete(Table::IdempotencyExpiry, keys::timed(record.expires_at_ms, key.as_bytes()));
+        self.txn.delete(Table::Idempotency, key.as_bytes().to_vec());
+        count_down(&mut self.progress.idempotency_records, "idempotency records")
+    }
+
+    pub(super) fn remember(
+        &mut self,
+        key: &str,
+        body_digest: [u8; 16],
+        outcome: &Outcome,
+    ) -> Result<(), StateError> {
         let name = key.as_bytes();
-        match self.view().idempotency(key)? {
-            Some(old) => self.txn.delete(Table::IdempotencyExpiry, keys::timed(old.expires_at_ms, name)),
-            None => self.progress.idempotency_records += 1,
-        }
+        self.forget(key)?;
+        self.progress.idempotency_records += 1;
         let expires_at_ms = self.now_ms.saturating_add(IDEMPOTENCY_KEEP_MS);
         let record =
             IdempotencyRecord { body_digest, expires_at_ms, index: self.at.index, outcome: outcome.clone() };

@@ -8,11 +8,16 @@ use crate::command::{Command, Lock, LockToken};
 use crate::kv::{ReadState, StateError};
 use crate::limits::KEYS_HELD_FOR_LOCK_MAX;
 use crate::outcome::{Outcome, Refusal};
-use crate::records::{KeyHolder, KeyRecord};
+use crate::records::{Claim, KeyHolder, KeyRecord};
+use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// A held key is never acquired, not even by the program that holds it: only the token tells who that is.
-    pub(super) fn lock(&mut self, Lock { key, holder, expiry_ms }: &Lock) -> Result<Outcome, StateError> {
+    pub(super) fn lock(
+        &mut self,
+        Lock { key, holder, expiry_ms }: &Lock,
+        claim: Option<Claim>,
+    ) -> Result<Outcome, StateError> {
         let refused = |refusal| Ok(Outcome::Refused(refusal));
         let mut held = self.view().key(&key.namespace, &key.name)?;
         if let Some(record) = held.take_if(|record| record.expires_at_ms > self.now_ms) {
@@ -33,12 +38,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return refused(Refusal::Full("the number of held keys".to_owned()));
         }
         let holder = KeyHolder::Program { name: holder.clone(), expiry_ms: lease.expiry_ms };
-        Ok(Outcome::Locked { token: self.hold(key, held, holder, lease.expiry_ms)?, lease })
+        Ok(Outcome::Locked { token: self.hold(key, held, holder, lease.expiry_ms, claim)?, lease })
     }
 
     /// Whether a recorded answer may be given again. One that says that a program holds a key must be true now.
     pub(super) fn is_still_held(&self, command: &Command, recorded: &Outcome) -> Result<bool, StateError> {
-        let (Command::Lock(Lock { key, .. }), Outcome::Locked { token, .. }) = (command, recorded) else {
+        let (Some(Lock { key, .. }), Outcome::Locked { token, .. }) = (command.lock(), recorded) else {
             return Ok(true);
         };
         let held = self.view().key(&key.namespace, &key.name)?;
@@ -48,7 +53,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Keeps invariant 4.
     pub(super) fn renew_lock(&mut self, held: &LockToken) -> Result<Outcome, StateError> {
         let refused = |refusal| Ok(Outcome::Refused(refusal));
-        let Some((key, expiry_ms)) = self.locked(held)? else { return refused(Refusal::NotHolder) };
+        let Some((mut key, expiry_ms)) = self.locked(held)? else { return refused(Refusal::NotHolder) };
         if key.expires_at_ms <= self.now_ms {
             return refused(Refusal::NotHolder);
         }
@@ -59,6 +64,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Ok(lease) => lease,
             Err(error) => return refused(Refusal::Lease(error.to_string())),
         };
+        if let Some(claim) = key.claim.as_mut().filter(|_| !planted(Bug::ReceivedLockIsWithdrawn)) {
+            claim.only_attempt = None;
+        }
         self.extend_key(&held.namespace, &held.name, key, expiry_ms);
         Ok(Outcome::Locked { token: held.token, lease })
     }

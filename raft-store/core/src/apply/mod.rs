@@ -16,6 +16,7 @@ mod access_tokens;
 mod acquire;
 mod actions;
 mod checksum_split;
+mod claims;
 mod drones;
 mod form_cluster;
 mod idempotency;
@@ -52,7 +53,7 @@ pub struct Position {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
     pub outcome: Outcome,
-    /// The outcome is that of an earlier entry with the same idempotency key.
+    /// The outcome is that of an earlier entry with the same idempotency key or claim.
     pub replayed: bool,
     pub wakeups: Vec<Wakeup>,
     /// Cluster time after the entry.
@@ -112,12 +113,13 @@ fn apply_if_known<R: ReadState + ?Sized>(
     let mut step = Step::new(txn, at, stamp.own_term_only, head);
     let cluster_time_ms = step.now_ms;
     let allowed = proposal.filter(|proposal| proposal.command.level() <= step.format_level);
-    let (outcome, replayed) = match allowed {
-        _ if !is_formed => (Outcome::Refused(Refusal::NotFormed), false),
-        None => (Outcome::Refused(Refusal::LevelTooLow), false),
+    let outcome = match allowed {
+        _ if !is_formed => Outcome::Refused(Refusal::NotFormed),
+        None => Outcome::Refused(Refusal::LevelTooLow),
         Some(Proposal { command, idempotency: Some(idempotency) }) => step.run_once(idempotency, command)?,
-        Some(Proposal { command, idempotency: None }) => (step.run(command)?, false),
+        Some(Proposal { command, idempotency: None }) => step.run(command)?,
     };
+    let replayed = step.replayed;
     let (head, wakeups, tally) = step.finish();
     running_checksum::seal(txn, at, head);
     Ok(Applied { outcome, replayed, wakeups, cluster_time_ms, tally })
@@ -175,7 +177,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Command::KeepAlives(backend_ids) => self.keep_alives(backend_ids),
             Command::Proxies { controller, proxies } => self.connected_proxies(*controller, proxies),
             Command::Certificate { cluster, proxy, request } => self.certificate(cluster, proxy, request),
-            Command::Lock(lock) => self.lock(lock),
+            Command::Lock(lock) => self.lock(lock, None),
+            Command::Claim { lock, claim, attempt } => self.claim(lock, *claim, *attempt),
+            Command::Withdraw { namespace, name, what } => self.withdraw(namespace, name, what),
             Command::RenewLock(held) => self.renew_lock(held),
             Command::Unlock(held) => self.unlock(held),
             Command::DeclareDroneLost { cluster, drone, incarnation } => {

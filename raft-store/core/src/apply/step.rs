@@ -31,6 +31,8 @@ pub(super) struct Step<'s, 'b, R: ReadState + ?Sized> {
     /// `None` until the cluster is formed.
     pub(super) cluster: Option<ClusterRecord>,
     pub(super) tally: Tally,
+    /// See [`super::Applied::replayed`].
+    pub(super) replayed: bool,
     wakeups: BTreeSet<Wakeup>,
     next_terminate_sub: u32,
     next_key_event: u32,
@@ -64,6 +66,7 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
             checksums,
             cluster,
             tally: Tally::default(),
+            replayed: false,
             wakeups: BTreeSet::new(),
             next_terminate_sub: SPAWN_SUB + 1,
             next_key_event: 0,

@@ -1,10 +1,53 @@
 //! The record of a key.
 
-use crate::codec::OneVersion;
+use crate::codec::{Format, SameAtAllLevels, newer, read_body, write_version};
 use crate::kv::keys;
+use crate::limits::IDEMPOTENCY_KEEP_MS;
+use crate::state_error::StateError;
 use bincode::{Decode, Encode};
 
-impl OneVersion for KeyRecord {}
+impl SameAtAllLevels for KeyRecord {}
+
+/// Version 1 lacks `claim`. A key without a claim is still written so, and no key has one before its format level.
+impl Format for KeyRecord {
+    fn write(&self, _level: u32, to: &mut Vec<u8>) {
+        let Self { tag, holder, token, allow_renew, acquired_at_ms, expires_at_ms, indexed_at_ms, claim } =
+            self;
+        match claim {
+            Some(_) => write_version(2, self, to),
+            None => write_version(
+                1,
+                &(tag, holder, token, allow_renew, acquired_at_ms, expires_at_ms, indexed_at_ms),
+                to,
+            ),
+        }
+    }
+
+    fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError> {
+        match version {
+            1 => {
+                let ((tag, holder, token, allow_renew, acquired_at_ms, expires_at_ms, indexed_at_ms), left) =
+                    read_body(body)?;
+                let claim = None;
+                Ok((
+                    Self {
+                        tag,
+                        holder,
+                        token,
+                        allow_renew,
+                        acquired_at_ms,
+                        expires_at_ms,
+                        indexed_at_ms,
+                        claim,
+                    },
+                    left,
+                ))
+            }
+            2 => read_body(body),
+            _ => Err(newer(version)),
+        }
+    }
+}
 
 /// `keys/{namespace}\0{name}`: a held key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -20,6 +63,16 @@ pub struct KeyRecord {
     pub expires_at_ms: u64,
     /// The expiry under which the expiry index has the key, or [`Self::PAGED`]. Renewals leave it behind, and sweeps move it.
     pub indexed_at_ms: u64,
+    /// Set if a [`crate::command::Command::Claim`] acquired the key.
+    pub claim: Option<Claim>,
+}
+
+/// The request that acquired a key for a program.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct Claim {
+    pub id: u128,
+    /// The attempt that acquired the key, until the first renewal. So long no other attempt can have handed out the token.
+    pub only_attempt: Option<u64>,
 }
 
 /// Who holds a key.
@@ -51,6 +104,13 @@ impl KeyRecord {
             }
             _ => None,
         }
+    }
+
+    /// Whether a repeated request under this claim gets the key's token. Like an idempotency record, a claim stops counting after
+    /// a while: a caller may use the same `Idempotency-Key` for the next run of its job.
+    pub fn is_claimed_by(&self, id: u128, now_ms: u64) -> bool {
+        self.claim.is_some_and(|claim| claim.id == id)
+            && now_ms < self.expires_at_ms.min(self.acquired_at_ms.saturating_add(IDEMPOTENCY_KEEP_MS))
     }
 
     /// The backend that holds the key, if one does.

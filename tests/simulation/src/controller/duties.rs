@@ -6,7 +6,7 @@ use super::{Controller, index_of};
 use crate::runtime::{SimRuntime, boot_ms};
 use bytes::Bytes;
 use holdfast_api::LeaseConfig;
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode};
+use holdfast_core::codec::{FORMAT_LEVEL_MAX, encode};
 use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::StateError;
 use holdfast_raft_store::simulated::{
@@ -99,7 +99,7 @@ async fn form(controller: &Controller, lease: LeaseConfig) {
         lease,
         terminated_keep_ms: TERMINATED_KEEP_MS,
         key_events_kept: KEY_EVENTS_KEPT,
-        format_level: FORMAT_LEVEL_FIRST,
+        format_level: FORMAT_LEVEL_MAX,
         admin_digest: None,
     });
     write(controller, command, Some(ANCHOR_MS)).await;

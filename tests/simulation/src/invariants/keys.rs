@@ -59,7 +59,9 @@ impl Keys {
         let (Some(proposal), Some(outcome)) = (committed.proposal, committed.outcome) else { return events };
         let now_ms = committed.cluster_time_ms;
         match (&proposal.command, outcome) {
-            (Command::Lock(lock), Outcome::Locked { token, .. }) if committed.is_replayed => {
+            (Command::Lock(lock) | Command::Claim { lock, .. }, Outcome::Locked { token, .. })
+                if committed.is_replayed =>
+            {
                 return vec![KeyEvent::Confirmed { held: self.held(&lock.key.name).cloned(), token: *token }];
             }
             (Command::RenewLock(lock), Outcome::Locked { .. }) => {
@@ -100,7 +102,7 @@ impl Keys {
         }
         let acquired = match (&proposal.command, outcome) {
             (_, Outcome::Acquired(holder)) => Some((holder.key.name.clone(), holder.backend_id.clone())),
-            (Command::Lock(lock), Outcome::Locked { token, .. }) => {
+            (Command::Lock(lock) | Command::Claim { lock, .. }, Outcome::Locked { token, .. }) => {
                 Some((lock.key.name.clone(), program_name(*token)))
             }
             _ => None,
@@ -132,13 +134,19 @@ impl Keys {
     }
 }
 
+const PROGRAM: &str = "program-";
+
 /// A program that holds a key counts as a backend of this name.
 pub fn program_name(token: u64) -> String {
-    format!("program-{token}")
+    format!("{PROGRAM}{token}")
 }
 
 /// Whether a drone or a program has said, by this command, that the backend has terminated.
 fn is_reported(command: &Command, backend: &str) -> bool {
+    // That the program does not run is for `runs_under_its_key` to check.
+    if let Command::Withdraw { .. } = command {
+        return backend.starts_with(PROGRAM);
+    }
     if let Command::Unlock(lock) = command {
         return program_name(lock.token) == backend;
     }

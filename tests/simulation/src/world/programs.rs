@@ -7,7 +7,7 @@ use crate::dice::Dice;
 use crate::invariants::{observe, program_name};
 use crate::runtime::{SimInstant, SimRuntime, new_process, spawn_in};
 use holdfast_api::KeyConfig;
-use holdfast_core::command::{Command, Idempotency, Lock, LockToken, Proposal};
+use holdfast_core::command::{Command, Idempotency, Lock, LockToken, Proposal, Withdrawal};
 use holdfast_core::outcome::Outcome;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
@@ -19,6 +19,8 @@ const PATIENCE: Duration = Duration::from_secs(3);
 const PAUSE_MS_MAX: u64 = 10_000;
 /// Longest pause before it repeats a request: the key may have expired by then.
 const REPEAT_MS_MAX: u64 = 90_000;
+/// Longest delay of a controller's withdrawal.
+const WITHDRAW_MS_MAX: u64 = 5_000;
 
 impl World {
     pub(super) fn make_program(&mut self) {
@@ -32,7 +34,7 @@ impl World {
     }
 }
 
-/// Sends a request to some controller. `None` if no outcome arrives.
+/// Sends a request to some controller, which does what `http/locks.rs` does. `None` if no outcome arrives.
 async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outcome> {
     let (reply, answered) = oneshot::channel();
     later(move |world| {
@@ -40,29 +42,59 @@ async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outco
             world.repeat_late(&command);
         }
         let (host, is_lost) = (world.dice.index(world.hosts.len()), world.dice.chance(200));
+        // The controller notices that the connection is lost, and its withdrawal may take long.
+        let withdraw_after = (is_lost && world.dice.chance(700)).then(|| world.dice.below(WITHDRAW_MS_MAX));
         let Some(running) = &world.hosts[host].running else { return };
         let Some(controller) = running.controller.clone() else { return };
         spawn_in(running.process, async move {
-            let answer = submit(&controller, &Proposal { command, idempotency }, PATIENCE).await;
-            let _ = reply.send(answer.ok().filter(|_| !is_lost));
+            let propose = async |command, idempotency| {
+                submit(&controller, &Proposal { command, idempotency }, PATIENCE).await.ok()
+            };
+            let recorded_as = idempotency.as_ref().map(|idempotency| idempotency.key.clone());
+            let mut answer = propose(command.clone(), idempotency).await;
+            if let (Some(lock), Some(first)) = (command.lock(), &answer)
+                && let (Outcome::Locked { token, .. }, true) = (&first.outcome, first.replayed)
+            {
+                let held = LockToken { namespace: String::new(), name: lock.key.name.clone(), token: *token };
+                answer = propose(Command::RenewLock(held), None).await;
+            }
+            let _ = reply.send(answer.filter(|_| !is_lost));
+            if let (Command::Claim { lock, attempt, .. }, Some(after_ms)) = (command, withdraw_after) {
+                SimRuntime::sleep(Duration::from_millis(after_ms)).await;
+                propose(withdraw(&lock.key.name, Withdrawal::Attempt { attempt, recorded_as }), None).await;
+            }
         });
     });
     Some(SimRuntime::timeout(PATIENCE, answered).await.ok()?.ok()??.outcome)
 }
 
-/// Acquires a key, works under it for a few renewals, and gives it back. Deadlines count from the first sending of a request.
+fn withdraw(name: &str, what: Withdrawal) -> Command {
+    Command::Withdraw { namespace: String::new(), name: name.to_owned(), what }
+}
+
+/// Acquires a key, works under it for a few renewals, and gives it back. Deadlines count from the attempt that was answered.
 async fn hold(dice: &mut Dice) {
     // One more than the clients use, so that one key is often free.
     let name = key_name(dice.index(2 * KEYS).min(KEYS));
     let key = KeyConfig { name: name.clone(), ..KeyConfig::default() };
-    let lock = Command::Lock(Lock { key, holder: "program".to_owned(), expiry_ms: None });
-    let idempotency = Some(Idempotency { key: dice.roll().to_string(), body_digest: [0; 16] });
+    let (lock, claim) =
+        (Lock { key, holder: "program".to_owned(), expiry_ms: None }, u128::from(dice.roll()));
+    // Released clients send only an `Idempotency-Key`, and a controller that has not seen the level rise makes no claim of it.
+    let idempotency = dice.chance(500).then(|| Idempotency { key: claim.to_string(), body_digest: [0; 16] });
+    let attempt = |dice: &mut Dice| match idempotency.is_some() && dice.chance(300) {
+        true => ask(Command::Lock(lock.clone()), idempotency.clone()),
+        false => ask(Command::Claim { lock: lock.clone(), claim, attempt: dice.roll() }, idempotency.clone()),
+    };
     let mut from = SimInstant::now();
-    let mut outcome = ask(lock.clone(), idempotency.clone()).await;
+    let mut outcome = attempt(dice).await;
     if outcome.is_none() {
-        let pause_ms_max = dice.within(1..=REPEAT_MS_MAX);
+        let pause_ms_max = if dice.chance(500) { 1 } else { dice.within(1..=REPEAT_MS_MAX) };
         SimRuntime::sleep(Duration::from_millis(dice.below(pause_ms_max))).await;
-        outcome = ask(lock, idempotency).await;
+        from = SimInstant::now();
+        outcome = attempt(dice).await;
+    }
+    if outcome.is_none() {
+        ask(withdraw(&name, Withdrawal::Claim(claim)), None).await;
     }
     let Some(Outcome::Locked { token, lease }) = outcome else { return };
     let [renew, hard] = [lease.renew_ms, lease.hard_terminate_ms].map(Duration::from_millis);

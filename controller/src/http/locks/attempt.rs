@@ -1,0 +1,131 @@
+//! One HTTP request for a lock. If it ends without responding with the token, however it ends, it frees what it may have acquired.
+
+use crate::app::App;
+use crate::error::Failure;
+use futures::FutureExt;
+use futures::future::BoxFuture;
+use holdfast_api::ApiErrorKind;
+use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
+use holdfast_core::command::{Command, Idempotency, Lock, Withdrawal};
+use holdfast_core::outcome::Outcome;
+use holdfast_raft_store::Answer;
+use sha2::{Digest, Sha256};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How often a queued request polls whether another attempt of it has acquired the key. Changes of the key don't wake it, so that
+/// they don't wake the whole queue.
+const POLL_EVERY: Duration = Duration::from_millis(500);
+/// How long a withdrawal looks for a leader. If it finds none, the key expires.
+const WITHDRAW_WITHIN: Duration = Duration::from_secs(60);
+/// How long it continues after this controller has begun to stop.
+const WITHDRAW_AFTER_STOP: Duration = Duration::from_secs(1);
+
+/// The claim that a caller's id stands for. It is bound to the key, so that no caller can touch a claim in another namespace.
+pub fn claim_id(namespace: &str, name: &str, id: &[u8]) -> u128 {
+    let digest = Sha256::digest([namespace.as_bytes(), name.as_bytes(), id].join(&0));
+    digest.iter().take(16).fold(0, |id, byte| id << 8 | u128::from(*byte))
+}
+
+pub struct Attempt {
+    app: App,
+    command: Command,
+    idempotency: Option<Idempotency>,
+    /// Kept here, so that it survives the request and the withdrawal cannot overtake it.
+    in_flight: Option<BoxFuture<'static, Result<Answer, Failure>>>,
+    may_hold: bool,
+}
+
+impl Attempt {
+    pub fn new(
+        app: &App,
+        lock: Lock,
+        claim: Option<&str>,
+        mut idempotency: Option<Idempotency>,
+    ) -> Result<Self, Failure> {
+        let command = if app.store.local().view.format_level()? < FORMAT_LEVEL_CLAIMS {
+            Command::Lock(lock)
+        } else {
+            let id = |id: &[u8]| claim_id(&lock.key.namespace, &lock.key.name, id);
+            let claim = match (claim, &idempotency) {
+                (Some(claim), _) => {
+                    idempotency = None;
+                    id(claim.as_bytes())
+                }
+                (None, Some(Idempotency { key, body_digest })) => id(&[key.as_bytes(), body_digest].join(&0)),
+                (None, None) => rand::random(),
+            };
+            Command::Claim { lock, claim, attempt: rand::random() }
+        };
+        Ok(Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false })
+    }
+
+    pub async fn propose(&mut self) -> Result<Answer, Failure> {
+        let (app, command, idempotency) = (self.app.clone(), self.command.clone(), self.idempotency.clone());
+        let answer =
+            self.in_flight.insert(async move { app.propose(command, idempotency).await }.boxed()).await;
+        self.in_flight = None;
+        self.may_hold |= may_have_acquired(&answer);
+        answer
+    }
+
+    /// From here on the caller may have the token.
+    pub fn hand_over(mut self) {
+        self.may_hold = false;
+    }
+
+    /// Resolves when this replica knows that another attempt of the request has acquired the key.
+    pub fn held_already(&self) -> impl Future<Output = ()> + Send + use<> {
+        let (app, command, idempotency) = (self.app.clone(), self.command.clone(), self.idempotency.clone());
+        async move {
+            while !has_acquired(&app, &command, idempotency.as_ref()) {
+                sleep(POLL_EVERY).await;
+            }
+        }
+    }
+}
+
+fn has_acquired(app: &App, command: &Command, idempotency: Option<&Idempotency>) -> bool {
+    let local = app.store.local();
+    let is_claimed = matches!(command, Command::Claim { lock: Lock { key, .. }, claim, .. }
+        if matches!(local.view.key(&key.namespace, &key.name), Ok(Some(held)) if held.is_claimed_by(*claim, local.now_ms)));
+    is_claimed
+        || idempotency.is_some_and(|Idempotency { key, .. }| {
+            matches!(local.view.idempotency(key), Ok(Some(record)) if record.expires_at_ms > local.now_ms)
+        })
+}
+
+fn may_have_acquired(answer: &Result<Answer, Failure>) -> bool {
+    match answer {
+        Ok(answer) => matches!(answer.outcome, Outcome::Locked { .. }) && !answer.replayed,
+        Err(failure) => failure.kind == ApiErrorKind::OutcomeUnknown,
+    }
+}
+
+impl Drop for Attempt {
+    fn drop(&mut self) {
+        let Command::Claim { lock: Lock { key, .. }, attempt, .. } = &self.command else { return };
+        let (in_flight, mut may_hold) = (self.in_flight.take(), self.may_hold);
+        if in_flight.is_none() && !may_hold {
+            return;
+        }
+        let recorded_as = self.idempotency.take().map(|idempotency| idempotency.key);
+        let what = Withdrawal::Attempt { attempt: *attempt, recorded_as };
+        let command = Command::Withdraw { namespace: key.namespace.clone(), name: key.name.clone(), what };
+        let (proposer, stopping) = (self.app.proposals.proposer.clone(), self.app.stopping.clone());
+        let withdrawal = async move {
+            if let Some(proposal) = in_flight {
+                may_hold |= may_have_acquired(&proposal.await);
+            }
+            if may_hold {
+                let _ = proposer.propose_until_known(&command).await;
+            }
+        };
+        self.app.tasks.spawn(async move {
+            tokio::select! {
+                _ = timeout(WITHDRAW_WITHIN, withdrawal) => {}
+                () = stopping.cancelled().then(|()| sleep(WITHDRAW_AFTER_STOP)) => {}
+            }
+        });
+    }
+}

@@ -1,0 +1,63 @@
+//! Claims make the acquisition of a lock safe to repeat and to take back, and leave nothing behind once the key is free.
+//!
+//! All attempts of one request carry the same claim. The first to be applied acquires the key, and the others get its token again
+//! as a *replay*. A controller renews the key before it responds to a replay. So until the first renewal only the acquiring
+//! attempt can have handed out the token, and if that attempt did not, the key can be freed at once (invariant 1).
+
+use super::step::Step;
+use crate::command::{Lock, Withdrawal};
+use crate::kv::{ReadState, StateError};
+use crate::limits::IDEMPOTENCY_RECORDS_MAX;
+use crate::outcome::{Outcome, Refusal};
+use crate::records::{Claim, KeyHolder, KeyRecord};
+
+/// The idempotency record that marks a claim as withdrawn. No caller's `Idempotency-Key` contains a space.
+fn tombstone(claim: u128) -> String {
+    format!("claim {claim:x}")
+}
+
+impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    pub(super) fn claim(&mut self, lock: &Lock, id: u128, attempt: u64) -> Result<Outcome, StateError> {
+        if self.progress.idempotency_records > 0 && self.view().idempotency(&tombstone(id))?.is_some() {
+            return Ok(Outcome::Refused(Refusal::NotHolder));
+        }
+        let held = self.view().key(&lock.key.namespace, &lock.key.name)?;
+        let Some(KeyRecord { token, holder: KeyHolder::Program { expiry_ms, .. }, .. }) =
+            held.filter(|key| key.is_claimed_by(id, self.now_ms))
+        else {
+            return self.lock(lock, Some(Claim { id, only_attempt: Some(attempt) }));
+        };
+        self.replayed = true;
+        Ok(match self.cluster()?.lease.with_expiry(expiry_ms) {
+            Ok(lease) => Outcome::Locked { token, lease },
+            Err(error) => Outcome::Refused(Refusal::Lease(error.to_string())),
+        })
+    }
+
+    /// Answers whether it freed the key.
+    pub(super) fn withdraw(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        what: &Withdrawal,
+    ) -> Result<Outcome, StateError> {
+        let is_meant = |claim: Claim| match what {
+            Withdrawal::Attempt { attempt, .. } => claim.only_attempt == Some(*attempt),
+            Withdrawal::Claim(id) => claim.id == *id,
+        };
+        let held = self.view().key(namespace, name)?.filter(|key| key.claim.is_some_and(is_meant));
+        if let Some(key) = &held {
+            self.free_key(namespace, name, key)?;
+        }
+        match what {
+            // A retry then acquires the key afresh, instead of being told that it has lost it.
+            Withdrawal::Attempt { recorded_as: Some(record), .. } if held.is_some() => self.forget(record)?,
+            // An attempt may still be on its way, or wait behind a proxy that hides the closed connection.
+            Withdrawal::Claim(id) if self.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
+                self.remember(&tombstone(*id), [0; 16], &Outcome::Done)?;
+            }
+            _ => {}
+        }
+        Ok(Outcome::Updated(held.is_some()))
+    }
+}
