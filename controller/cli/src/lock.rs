@@ -5,7 +5,6 @@ use crate::format::{duration, key};
 use crate::output::Out;
 use clap::{Args, Subcommand};
 use holdfast_client::Client;
-use holdfast_client::api::limits::WAIT_MS_MAX;
 use holdfast_client::api::lock::{AcquireLock, HeldLock, LockLease};
 use holdfast_program::settings::duration_ms;
 use nix::unistd::{Pid, getppid};
@@ -13,7 +12,7 @@ use serde_json::json;
 use std::ops::RangeInclusive;
 
 const TTL_MS: RangeInclusive<u64> = 1..=u64::MAX;
-const WAIT_MS: RangeInclusive<u64> = 0..=WAIT_MS_MAX;
+const WAIT_MS: RangeInclusive<u64> = 0..=u64::MAX;
 
 #[derive(Debug, Subcommand)]
 #[command(after_help = "\

@@ -1,11 +1,10 @@
 //! The calls of the API, typed.
 
-use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::listing::{BackendFilter, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
 use crate::targets::normal_url;
-use crate::transport::{Body, Call, Reply, Transport, random_idempotency_key, with_causes};
+use crate::transport::{Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
 use crate::watch::KeyWatch;
 use bytes::Bytes;
 use futures::Stream;
@@ -16,9 +15,9 @@ use holdfast_api::http::{
     InitCluster, InitResult, KeyInfo, KeyName, KeyPage, LostRequest, MemberChangeResult, RevokeRequest,
     SetMember, StatusResponse, TransferLeader,
 };
-use holdfast_api::limits::WAIT_MS_DEFAULT;
-use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
-use holdfast_api::{BackendStatus, ControllerUrl, TerminationKind};
+use holdfast_api::limits::WAIT_SLICE_MS;
+use holdfast_api::lock::{HeldLock, LockLease};
+use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl, TerminationKind};
 use holdfast_tls::ClientTls;
 use reqwest::Method;
 use serde::Serialize;
@@ -26,20 +25,13 @@ use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Time-out of one `connect` attempt beyond the `wait_ms` of the request, in milliseconds: a controller may need 5 s for a
-/// read and another 5 s for an entry in the log.
-const CONNECT_EXTRA_MS: u64 = 12_000;
-
-/// Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead.
-const CONFIRMATIONS_MAX: usize = 3;
-
 /// How long a backup may send nothing before it counts as broken.
 pub(crate) const SNAPSHOT_SILENCE: Duration = Duration::from_secs(30);
 
 /// A client of a Holdfast cluster. Clones are cheap, and share the connections and the known leader.
 #[derive(Debug, Clone)]
 pub struct Client {
-    transport: Arc<Transport>,
+    pub(crate) transport: Arc<Transport>,
     options: Arc<RequestOptions>,
 }
 
@@ -79,8 +71,19 @@ impl Client {
         if request.key.is_none() && call.idempotency_key.is_none() {
             call.idempotency_key = Some(random_idempotency_key());
         }
-        call.attempt_ms = request.wait_ms.unwrap_or(WAIT_MS_DEFAULT).saturating_add(CONNECT_EXTRA_MS);
-        self.run(&call).await?.json()
+        let wait = Wait::from_now(request.capped_wait_ms());
+        call.wait = Some(wait);
+        loop {
+            let slice = Wait::from_now(WAIT_SLICE_MS / 2);
+            match self.run(&call).await {
+                // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
+                Err(ClientError::Refused(error, _))
+                    if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
+                        && slice.left_ms() == 0
+                        && wait.left_ms() > 0 => {}
+                reply => return reply?.json(),
+            }
+        }
     }
 
     /// Gets a backend's latest status.
@@ -193,55 +196,6 @@ impl Client {
         call.method = Method::DELETE;
         call.query = key_query(name, namespace);
         self.run(&call).await.map(drop)
-    }
-
-    /// Acquires a key for this program. [`Lease`](crate::Lease) does that and renews it.
-    ///
-    /// The deadlines in the answer count from the moment when this function was called, however often the request was repeated.
-    /// If the answer comes after its first deadline, the key may have expired meanwhile. Then it is renewed, or the call fails as
-    /// `NotHolder`. It is also renewed if the options have an `Idempotency-Key`: the answer may be that to an earlier call.
-    pub async fn acquire_lock(&self, request: &AcquireLock) -> Result<LockLease, ClientError> {
-        let called_ms = boot_ms();
-        let mut asked_ms = called_ms;
-        let mut lease = self.ask_for_lock(request).await?;
-        let held =
-            HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: lease.token };
-        for renewals in 0..CONFIRMATIONS_MAX {
-            let may_be_recorded = renewals == 0 && self.options.idempotency_key.is_some();
-            if !may_be_recorded && boot_ms().saturating_sub(asked_ms) < lease.renew_in_ms {
-                break;
-            }
-            asked_ms = boot_ms();
-            lease = self.renew_lock(&held).await?;
-        }
-        if boot_ms().saturating_sub(asked_ms) >= lease.soft_in_ms {
-            // Under the caller's own key, an earlier call may have got the same token and be at work.
-            if self.options.idempotency_key.is_none() {
-                // If this fails, the key expires.
-                let _ = self.release_lock(&held).await;
-            }
-            let detail = "the key was acquired, but the answers took longer than its lease".to_owned();
-            return Err(ClientError::OutcomeUnknown { detail });
-        }
-        let from_call = |in_ms: u64| in_ms.saturating_add(asked_ms.saturating_sub(called_ms));
-        Ok(LockLease {
-            token: lease.token,
-            renew_in_ms: from_call(lease.renew_in_ms),
-            soft_in_ms: from_call(lease.soft_in_ms),
-            hard_in_ms: from_call(lease.hard_in_ms),
-        })
-    }
-
-    async fn ask_for_lock(&self, request: &AcquireLock) -> Result<LockLease, ClientError> {
-        let mut call = self.post(["ctrl", "key", "acquire"], request)?;
-        // A repetition without it would find the key held by this program.
-        call.idempotency_key.get_or_insert_with(random_idempotency_key);
-        let wait_ms = request.capped_wait_ms();
-        call.attempt_ms = wait_ms.saturating_add(CONNECT_EXTRA_MS);
-        // A leader may die after a long wait for the key. Then the wait begins again at another controller.
-        let deadline_ms = self.options.deadline_ms.saturating_add(wait_ms);
-        let options = RequestOptions { deadline_ms, ..RequestOptions::clone(&self.options) };
-        self.transport.run(&call, &options).await?.json()
     }
 
     /// Renews a key that this program holds. The deadlines count as those of [`Self::acquire_lock`].
@@ -489,7 +443,7 @@ impl Client {
         self.run(&call).await?.json()
     }
 
-    async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
+    pub(crate) async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
         self.transport.run(call, &self.options).await
     }
 
@@ -502,6 +456,8 @@ impl Client {
             last_event_id: None,
             changes_state: false,
             idempotency_key: None,
+            claim: None,
+            wait: None,
             request_id: self.options.request_id.clone(),
             attempt_ms: self.options.attempt_ms,
             stream: false,
@@ -513,7 +469,7 @@ impl Client {
         Call { method: Method::POST, changes_state: true, idempotency_key, ..self.get(path) }
     }
 
-    fn post<'a>(
+    pub(crate) fn post<'a>(
         &self,
         path: impl IntoIterator<Item = &'a str>,
         body: &impl Serialize,

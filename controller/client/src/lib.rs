@@ -51,9 +51,10 @@
 //!
 //! 1. A request that may have taken effect is never reported as failed, but as [`ClientError::OutcomeUnknown`] (the design's
 //!    invariant 8). After an attempt with an unknown outcome, only a definite answer to a later attempt settles it.
-//! 2. Every request can be repeated safely. A `connect` without a key has the same `Idempotency-Key` in every attempt, the
-//!    caller's or a random one. No other request needs one, and each takes space in the controllers' table of answers.
-//! 3. Retries end: no attempt begins after the deadline of [`RequestOptions`], and each attempt has a time-out.
+//! 2. Every request can be repeated safely. A `connect` without a key, and the acquisition of a lock, have the same id in every
+//!    attempt: the caller's `Idempotency-Key` or a random one. No other request needs one.
+//! 3. Retries end: no attempt begins after the deadline of [`RequestOptions`] or the end of a longer wait, and each attempt has
+//!    a timeout. An attempt at a frozen or cut-off controller is given up after about a second, if another one is healthy.
 //! 4. A request does not ask a controller again before the time that its `Retry-After` names.
 //! 5. An access token is sent only where [`api::credentials`] allows it, and is never printed.
 //! 6. A status stream yields each status once and in order, however often it reconnects. So does a watch of keys.
@@ -65,6 +66,7 @@ mod deprecated;
 mod error;
 mod lease;
 mod listing;
+mod lock;
 mod policy;
 mod sse;
 mod stream;

@@ -15,7 +15,7 @@ use serde::de::DeserializeOwned;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// If nothing arrives for this long, not even a comment, the stream reconnects: the controller may be cut off from the others.
+/// If nothing arrives for this long, not even a comment, the stream reconnects: a proxy may have lost it.
 const SILENCE: Duration = Duration::from_secs(30);
 
 /// One connection.
@@ -36,12 +36,17 @@ impl Events {
     }
 
     /// The next event; `None` once the connection has ended or must be replaced.
-    async fn next(&mut self) -> Result<Option<Event>, ClientError> {
+    async fn next(&mut self, client: &Client) -> Result<Option<Event>, ClientError> {
         loop {
             if let Some(event) = self.parser.next() {
                 return Ok(Some(event));
             }
-            match timeout(SILENCE, self.response.chunk()).await {
+            let chunk = tokio::select! {
+                biased;
+                chunk = timeout(SILENCE, self.response.chunk()) => chunk,
+                () = client.transport.until_replaced(&self.url) => return Ok(None),
+            };
+            match chunk {
                 Ok(Ok(Some(bytes))) => self.parser.push(&bytes).map_err(|error| self.bad(&error))?,
                 Ok(Err(error)) => {
                     tracing::debug!(url = %self.url, error = %with_causes(&error), "a stream broke");
@@ -137,7 +142,7 @@ impl Follow {
                 self.open = Some(Events::new(reply)?);
                 continue;
             };
-            let Some(event) = open.next().await? else {
+            let Some(event) = open.next(&self.client).await? else {
                 self.open = None;
                 continue;
             };
@@ -181,7 +186,7 @@ impl Watching {
                 self.open = Some(Events::new(self.client.open_watch(&self.watch).await?)?);
                 continue;
             };
-            if let Some(event) = open.next().await? {
+            if let Some(event) = open.next(&self.client).await? {
                 let event: KeyEvent = open.read(&event)?;
                 self.watch.from = event.id.or(self.watch.from);
                 self.pauses.event_came();

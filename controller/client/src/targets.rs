@@ -13,13 +13,15 @@ const MEMBERS_AGAIN_MS: u64 = 500;
 /// How long a controller that could not be reached is asked last, in milliseconds. Otherwise, if the leader advertises a URL
 /// that only controllers can reach, every request would begin with a failed attempt.
 const AVOID_MS: u64 = 5_000;
+/// How long a response that names a leader shows that its controller is healthy, in milliseconds.
+pub(crate) const HEALTHY_MS: u64 = 500;
 
 /// The controllers that a client knows.
 #[derive(Debug)]
 pub(crate) struct Targets {
     /// Those that the client was given; never empty.
     configured: Vec<String>,
-    /// The leader that a controller has named last.
+    /// The leader that a controller has named last, or the controller that has replaced it.
     leader: Option<String>,
     /// The members that a controller has listed. Through them the client still finds the cluster when all of `configured` are
     /// gone.
@@ -30,6 +32,8 @@ pub(crate) struct Targets {
     members_not_before_ms: u64,
     /// Controllers that could not be reached, and until when they are asked last.
     avoided: HashMap<String, u64>,
+    /// Controllers that need no probe, and until when.
+    healthy: HashMap<String, u64>,
     /// Index into `configured` of the one to ask if no leader is known.
     cursor: usize,
     /// Which of the URLs that controllers name are used, and with which access token.
@@ -60,6 +64,7 @@ impl Targets {
             members_version: 0,
             members_not_before_ms: 0,
             avoided: HashMap::new(),
+            healthy: HashMap::new(),
             cursor: 0,
             credentials: Credentials::new(urls),
         })
@@ -131,6 +136,22 @@ impl Targets {
         self.avoided.retain(|_, until_ms| now_ms < *until_ms);
         self.avoided.insert(url.to_owned(), now_ms.saturating_add(AVOID_MS));
         self.leaderless(url);
+    }
+
+    pub(crate) fn found_healthy(&mut self, url: &str, now_ms: u64) {
+        self.healthy.retain(|_, until_ms| now_ms < *until_ms);
+        self.healthy.insert(url.to_owned(), now_ms.saturating_add(HEALTHY_MS));
+    }
+
+    pub(crate) fn is_healthy(&self, url: &str, now_ms: u64) -> bool {
+        self.healthy.get(url).is_some_and(|until_ms| now_ms < *until_ms)
+    }
+
+    /// Records that `url` has failed a probe, and that `better` has passed one and is to be asked first.
+    pub(crate) fn replace(&mut self, url: &str, better: &str, now_ms: u64) {
+        self.failed(url, now_ms);
+        self.avoided.remove(better);
+        self.leader = Some(better.to_owned());
     }
 
     /// Records that `url` knows no leader.

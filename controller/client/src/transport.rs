@@ -1,18 +1,26 @@
 //! Sends requests and reads answers. [`crate::policy`] decides about retries.
 
+use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
-use crate::targets::Targets;
+use crate::targets::{HEALTHY_MS, Targets};
 use bytes::{Bytes, BytesMut};
-use holdfast_api::http::{ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REQUEST_ID_HEADER};
+use futures::future::select_ok;
+use holdfast_api::http::{
+    CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REPLAYED_HEADER,
+    REQUEST_ID_HEADER, WAITED_HEADER,
+};
+use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl};
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, Url};
-use serde::de::DeserializeOwned;
+use serde::de::{DeserializeOwned, IgnoredAny};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 
 /// Time-out of a TCP connect.
@@ -35,6 +43,37 @@ const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// How much of an unexpected answer an error shows, in bytes.
 const EXCERPT_BYTES_MAX: usize = 200;
 
+/// Timeout of an attempt beyond its wait, in milliseconds: a controller may need 5 s for a read and another 5 s for an entry in
+/// the log.
+const AFTER_WAIT_MS: u64 = 12_000;
+/// How long a request or stream may be silent before its controller is probed, and how long that may take to name a leader.
+const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
+/// Pause between later probes.
+const PROBE_EVERY: Duration = Duration::from_secs(1);
+/// Pause within a probe while the controller names no leader.
+const PROBE_POLL: Duration = Duration::from_millis(100);
+
+/// A span of `CLOCK_BOOTTIME`, such as a request's wait over all its attempts.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Wait {
+    pub(crate) began_ms: u64,
+    pub(crate) whole_ms: u64,
+}
+
+impl Wait {
+    pub(crate) fn from_now(whole_ms: u64) -> Self {
+        Self { began_ms: boot_ms(), whole_ms }
+    }
+
+    fn waited_ms(self) -> u64 {
+        boot_ms().saturating_sub(self.began_ms)
+    }
+
+    pub(crate) fn left_ms(self) -> u64 {
+        self.whole_ms.saturating_sub(self.waited_ms())
+    }
+}
+
 /// One request, without the controller that it goes to.
 #[derive(Debug, Clone)]
 pub(crate) struct Call {
@@ -48,8 +87,10 @@ pub(crate) struct Call {
     /// Whether the request changes anything.
     pub(crate) changes_state: bool,
     pub(crate) idempotency_key: Option<String>,
+    pub(crate) claim: Option<String>,
+    pub(crate) wait: Option<Wait>,
     pub(crate) request_id: Option<String>,
-    /// Time-out of one attempt, in milliseconds: for the whole answer, or for the headers of a stream.
+    /// Timeout of an attempt without a wait, in milliseconds: for the whole answer, or for the headers of a stream.
     pub(crate) attempt_ms: u64,
     /// Whether to return the body as a stream.
     pub(crate) stream: bool,
@@ -61,6 +102,10 @@ pub(crate) struct Reply {
     /// The controller that gave it.
     pub(crate) url: String,
     pub(crate) body: Body,
+    /// When the attempt that got it was sent, on `CLOCK_BOOTTIME`.
+    pub(crate) sent_ms: u64,
+    /// Whether it repeats the response to an earlier attempt.
+    pub(crate) replayed: bool,
 }
 
 #[derive(Debug)]
@@ -85,7 +130,7 @@ impl Reply {
 
 /// The result of one attempt.
 enum Attempt {
-    Answered(Body),
+    Answered(Reply),
     Refused(ApiError, u16, Option<u64>),
     NotConnected(String),
     Lost(String),
@@ -125,6 +170,8 @@ pub(crate) struct Transport {
     http: reqwest::Client,
     targets: Arc<Mutex<Targets>>,
     epoch: Instant,
+    /// Each withdrawal that runs in the background holds a receiver.
+    pub(crate) withdrawals: watch::Sender<()>,
 }
 
 impl Transport {
@@ -144,7 +191,12 @@ impl Transport {
             .pool_idle_timeout(POOL_IDLE_TIMEOUT)
             .build()
             .map_err(|error| ClientError::Unreachable { detail: with_causes(&error) })?;
-        Ok(Self { http, targets: Arc::new(Mutex::new(targets)), epoch: Instant::now() })
+        Ok(Self {
+            http,
+            targets: Arc::new(Mutex::new(targets)),
+            epoch: Instant::now(),
+            withdrawals: watch::Sender::new(()),
+        })
     }
 
     /// Sends `call` until the outcome is definite or `options` allow no further attempt.
@@ -155,7 +207,11 @@ impl Transport {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
         loop {
-            let (attempt, leader) = self.attempt(call, &url).await;
+            let (attempt, leader) = tokio::select! {
+                biased;
+                ended = self.attempt(call, &url) => ended,
+                () = self.until_replaced(&url) => (Attempt::Lost("it is not responding, or has no leader".to_owned()), None),
+            };
             let decision = self.decide(&mut plan, &url, &attempt, leader.as_deref());
             match (decision, attempt) {
                 (Decision::Retry { url: next, delay_ms }, attempt) => {
@@ -176,7 +232,7 @@ impl Transport {
                 (Decision::Unreachable, attempt) => {
                     return Err(ClientError::Unreachable { detail: format!("{url}: {}", attempt.detail()) });
                 }
-                (Decision::Done, Attempt::Answered(body)) => return Ok(Reply { url, body }),
+                (Decision::Done, Attempt::Answered(reply)) => return Ok(reply),
                 (Decision::Done, Attempt::Refused(error, status, _)) => {
                     return Err(ClientError::Refused(error, status));
                 }
@@ -190,13 +246,48 @@ impl Transport {
     /// Sends `call` once, to `url`.
     pub(crate) async fn once(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
         match self.attempt(call, url).await.0 {
-            Attempt::Answered(body) => Ok(Reply { url: url.to_owned(), body }),
+            Attempt::Answered(reply) => Ok(reply),
             Attempt::Refused(error, status, _) => Err(ClientError::Refused(error, status)),
             Attempt::NotConnected(detail) => Err(ClientError::Unreachable { detail }),
             Attempt::Lost(detail) if call.changes_state => Err(ClientError::OutcomeUnknown { detail }),
             Attempt::Lost(detail) => Err(ClientError::Unreachable { detail }),
             Attempt::Garbled(detail) => Err(ClientError::BadResponse { url: url.to_owned(), detail }),
         }
+    }
+
+    /// Resolves when the controller at `url` is frozen or cut off and another is not, which is then asked first. Without a better
+    /// one a request stays where it is: the whole cluster may be slow, or have no majority.
+    pub(crate) async fn until_replaced(&self, url: &str) {
+        sleep(PROBE).await;
+        loop {
+            let mut others = self.targets.lock().order(self.now_ms());
+            others.retain(|other| other != url);
+            if !others.is_empty()
+                && self.probe(url).await.is_err()
+                && let Ok((better, _)) =
+                    select_ok(others.iter().map(|other| Box::pin(self.probe(other)))).await
+            {
+                return self.targets.lock().replace(url, better, self.now_ms());
+            }
+            sleep(PROBE_EVERY).await;
+        }
+    }
+
+    /// Returns `url` if that controller names a leader in time. It needs no quorum for that, so a slow cluster passes.
+    async fn probe<'a>(&self, url: &'a str) -> Result<&'a str, Elapsed> {
+        let poll = async {
+            while !self.targets.lock().is_healthy(url, self.now_ms()) {
+                match self.http.get(format!("{url}/pub/health")).send().await {
+                    Ok(response) if response.headers().contains_key(LEADER_HEADER) => {
+                        self.targets.lock().found_healthy(url, self.now_ms());
+                        // Only a response that was read leaves its connection in the pool.
+                        let _ = read_bounded(response).await;
+                    }
+                    _ => sleep(PROBE_POLL).await,
+                }
+            }
+        };
+        timeout(PROBE, poll).await.map(|()| url)
     }
 
     fn now_ms(&self) -> u64 {
@@ -219,7 +310,9 @@ impl Transport {
             Ok(request) => request,
             Err(detail) => return (Attempt::Garbled(detail), None),
         };
-        let limit = Duration::from_millis(call.attempt_ms);
+        let limit_ms =
+            call.wait.map_or(call.attempt_ms, |wait| wait.left_ms().min(WAIT_MS_MAX) + AFTER_WAIT_MS);
+        let sent_ms = boot_ms();
         let mut leader = None;
         let exchange = async {
             let response = match self.http.execute(request).await {
@@ -231,11 +324,18 @@ impl Transport {
             if let Some(version) = header(&response, MEMBERS_HEADER).and_then(|text| text.parse().ok()) {
                 self.learn_members(url, version);
             }
-            read(response, call.stream).await
+            if leader.is_some() {
+                self.targets.lock().found_healthy(url, self.now_ms());
+            }
+            let replayed = response.headers().contains_key(REPLAYED_HEADER);
+            match read(response, call.stream).await {
+                Ok(body) => Attempt::Answered(Reply { url: url.to_owned(), body, sent_ms, replayed }),
+                Err(attempt) => attempt,
+            }
         };
-        let attempt = match timeout(limit, exchange).await {
+        let attempt = match timeout(Duration::from_millis(limit_ms), exchange).await {
             Ok(attempt) => attempt,
-            Err(_) => Attempt::Lost(format!("no answer within {} ms", call.attempt_ms)),
+            Err(_) => Attempt::Lost(format!("no response within {limit_ms} ms")),
         };
         (attempt, leader)
     }
@@ -294,6 +394,12 @@ impl Transport {
         if let Some(key) = &call.idempotency_key {
             request = request.header(IDEMPOTENCY_HEADER, key);
         }
+        if let Some(claim) = &call.claim {
+            request = request.header(CLAIM_HEADER, claim);
+        }
+        if let Some(wait) = call.wait {
+            request = request.header(WAITED_HEADER, wait.waited_ms());
+        }
         if let Some(id) = &call.request_id {
             request = request.header(REQUEST_ID_HEADER, id);
         }
@@ -304,33 +410,31 @@ impl Transport {
     }
 }
 
-async fn read(response: Response, stream: bool) -> Attempt {
+async fn read(response: Response, stream: bool) -> Result<Body, Attempt> {
     let status = response.status();
     if status.is_success() && stream {
-        return Attempt::Answered(Body::Stream(response));
+        return Ok(Body::Stream(response));
     }
     // Only in seconds. The form with a date would need synchronised clocks.
     let retry_after_ms = header(&response, RETRY_AFTER.as_str())
         .and_then(|seconds| seconds.trim().parse::<u64>().ok())
         .map(|seconds| seconds.saturating_mul(1_000));
-    let body = match read_bounded(response).await {
-        Ok(body) => body,
-        Err(attempt) => return attempt,
-    };
-    if status.is_success() {
-        return Attempt::Answered(Body::Whole(body));
+    let has_length = response.content_length().is_some();
+    let body = read_bounded(response).await?;
+    let lost = matches!(status.as_u16(), 429 | 502..=504);
+    // Without a length, as from an HTTP/1.0 proxy, only the JSON shows that the body was cut short.
+    let is_cut =
+        !has_length && serde_json::from_slice::<IgnoredAny>(&body).is_err_and(|error| error.is_eof());
+    if status.is_success() && !is_cut {
+        return Ok(Body::Whole(body));
     }
-    match serde_json::from_slice::<ApiError>(&body) {
+    let detail = || format!("status {}: {:?}", status.as_u16(), excerpt(&body));
+    Err(match serde_json::from_slice::<ApiError>(&body) {
         Ok(error) => Attempt::Refused(error, status.as_u16(), retry_after_ms),
-        Err(_) => {
-            let detail = format!("status {}: {:?}", status.as_u16(), excerpt(&body));
-            match status.as_u16() {
-                // A proxy in between has lost the controller.
-                502..=504 => Attempt::Lost(detail),
-                _ => Attempt::Garbled(detail),
-            }
-        }
-    }
+        // A proxy in between has lost the controller.
+        Err(_) if lost || is_cut => Attempt::Lost(detail()),
+        Err(_) => Attempt::Garbled(detail()),
+    })
 }
 
 async fn read_bounded(mut response: Response) -> Result<Bytes, Attempt> {

@@ -37,7 +37,7 @@ async fn a_lease_is_renewed_until_its_token_is_refused() {
     assert!(began.elapsed().as_millis() > 4500 && !lease.is_held() && lease.left().is_zero());
 }
 
-/// The time for which a key may be waited for comes on top of the deadline for attempts.
+/// A wait outlasts the deadline for attempts.
 #[tokio::test]
 async fn a_wait_that_breaks_off_begins_again_however_long_it_was() {
     let asked = Arc::new(AtomicUsize::new(0));
@@ -151,4 +151,56 @@ async fn a_slow_cluster_renews_a_lease() {
     let mut states = lease.states();
     states.changed().await.unwrap();
     assert!(matches!(*states.borrow(), LeaseState::Held(_)));
+}
+
+#[tokio::test]
+async fn a_wait_continues_through_slices_and_outages_with_the_same_request() {
+    let kinds = [ApiErrorKind::KeyHeld, ApiErrorKind::Overloaded, ApiErrorKind::OutcomeUnknown];
+    let controller =
+        Fake::start(move |number, _| kinds.get(number).map_or_else(|| json(LEASE), |kind| refusal(*kind)))
+            .await;
+    let client = Client::new(vec![controller.url.clone()]).unwrap();
+    assert_eq!(
+        client.acquire_lock(&AcquireLock { wait_ms: Some(u64::MAX), ..job() }).await.unwrap().token,
+        7
+    );
+    let asked = controller.asked();
+    assert_eq!(asked.len(), 4);
+    assert!(
+        asked
+            .iter()
+            .all(|one| (&one.body, &one.idempotency_key) == (&asked[0].body, &asked[0].idempotency_key))
+    );
+}
+
+#[tokio::test]
+async fn a_cancelled_acquisition_is_withdrawn_unless_the_idempotency_key_is_the_callers() {
+    for own_key in [None, Some("mine".to_owned())] {
+        let (arrived, mut arrivals) = tokio::sync::mpsc::unbounded_channel();
+        let controller = Fake::start(move |number, _| match number {
+            0 => {
+                arrived.send(()).unwrap();
+                let never = futures::stream::pending::<Result<&str, std::io::Error>>();
+                axum::response::Response::new(axum::body::Body::from_stream(never))
+            }
+            _ => json(r#"{"updated":true}"#),
+        })
+        .await;
+        let options = RequestOptions { idempotency_key: own_key.clone(), ..RequestOptions::default() };
+        let (client, request) =
+            (Client::new(vec![controller.url.clone()]).unwrap().with_options(options), job());
+        tokio::select! {
+            acquired = client.acquire_lock(&request) => panic!("{acquired:?}"),
+            _ = arrivals.recv() => {}
+        }
+        client.finish_withdrawals().await;
+        match &controller.asked()[..] {
+            [_] => assert!(own_key.is_some()),
+            [acquire, withdraw] => {
+                assert_eq!((withdraw.line.as_str(), own_key), ("POST /ctrl/key/withdraw", None));
+                assert!(withdraw.body.contains(acquire.idempotency_key.as_ref().unwrap()), "{withdraw:?}");
+            }
+            asked => panic!("{asked:?}"),
+        }
+    }
 }
