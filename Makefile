@@ -10,7 +10,7 @@ export HOLDFAST_COMMIT
 
 .DEFAULT_GOAL := help
 .PHONY: verify fix tidy doc deny release released fixtures test-upgrade torture sensitivity
-.PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-overload bench-proxy soak soak-elections clean
+.PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-overload bench-proxy soak soak-elections soak-locks clean
 .PHONY: prerequisites prerequisites-test prerequisites-bench build-bench check-bench lint-bench fuzz failover prerequisites-failover
 
 help: ## this list
@@ -196,6 +196,9 @@ bench-overload: build-bench ## floods, a mass end and a mass expiry with a milli
 
 soak-elections: build-bench ## count elections and pauses during an hour at full load
 	target/release/bench elections $(BENCH_FLAGS)
+
+soak-locks: build-bench ## 2,000 short locks a second for an hour; none may be refused
+	target/release/bench locks $(BENCH_FLAGS)
 
 figures-drone: build-bench ## time until a backend is ready; memory and CPU of a drone with 1,000 backends
 	target/release/bench drone $(BENCH_FLAGS)

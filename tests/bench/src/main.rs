@@ -15,6 +15,7 @@ mod failover;
 mod flood;
 mod holdfast;
 mod load;
+mod locks;
 mod million;
 mod overload;
 mod place;
@@ -47,6 +48,8 @@ enum Command {
     Overload(overload::Options),
     /// Run at full load and count elections and pauses.
     Elections(elections::Options),
+    /// Acquire and release locks at a steady rate for an hour.
+    Locks(locks::Options),
     /// Kill the leader and time the next connect of two clients.
     ClientFailover(client_failover::Options),
     /// Lose the leader in five ways and time the pause of writes, also of etcd.
@@ -75,6 +78,7 @@ fn run(command: Command) -> Result<()> {
             Command::Million(options) => million::run(&options).await,
             Command::Overload(options) => overload::run(&options).await,
             Command::Elections(options) => elections::run(&options).await,
+            Command::Locks(options) => locks::run(&options).await,
             Command::ClientFailover(options) => client_failover::run(&options).await,
             Command::Failover(options) => failover::run(&options).await,
             Command::Rolling(options) => rolling::run(&options).await,

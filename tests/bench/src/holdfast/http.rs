@@ -2,12 +2,25 @@
 
 use crate::problem::{During, Result, problem};
 use bytes::{Buf, BytesMut};
+use holdfast_api::http::{CLAIM_HEADER, IDEMPOTENCY_HEADER, WAITED_HEADER};
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU64, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Largest number of headers of an answer.
 const HEADERS_MAX: usize = 32;
+
+/// The header lines with which the clients acquire a lock. Released ones have no claim.
+pub fn lock_headers(has_claim: bool) -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    // Unique, and scattered like the clients' random ids.
+    let scattered = NEXT.fetch_add(1, Ordering::Relaxed).reverse_bits();
+    let id = format!("{scattered:016x}{scattered:016x}");
+    let claim =
+        if has_claim { format!("{CLAIM_HEADER}: {id}\r\n{WAITED_HEADER}: 0\r\n") } else { String::new() };
+    format!("{IDEMPOTENCY_HEADER}: {id}\r\n{claim}")
+}
 
 /// A connection to one controller.
 pub struct HttpClient {
@@ -57,7 +70,12 @@ impl HttpClient {
 
     /// Posts JSON and returns status and body of the answer.
     pub async fn post(&mut self, path: &str, body: &str) -> Result<(u16, &[u8])> {
-        self.send("POST", path, body).await?;
+        self.post_with(path, "", body).await
+    }
+
+    /// As [`Self::post`], with further header lines.
+    pub async fn post_with(&mut self, path: &str, headers: &str, body: &str) -> Result<(u16, &[u8])> {
+        self.send_with("POST", path, headers, body).await?;
         self.receive().await
     }
 
@@ -68,6 +86,10 @@ impl HttpClient {
 
     /// Sends a request.
     pub async fn send(&mut self, method: &str, path: &str, body: &str) -> Result<()> {
+        self.send_with(method, path, "", body).await
+    }
+
+    async fn send_with(&mut self, method: &str, path: &str, headers: &str, body: &str) -> Result<()> {
         self.read.advance(self.answered);
         self.answered = 0;
         self.request.clear();
@@ -75,7 +97,7 @@ impl HttpClient {
         std::io::Write::write_fmt(
             &mut self.request,
             format_args!(
-                "{method} {path} HTTP/1.1\r\nhost: {host}\r\ncontent-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
+                "{method} {path} HTTP/1.1\r\nhost: {host}\r\n{headers}content-type: application/json\r\ncontent-length: {length}\r\n\r\n{body}"
             ),
         )
         .during("a request")?;

@@ -4,7 +4,7 @@
 //!
 //! - *acquire*: `POST /ctrl/connect` to a free key, with one request in flight for each client. Meanwhile the drones
 //!   acknowledge the spawns and report four states of each backend, which are written, replicated and synced too.
-//! - *lock*: `POST /ctrl/key/acquire` of a free key. No backend is started.
+//! - *lock*: `POST /ctrl/key/acquire` of a free key, with the headers that the clients send. No backend is started.
 //! - *empty_write*: `POST /ctrl/key/release` of a free key: a request and a log entry that change no key. This is the limit for
 //!   any write.
 //! - *renew*: a frame for one key (`RenewKey`). Each client is the session of a drone, with one frame in flight.
@@ -302,12 +302,12 @@ pub struct Locker {
 impl Client for Locker {
     async fn once(&mut self) -> Result<u64> {
         self.number += 1;
-        let (path, field) = match self.request {
-            LockRequest::Acquire => ("/ctrl/key/acquire", r#""holder":"bench""#),
-            LockRequest::Release => ("/ctrl/key/release", r#""token":1"#),
+        let (path, field, headers) = match self.request {
+            LockRequest::Acquire => ("/ctrl/key/acquire", r#""holder":"bench""#, http::lock_headers(true)),
+            LockRequest::Release => ("/ctrl/key/release", r#""token":1"#, String::new()),
         };
         let body = format!(r#"{{"name":"load-{}-{}",{field}}}"#, self.client, self.number);
-        match self.http.post(path, &body).await? {
+        match self.http.post_with(path, &headers, &body).await? {
             (200, _) => Ok(1),
             (status, answer) => problem(format!("{path}: {status}: {}", String::from_utf8_lossy(answer))),
         }
