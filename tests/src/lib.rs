@@ -27,4 +27,5 @@ pub mod hosts;
 pub mod load;
 pub mod power;
 pub mod sim_drone;
+pub mod svg;
 pub mod torture;

@@ -5,8 +5,8 @@ use holdfast_api::http::KeyInfo;
 use holdfast_tests::harness::{Cluster, boot_ms, target_tmp, wait_until};
 use holdfast_tests::load::request;
 use holdfast_tests::sim_drone::Fleet;
+use holdfast_tests::svg::{Svg, colour};
 use serde_json::json;
-use std::fmt::Write;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -37,30 +37,19 @@ fn buckets(after_ms: &[u64]) -> Vec<u64> {
 fn svg(buckets: &[u64]) -> String {
     const WIDTH: f64 = 720.0;
     const HEIGHT: f64 = 240.0;
-    #[expect(clippy::cast_precision_loss, reason = "small numbers")]
     let (highest, step) = (*buckets.iter().max().unwrap() as f64, WIDTH / buckets.len() as f64);
-    let mut out = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" viewBox=\"0 0 {} {}\" font-family=\"sans-serif\" font-size=\"12\">\n\
-         <text x=\"40\" y=\"16\">New sessions in each {BUCKET_MS} ms after the death of the leader; highest: {highest}</text>\n",
-        WIDTH + 60.0,
-        HEIGHT + 60.0
-    );
+    let mut svg = Svg::default();
+    let title =
+        format!("New sessions in each {BUCKET_MS} ms after the death of the leader; highest: {highest}");
+    svg.text((40.0, 16.0), "start", &title);
     for (at, count) in buckets.iter().enumerate() {
-        #[expect(clippy::cast_precision_loss, reason = "small numbers")]
         let (x, height) = (40.0 + at as f64 * step, *count as f64 / highest * HEIGHT);
-        let y = 26.0 + HEIGHT - height;
-        let width = step * 0.9;
-        writeln!(
-            out,
-            "<rect x=\"{x:.1}\" y=\"{y:.1}\" width=\"{width:.1}\" height=\"{height:.1}\" fill=\"#36c\"/>"
-        )
-        .unwrap();
+        svg.bar((x, 26.0 + HEIGHT - height), (step * 0.9, height), colour(0), 1.0, &count.to_string());
         if at % 10 == 0 {
-            let ms = at as u64 * BUCKET_MS;
-            writeln!(out, "<text x=\"{x:.1}\" y=\"{:.1}\">{ms} ms</text>", 44.0 + HEIGHT).unwrap();
+            svg.text((x, 44.0 + HEIGHT), "start", &format!("{} ms", at as u64 * BUCKET_MS));
         }
     }
-    out + "</svg>\n"
+    svg.finish(WIDTH + 60.0, HEIGHT + 60.0)
 }
 
 #[ignore = "a thousand drones: make soak"]

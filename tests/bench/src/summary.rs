@@ -106,7 +106,7 @@ fn panel(rows: &[Row], title: &'static str, operation: Operation, value: fn(&Row
             series.push(Series { name: system.to_string(), points });
         }
     }
-    Panel { title, log: true, series }
+    Panel { title, series }
 }
 
 /// Writes the page to `path`, and its plot to the same name with `.svg`. `facts` describe the run, one line each.

@@ -2,8 +2,8 @@
 
 use super::report::{Seen, is_write};
 use super::schedule::Fault;
+use crate::svg::{self, Svg};
 use std::collections::BTreeMap;
-use std::fmt::Write;
 
 const LEFT: f64 = 130.0;
 const PLOT_WIDTH: f64 = 1_400.0;
@@ -47,7 +47,7 @@ fn rows_of(target: &str) -> Vec<&str> {
 }
 
 /// Answers and acknowledged writes a second, as two curves.
-fn curves(out: &mut String, seen: &Seen<'_>, x_of: impl Fn(u64) -> f64) {
+fn curves(svg: &mut Svg, seen: &Seen<'_>, x_of: impl Fn(u64) -> f64) {
     let (from, column_us) = (seen.began_us, (seen.ended_us - seen.began_us).div_ceil(COLUMNS as u64).max(1));
     let mut counts = [[0_u64; COLUMNS]; 2];
     for operation in seen.operations {
@@ -59,19 +59,15 @@ fn curves(out: &mut String, seen: &Seen<'_>, x_of: impl Fn(u64) -> f64) {
     let per_s = |count: u64| float(count) * 1e6 / float(column_us);
     let most = counts[0].iter().copied().max().unwrap_or(1).max(1);
     let y_of = |count: u64| TOP + CURVE_HEIGHT * (1.0 - float(count) / float(most));
-    for (counts, colour, label) in
-        [(counts[0], "#95a5a6", "answers"), (counts[1], "#1b6ca8", "acknowledged writes")]
-    {
-        let points: Vec<String> = (0_u64..)
-            .zip(counts)
-            .map(|(column, count)| format!("{:.1},{:.1}", x_of(from + column * column_us), y_of(count)))
-            .collect();
-        let _ = writeln!(out, r#"<polyline points="{}" fill="none" stroke="{colour}"/>"#, points.join(" "));
-        let y = if colour == "#95a5a6" { TOP + 12.0 } else { TOP + 28.0 };
-        let _ =
-            writeln!(out, r#"<text x="{}" y="{y}" fill="{colour}">{label}</text>"#, LEFT + PLOT_WIDTH + 10.0);
+    for (series, counts) in counts.into_iter().enumerate() {
+        let columns = (0_u64..).zip(counts);
+        svg.line(
+            columns.map(|(column, count)| (x_of(from + column * column_us), y_of(count))),
+            svg::colour(series),
+        );
     }
-    let _ = writeln!(out, r#"<text x="5" y="{}">{:.0} a second</text>"#, TOP + 10.0, per_s(most));
+    svg.legend((LEFT + PLOT_WIDTH, TOP), ["responses", "acknowledged writes"]);
+    svg.text((5.0, TOP + 10.0), "start", &format!("{:.0} a second", per_s(most)));
 }
 
 /// Draws a run as SVG.
@@ -87,51 +83,32 @@ pub(super) fn draw(seen: &Seen<'_>) -> String {
         *y = first_row + f64::from(number) * ROW_HEIGHT;
     }
     let bottom = first_row + float(rows.len() as u64) * ROW_HEIGHT;
-    let (width, height) =
-        (LEFT + PLOT_WIDTH + RIGHT, bottom.max(first_row + float(Fault::ALL.len() as u64) * 16.0) + 20.0);
-    let mut out = format!(
-        "<svg xmlns=\"http://www.w3.org/2000/svg\" width=\"{width}\" height=\"{height}\" font-family=\"sans-serif\" \
-         font-size=\"12\">\n<rect width=\"100%\" height=\"100%\" fill=\"white\"/>\n"
-    );
-    curves(&mut out, seen, x_of);
+    let mut svg = Svg::default();
     for minute in 0..=(seen.ended_us - seen.began_us) / 60_000_000 {
         let x = x_of(seen.began_us + minute * 60_000_000);
-        let _ = writeln!(out, r##"<line x1="{x:.1}" y1="{TOP}" x2="{x:.1}" y2="{bottom}" stroke="#eee"/>"##);
+        svg.line([(x, TOP), (x, bottom)], "#eee");
         if minute % 5 == 0 {
-            let _ =
-                writeln!(out, r#"<text x="{x:.1}" y="{}">{minute} min</text>"#, TOP + CURVE_HEIGHT + 18.0);
+            svg.text((x, TOP + CURVE_HEIGHT + 18.0), "start", &format!("{minute} min"));
         }
     }
-    for (name, y) in &rows {
-        let _ = writeln!(out, r#"<text x="5" y="{}">{name}</text>"#, y + 14.0);
-    }
+    curves(&mut svg, seen, x_of);
+    rows.iter().for_each(|(name, y)| svg.text((5.0, y + 14.0), "start", name));
     for made in seen.made {
-        let (x, healed, recovered) = (x_of(made.began_us), x_of(made.healed_us), x_of(made.recovered_us));
+        let (began, healed, recovered) = (x_of(made.began_us), x_of(made.healed_us), x_of(made.recovered_us));
+        let tooltip = format!("{}: {}", made.fault.label(), made.target);
         for row in rows_of(&made.target) {
-            let (y, colour, label) = (rows[row], colour(made.fault), made.fault.label());
-            let bar = |from: f64, to: f64, opacity: f64| {
-                format!(
-                    "<rect x=\"{from:.1}\" y=\"{y}\" width=\"{:.1}\" height=\"{}\" fill=\"{colour}\" \
-                     fill-opacity=\"{opacity}\"><title>{label}: {}</title></rect>",
-                    (to - from).max(1.0),
-                    ROW_HEIGHT - 6.0,
-                    made.target
-                )
-            };
             // Pale until what was hit works again.
-            let _ = writeln!(out, "{}\n{}", bar(x, healed, 0.75), bar(healed, recovered, 0.25));
+            for (from, to, opacity) in [(began, healed, 0.75), (healed, recovered, 0.25)] {
+                let size = ((to - from).max(1.0), ROW_HEIGHT - 6.0);
+                svg.bar((from, rows[row]), size, colour(made.fault), opacity, &tooltip);
+            }
         }
     }
-    for (number, fault) in (0_u32..).zip(Fault::ALL) {
-        let (x, y) = (LEFT + PLOT_WIDTH + 10.0, first_row + f64::from(number) * 16.0);
-        let _ = writeln!(
-            out,
-            r#"<rect x="{x}" y="{y}" width="10" height="10" fill="{}"/><text x="{}" y="{}">{}</text>"#,
-            colour(fault),
-            x + 16.0,
-            y + 10.0,
-            fault.label()
-        );
+    let (x, mut y) = (LEFT + PLOT_WIDTH + 10.0, first_row);
+    for fault in Fault::ALL {
+        svg.bar((x, y), (10.0, 10.0), colour(fault), 1.0, fault.label());
+        svg.text((x + 16.0, y + 10.0), "start", fault.label());
+        y += 16.0;
     }
-    out + "</svg>\n"
+    svg.finish(LEFT + PLOT_WIDTH + RIGHT, bottom.max(y) + 20.0)
 }
