@@ -3,6 +3,7 @@
 //! One run is journaled (see `holdfast_tests::power`); then the journal is cut at random places, each node's disk is rebuilt
 //! as a power loss there leaves it, and opened with the checks of a start. From some of the cuts the real cluster is started.
 
+use crate::members::wait_drones;
 use futures::future::join_all;
 use holdfast_api::http::{ConnectResponse, KeyPage};
 use holdfast_raft_store::inspect::{self, Inspected};
@@ -52,8 +53,7 @@ async fn run(dir: &Path, journal: &Path, size: &Size) -> Cluster {
     let drones: Vec<_> = (0..2)
         .map(|n| AutoDrone::start(cluster.urls(), Identity::new(&cluster.name, &format!("dr-{n}"), "one")))
         .collect();
-    let connected = || drones.iter().all(|drone| drone.stats.connected.load(Ordering::Relaxed) > 0);
-    wait_until("the drones are connected", LONG, async || connected().then_some(()).ok_or("not yet")).await;
+    wait_drones(&cluster.client(), drones.len()).await;
 
     let stop = Arc::new(AtomicBool::new(false));
     let acknowledged = Arc::new(AtomicUsize::new(0));

@@ -5,6 +5,12 @@
 #[error("{0}")]
 pub struct Problem(pub String);
 
+impl From<holdfast_tests::sim_drone::SimError> for Problem {
+    fn from(error: holdfast_tests::sim_drone::SimError) -> Self {
+        Self(format!("a simulated drone: {error}"))
+    }
+}
+
 /// A result whose error ends the run.
 pub type Result<T> = std::result::Result<T, Problem>;
 

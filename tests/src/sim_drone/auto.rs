@@ -1,71 +1,50 @@
-//! A simulated drone that behaves.
+//! A [`LeanDrone`] that runs by itself.
 
-use super::behaviour::{Behaviour, DroneStats};
+use super::behaviour::Behaviour;
 use super::frames::SimError;
 use super::identity::{Identity, LocalClock};
-use super::manual::{RECONNECT_PAUSE, SimDrone};
-use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use super::lean::LeanDrone;
+use super::manual::RECONNECT_PAUSE;
+use std::convert::Infallible;
 use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
+use tokio_util::task::AbortOnDropHandle;
 
-/// How often it looks at which keys it must renew, unless the lease is so short that it must look more often.
+/// Interval of heartbeats and of checks for due renewals, unless the lease is so short that it needs more.
 const TICK_MAX: Duration = Duration::from_millis(500);
 
 /// Does what a drone does, but runs nothing. Ends when dropped.
 pub struct AutoDrone {
-    /// What it has done.
-    pub stats: Arc<DroneStats>,
-    task: JoinHandle<()>,
-}
-
-impl Drop for AutoDrone {
-    fn drop(&mut self) {
-        self.task.abort();
-    }
+    _task: AbortOnDropHandle<()>,
 }
 
 impl AutoDrone {
     /// Starts it. It stays with the first of `urls` as long as that answers, then goes to the next.
     pub fn start(urls: Vec<String>, identity: Identity) -> Self {
-        let stats: Arc<DroneStats> = Arc::default();
-        let task = tokio::spawn(run(urls, identity, Arc::clone(&stats)));
-        Self { stats, task }
+        Self { _task: AbortOnDropHandle::new(tokio::spawn(run(urls, identity))) }
     }
 }
 
-async fn run(urls: Vec<String>, identity: Identity, stats: Arc<DroneStats>) {
-    let clock = LocalClock::reading(1_000_000);
-    let mut behaviour = Behaviour::new(Arc::clone(&stats));
+async fn run(urls: Vec<String>, identity: Identity) {
+    let mut kept = Behaviour::brief(LocalClock::default());
     for url in urls.iter().cycle() {
-        if let Ok(mut drone) = SimDrone::connect(url, &identity).await {
-            stats.connected.store(1, Ordering::Relaxed);
+        if let Ok(mut drone) = LeanDrone::connect(url, &identity, &mut kept).await {
             // It ends with the session, however that ends.
-            let _ = session(&mut drone, &mut behaviour, clock).await;
-            stats.connected.store(0, Ordering::Relaxed);
+            let _ = session(&mut drone).await;
+            kept = drone.close();
         }
         tokio::time::sleep(RECONNECT_PAUSE).await;
     }
 }
 
-async fn session(drone: &mut SimDrone, behaviour: &mut Behaviour, clock: LocalClock) -> Result<(), SimError> {
-    let lease = drone.handshake.lease.unwrap_or_default();
-    let tick_every = TICK_MAX.min(Duration::from_millis(lease.renew_ms / 8));
-    drone.start_heartbeats(clock, tick_every);
-    let mut next_tick = Instant::now() + tick_every;
-    let mut to_say = behaviour.unacknowledged();
+async fn session(drone: &mut LeanDrone) -> Result<Infallible, SimError> {
+    let tick_every = TICK_MAX.min(drone.renew_after / 8);
+    drone.set_heartbeat(tick_every);
     loop {
-        for message in &to_say {
-            drone.send(message).await?;
+        let next_tick = Instant::now() + tick_every;
+        while Instant::now() < next_tick {
+            drone.turn(Some(next_tick)).await?;
         }
-        to_say = match drone.recv(next_tick.saturating_duration_since(Instant::now())).await {
-            Ok(message) => behaviour.answer(message, clock.now_ms()),
-            Err(SimError::Timeout(_)) => Vec::new(),
-            Err(end) => return Err(end),
-        };
-        if Instant::now() >= next_tick {
-            next_tick = Instant::now() + tick_every;
-            to_say.extend(behaviour.renewals(clock.now_ms()));
-        }
+        drone.renew_by_deadlines();
+        drone.flush().await?;
     }
 }

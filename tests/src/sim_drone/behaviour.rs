@@ -1,160 +1,391 @@
-//! What a drone that behaves says, however it is connected. Pure: no IO and no clock of its own.
+//! What a well-behaved drone says, however it is connected. It does no IO.
+//!
+//! It lists its backends, acknowledges each action, and sends its reports through the real drone's [`Outbox`]. For a spawn it
+//! reports all states up to `ready` at once, because there is no process to start. The benchmarks run it on the controllers'
+//! cores, so it parses only the fields that it needs and formats frequent messages by hand.
 
-use holdfast_api::drone::{
-    Action, ActionMessage, BackendEvent, ListedBackend, MessageFromDrone, MessageToDrone, RenewItem,
-    RenewKeysRequest,
-};
+use super::frames::{SimError, read, write};
+use super::identity::{LocalClock, pages};
+use holdfast_agent::Outbox;
+use holdfast_api::drone::{BackendsPage, ControllerHandshake, ListedBackend, MessageFromDrone};
 use holdfast_api::limits::RENEW_KEYS_MAX;
-use holdfast_api::{BackendState, BackendStatus};
-use std::collections::BTreeMap;
-use std::net::{Ipv4Addr, SocketAddr};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use std::collections::{HashMap, VecDeque};
+use std::fmt::Write;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::time::{Duration, Instant};
 
-/// How long a drone waits for the answer to a renewal before it asks again, in milliseconds.
+/// How long a drone waits for the response to a renewal before it asks again, in milliseconds.
 const RENEW_AGAIN_MS: i64 = 2_000;
-/// Where backends are said to answer. Nothing listens there, and no one connects.
-const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
+/// Resolution of the drone's clock.
+const CLOCK_STEP: Duration = Duration::from_millis(1);
+/// The address that simulated backends report. Nothing listens there, and no one connects.
+pub const ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9);
 
-/// What one drone, or all drones of a fleet, have done.
-#[derive(Debug, Default)]
-pub struct DroneStats {
-    /// Backends that were to be started.
-    pub spawned: AtomicU64,
-    /// Renewals that were granted.
-    pub renewed: AtomicU64,
-    /// Renewals that were refused, and leases whose soft deadline passed.
-    pub lapsed: AtomicU64,
-    /// Drones that have a session now.
-    pub connected: AtomicUsize,
+/// The state of a backend that has exited by itself.
+pub fn exited() -> BackendState {
+    terminated(None)
 }
 
-#[derive(Debug)]
-struct Held {
+fn terminated(order: Option<(TerminationKind, TerminationReason)>) -> BackendState {
+    let exit_code = order.is_none().then_some(0);
+    let (termination, reason) = order.unzip();
+    let last_status = BackendStatus::Ready;
+    BackendState::Terminated { last_status, termination, reason, exit_code, signal: None, message: None }
+}
+
+/// A key that a drone holds.
+#[derive(Debug, Clone, Copy)]
+pub struct Held {
     token: u64,
-    renew_at_ms: i64,
-    soft_at_ms: i64,
+    /// When the last granted renewal was sent, or when the spawn arrived.
+    renewed: Instant,
+    deadlines: DeadlinesIn,
 }
 
-/// What a drone keeps from session to session.
-#[derive(Debug)]
-pub(super) struct Behaviour {
-    held: BTreeMap<String, Held>,
-    /// Reports that are not acknowledged, by event id.
-    unacked: BTreeMap<i64, BackendEvent>,
-    next_event_id: i64,
-    stats: Arc<DroneStats>,
+/// The counters of a drone.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Counts {
+    /// Backends started.
+    pub spawned: u64,
+    /// Renewals granted.
+    pub renewed: u64,
+    /// Renewals refused.
+    pub refused: u64,
+    /// Backends ended by a controller.
+    pub ended: u64,
+    /// Keys whose renewal was answered in any way.
+    pub answered: u64,
+    /// Keys that were not renewed in time.
+    pub lapsed: u64,
+    /// Longest time between two granted renewals of a key, or between its start and the first.
+    pub longest_gap: Duration,
+}
+
+/// The parts of the controllers' messages that the drone reads.
+#[derive(Deserialize)]
+enum Incoming<'a> {
+    #[serde(borrow)]
+    Action(ActionIn<'a>),
+    AckEvent {
+        event_id: i64,
+    },
+    AckBackends {},
+    #[serde(borrow)]
+    RenewKeyResponse(RenewedIn<'a>),
+    #[serde(borrow)]
+    RenewKeysResponse(RenewedManyIn<'a>),
+    #[serde(alias = "AckDraining", alias = "AckActivity", alias = "ReadLogs")]
+    Other(IgnoredAny),
+}
+
+#[derive(Deserialize)]
+struct ActionIn<'a> {
+    action_id: &'a str,
+    backend_id: &'a str,
+    action: WhatIn,
+}
+
+#[derive(Deserialize)]
+enum WhatIn {
+    Spawn { key: KeyIn },
+    Terminate { kind: TerminationKind, reason: TerminationReason },
+}
+
+#[derive(Deserialize)]
+struct KeyIn {
+    token: u64,
+    deadlines: DeadlinesIn,
+}
+
+#[derive(Deserialize)]
+struct RenewedManyIn<'a> {
+    #[serde(borrow)]
+    keys: Vec<RenewedIn<'a>>,
+}
+
+#[derive(Deserialize)]
+struct RenewedIn<'a> {
+    backend: &'a str,
+    deadlines: Option<DeadlinesIn>,
+}
+
+#[derive(Debug, Clone, Copy, Deserialize)]
+struct DeadlinesIn {
+    renew_at: i64,
+    soft_terminate_at: i64,
+}
+
+/// The state of a drone, which outlives its sessions.
+#[derive(Debug, Default)]
+pub struct Behaviour {
+    /// The keys that it holds, by backend.
+    pub held: HashMap<String, Held>,
+    /// Its counters.
+    pub counts: Counts,
+    /// When the controller acknowledged the last page of this session's backend list.
+    pub established: Option<Instant>,
+    clock: LocalClock,
+    /// Whether it skips the reports `starting` and `waiting`.
+    is_brief: bool,
+    /// The lease's time until a renewal, in milliseconds.
+    renew_ms: i64,
+    outbox: Outbox,
+    /// Tokens of the backends whose end is not acknowledged yet.
+    ended: HashMap<String, u64>,
+    /// Pages of its backend list that are still to be sent.
+    pages: VecDeque<BackendsPage>,
+    /// Messages other than reports that are still to be sent, as JSON.
+    outgoing: Vec<String>,
 }
 
 impl Behaviour {
-    pub(super) fn new(stats: Arc<DroneStats>) -> Self {
-        Self { held: BTreeMap::new(), unacked: BTreeMap::new(), next_event_id: 1, stats }
+    /// A drone that reports only `loading` and `ready` for a spawn, which halves the writes that it causes in a test.
+    pub(super) fn brief(clock: LocalClock) -> Self {
+        Self { clock, is_brief: true, ..Self::default() }
     }
 
-    /// What it lists at registration.
-    pub(super) fn listed(&self) -> Vec<ListedBackend> {
-        let listed = |(backend, held): (&String, &Held)| ListedBackend {
+    /// Begins a session: lists its backends and repeats its unacknowledged reports.
+    pub(super) fn begin_session(&mut self, handshake: &ControllerHandshake) {
+        self.renew_ms = i64::try_from(handshake.lease.unwrap_or_default().renew_ms).unwrap_or(i64::MAX);
+        self.established = None;
+        self.outgoing.clear();
+        self.outbox.session_lost();
+        let running = self.held.iter().map(|(backend, held)| (backend, held.token, None));
+        let ended = self.ended.iter().map(|(backend, token)| (backend, *token, Some(exited())));
+        let listed = running.chain(ended).map(|(backend, token, state)| ListedBackend {
             backend: backend.clone(),
-            token: Some(held.token),
-            state: None,
-        };
-        self.held.iter().map(listed).collect()
+            token: Some(token),
+            state,
+        });
+        self.pages = pages(listed.collect());
+        self.next_page();
     }
 
-    /// What it repeats on a new session.
-    pub(super) fn unacknowledged(&self) -> Vec<MessageFromDrone> {
-        self.unacked.values().cloned().map(MessageFromDrone::BackendEvent).collect()
+    fn next_page(&mut self) {
+        match self.pages.pop_front() {
+            Some(page) => self.outgoing.push(write(&MessageFromDrone::Backends(page))),
+            None => self.established = Some(Instant::now()),
+        }
     }
 
-    /// What it answers to a message.
-    pub(super) fn answer(&mut self, message: MessageToDrone, now_ms: i64) -> Vec<MessageFromDrone> {
-        match message {
-            MessageToDrone::Action(ActionMessage { action_id, backend_id, action, .. }) => {
-                let mut answers = vec![MessageFromDrone::AckAction { action_id }];
+    /// Takes the messages that are due, as JSON.
+    pub(super) fn take_outgoing(&mut self) -> Vec<String> {
+        let reports = self.outbox.flush(self.clock.now_ms());
+        self.outgoing.extend(reports.into_iter().map(|event| write(&MessageFromDrone::BackendEvent(event))));
+        std::mem::take(&mut self.outgoing)
+    }
+
+    /// Returns when the next report is due.
+    pub(super) fn reports_due(&self) -> Option<Instant> {
+        self.outbox.next_wake().map(|at_ms| self.clock.instant(at_ms))
+    }
+
+    /// Returns whether a report has no acknowledgement yet.
+    pub fn has_reports_open(&self) -> bool {
+        !self.outbox.is_empty()
+    }
+
+    /// Handles a controller's message.
+    pub(super) fn receive(&mut self, text: &str) -> Result<(), SimError> {
+        match read(text)? {
+            Incoming::Action(ActionIn { action_id, backend_id, action }) => {
+                self.outgoing.push(format!(r#"{{"AckAction":{{"action_id":"{action_id}"}}}}"#));
                 match action {
-                    Action::Spawn { key, .. } => {
-                        let (renew_at_ms, soft_at_ms) =
-                            (key.deadlines.renew_at, key.deadlines.soft_terminate_at);
-                        let held = Held { token: key.token, renew_at_ms, soft_at_ms };
-                        // It may come again before its acknowledgement is recorded.
-                        if self.held.insert(backend_id.clone(), held).is_none() {
-                            self.stats.spawned.fetch_add(1, Ordering::Relaxed);
-                            for state in [BackendState::Loading, BackendState::Ready { address: ADDRESS }] {
-                                answers.push(self.report(&backend_id, Some(key.token), state, now_ms));
-                            }
-                        }
-                    }
-                    Action::Terminate { kind, reason } => {
-                        let token = self.held.remove(&backend_id).map(|held| held.token);
-                        let state = BackendState::Terminated {
-                            last_status: BackendStatus::Ready,
-                            termination: Some(kind),
-                            reason: Some(reason),
-                            exit_code: None,
-                            signal: None,
-                            message: None,
-                        };
-                        answers.push(self.report(&backend_id, token, state, now_ms));
+                    // The controller repeats an action until its acknowledgement is recorded.
+                    _ if self.ended.contains_key(backend_id) => {}
+                    WhatIn::Spawn { key } => self.spawn(backend_id, &key),
+                    WhatIn::Terminate { kind, reason } => {
+                        self.counts.ended += u64::from(self.held.contains_key(backend_id));
+                        self.report_end(backend_id, terminated(Some((kind, reason))));
                     }
                 }
-                answers
             }
-            MessageToDrone::AckEvent { event_id } => {
-                self.unacked.remove(&event_id);
-                Vec::new()
-            }
-            MessageToDrone::RenewKeysResponse(response) => {
-                for key in response.keys {
-                    let Some(deadlines) = key.deadlines else {
-                        self.stats.lapsed.fetch_add(1, Ordering::Relaxed);
-                        continue;
-                    };
-                    self.stats.renewed.fetch_add(1, Ordering::Relaxed);
-                    if let Some(held) = self.held.get_mut(&key.backend) {
-                        (held.renew_at_ms, held.soft_at_ms) =
-                            (deadlines.renew_at, deadlines.soft_terminate_at);
-                    }
+            Incoming::AckBackends {} => self.next_page(),
+            Incoming::AckEvent { event_id } => {
+                if let Some(event) = self.outbox.acknowledged(event_id)
+                    && event.state.status() == BackendStatus::Terminated
+                {
+                    self.outbox.forget(&event.backend_id);
+                    self.ended.remove(&event.backend_id);
                 }
-                Vec::new()
             }
-            MessageToDrone::RenewKeyResponse(_)
-            | MessageToDrone::AckDraining {}
-            | MessageToDrone::AckBackends {}
-            | MessageToDrone::ReadLogs(_)
-            | MessageToDrone::AckActivity { .. } => Vec::new(),
+            Incoming::RenewKeyResponse(answer) => self.answered(&answer, Instant::now()),
+            Incoming::RenewKeysResponse(answer) => {
+                let now = Instant::now();
+                answer.keys.iter().for_each(|key| self.answered(key, now));
+            }
+            Incoming::Other(_) => {}
+        }
+        Ok(())
+    }
+
+    fn spawn(&mut self, backend: &str, &KeyIn { token, deadlines }: &KeyIn) {
+        if self.held.contains_key(backend) {
+            return;
+        }
+        self.held.insert(backend.to_owned(), Held { token, renewed: Instant::now(), deadlines });
+        self.counts.spawned += 1;
+        let (now_ms, is_brief) = (self.clock.now_ms(), self.is_brief);
+        let mut report = |state| self.outbox.push(backend, state, now_ms, Some(token));
+        report(BackendState::Loading);
+        if !is_brief {
+            report(BackendState::Starting);
+            report(BackendState::Waiting { address: ADDRESS });
+        }
+        report(BackendState::Ready { address: ADDRESS });
+    }
+
+    fn answered(&mut self, answer: &RenewedIn<'_>, now: Instant) {
+        self.counts.answered += 1;
+        let Some(deadlines) = answer.deadlines else {
+            // No refusal if the drone has ended the backend meanwhile.
+            self.counts.refused += u64::from(self.held.contains_key(answer.backend));
+            return;
+        };
+        self.counts.renewed += 1;
+        if let Some(held) = self.held.get_mut(answer.backend) {
+            self.counts.longest_gap =
+                self.counts.longest_gap.max(now.saturating_duration_since(held.renewed));
+            held.renewed = held.renewed.max(self.clock.instant(deadlines.renew_at - self.renew_ms));
+            held.deadlines = deadlines;
         }
     }
 
-    fn report(
-        &mut self,
-        backend_id: &str,
-        token: Option<u64>,
-        state: BackendState,
-        now_ms: i64,
-    ) -> MessageFromDrone {
-        let event_id = self.next_event_id;
-        self.next_event_id += 1;
-        let event =
-            BackendEvent { event_id, backend_id: backend_id.to_owned(), state, timestamp: now_ms, token };
-        self.unacked.insert(event_id, event.clone());
-        MessageFromDrone::BackendEvent(event)
+    fn report_end(&mut self, backend: &str, state: BackendState) {
+        let token = self.held.remove(backend).map(|held| held.token);
+        self.outbox.push(backend, state, self.clock.now_ms(), token);
+        self.ended.extend(token.map(|token| (backend.to_owned(), token)));
     }
 
-    /// The renewals that are due.
-    pub(super) fn renewals(&mut self, now_ms: i64) -> Vec<MessageFromDrone> {
-        let mut due = Vec::new();
-        for (backend, held) in &mut self.held {
-            if held.soft_at_ms <= now_ms {
+    /// Lets a backend exit, if it runs.
+    pub fn end(&mut self, backend: &str) {
+        if self.held.contains_key(backend) {
+            self.report_end(backend, exited());
+        }
+    }
+
+    /// Ends these backends softly, which is two reports for each.
+    pub fn terminate(&mut self, backends: &[(String, u64)]) {
+        let terminating = BackendState::Terminating {
+            last_status: BackendStatus::Ready,
+            termination: TerminationKind::Soft,
+            reason: TerminationReason::KeyExpired,
+        };
+        for (backend, token) in backends {
+            self.outbox.push(backend, terminating.clone(), self.clock.now_ms(), Some(*token));
+        }
+        backends.iter().for_each(|(backend, _)| self.end(backend));
+    }
+
+    pub(super) fn queue_heartbeat(&mut self) {
+        self.outgoing.push(format!(r#"{{"Heartbeat":{{"local_time":{}}}}}"#, self.clock.now_ms()));
+    }
+
+    pub(super) fn queue_renewal(&mut self, backend: &str, token: u64) {
+        let now_ms = self.clock.now_ms();
+        self.outgoing.push(format!(
+            r#"{{"RenewKey":{{"backend":"{backend}","local_time":{now_ms},"token":{token}}}}}"#
+        ));
+    }
+
+    pub(super) fn queue_renewals(&mut self, keys: &[(String, u64)]) {
+        let mut text = format!(r#"{{"RenewKeys":{{"local_time":{},"keys":["#, self.clock.now_ms());
+        text.reserve(keys.len() * 48);
+        for (at, (backend, token)) in keys.iter().enumerate() {
+            let comma = if at == 0 { "" } else { "," };
+            // Writing into a string cannot fail.
+            let _ = write!(text, r#"{comma}{{"backend":"{backend}","token":{token}}}"#);
+        }
+        self.outgoing.push(text + "]}}");
+    }
+
+    /// Renews the keys whose deadlines ask for it, and counts those that have passed their soft deadline.
+    pub(super) fn renew_by_deadlines(&mut self) {
+        let (now_ms, mut due) = (self.clock.now_ms(), Vec::new());
+        for (backend, Held { token, deadlines, .. }) in &mut self.held {
+            if deadlines.soft_terminate_at <= now_ms {
                 // Counted once.
-                held.soft_at_ms = i64::MAX;
-                self.stats.lapsed.fetch_add(1, Ordering::Relaxed);
+                deadlines.soft_terminate_at = i64::MAX;
+                self.counts.lapsed += 1;
             }
-            if held.renew_at_ms <= now_ms {
-                held.renew_at_ms = now_ms + RENEW_AGAIN_MS;
-                due.push(RenewItem { backend: backend.clone(), token: held.token });
+            if deadlines.renew_at <= now_ms {
+                deadlines.renew_at = now_ms + RENEW_AGAIN_MS;
+                due.push((backend.clone(), *token));
             }
         }
-        let request = |keys: &[RenewItem]| RenewKeysRequest { local_time: now_ms, keys: keys.to_vec() };
-        due.chunks(RENEW_KEYS_MAX).map(|keys| MessageFromDrone::RenewKeys(request(keys))).collect()
+        due.chunks(RENEW_KEYS_MAX).for_each(|keys| self.queue_renewals(keys));
+    }
+
+    /// Returns the keys that were last renewed before `before`, as exactly as the drone's clock tells.
+    pub fn due(&self, before: Instant) -> Vec<(String, u64)> {
+        self.held
+            .iter()
+            .filter(|(_, held)| held.renewed + CLOCK_STEP <= before)
+            .map(|(backend, held)| (backend.clone(), held.token))
+            .collect()
+    }
+
+    /// Returns backend and token of all keys that it holds.
+    pub fn keys(&self) -> Vec<(String, u64)> {
+        self.held.iter().map(|(backend, held)| (backend.clone(), held.token)).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::LeaseConfig;
+    use holdfast_api::drone::{MessageToDrone, RenewKeysResponse, RenewedKey};
+
+    const SPAWN: &str = r#"{"Action":{"action_id":"ak-1-0","backend_id":"ba-1","drone_id":3,"action":{"Spawn":{"executable":{"command":["x"]},"key":{"key":{"name":"k","namespace":"","tag":""},"deadlines":{"renew_at":1,"soft_terminate_at":2,"hard_terminate_at":3},"token":9},"static_token":null}}}}"#;
+    const TERMINATE: &str = r#"{"Action":{"action_id":"a","backend_id":"ba-1","drone_id":3,"action":{"Terminate":{"kind":"hard","reason":"keyexpired"}}}}"#;
+
+    /// Passes a message to the drone after checking it against the API's types.
+    fn receive(drone: &mut Behaviour, text: &str) {
+        read::<MessageToDrone>(text).unwrap();
+        drone.receive(text).unwrap();
+    }
+
+    /// The kinds of the messages that are due, each checked against the API's types.
+    fn sent(drone: &mut Behaviour) -> Vec<String> {
+        let kind = |text: String| {
+            read::<MessageFromDrone>(&text).unwrap();
+            text.split('"').nth(1).unwrap().to_owned()
+        };
+        drone.take_outgoing().into_iter().map(kind).collect()
+    }
+
+    #[test]
+    fn what_controllers_send_is_understood() {
+        let mut drone = Behaviour::brief(LocalClock::reading(1_000));
+        receive(&mut drone, SPAWN);
+        receive(&mut drone, SPAWN);
+        assert_eq!(drone.keys(), [("ba-1".to_owned(), 9)]);
+        assert_eq!(sent(&mut drone), ["AckAction", "AckAction", "BackendEvent", "BackendEvent"]);
+        drone.renew_by_deadlines();
+        drone.renew_by_deadlines();
+        assert_eq!(sent(&mut drone), ["RenewKeys"]);
+        assert_eq!(drone.counts.lapsed, 1);
+
+        let deadlines = Some(LeaseConfig::default().deadlines(5));
+        let keys = vec![RenewedKey { backend: "ba-1".into(), deadlines, refused: None }];
+        receive(&mut drone, &write(&MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys })));
+        assert_eq!(drone.held["ba-1"].deadlines.renew_at, 30_005);
+        receive(&mut drone, &write(&MessageToDrone::AckDraining {}));
+        receive(&mut drone, TERMINATE);
+        assert_eq!((drone.held.len(), drone.counts.ended), (0, 1));
+        assert_eq!(sent(&mut drone), ["AckAction", "BackendEvent"]);
+    }
+
+    #[test]
+    fn what_it_sends_are_messages() {
+        let mut drone = Behaviour::default();
+        drone.queue_heartbeat();
+        drone.queue_renewal("ba", 2);
+        drone.queue_renewals(&[("a".to_owned(), 1), ("b".to_owned(), 2)]);
+        assert_eq!(sent(&mut drone), ["Heartbeat", "RenewKey", "RenewKeys"]);
     }
 }

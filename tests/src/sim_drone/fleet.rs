@@ -1,18 +1,19 @@
 //! Many drones in one process, connected by the real drone's session: its discovery, backoff and heartbeats. For what a
 //! fleet does together.
 
-use super::behaviour::{Behaviour, DroneStats};
+use super::behaviour::Behaviour;
+use super::frames::{read, write};
+use super::identity::LocalClock;
 use crate::harness::boot_ms;
 use holdfast_api::ControllerUrl;
 use holdfast_api::Offer;
-use holdfast_api::drone::{BackendsPage, ListedBackend, MessageFromDrone, MessageToDrone};
-use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
+use holdfast_api::drone::MessageFromDrone;
 use holdfast_client::ClientTls;
 use holdfast_drone::{Discovery, DroneClock, Event, Identity, Session, SessionEvent, random_id};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
@@ -22,6 +23,15 @@ use tokio_util::sync::CancellationToken;
 const INPUTS_MAX: usize = 1_024;
 /// Longest time between two looks at what is due.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
+
+/// The state of all drones of a fleet.
+#[derive(Debug, Default)]
+pub struct DroneStats {
+    /// Renewals that were refused, and leases whose soft deadline passed.
+    pub lapsed: AtomicU64,
+    /// Drones that have a session now.
+    pub connected: AtomicUsize,
+}
 
 /// A session that was opened.
 #[derive(Debug, Clone, Copy)]
@@ -67,10 +77,8 @@ impl Fleet {
             let session = Session::new(identity, clock, discovery, inputs);
             let drone = Drone {
                 number,
-                clock,
-                behaviour: Behaviour::new(Arc::clone(&fleet.stats)),
+                behaviour: Behaviour::brief(LocalClock::reading(clock.now_ms())),
                 session: None,
-                pages: VecDeque::new(),
                 stats: Arc::clone(&fleet.stats),
                 arrivals: Arc::clone(&fleet.arrivals),
             };
@@ -98,11 +106,8 @@ impl Fleet {
 
 struct Drone {
     number: usize,
-    clock: DroneClock,
     behaviour: Behaviour,
     session: Option<mpsc::Sender<MessageFromDrone>>,
-    /// Pages of its list that were not sent yet on this session.
-    pages: VecDeque<Vec<ListedBackend>>,
     stats: Arc<DroneStats>,
     arrivals: Arc<Mutex<Vec<Arrival>>>,
 }
@@ -115,49 +120,33 @@ impl Drone {
                 Ok(Some(_)) | Err(_) => {}
                 Ok(None) => return,
             }
-            let due = self.behaviour.renewals(self.clock.now_ms());
-            self.say(due);
+            self.behaviour.renew_by_deadlines();
+            let counts = std::mem::take(&mut self.behaviour.counts);
+            self.stats.lapsed.fetch_add(counts.lapsed + counts.refused, Ordering::Relaxed);
+            if let Some(session) = &self.session {
+                for text in self.behaviour.take_outgoing() {
+                    // What finds no room is sent again later, as by the drone's agent.
+                    let _ = session.try_send(read(&text).expect("a drone's message"));
+                }
+            }
         }
     }
 
     fn session(&mut self, event: SessionEvent) {
         match event {
-            SessionEvent::Connected { sender, .. } => {
-                let arrival = Arrival { drone: self.number, boot_ms: boot_ms() };
-                self.arrivals.lock().push(arrival);
+            SessionEvent::Connected { sender, handshake, .. } => {
+                self.arrivals.lock().push(Arrival { drone: self.number, boot_ms: boot_ms() });
                 self.stats.connected.fetch_add(1, Ordering::Relaxed);
                 self.session = Some(sender);
-                let listed = self.behaviour.listed();
-                self.pages = listed.chunks(BACKENDS_PER_PAGE_MAX).map(<[ListedBackend]>::to_vec).collect();
-                if self.pages.is_empty() {
-                    self.pages.push_back(Vec::new());
-                }
-                self.list_page();
-                self.say(self.behaviour.unacknowledged());
+                self.behaviour.begin_session(&handshake);
             }
             SessionEvent::Lost { .. } => {
                 self.stats.connected.fetch_sub(1, Ordering::Relaxed);
                 self.session = None;
             }
-            SessionEvent::Message { message: MessageToDrone::AckBackends {}, .. } => self.list_page(),
             SessionEvent::Message { message, .. } => {
-                let answers = self.behaviour.answer(message, self.clock.now_ms());
-                self.say(answers);
+                self.behaviour.receive(&write(&message)).expect("a controller's message");
             }
-        }
-    }
-
-    fn list_page(&mut self) {
-        if let Some(backends) = self.pages.pop_front() {
-            let last = self.pages.is_empty();
-            self.say(vec![MessageFromDrone::Backends(BackendsPage { backends, last })]);
-        }
-    }
-
-    /// What finds no room or no session is said again later, as by the drone's agent.
-    fn say(&self, messages: Vec<MessageFromDrone>) {
-        if let Some(session) = &self.session {
-            messages.into_iter().for_each(|message| drop(session.try_send(message)));
         }
     }
 }

@@ -1,10 +1,15 @@
 //! Frames on a drone's socket.
 
+use super::identity::Identity;
 use futures::{SinkExt, StreamExt};
+use holdfast_api::Offer;
+use holdfast_api::drone::{ControllerHandshake, DroneHandshake, VersionInfo};
+use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
-use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async};
+use tokio_tungstenite::tungstenite::protocol::WebSocketConfig;
+use tokio_tungstenite::{MaybeTlsStream, WebSocketStream, connect_async_with_config};
 
 /// What can go wrong between a simulated drone and a controller.
 #[derive(Debug, thiserror::Error)]
@@ -26,6 +31,18 @@ pub enum SimError {
     /// The controller sent something that is not a message.
     #[error("not a message: {0}")]
     Protocol(String),
+}
+
+pub(super) fn read<'a, T: serde::Deserialize<'a>>(text: &'a str) -> Result<T, SimError> {
+    serde_json::from_str(text).map_err(|error| SimError::Protocol(format!("{text}: {error}")))
+}
+
+pub(super) fn write(message: &impl serde::Serialize) -> String {
+    serde_json::to_string(message).expect("a message as JSON")
+}
+
+fn broken(error: impl ToString) -> SimError {
+    SimError::Closed { code: None, reason: error.to_string() }
 }
 
 /// The drone's end of a socket. Dropping it breaks the connection without a word, as a crash does.
@@ -51,15 +68,49 @@ impl Frames {
         if !token.is_empty() {
             request.headers_mut().insert("authorization", format!("Bearer {token}").parse().unwrap());
         }
-        let (socket, _) =
-            connect_async(request).await.map_err(|error| SimError::Connect(error.to_string()))?;
-        Ok(Self(socket))
+        // The library fills its read buffer with zeroes before each read, which costs much CPU with the default of 128 KiB.
+        let config = WebSocketConfig::default().read_buffer_size(8 * 1024);
+        let opened = connect_async_with_config(request, Some(config), false).await;
+        Ok(Self(opened.map_err(|error| SimError::Connect(error.to_string()))?.0))
+    }
+
+    /// Opens a drone's socket and exchanges the handshakes.
+    pub(super) async fn register(
+        controller_url: &str,
+        identity: &Identity,
+        within: Duration,
+    ) -> Result<(Self, ControllerHandshake), SimError> {
+        let handshake = DroneHandshake {
+            version: VersionInfo::current(),
+            name: identity.name.clone(),
+            incarnation: identity.incarnation.clone(),
+            data_id: identity.incarnation.as_ref().map(|_| identity.disk.data_id.clone()),
+            offer: Offer::default(),
+        };
+        let open = async {
+            let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;
+            frames.send(write(&handshake)).await?;
+            let answer: ControllerHandshake = read(&frames.text().await?)?;
+            Ok((frames, answer))
+        };
+        tokio::time::timeout(within, open).await.map_err(|_| SimError::Timeout("handshake"))?
+    }
+
+    pub(super) fn set_nodelay(&self) -> Result<(), SimError> {
+        self.0.get_ref().get_ref().set_nodelay(true).map_err(broken)
     }
 
     /// Sends a frame as it is.
     pub async fn send(&mut self, frame: impl Into<Message>) -> Result<(), SimError> {
-        let sent = self.0.send(frame.into()).await;
-        sent.map_err(|error| SimError::Closed { code: None, reason: error.to_string() })
+        self.0.send(frame.into()).await.map_err(broken)
+    }
+
+    /// Sends text frames with one flush.
+    pub(super) async fn send_all(&mut self, texts: Vec<String>) -> Result<(), SimError> {
+        for text in texts {
+            self.0.feed(text.into()).await.map_err(broken)?;
+        }
+        self.0.flush().await.map_err(broken)
     }
 
     /// The next frame that is no close frame. Nothing is lost if the caller stops waiting.

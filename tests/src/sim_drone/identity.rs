@@ -1,11 +1,14 @@
 //! Who a simulated drone is, what it has on its disk, and what its clock shows.
 
 use holdfast_api::BackendState;
-use holdfast_api::drone::{Action, ActionMessage, ListedBackend, MessageFromDrone, MessageToDrone};
+use holdfast_api::drone::{
+    Action, ActionMessage, BackendsPage, ListedBackend, MessageFromDrone, MessageToDrone,
+};
+use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// Who a simulated drone says it is.
 #[derive(Debug, Clone)]
@@ -63,6 +66,15 @@ impl Disk {
     }
 }
 
+/// Splits a drone's backend list into pages. An empty list has one.
+pub(super) fn pages(listed: Vec<ListedBackend>) -> VecDeque<BackendsPage> {
+    let page = |backends: &[ListedBackend]| BackendsPage { backends: backends.to_vec(), last: false };
+    let mut pages: VecDeque<_> = listed.chunks(BACKENDS_PER_PAGE_MAX).map(page).collect();
+    let backends = pages.pop_back().map(|page| page.backends).unwrap_or_default();
+    pages.push_back(BackendsPage { backends, last: true });
+    pages
+}
+
 impl Identity {
     /// A drone of the default pool.
     pub fn new(cluster: &str, name: &str, incarnation: &str) -> Self {
@@ -99,6 +111,12 @@ pub struct LocalClock {
     start_ms: i64,
 }
 
+impl Default for LocalClock {
+    fn default() -> Self {
+        Self::reading(1_000_000)
+    }
+}
+
 impl LocalClock {
     /// Reads `now_ms` now.
     pub fn reading(now_ms: i64) -> Self {
@@ -109,5 +127,10 @@ impl LocalClock {
     pub fn now_ms(&self) -> i64 {
         let elapsed_ms = i64::try_from(self.start.elapsed().as_millis()).unwrap_or(i64::MAX);
         self.start_ms.saturating_add(elapsed_ms)
+    }
+
+    /// When it reads `at_ms`, or its start if that is later.
+    pub(super) fn instant(&self, at_ms: i64) -> Instant {
+        self.start + Duration::from_millis(u64::try_from(at_ms.saturating_sub(self.start_ms)).unwrap_or(0))
     }
 }

@@ -1,14 +1,12 @@
 //! A drone without any policy of its own.
 
-use super::frames::{Frames, SimError};
-use super::identity::{Disk, Identity, LocalClock};
+use super::frames::{Frames, SimError, read, write};
+use super::identity::{Disk, Identity, LocalClock, pages};
+use holdfast_api::BackendState;
 use holdfast_api::drone::{
-    AcquiredKey, Action, ActionMessage, BackendEvent, BackendsPage, ControllerHandshake, DroneHandshake,
-    Heartbeat, ListedBackend, MessageFromDrone, MessageToDrone, RenewItem, RenewKeyRequest, RenewKeyResponse,
-    RenewKeysRequest, RenewKeysResponse, VersionInfo,
+    AcquiredKey, Action, ActionMessage, BackendEvent, ControllerHandshake, Heartbeat, MessageFromDrone,
+    MessageToDrone, RenewItem, RenewKeyRequest, RenewKeyResponse, RenewKeysRequest, RenewKeysResponse,
 };
-use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
-use holdfast_api::{BackendState, Offer};
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
@@ -97,33 +95,10 @@ async fn pump(mut frames: Frames, mut out: mpsc::Receiver<String>, incoming: mps
     let _ = incoming.send(Incoming::End(end)).await;
 }
 
-fn read<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, SimError> {
-    serde_json::from_str(text).map_err(|error| SimError::Protocol(format!("{text}: {error}")))
-}
-
-fn write(message: &impl serde::Serialize) -> Result<String, SimError> {
-    serde_json::to_string(message).map_err(|error| SimError::Protocol(error.to_string()))
-}
-
 impl SimDrone {
     /// Opens the socket of one controller, exchanges handshakes, and lists what is on the disk.
     pub async fn connect(controller_url: &str, identity: &Identity) -> Result<Self, SimError> {
-        let open = async {
-            let mut frames = Frames::open(controller_url, &identity.cluster, &identity.pool).await?;
-            let handshake = DroneHandshake {
-                version: VersionInfo::current(),
-                name: identity.name.clone(),
-                incarnation: identity.incarnation.clone(),
-                data_id: identity.incarnation.as_ref().map(|_| identity.disk.data_id.clone()),
-                offer: Offer::default(),
-            };
-            frames.send(write(&handshake)?).await?;
-            let answer: ControllerHandshake = read(&frames.text().await?)?;
-            Ok::<_, SimError>((frames, answer))
-        };
-        let (frames, handshake) = tokio::time::timeout(HANDSHAKE_TIMEOUT, open)
-            .await
-            .map_err(|_| SimError::Timeout("handshake"))??;
+        let (frames, handshake) = Frames::register(controller_url, identity, HANDSHAKE_TIMEOUT).await?;
         let (out, out_queue) = mpsc::channel(QUEUE_MAX);
         let (incoming_queue, incoming) = mpsc::channel(QUEUE_MAX);
         let pump = tokio::spawn(pump(frames, out_queue, incoming_queue));
@@ -145,13 +120,9 @@ impl SimDrone {
 
     /// Lists what is on the disk, and waits until the list has taken effect.
     async fn list(&mut self) -> Result<(), SimError> {
-        let all: Vec<ListedBackend> = self.disk.backends().values().cloned().collect();
-        let mut pages: Vec<Vec<ListedBackend>> =
-            all.chunks(BACKENDS_PER_PAGE_MAX).map(<[ListedBackend]>::to_vec).collect();
-        let last = pages.pop().unwrap_or_default();
-        let pages = pages.into_iter().map(|page| (page, false)).chain([(last, true)]);
-        for (backends, last) in pages {
-            self.send(&MessageFromDrone::Backends(BackendsPage { backends, last })).await?;
+        let listed = self.disk.backends().values().cloned().collect();
+        for page in pages(listed) {
+            self.send(&MessageFromDrone::Backends(page)).await?;
             self.pick("acknowledgement of a list", HANDSHAKE_TIMEOUT, |message| {
                 matches!(message, MessageToDrone::AckBackends {}).then_some(())
             })
@@ -184,7 +155,7 @@ impl SimDrone {
     pub async fn send(&self, message: &MessageFromDrone) -> Result<(), SimError> {
         self.disk.sent(message);
         let closed = |_| SimError::Closed { code: None, reason: "the session is over".into() };
-        self.out.send(write(message)?).await.map_err(closed)
+        self.out.send(write(message)).await.map_err(closed)
     }
 
     /// Sends heartbeats by itself until [`Self::stop_heartbeats`] or the end of the session.
@@ -196,8 +167,7 @@ impl SimDrone {
             loop {
                 tick.tick().await;
                 let heartbeat = MessageFromDrone::Heartbeat(Heartbeat { local_time: clock.now_ms() });
-                let Ok(message) = write(&heartbeat) else { return };
-                if out.send(message).await.is_err() {
+                if out.send(write(&heartbeat)).await.is_err() {
                     return;
                 }
             }

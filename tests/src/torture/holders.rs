@@ -4,9 +4,8 @@ use super::clients::SIM_POOL;
 use super::site::EXPIRY_MS;
 use crate::checker::history::{Action, History, Holder, Operation, boot_us};
 use crate::hosts::CLUSTER;
-use crate::sim_drone::{Identity, LocalClock, SimDrone, SimError};
+use crate::sim_drone::{Identity, LocalClock, SimDrone, SimError, exited};
 use holdfast_api::drone::{Action as Order, ActionMessage, MessageToDrone, RenewKeysResponse};
-use holdfast_api::{BackendState, BackendStatus};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -83,7 +82,7 @@ impl HolderDrone {
             history,
             stop,
             random: StdRng::seed_from_u64(seed),
-            clock: LocalClock::reading(1_000_000),
+            clock: LocalClock::default(),
             held: BTreeMap::new(),
             reports: BTreeMap::new(),
         }
@@ -164,15 +163,7 @@ impl HolderDrone {
             drone.send_renewals(&renewals, self.clock.now_ms()).await?;
         }
         for (backend, report) in self.reports.iter_mut().filter(|(_, report)| report.sent.is_none()) {
-            let state = BackendState::Terminated {
-                last_status: BackendStatus::Ready,
-                termination: None,
-                reason: None,
-                exit_code: Some(0),
-                signal: None,
-                message: None,
-            };
-            report.sent = Some((drone.report(backend, Some(report.token), state).await?, now_us));
+            report.sent = Some((drone.report(backend, Some(report.token), exited()).await?, now_us));
         }
         Ok(())
     }

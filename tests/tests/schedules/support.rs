@@ -4,14 +4,12 @@ use holdfast_api::BackendState;
 use holdfast_api::drone::AcquiredKey;
 use holdfast_api::http::{ConnectRequest, ConnectResponse};
 use holdfast_tests::harness::{Cluster, LONG, SHORT, wait_until};
+pub use holdfast_tests::sim_drone::{ADDRESS, exited};
 use holdfast_tests::sim_drone::{Identity, LocalClock, SimDrone, SpawnSeen};
-use std::net::SocketAddr;
 use std::time::Duration;
 
 /// An action that is due comes within this.
 pub const SOON: Duration = SHORT;
-/// Where simulated backends say they answer.
-pub const ADDRESS: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(std::net::Ipv4Addr::LOCALHOST), 9);
 
 /// A request that lets any drone of the cluster be chosen. Nothing is run by simulated drones.
 pub fn request(cluster: &Cluster, key: &str) -> ConnectRequest {
@@ -57,18 +55,6 @@ pub async fn assert_nothing_due(cluster: &Cluster, drone: &mut SimDrone, key: &s
     let next = drone.next_action(SOON).await.expect("the spawn");
     assert_eq!(next.backend_id, answer.backend_id, "{next:?} was due before it");
     drone.ack(&next.action_id).await.unwrap();
-}
-
-/// A backend that ended by itself.
-pub fn exited() -> BackendState {
-    BackendState::Terminated {
-        last_status: holdfast_api::BackendStatus::Ready,
-        termination: None,
-        reason: None,
-        exit_code: Some(0),
-        signal: None,
-        message: None,
-    }
 }
 
 /// Waits until a key has another holder than `token` or none, and gives the cluster time at which that was seen: no

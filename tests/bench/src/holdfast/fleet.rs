@@ -4,11 +4,11 @@
 //! spread evenly over the renewal interval. Like a real drone, it asks again after two seconds for keys that were not granted,
 //! and opens a lost session again at the next controller.
 
-use super::drone::{Counts, Drone, Identity, Kept};
 use super::http::HttpClient;
 use super::{Cluster, connect, connect_body};
 use crate::place::Place;
 use crate::problem::{During, Problem, Result};
+use holdfast_tests::sim_drone::{Behaviour, Counts, Identity, LeanDrone as Drone};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -101,7 +101,6 @@ struct Life {
     identity: Identity,
     addrs: Vec<SocketAddr>,
     at: usize,
-    start: Instant,
     rounds: Rounds,
     next_round: Instant,
     /// When the current round began and when it asks again; `None` once all its keys were granted.
@@ -127,17 +126,17 @@ async fn check_health(addr: SocketAddr) -> std::convert::Infallible {
 
 impl Life {
     async fn run(mut self) {
-        let mut kept = Kept::default();
+        let mut kept = Behaviour::default();
         while !self.shared.stop.load(Ordering::Relaxed) {
             let addr = self.addrs[self.at % self.addrs.len()];
             self.at += 1;
-            match Drone::connect(addr, &self.identity, self.start, kept).await {
+            match Drone::connect(&format!("http://{addr}"), &self.identity, &mut kept).await {
                 Ok(mut drone) => {
                     let ended = tokio::select! {
                         ended = self.session(&mut drone) => ended,
                         never = check_health(addr) => match never {},
                     };
-                    kept = drone.into_kept();
+                    kept = drone.close();
                     let published = &self.shared.published[self.number];
                     let last = *published.lock();
                     *published.lock() = Published { established: None, unsettled: 1, ..last };
@@ -153,10 +152,7 @@ impl Life {
                         }
                     }
                 }
-                Err((back, problem)) => {
-                    kept = back;
-                    eprintln!("{}: {problem}", self.identity.name);
-                }
+                Err(error) => eprintln!("{}: {error}", self.identity.name),
             }
             tokio::time::sleep(RECONNECT_PAUSE).await;
         }
@@ -179,7 +175,8 @@ impl Life {
                 match order {
                     Order::End { backend, at } => self.ends.push_back((backend, at)),
                     Order::EndAll(back) => {
-                        drone.terminate(&drone.keys());
+                        let all = drone.keys();
+                        drone.terminate(&all);
                         self.timed = None;
                         if back.is_some() {
                             return Ok(back);
@@ -285,15 +282,9 @@ impl Fleet {
             let of = u32::try_from(count.max(1)).unwrap_or(1);
             let life = Life {
                 number,
-                identity: Identity {
-                    cluster: cluster.inner.name.clone(),
-                    name: format!("dr-{number}"),
-                    pool: String::new(),
-                    incarnation: "bench".to_owned(),
-                },
+                identity: cluster.identity(number),
                 addrs: cluster.addrs.clone(),
                 at: place.node(number, cluster.leader, cluster.addrs.len()),
-                start,
                 rounds,
                 next_round: start + rounds.every * share / of,
                 asking: None,

@@ -14,7 +14,6 @@
 //! Every renewal is part of an entry that a quorum has synced. Clients and drones connect to the leader by default, as
 //! `holdfast-client` and the real drone do.
 
-pub mod drone;
 pub mod fleet;
 pub mod http;
 
@@ -22,8 +21,8 @@ use crate::load::Client;
 use crate::place::Place;
 use crate::problem::{During, Result, problem};
 use crate::usage::Servers;
-use drone::{Drone, Identity, Kept};
 use holdfast_tests::harness;
+use holdfast_tests::sim_drone::{Behaviour, Identity, LeanDrone as Drone};
 use http::HttpClient;
 use serde::Deserialize;
 use std::net::SocketAddr;
@@ -128,6 +127,10 @@ impl Cluster {
         self.addrs[place.node(client, self.leader, self.addrs.len())]
     }
 
+    fn identity(&self, drone: usize) -> Identity {
+        Identity::new(&self.inner.name, &format!("dr-{drone}"), "bench")
+    }
+
     /// Opens the sessions of `count` drones. `pool` names the pool of each.
     pub async fn drones(
         &self,
@@ -135,17 +138,11 @@ impl Cluster {
         place: Place,
         pool: impl Fn(usize) -> String,
     ) -> Result<Vec<Drone>> {
-        let start = Instant::now();
         let mut drones = Vec::with_capacity(count);
         for at in 0..count {
-            let identity = Identity {
-                cluster: self.inner.name.clone(),
-                name: format!("dr-{at}"),
-                pool: pool(at),
-                incarnation: "bench".to_owned(),
-            };
-            let drone = Drone::connect(self.addr(at, place), &identity, start, Kept::default()).await;
-            drones.push(drone.map_err(|(_, problem)| problem)?);
+            let identity = Identity { pool: pool(at), ..self.identity(at) };
+            let url = format!("http://{}", self.addr(at, place));
+            drones.push(Drone::connect(&url, &identity, &mut Behaviour::default()).await?);
         }
         Ok(drones)
     }
