@@ -2,8 +2,8 @@
 
 use holdfast_api::BackendStatus;
 use holdfast_api::http::ConnectRequest;
+use holdfast_tests::checker::Checker;
 use holdfast_tests::harness::{Cluster, EventKind, LONG, OVERLAP, SHORT, wait_until};
-use holdfast_tests::hosts::Watch;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 
@@ -35,12 +35,12 @@ async fn two_backends_under_one_lock_are_noticed() {
     let first = connect("a").await;
     cluster.wait_status(&first, BackendStatus::Ready).await;
     cluster.journal.assert_no_overlap();
-    let watch = Watch::start(&cluster.dir().join("journal"), Vec::new());
-    assert_eq!(watch.problems(), Vec::<String>::new());
+    let checker = Checker::start(&cluster);
+    assert_eq!(checker.problems(), Vec::<String>::new());
     let second = connect("b").await;
     cluster.journal.wait_for(&second, EventKind::Overlap, SHORT).await;
     assert!(catch_unwind(AssertUnwindSafe(|| cluster.journal.assert_no_overlap())).is_err());
-    let problems = watch.problems();
+    let problems = checker.problems();
     assert!(problems.iter().any(|problem| problem.starts_with(OVERLAP)), "{problems:?}");
     let end = cluster.wait_status(&second, BackendStatus::Terminated).await;
     assert_eq!(end.exit_code, Some(99));

@@ -28,13 +28,15 @@ mod resource;
 pub use processes::{Life, ProcessWatch, guard_of, processes_of};
 pub use resource::{Resource, Turn};
 
-use crate::harness::{Cluster, Http, TestBackend, boot_ms};
+use crate::harness::{Cluster, Http, OVERLAP, TestBackend, boot_ms};
 use reqwest::Method;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinHandle;
+use tokio::runtime::Handle;
+use tokio_util::task::AbortOnDropHandle;
 
-/// Time between two looks at who holds the keys.
+/// Time between two polls of who holds the keys, if one controller at a time is asked.
 const HOLDERS_EVERY: Duration = Duration::from_millis(60);
 /// Longest wait for one controller's answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -45,29 +47,49 @@ const WRITES_MIN: u64 = 3;
 /// Least looks at the process table a second; below, the run has not been watched.
 const LOOKS_PER_S_MIN: u64 = 5;
 
-/// Watches a cluster until [`Checker::finish`].
+/// Watches a cluster until it is dropped.
+#[derive(Debug)]
 pub struct Checker {
     /// The processes.
     pub processes: Arc<ProcessWatch>,
-    /// The resource.
+    /// What the backends write to.
     pub resource: Resource,
+    journal: PathBuf,
     began_ms: u64,
-    holders: JoinHandle<()>,
-}
-
-impl Drop for Checker {
-    fn drop(&mut self) {
-        self.holders.abort();
-    }
+    pollers: Vec<AbortOnDropHandle<()>>,
 }
 
 impl Checker {
-    /// Begins to watch.
+    /// Begins to watch a cluster on this host.
     pub fn start(cluster: &Cluster) -> Self {
-        let journal = cluster.dir().join("journal").display().to_string();
-        let processes = ProcessWatch::start(("JOURNAL".to_owned(), journal));
-        let holders = tokio::spawn(holders(cluster.http.clone(), cluster.urls(), Arc::clone(&processes)));
-        Self { processes, resource: Resource::start(), began_ms: boot_ms(), holders }
+        let mut checker = Self::new(&cluster.dir().join("journal"), Resource::start());
+        checker.poll(&Handle::current(), cluster.http.clone(), cluster.urls(), HOLDERS_EVERY);
+        checker
+    }
+
+    /// Begins to watch the backends that write to `journal`. It asks no controller until [`Self::poll`].
+    pub(crate) fn new(journal: &Path, resource: Resource) -> Self {
+        let processes = ProcessWatch::start(("JOURNAL".to_owned(), journal.display().to_string()));
+        Self { processes, resource, journal: journal.to_owned(), began_ms: boot_ms(), pollers: Vec::new() }
+    }
+
+    /// Adds a task on `runtime` that keeps asking who holds the keys. It moves to the next of `urls` when one fails.
+    pub(crate) fn poll(&mut self, runtime: &Handle, http: Http, urls: Vec<String>, every: Duration) {
+        let task = runtime.spawn(holders(http, urls, every, Arc::clone(&self.processes)));
+        self.pollers.push(AbortOnDropHandle::new(task));
+    }
+
+    /// Stops the polling task at this index, because the controller that it asks now belongs to another cluster.
+    pub fn ignore(&self, poller: usize) {
+        self.pollers[poller].abort();
+    }
+
+    /// The tokens of the backends of a key that were seen, in the order in which they began.
+    pub fn tokens(&self, key: &str) -> Vec<u64> {
+        let lives = self.processes.lives();
+        let mut seen: Vec<_> = lives.values().filter(|life| life.key == key).collect();
+        seen.sort_by_key(|life| life.first_ms);
+        seen.into_iter().map(|life| life.token).collect()
     }
 
     /// A backend that uses the resource all the time, notes that it lives, and has children that outlive it if no one
@@ -81,23 +103,32 @@ impl Checker {
     pub fn problems(&self) -> Vec<String> {
         let mut problems = self.processes.problems();
         problems.extend(self.resource.problems());
+        let journal = std::fs::read_to_string(&self.journal).unwrap_or_default();
+        problems.extend(journal.lines().filter(|line| line.starts_with(OVERLAP)).map(str::to_owned));
         problems
     }
 
     /// Panics if anything is wrong so far.
+    #[track_caller]
     pub fn assert_clean(&self) {
         let problems = self.problems();
         assert!(problems.is_empty(), "{problems:#?}");
     }
 
-    /// Judges the whole run, and gives a line about it.
-    pub fn finish(&self, cluster: &Cluster) -> String {
-        self.holders.abort();
+    /// Panics if anything is wrong, or the process table was scanned too seldom to tell.
+    #[track_caller]
+    pub(crate) fn assert_watched_and_clean(&self) {
         self.assert_clean();
-        cluster.journal.assert_no_overlap();
-        let watched_ms = boot_ms() - self.began_ms;
-        let looks = self.processes.looks();
+        let (looks, watched_ms) = (self.processes.looks(), boot_ms() - self.began_ms);
         assert!(looks * 1_000 >= watched_ms * LOOKS_PER_S_MIN, "only {looks} looks in {watched_ms} ms");
+    }
+
+    /// Judges a whole run in which backends have run, and gives a line about it.
+    pub fn finish(&self, cluster: &Cluster) -> String {
+        self.pollers.iter().for_each(AbortOnDropHandle::abort);
+        self.assert_watched_and_clean();
+        cluster.journal.assert_no_overlap();
+        let (looks, watched_ms) = (self.processes.looks(), boot_ms() - self.began_ms);
         let lives = self.processes.lives();
         assert!(!lives.is_empty(), "no backend was seen");
         let mut writes_all = 0;
@@ -121,7 +152,7 @@ impl Checker {
 }
 
 /// Tells the process watch whose keys are whose no more.
-async fn holders(http: Http, urls: Vec<String>, processes: Arc<ProcessWatch>) {
+async fn holders(http: Http, urls: Vec<String>, every: Duration, processes: Arc<ProcessWatch>) {
     let mut at = 0;
     loop {
         let url = format!("{}/ctrl/keys?limit=1000", urls[at % urls.len()]);
@@ -135,6 +166,6 @@ async fn holders(http: Http, urls: Vec<String>, processes: Arc<ProcessWatch>) {
             // Down or without a leader: the next one.
             _ => at += 1,
         }
-        tokio::time::sleep(HOLDERS_EVERY).await;
+        tokio::time::sleep(every).await;
     }
 }

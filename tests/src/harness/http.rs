@@ -42,6 +42,11 @@ impl Answer {
         self.read()
     }
 
+    /// The body of a success, or the whole response as text, for a caller that tries again.
+    pub fn success<T: DeserializeOwned>(&self) -> Result<T, String> {
+        if self.status.is_success() { Ok(self.read()) } else { Err(format!("{self:?}")) }
+    }
+
     /// The body of a refusal of that kind, under that kind's status. Panics if it is none.
     pub fn refused(&self, kind: ApiErrorKind) -> ApiError {
         let error: ApiError = self.read();

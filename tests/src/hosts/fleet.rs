@@ -2,11 +2,10 @@
 
 use super::host::{CLUSTER, Host, Said};
 use super::net::Network;
-use super::watch::Watch;
-use crate::checker::Resource;
+use crate::checker::{Checker, Resource};
 use crate::harness::{Answer, LONG, binary, target_tmp, wait_until};
 use futures::future::join_all;
-use holdfast_api::http::{Checksum, ConnectResponse, DronePage, KeyInfo};
+use holdfast_api::http::{Checksum, ConnectResponse, KeyInfo};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -44,10 +43,8 @@ pub struct Hosts {
     pub drones: Vec<Host>,
     /// The lines between them.
     pub net: Network,
-    /// The judge of exclusion.
-    pub watch: Watch,
-    /// What the backends write to.
-    pub resource: Resource,
+    /// The judge of exclusion. Its polling tasks are in the order of `members`.
+    pub checker: Checker,
     pub(super) lease: &'static str,
     dir: Option<TempDir>,
 }
@@ -63,10 +60,9 @@ impl Hosts {
         let drones = (0..drones)
             .map(|n| Host::drone(&net, members + n, &format!("dr-{n}"), &urls, dir.path()))
             .collect();
-        let asked = controllers.iter().map(|host| (host.url(), host.client())).collect();
-        let watch = Watch::start(&dir.path().join("journal"), asked);
-        let resource = Resource::on(net.listener());
-        Self { members: controllers, drones, net, watch, resource, lease: LEASE, dir: Some(dir) }
+        let mut checker = Checker::new(&dir.path().join("journal"), Resource::on(net.listener()));
+        controllers.iter().for_each(|host| host.client().poll_for(&mut checker, host.url()));
+        Self { members: controllers, drones, net, checker, lease: LEASE, dir: Some(dir) }
     }
 
     /// Makes the hosts, starts everything, and forms a cluster of all controllers.
@@ -144,17 +140,9 @@ impl Hosts {
 
     /// Waits until a controller sees that a drone can be scheduled to.
     pub async fn wait_drone(&self, at: usize, drone: usize) {
-        let name = format!("dr-{drone}");
-        wait_until(&format!("{name} is ready"), LONG, async || {
-            let answer = self.members[at].get("/ctrl/drones").await?;
-            if !answer.status.is_success() {
-                return Err(format!("{answer:?}"));
-            }
-            let page: DronePage = answer.read();
-            let ready = page.drones.iter().any(|drone| drone.name == name && drone.ready);
-            if ready { Ok(()) } else { Err(format!("{page:?}")) }
-        })
-        .await;
+        let (name, member) = (format!("dr-{drone}"), &self.members[at]);
+        let is_ready = async || member.client().is_drone_ready(&member.url(), &name).await;
+        wait_until(&format!("{name} is ready"), LONG, is_ready).await;
     }
 
     /// Waits until one of these leads by its own linearizable read, and gives it.
@@ -202,7 +190,7 @@ impl Hosts {
         let path = |name: &str| self.dir().join(name).display().to_string();
         let env = json!({
             "JOURNAL": path("journal"), "LOCKDIR": path("locks"), "LOCK_NAME": key,
-            "RESOURCE": self.resource.addr().to_string(), "ALIVE_EVERY_MS": "50", "SITTERS": "1",
+            "RESOURCE": self.checker.resource.addr().to_string(), "ALIVE_EVERY_MS": "50", "SITTERS": "1",
         });
         json!({
             "key": {"name": key},
@@ -220,12 +208,9 @@ impl Hosts {
     pub async fn connect(&self, at: usize, key: &str, above: u64) -> Held {
         let held = wait_until(&format!("{key} is held through {at}"), LONG, async || {
             let answer = self.members[at].post("/ctrl/connect", self.connect_body(key, 2_000)).await?;
-            if !answer.status.is_success() {
-                return Err(format!("{answer:?}"));
-            }
-            let answer: ConnectResponse = answer.read();
+            let answer: ConnectResponse = answer.success()?;
             let (backend, token) = (answer.backend_id, answer.fencing_token);
-            match self.watch.processes.life(&backend) {
+            match self.checker.processes.life(&backend) {
                 Some(_) if token > above => {
                     Ok(Held { backend, token, drone: answer.drone.unwrap_or_default() })
                 }
@@ -233,7 +218,7 @@ impl Hosts {
             }
         })
         .await;
-        self.watch.assert_clean();
+        self.checker.assert_clean();
         held
     }
 
@@ -259,7 +244,7 @@ impl Hosts {
                 host.process.label
             );
         }
-        self.watch.assert_clean();
+        self.checker.assert_clean();
     }
 
     /// Removes the member whose disk was lost and adds what runs at its address now, by the command line at `at`. Gives the
@@ -322,7 +307,7 @@ impl Hosts {
     /// The end of every schedule: all of these agree, and nothing was ever wrong.
     pub async fn finish(&self, members: &[usize]) {
         self.assert_agree(members).await;
-        self.watch.finish(&self.resource);
+        self.checker.assert_watched_and_clean();
     }
 }
 
@@ -332,7 +317,7 @@ impl Drop for Hosts {
             for host in self.members.iter().chain(&self.drones) {
                 eprint!("{}", host.process.log_tail());
             }
-            eprintln!("seen of backends: {:?}", self.watch.processes.lives());
+            eprintln!("seen of backends: {:?}", self.checker.processes.lives());
         }
         // The network goes first: it ends backends and their guards, which write below the directory.
         self.members.iter_mut().chain(&mut self.drones).for_each(|host| host.process.kill9());

@@ -1,10 +1,12 @@
 //! A host: a network namespace with an address, one of our programs that runs there, and clients that connect from there.
 
 use super::net::Network;
-use crate::harness::{Answer, LONG, Namespace, Process, binary, command, copy_dir, wait_until};
-use holdfast_api::http::ClusterInfo;
+use crate::checker::Checker;
+use crate::harness::{Answer, Http, LONG, Namespace, Process, binary, command, copy_dir, wait_until};
+use holdfast_api::LeaseConfig;
+use holdfast_api::http::{ClusterInfo, DronePage, InitCluster};
 use reqwest::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -16,6 +18,8 @@ const HTTP_PORT: u16 = 7100;
 const PEER_PORT: u16 = 7200;
 /// Longest wait for an answer: longer than a controller takes to say that it has no leader.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+/// Time between two polls of who holds the keys, at each controller.
+const HOLDERS_EVERY: Duration = Duration::from_millis(100);
 /// For how long the command line keeps trying.
 const CLI_TIMEOUT: &str = "5s";
 /// For how long it looks for a leader before it shows what one controller knows.
@@ -39,7 +43,7 @@ pub enum NoAnswer {
 #[derive(Debug, Clone)]
 pub struct HostClient {
     handle: Handle,
-    http: reqwest::Client,
+    http: Http,
 }
 
 impl HostClient {
@@ -58,17 +62,49 @@ impl HostClient {
         self.send(Method::POST, url, Some(body)).await
     }
 
+    /// Asks a controller to form a cluster. It is no error if an earlier attempt has done so.
+    pub async fn init(
+        &self,
+        controller: &str,
+        members: Vec<String>,
+        lease: Option<LeaseConfig>,
+    ) -> Result<(), String> {
+        let answer = self
+            .post(&format!("{controller}/ctrl/cluster/init"), json!(InitCluster { members, lease }))
+            .await?;
+        let is_formed = answer.status.is_success() || answer.text.contains("AlreadyInitialised");
+        if is_formed { Ok(()) } else { Err(format!("{answer:?}")) }
+    }
+
+    /// Succeeds if a controller serves linearizable reads.
+    pub async fn is_ready(&self, controller: &str) -> Result<(), String> {
+        let answer = self.get(&format!("{controller}/ctrl/ready")).await?;
+        if answer.status.is_success() { Ok(()) } else { Err(format!("{answer:?}")) }
+    }
+
+    /// Succeeds if a controller says that a drone can be scheduled to.
+    pub async fn is_drone_ready(&self, controller: &str, name: &str) -> Result<(), String> {
+        let page: DronePage = self.get(&format!("{controller}/ctrl/drones?limit=100")).await?.success()?;
+        let is_ready = page.drones.iter().any(|drone| drone.name == name && drone.ready);
+        if is_ready { Ok(()) } else { Err(format!("{page:?}")) }
+    }
+
+    /// What a controller knows of its cluster, confirmed by a majority or not.
+    pub async fn local_view(&self, controller: &str) -> Result<ClusterInfo, String> {
+        self.get(&format!("{controller}/ctrl/cluster?consistency=local")).await?.success()
+    }
+
+    /// Lets the checker ask a controller from this host who holds the keys. On the controller's own host that also reaches an
+    /// isolated leader.
+    pub(crate) fn poll_for(&self, checker: &mut Checker, controller: String) {
+        checker.poll(&self.handle, self.http.clone(), vec![controller], HOLDERS_EVERY);
+    }
+
     /// As [`Self::send`], with an error that tells whether the request may have taken effect.
     pub async fn try_send(&self, method: Method, url: &str, body: Option<Value>) -> Result<Answer, NoAnswer> {
-        let mut request = self.http.request(method, url);
-        if let Some(body) = body {
-            request = request.header("content-type", "application/json").body(body.to_string());
-        }
-        let sending = self.handle.spawn(async move {
-            let response = request.send().await?;
-            let (status, headers) = (response.status(), response.headers().clone());
-            Ok::<_, reqwest::Error>(Answer { status, headers, text: response.text().await? })
-        });
+        let (http, url, body) =
+            (self.http.clone(), url.to_owned(), body.map(|body| body.to_string().into_bytes()));
+        let sending = self.handle.spawn(async move { http.send(method, &url, &[], body).await });
         match sending.await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(error)) if error.is_connect() => Err(NoAnswer::NotSent(format!("{error:?}"))),
@@ -114,7 +150,7 @@ impl Said {
 pub struct HostThreads {
     namespace: Namespace,
     runtime: Option<Runtime>,
-    http: reqwest::Client,
+    http: Http,
 }
 
 impl fmt::Debug for HostThreads {
@@ -136,7 +172,7 @@ impl HostThreads {
             .expect("a runtime in a namespace");
         // Pooled connections would be ones to a killed process.
         let http = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).timeout(ANSWER_WITHIN);
-        let http = http.build().expect("an HTTP client");
+        let http = Http { raw: http.build().expect("an HTTP client") };
         Self { namespace, runtime: Some(runtime), http }
     }
 
@@ -277,13 +313,8 @@ impl Host {
 
     /// Waits until the controller here serves linearizable reads.
     pub async fn wait_ready(&self) {
-        wait_until(&format!("{} is ready", self.process.label), LONG, async || {
-            match self.get("/ctrl/ready").await {
-                Ok(answer) if answer.status.is_success() => Ok(()),
-                other => Err(other),
-            }
-        })
-        .await;
+        let what = format!("{} is ready", self.process.label);
+        wait_until(&what, LONG, async || self.client().is_ready(&self.url()).await).await;
     }
 
     /// Waits until the controller here says that it is not ready, for a reason that holds these words.
@@ -308,8 +339,7 @@ impl Host {
 
     /// What the controller here knows of its cluster, confirmed by a majority or not.
     pub async fn local_view(&self) -> Result<ClusterInfo, String> {
-        let answer = self.get("/ctrl/cluster?consistency=local").await?;
-        if answer.status.is_success() { Ok(answer.read()) } else { Err(format!("{answer:?}")) }
+        self.client().local_view(&self.url()).await
     }
 
     /// Removes everything on the disk of this host's process.

@@ -13,7 +13,6 @@ mod relay;
 mod switch;
 mod throttle;
 mod trial;
-mod watch;
 
 pub use fleet::{Held, Hosts};
 pub use host::{CLUSTER, Host, HostClient, HostThreads, NoAnswer, Said};
@@ -22,4 +21,3 @@ pub use line::{Line, Lines};
 pub use net::{Network, remove_networks_of};
 pub use relay::Relay;
 pub use trial::Trial;
-pub use watch::Watch;

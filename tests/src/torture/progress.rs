@@ -1,5 +1,6 @@
 //! Progress during faults: each lasting fault is held on a cluster of its own, and judged before anything is healed.
 
+use super::report::panics;
 use crate::hosts::{LastingFault, Trial};
 use futures::FutureExt;
 use std::panic::AssertUnwindSafe;
@@ -116,19 +117,15 @@ async fn hold(
         leader_changes: trial.leader_changes().await.len(),
     };
     let mut problems = progress.problems();
-    problems.extend(trial.hosts.watch.problems());
-    problems.extend(trial.hosts.resource.problems());
+    problems.extend(trial.hosts.checker.problems());
     if fault == LastingFault::Joint && !trial.has_inherited_joint() {
         problems.push("no new leader has completed the joint membership".to_owned());
     }
     fs::create_dir_all(logs)?;
     for host in trial.hosts.members.iter().chain(&trial.hosts.drones) {
-        let (name, log) = (&host.process.label, host.process.log());
-        problems.extend(
-            log.lines().filter(|line| line.contains("panicked at")).map(|line| format!("{name}: {line}")),
-        );
-        fs::write(logs.join(format!("{name}.log")), log)?;
+        fs::write(logs.join(format!("{}.log", host.process.label)), host.process.log())?;
     }
+    problems.extend(panics(logs)?);
     Ok((progress, problems))
 }
 

@@ -7,6 +7,8 @@ use super::site::EXPIRY_MS;
 use crate::checker::history::{Action, Operation};
 use crate::checker::linearizable::{Rules, by_key, check_key};
 use std::fmt::Write;
+use std::path::Path;
+use std::{fs, io};
 
 /// Problems that are shown.
 const SHOWN_MAX: usize = 20;
@@ -46,6 +48,23 @@ pub fn judge(operations: &[Operation]) -> Judged {
         }
     }
     judged
+}
+
+/// Panics of the programs, by their logs.
+pub(super) fn panics(dir: &Path) -> io::Result<Vec<String>> {
+    let mut found = Vec::new();
+    for entry in fs::read_dir(dir)? {
+        let path = entry?.path();
+        if path.extension().is_some_and(|extension| extension == "log") {
+            let log = fs::read(&path)?;
+            let log = String::from_utf8_lossy(&log);
+            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            found.extend(
+                log.lines().filter(|line| line.contains("panicked at")).map(|line| format!("{name}: {line}")),
+            );
+        }
+    }
+    Ok(found)
 }
 
 /// Everything that a report is made of.

@@ -4,14 +4,13 @@ use super::clients::Client;
 use super::faults::Made;
 use super::holders::HolderDrone;
 use super::progress::{self, LastingPlan};
-use super::report::{Seen, judge};
+use super::report::{Seen, judge, panics};
 use super::schedule::{Bars, Fault, Planned, schedule};
 use super::site::{Site, patiently};
 use super::timeline;
 use crate::checker::history::boot_us;
 use futures::future::join_all;
 use futures::stream::{FuturesUnordered, StreamExt};
-use holdfast_api::http::ClusterInfo;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -73,13 +72,13 @@ async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String
             _ = say.tick() => {
                 let minutes = begin.elapsed().as_secs_f64() / 60.0;
                 println!("{minutes:6.1} min: {} answers, {} faults healed, {} there now, {} problems",
-                    site.history.answered(), made.len(), running.len(), problems.len() + site.watch.problems().len());
+                    site.history.answered(), made.len(), running.len(), problems.len() + site.checker.problems().len());
             }
             _ = look.tick() => problems.extend(site.ended_by_themselves()),
             _ = interrupted.recv() => break,
             _ = terminated.recv() => break,
         }
-        if !site.watch.problems().is_empty() {
+        if !site.checker.problems().is_empty() {
             problems.push("stopped early: see below".to_owned());
             break;
         }
@@ -91,36 +90,13 @@ async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String
 async fn all_agree(site: &Site) -> Result<(), String> {
     for node in site.members() {
         patiently(&format!("{} agrees with the others", node.name), async || {
-            let url = format!("{}/ctrl/cluster?consistency=local", node.url);
-            let answer = node.client.get(&url).await?;
-            if !answer.status.is_success() {
-                return Err(format!("{answer:?}"));
-            }
-            let info: ClusterInfo = answer.read();
-            let agreement = info.checksum_agreement;
+            let agreement = node.client.local_view(&node.url).await?.checksum_agreement;
             let agrees = agreement.state == "agrees" && agreement.differing.is_empty();
             if agrees { Ok(()) } else { Err(format!("{agreement:?}")) }
         })
         .await?;
     }
     Ok(())
-}
-
-/// Panics of the programs, by their logs.
-fn panics(dir: &Path) -> io::Result<Vec<String>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(dir)? {
-        let path = entry?.path();
-        if path.extension().is_some_and(|extension| extension == "log") {
-            let log = fs::read(&path)?;
-            let log = String::from_utf8_lossy(&log);
-            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            found.extend(
-                log.lines().filter(|line| line.contains("panicked at")).map(|line| format!("{name}: {line}")),
-            );
-        }
-    }
-    Ok(found)
 }
 
 /// Runs, writes report, timeline, history, schedule and logs into the directory, and returns whether all is well.
@@ -200,9 +176,8 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         holder.await.map_err(io::Error::other)?;
     }
     let ended_us = boot_us();
-    problems.extend(site.watch.problems());
-    problems.extend(site.resource.problems());
-    let (looks, operations) = (site.watch.processes.looks(), site.history.operations());
+    problems.extend(site.checker.problems());
+    let (looks, operations) = (site.checker.processes.looks(), site.history.operations());
     drop(site);
     problems.extend(panics(dir)?);
 

@@ -2,13 +2,13 @@
 
 use super::disks::Disk;
 use super::engine::{Engine, IMAGE};
-use crate::checker::Resource;
 use crate::checker::history::{History, boot_us};
+use crate::checker::{Checker, Resource};
 use crate::harness::{Answer, binary, libfaketime};
-use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network, Watch};
+use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network};
 use crate::power::Shim;
 use holdfast_api::LeaseConfig;
-use holdfast_api::http::{ConnectResponse, DronePage, InitCluster};
+use holdfast_api::http::ConnectResponse;
 use nix::sys::signal::Signal;
 use parking_lot::Mutex;
 use reqwest::Method;
@@ -116,11 +116,7 @@ impl Node {
 
     /// Whether the controller here serves linearizable reads.
     pub(super) async fn is_ready(&self) -> Result<(), String> {
-        let url = format!("{}/ctrl/ready", self.url);
-        match timeout(ANSWER_WITHIN, self.client.get(&url)).await {
-            Ok(Ok(answer)) if answer.status.is_success() => Ok(()),
-            other => Err(format!("{other:?}")),
-        }
+        timeout(ANSWER_WITHIN, self.client.is_ready(&self.url)).await.map_err(|late| late.to_string())?
     }
 
     /// Waits until the controller here serves.
@@ -177,8 +173,7 @@ pub(super) struct Site {
     operator: HostThreads,
     pub(super) net: Network,
     lines: Mutex<LineFaults>,
-    pub(super) watch: Watch,
-    pub(super) resource: Resource,
+    pub(super) checker: Checker,
     pub(super) history: Arc<History>,
     /// The controller that is no member.
     spare: AtomicUsize,
@@ -219,15 +214,15 @@ impl Site {
         }
         let first_client = MEMBERS + 1 + DRONES;
         let clients = (first_client..first_client + CLIENTS).map(|at| HostThreads::start(&net, at)).collect();
-        let asked = controllers.iter().map(|node| (node.url.clone(), node.client.clone())).collect();
+        let mut checker = Checker::new(&dir.join(SHARED).join("journal"), resource);
+        controllers.iter().for_each(|node| node.client.poll_for(&mut checker, node.url.clone()));
         Ok(Self {
             controllers,
             drones,
             engine,
             clients,
             operator: HostThreads::start(&net, first_client + CLIENTS),
-            watch: Watch::start(&dir.join(SHARED).join("journal"), asked),
-            resource,
+            checker,
             history: Arc::new(History::create(&dir.join("history.jsonl"))?),
             net,
             lines: Mutex::default(),
@@ -247,14 +242,10 @@ impl Site {
         for node in &self.controllers {
             node.host.lock().await.process.start();
         }
-        let members = self.controllers[..MEMBERS].iter().map(|node| node.peer_addr.clone()).collect();
-        let init = json!(InitCluster { members, lease: Some(LEASE) });
+        let members = || self.controllers[..MEMBERS].iter().map(|node| node.peer_addr.clone()).collect();
         let first = &self.controllers[0];
         patiently("the cluster is formed", async || {
-            let url = format!("{}/ctrl/cluster/init", first.url);
-            let answer = first.client.post(&url, init.clone()).await?;
-            let is_formed = answer.status.is_success() || answer.text.contains("AlreadyInitialised");
-            if is_formed { Ok(()) } else { Err(format!("{answer:?}")) }
+            first.client.init(&first.url, members(), Some(LEASE)).await
         })
         .await?;
         for node in &self.drones {
@@ -284,8 +275,9 @@ impl Site {
             let held: ConnectResponse =
                 self.command(Method::POST, "/ctrl/connect", Some(body.clone())).await?.read();
             backends.insert(held.backend_id.clone());
-            let is_seen =
-                |id: &String| self.watch.processes.life(id).is_some() && self.resource.accepted(id) > 0;
+            let is_seen = |id: &String| {
+                self.checker.processes.life(id).is_some() && self.checker.resource.accepted(id) > 0
+            };
             if backends.iter().any(is_seen) { Ok(()) } else { Err(format!("{held:?}")) }
         })
         .await
@@ -294,17 +286,10 @@ impl Site {
     /// Waits until some controller says that a drone can be scheduled to.
     pub(super) async fn wait_drone(&self, node: &Node) -> Result<(), String> {
         patiently(&format!("{} is ready", node.name), async || {
-            let mut seen = String::new();
+            let (operator, mut seen) = (self.operator.client(), String::new());
             for controller in self.members() {
-                let url = format!("{}/ctrl/drones?limit=100", controller.url);
-                match timeout(ANSWER_WITHIN, self.operator.client().get(&url)).await {
-                    Ok(Ok(answer)) if answer.status.is_success() => {
-                        let page: DronePage = answer.read();
-                        if page.drones.iter().any(|drone| drone.name == node.name && drone.ready) {
-                            return Ok(());
-                        }
-                        seen = answer.text;
-                    }
+                match timeout(ANSWER_WITHIN, operator.is_drone_ready(&controller.url, &node.name)).await {
+                    Ok(Ok(())) => return Ok(()),
                     other => seen = format!("{other:?}"),
                 }
             }
@@ -434,7 +419,7 @@ impl Site {
 
     /// The `spawn_config` of a `test-backend` as a process.
     pub(super) fn process(&self, mut env: Value) -> Value {
-        env["RESOURCE"] = json!(self.resource.addr());
+        env["RESOURCE"] = json!(self.checker.resource.addr());
         json!({"cluster": CLUSTER, "executable": {"command": [binary("test-backend")], "env": env}})
     }
 }

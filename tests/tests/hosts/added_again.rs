@@ -102,7 +102,7 @@ async fn a_lost_majority_serves_nothing_until_a_backup_is_restored() {
     for at in 0..3 {
         hosts.assert_serves_nothing(at, KEY).await;
     }
-    assert_eq!(hosts.watch.tokens(KEY), [held.token]);
+    assert_eq!(hosts.checker.tokens(KEY), [held.token]);
 
     hosts.members[survivor].process.kill9();
     let (dir, addr) =

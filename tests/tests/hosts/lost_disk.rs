@@ -65,7 +65,7 @@ impl Stage {
         self.hosts.wait_ready(good).await;
         let next = self.hosts.connect(self.l, KEY, 0).await;
         assert!(next == *held || next.token > held.token, "{next:?} after {held:?}");
-        let tokens = self.hosts.watch.tokens(KEY);
+        let tokens = self.hosts.checker.tokens(KEY);
         assert!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
     }
 
@@ -133,7 +133,7 @@ async fn a_disk_lost_before_an_acquisition_leaves_it_unacknowledged() {
     stage.hosts.join(&[l, stage.hosts.drones[1].at], &[w]);
     stage.hosts.start(&[w]);
     stage.assert_meets_lost(&[w]).await;
-    assert_eq!(stage.hosts.watch.tokens(KEY), [0_u64; 0], "nothing was started");
+    assert_eq!(stage.hosts.checker.tokens(KEY), [0_u64; 0], "nothing was started");
     stage.hosts.net.heal();
     stage.hosts.members[a].process.signal(Signal::SIGCONT);
     stage.hosts.wait_ready(&[l, a]).await;

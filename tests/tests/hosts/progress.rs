@@ -45,7 +45,7 @@ async fn assert_serves(trial: &Trial, faults: usize) {
     tokio::join!(wait_writes(trial), trial.wait_renewal());
     let changes = trial.leader_changes().await;
     assert!(changes.len() <= faults * LEADER_CHANGES_MAX, "terms and their leaders: {changes:?}");
-    trial.hosts.watch.assert_clean();
+    trial.hosts.checker.assert_clean();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -17,7 +17,7 @@ async fn a_process_of_another_cluster_at_a_members_address_harms_no_one() {
     let own_dir = hosts.members[at].data_dir.display().to_string();
     let other_dir = hosts.dir().join("other").display().to_string();
     hosts.members[at].process.kill9();
-    hosts.watch.ignore(at);
+    hosts.checker.ignore(at);
     hosts.members[at].process.set_flag("--data-dir", &other_dir);
     hosts.start(&[at]);
     hosts.init(at, &[at]).await.ok();

@@ -35,11 +35,9 @@ impl Nodes {
             host.process.start();
         }
         drones.iter_mut().for_each(|host| host.process.start());
-        let members: Vec<String> = controllers.iter().map(Host::peer_addr).collect();
+        let (first, members) = (&controllers[0], || controllers.iter().map(Host::peer_addr).collect());
         wait_until("the cluster is formed", LONG, async || {
-            let answer = controllers[0].post("/ctrl/cluster/init", json!({"members": members})).await?;
-            let is_formed = answer.status.is_success() || answer.text.contains("AlreadyInitialised");
-            if is_formed { Ok(()) } else { Err(answer.text) }
+            first.client().init(&first.url(), members(), None).await
         })
         .await;
         let client = HostThreads::start(&net, HOSTS - 1);
@@ -73,10 +71,7 @@ impl System for Nodes {
     async fn leader(&self) -> usize {
         wait_until("a leader", LONG, async || {
             let answer = self.controllers[0].get("/ctrl/cluster").await?;
-            if !answer.status.is_success() {
-                return Err(answer.text);
-            }
-            let info: ClusterInfo = answer.read();
+            let info: ClusterInfo = answer.success()?;
             let member = info.members.iter().find(|member| Some(member.id) == info.leader);
             let at = member
                 .and_then(|one| self.controllers.iter().position(|host| host.peer_addr() == one.peer_addr));
@@ -87,15 +82,10 @@ impl System for Nodes {
 
     async fn wait_whole(&self) {
         join_all(self.controllers.iter().map(Host::wait_ready)).await;
-        let url = format!("{}/ctrl/drones", self.controllers[0].url());
-        wait_until("all drones are ready", LONG, async || {
-            let answer = self.client().get(&url).await?;
-            let page = answer.json();
-            let ready = page["drones"]
-                .as_array()
-                .map_or(0, |all| all.iter().filter(|one| one["ready"] == true).count());
-            if ready == DRONES { Ok(()) } else { Err(answer.text) }
-        })
-        .await;
+        let (client, url) = (self.client(), self.controllers[0].url());
+        for name in self.drones.iter().map(|drone| &drone.process.label) {
+            wait_until(&format!("{name} is ready"), LONG, async || client.is_drone_ready(&url, name).await)
+                .await;
+        }
     }
 }
