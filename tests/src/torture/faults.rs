@@ -33,9 +33,18 @@ pub(super) struct Made {
     pub(super) problem: Option<String>,
 }
 
+/// The index among `count` that a random number chooses.
+fn index(choice: u64, count: usize) -> usize {
+    usize::try_from(choice % count as u64).unwrap_or_default()
+}
+
+fn pick<T: Copy>(all: &[T], choice: u64) -> T {
+    all[index(choice, all.len())]
+}
+
 /// One of `nodes` whose process no other fault has, if there is one.
 async fn take<'a>(nodes: &[&'a Node], choice: u64) -> (&'a Node, MutexGuard<'a, Host>) {
-    let first = usize::try_from(choice % nodes.len() as u64).unwrap_or_default();
+    let first = index(choice, nodes.len());
     let turn = || (0..nodes.len()).map(|at| nodes[(first + at) % nodes.len()]);
     match turn().find_map(|node| Some((node, node.host.try_lock().ok()?))) {
         Some(taken) => taken,
@@ -57,9 +66,9 @@ impl Site {
                 self.end_or_stop(&drones, planned, lasts, &mut target).await
             }
             Fault::Partition | Fault::OneWayPartition | Fault::PartialPartition => {
-                self.cut(planned, lasts, &mut target).await
+                self.hit_lines(planned, lasts, &mut target).await
             }
-            Fault::Loss | Fault::Delay | Fault::SlowLink => self.worsen(planned, lasts, &mut target).await,
+            Fault::Loss | Fault::Delay | Fault::SlowLink => self.hit_lines(planned, lasts, &mut target).await,
             Fault::DiskFull | Fault::SlowSync => self.hit_disk(planned, lasts, &mut target).await,
             Fault::ClockStep => self.step_clock(planned.choice, lasts, &mut target).await,
             Fault::LostDisk => self.lose_disk(planned.choice, lasts, &mut target).await,
@@ -87,6 +96,15 @@ impl Site {
         patiently(&format!("{} serves", node.name), serves).await
     }
 
+    /// Waits until the nodes that a fault has hit work again. Returns the time of the call, at which the fault was healed.
+    async fn recover(&self, hit: &[&Node]) -> Result<u64, String> {
+        let healed_us = boot_us();
+        for node in hit {
+            self.works(node).await?;
+        }
+        Ok(healed_us)
+    }
+
     async fn end_or_stop(
         &self,
         nodes: &[&Node],
@@ -106,9 +124,7 @@ impl Site {
             host.process.start();
         }
         drop(host);
-        let healed_us = boot_us();
-        self.works(node).await?;
-        Ok(healed_us)
+        self.recover(&[node]).await
     }
 
     /// A member or, a third of the time, the host of a drone or of clients; with its name.
@@ -118,63 +134,45 @@ impl Site {
             1 => Vec::new(),
             _ => self.members(),
         };
-        let pick = usize::try_from(choice / 6 % 1_000).unwrap_or_default();
+        let choice = choice / 6 % 1_000;
         if nodes.is_empty() {
-            let number = pick % self.clients.len();
+            let number = index(choice, self.clients.len());
             let at = self.controllers.len() + self.drones.len() + number;
             return (at, format!("clients-{number}"), None);
         }
-        let node = nodes[pick % nodes.len()];
+        let node = pick(&nodes, choice);
         (node.at, node.name.clone(), Some(node))
     }
 
-    async fn cut(&self, planned: Planned, lasts: Duration, target: &mut String) -> Result<u64, String> {
-        let (lines, hit) = if planned.fault == Fault::PartialPartition {
-            let members = self.members();
-            let a = members[usize::try_from(planned.choice % members.len() as u64).unwrap_or_default()];
-            let others: Vec<&Node> = members.into_iter().filter(|node| node.at != a.at).collect();
-            let b = others[usize::try_from(planned.choice / 7 % others.len() as u64).unwrap_or_default()];
+    async fn hit_lines(&self, planned: Planned, lasts: Duration, target: &mut String) -> Result<u64, String> {
+        let (lines, hit): (Lines, Vec<&Node>) = if planned.fault == Fault::PartialPartition {
+            let mut members = self.members();
+            let a = members.remove(index(planned.choice, members.len()));
+            let b = pick(&members, planned.choice / 7);
             *target = format!("{} and {}", a.name, b.name);
             (Lines::from([((a.at, b.at), Line::CUT), ((b.at, a.at), Line::CUT)]), vec![a, b])
         } else {
+            let line = match planned.fault {
+                Fault::Loss => Line { loss: 0.3, ..Line::default() },
+                Fault::Delay => Line { delay_ms: 200, jitter_ms: 100, ..Line::default() },
+                Fault::SlowLink => Line { bits_per_s: Some(1_000_000), ..Line::default() },
+                _ => Line::CUT,
+            };
             let (at, name, node) = self.any_host(planned.choice);
             *target = name;
             let is_one_way = planned.fault == Fault::OneWayPartition;
             let hears = is_one_way && planned.choice & (1 << 40) != 0;
             let speaks = is_one_way && !hears;
-            (self.lines_of(at, Line::CUT, !hears, !speaks), node.into_iter().collect())
+            (self.lines_of(at, line, !hears, !speaks), node.into_iter().collect())
         };
         let id = self.break_lines(lines);
         sleep(lasts).await;
         self.mend_lines(id);
-        let healed_us = boot_us();
-        for node in hit {
-            self.works(node).await?;
-        }
-        Ok(healed_us)
-    }
-
-    async fn worsen(&self, planned: Planned, lasts: Duration, target: &mut String) -> Result<u64, String> {
-        let line = match planned.fault {
-            Fault::Loss => Line { loss: 0.3, ..Line::default() },
-            Fault::Delay => Line { delay_ms: 200, jitter_ms: 100, ..Line::default() },
-            _ => Line { bits_per_s: Some(1_000_000), ..Line::default() },
-        };
-        let (at, name, node) = self.any_host(planned.choice);
-        *target = name;
-        let id = self.break_lines(self.lines_of(at, line, true, true));
-        sleep(lasts).await;
-        self.mend_lines(id);
-        let healed_us = boot_us();
-        if let Some(node) = node {
-            self.works(node).await?;
-        }
-        Ok(healed_us)
+        self.recover(&hit).await
     }
 
     async fn hit_disk(&self, planned: Planned, lasts: Duration, target: &mut String) -> Result<u64, String> {
-        let members = self.members();
-        let node = members[usize::try_from(planned.choice % members.len() as u64).unwrap_or_default()];
+        let node = pick(&self.members(), planned.choice);
         target.clone_from(&node.name);
         let (disk, shim) = node.storage.as_ref().ok_or("a controller without a disk")?;
         if planned.fault == Fault::DiskFull {
@@ -187,22 +185,17 @@ impl Site {
             sleep(lasts).await;
             shim.heal();
         }
-        let healed_us = boot_us();
-        self.works(node).await?;
-        Ok(healed_us)
+        self.recover(&[node]).await
     }
 
     async fn step_clock(&self, choice: u64, lasts: Duration, target: &mut String) -> Result<u64, String> {
         let nodes: Vec<&Node> = self.members().into_iter().chain(&self.drones).collect();
-        let pick = |from: u64, count: usize| usize::try_from(from % count as u64).unwrap_or_default();
-        let (node, offset) = (nodes[pick(choice, nodes.len())], CLOCKS[pick(choice / 7, CLOCKS.len())]);
+        let (node, offset) = (pick(&nodes, choice), pick(&CLOCKS, choice / 7));
         *target = format!("{} by {offset}", node.name);
         node.set_clock(offset);
         sleep(lasts).await;
         node.set_clock("+0");
-        let healed_us = boot_us();
-        self.works(node).await?;
-        Ok(healed_us)
+        self.recover(&[node]).await
     }
 
     async fn lose_disk(&self, choice: u64, lasts: Duration, target: &mut String) -> Result<u64, String> {
@@ -236,8 +229,7 @@ impl Site {
 
     async fn replace_member(&self, choice: u64, target: &mut String) -> Result<u64, String> {
         let _membership = self.membership.lock().await;
-        let (old, spare) = (self.members(), self.spare());
-        let old = old[usize::try_from(choice % old.len() as u64).unwrap_or_default()];
+        let (old, spare) = (pick(&self.members(), choice), self.spare());
         *target = format!("{} by {}", old.name, spare.name);
         self.add_member(spare).await?;
         self.remove_member(&old.peer_addr).await?;
@@ -281,8 +273,6 @@ impl Site {
         sleep(pause).await;
         host.process.start();
         drop(host);
-        let healed_us = boot_us();
-        self.works(node).await?;
-        Ok(healed_us)
+        self.recover(&[node]).await
     }
 }

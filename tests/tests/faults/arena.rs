@@ -39,7 +39,7 @@ impl Held {
     }
 }
 
-/// A cluster with a few keys, the checker, and a table of the faults that were made.
+/// A cluster with a few keys, and the checker. It prints a line for each fault.
 pub struct Arena {
     /// The cluster.
     pub cluster: Cluster,
@@ -50,7 +50,6 @@ pub struct Arena {
     /// The lease durations.
     pub lease: LeaseConfig,
     keys: Vec<String>,
-    table: Vec<String>,
 }
 
 /// Sends a signal to a guard; none if it is gone.
@@ -70,7 +69,7 @@ impl Arena {
         let checker = Checker::start(&cluster);
         let client = cluster.client();
         let keys = (0..keys).map(|i| format!("k-{i}")).collect();
-        Self { cluster, checker, client, lease: lease.parse().unwrap(), keys, table: Vec::new() }
+        Self { cluster, checker, client, lease: lease.parse().unwrap(), keys }
     }
 
     /// The keys' names.
@@ -143,14 +142,12 @@ impl Arena {
             );
         }
         let next = self.ready(&held.key, held.token).await;
-        let row = format!(
+        println!(
             "{fault:58} | last seen {:>5} ms{} | next ready {:>5} ms",
             after(last_ms),
             deadline_ms.map_or_else(String::new, |at| format!(" (hard deadline {:>5} ms)", after(at))),
             after(boot_ms()),
         );
-        println!("{row}");
-        self.table.push(row);
         assert_ne!(next.backend, held.backend);
         self.checker.assert_clean();
     }
@@ -169,9 +166,7 @@ impl Arena {
             if keys.iter().all(|key| key.expires_at > past) { Ok(()) } else { Err(keys) }
         })
         .await;
-        let row = format!("{fault:58} | all {} keys kept", all.len());
-        println!("{row}");
-        self.table.push(row);
+        println!("{fault:58} | all {} keys kept", all.len());
         self.checker.assert_clean();
     }
 
@@ -181,11 +176,8 @@ impl Arena {
         self.cluster.wait_drone(drone).await;
     }
 
-    /// Judges everything and shows the table.
+    /// Judges the whole run.
     pub fn finish(self) {
-        let summary = self.checker.finish(&self.cluster);
-        println!("faults and what was seen of the key's backend, from the fault on:");
-        self.table.iter().for_each(|row| println!("  {row}"));
-        println!("{summary}");
+        println!("{}", self.checker.finish(&self.cluster));
     }
 }
