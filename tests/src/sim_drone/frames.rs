@@ -91,7 +91,7 @@ impl Frames {
             let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;
             frames.send(write(&handshake)).await?;
             let answer: ControllerHandshake = read(&frames.text().await?)?;
-            Ok((frames, answer))
+            Ok::<_, SimError>((frames, answer))
         };
         tokio::time::timeout(within, open).await.map_err(|_| SimError::Timeout("handshake"))?
     }
@@ -108,7 +108,7 @@ impl Frames {
     /// Sends text frames with one flush.
     pub(super) async fn send_all(&mut self, texts: Vec<String>) -> Result<(), SimError> {
         for text in texts {
-            self.0.feed(text.into()).await.map_err(broken)?;
+            self.0.feed(Message::text(text)).await.map_err(broken)?;
         }
         self.0.flush().await.map_err(broken)
     }

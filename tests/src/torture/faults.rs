@@ -65,10 +65,12 @@ impl Site {
                 let drones: Vec<&Node> = self.drones.iter().collect();
                 self.end_or_stop(&drones, planned, lasts, &mut target).await
             }
-            Fault::Partition | Fault::OneWayPartition | Fault::PartialPartition => {
-                self.hit_lines(planned, lasts, &mut target).await
-            }
-            Fault::Loss | Fault::Delay | Fault::SlowLink => self.hit_lines(planned, lasts, &mut target).await,
+            Fault::Partition
+            | Fault::OneWayPartition
+            | Fault::PartialPartition
+            | Fault::Loss
+            | Fault::Delay
+            | Fault::SlowLink => self.hit_lines(planned, lasts, &mut target).await,
             Fault::DiskFull | Fault::SlowSync => self.hit_disk(planned, lasts, &mut target).await,
             Fault::ClockStep => self.step_clock(planned.choice, lasts, &mut target).await,
             Fault::LostDisk => self.lose_disk(planned.choice, lasts, &mut target).await,
