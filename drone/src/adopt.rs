@@ -2,20 +2,19 @@
 
 use crate::data_dir::BackendsDir;
 use crate::disk_tasks::DiskTasks;
+use holdfast_api::backoff::Backoff;
 use holdfast_guard::{Hello, LINE_BYTES_MAX, processes, socket_path};
 use nix::errno::Errno;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
-use std::time::Duration;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader, Interest};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf};
 use tracing::debug;
 
-/// Time between two attempts to reach a guard that lives and does not listen: at first, and at most. It doubles.
-const RETRY_MIN: Duration = Duration::from_millis(20);
-const RETRY_MAX: Duration = Duration::from_secs(1);
+/// Pauses between attempts to reach a guard that is alive but does not listen.
+const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 
 /// A connection to a guard of an earlier drone.
 #[derive(Debug)]
@@ -103,7 +102,7 @@ async fn connect(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> io::Res
 /// Reaches a backend's guard, for as long as that takes: one that is stopped or slow holds the deadline meanwhile. `None`
 /// once the guard has ended.
 pub async fn reach(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> Option<Link> {
-    let mut pause = RETRY_MIN;
+    let mut backoff = BACKOFF;
     loop {
         match connect(dirs, backend, disk).await {
             Ok(link) => return Some(link),
@@ -115,7 +114,6 @@ pub async fn reach(dirs: &BackendsDir, backend: &str, disk: &DiskTasks) -> Optio
         if !lives {
             return None;
         }
-        tokio::time::sleep(pause).await;
-        pause = (2 * pause).min(RETRY_MAX);
+        tokio::time::sleep(backoff.next_pause()).await;
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::connections::listeners;
 use holdfast_agent::{Observation, Place};
+use holdfast_api::backoff::Backoff;
 use holdfast_api::http::{ReadyCheck, RunOptions};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -10,10 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// First pause between two attempts; it doubles.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// Longest pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+/// Pauses between probes.
+const BACKOFF: Backoff = Backoff::from_ms(10, 250);
 /// Longest wait for one answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How every HTTP/1 answer begins.
@@ -25,7 +24,7 @@ const STATUS_BYTES: usize = 12;
 pub async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
     let limit = options.ready_timeout();
     let end = Instant::now() + limit;
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF;
     loop {
         let is_ready = is_ready(address, options.ready.as_ref());
         if let Ok(Ok(true)) = timeout(ANSWER_TIMEOUT.min(limit), is_ready).await {
@@ -34,8 +33,7 @@ pub async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
         if Instant::now() >= end {
             return false;
         }
-        sleep(pause).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        sleep(backoff.next_pause()).await;
     }
 }
 

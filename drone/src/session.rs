@@ -14,6 +14,7 @@ use crate::renewal_wait::RenewalWait;
 use futures::{SinkExt, StreamExt};
 use holdfast_agent::DroneClock;
 use holdfast_api::Offer;
+use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::{
     CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN, ControllerHandshake,
     DroneHandshake, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone, VersionInfo, heartbeat_ms,
@@ -39,10 +40,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the session checks whether a renewal is overdue.
 const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
-/// Pause after the first lost session; it doubles.
-const BACKOFF_MIN: Duration = Duration::from_millis(20);
-/// Longest pause between two attempts.
-const BACKOFF_MAX: Duration = Duration::from_secs(1);
+/// Pauses between attempts to open a session.
+const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// After a session that lived this long the next pause is the shortest again.
 const SETTLED: Duration = Duration::from_secs(1);
 /// Messages to the controller that wait. A session that lets more of them wait is replaced: so no message is lost within a
@@ -119,7 +118,7 @@ impl Session {
 
     /// Keeps a session until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = BACKOFF;
         let mut moved_to: Option<String> = None;
         while !stop.is_cancelled() {
             let candidates = match moved_to.take() {
@@ -151,7 +150,7 @@ impl Session {
                             name = self.identity.name,
                             "another drone has this name: {end}"
                         );
-                        backoff = BACKOFF_MAX;
+                        backoff.skip_to_max();
                     }
                     // Every other controller would say the same.
                     End::Socket(SocketError::Closed {
@@ -176,19 +175,18 @@ impl Session {
                     }
                 }
                 if started.elapsed() >= SETTLED {
-                    backoff = BACKOFF_MIN;
+                    backoff.reset();
                 }
                 break;
             }
             if moved_to.is_some() {
                 continue;
             }
-            let pause = backoff.mul_f64(rand::random_range(0.5..=1.0));
+            let pause = jittered(backoff.next_pause(), rand::random());
             tokio::select! {
                 () = sleep(pause) => {}
                 () = stop.cancelled() => return,
             }
-            backoff = (backoff * 2).min(BACKOFF_MAX);
         }
     }
 

@@ -22,6 +22,7 @@ use bytes::Bytes;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, Proposal};
 use holdfast_core::outcome::Outcome;
+use holdfast_types::backoff::Backoff;
 use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
@@ -31,22 +32,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Longest wait for another leader before the known one is asked again.
-const LEADER_POLL: Duration = Duration::from_millis(50);
-/// The first such wait; it doubles. While a leader is replaced, requests are refused for a few milliseconds.
-const LEADER_POLL_MIN: Duration = Duration::from_millis(2);
+/// Waits for another leader before the known one is asked again. While a leader is replaced, requests are refused for a few
+/// milliseconds.
+const LEADER_POLL: Backoff = Backoff::from_ms(2, 50);
 
 /// Looks for the leader until a deadline.
 pub struct LeaderSearch {
     leader: watch::Receiver<Option<LeaderInfo>>,
     until: Instant,
-    poll: Duration,
+    poll: Backoff,
 }
 
 impl LeaderSearch {
     /// Begins with the leader that this replica knows.
     pub fn new(replica: &Replica, deadline: Duration) -> Self {
-        Self { leader: replica.leader.subscribe(), until: Instant::now() + deadline, poll: LEADER_POLL_MIN }
+        Self { leader: replica.leader.subscribe(), until: Instant::now() + deadline, poll: LEADER_POLL }
     }
 
     /// Time until the deadline.
@@ -61,8 +61,7 @@ impl LeaderSearch {
 
     /// Waits until another leader is known, or for a short time.
     pub async fn changed(&mut self) {
-        let _ = tokio::time::timeout(self.left().min(self.poll), self.leader.changed()).await;
-        self.poll = (self.poll * 2).min(LEADER_POLL);
+        let _ = tokio::time::timeout(self.left().min(self.poll.next_pause()), self.leader.changed()).await;
     }
 }
 

@@ -13,6 +13,7 @@
 use crate::proxy::Proxy;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
+use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::VersionInfo;
 use holdfast_api::message;
 use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, ProxyHandshake, RouteInfoRequest};
@@ -28,10 +29,8 @@ const TICK: Duration = Duration::from_secs(1);
 const READY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A controller that says no so many times in a row is left.
 const NOT_READY_MAX: u32 = 2;
-/// Pause after the first lost session; it doubles.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-/// Longest pause between two attempts.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+/// Pauses between attempts to open a session.
+const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
 /// After a session that lived this long the next pause is the shortest again.
 const SETTLED: Duration = Duration::from_secs(1);
 /// Largest message, in bytes: a route holds what the caller of `connect` gave, of which controllers take a few KiB.
@@ -57,7 +56,7 @@ pub(crate) struct Session {
 impl Session {
     /// Keeps a session. Never returns.
     pub(crate) async fn run(mut self) {
-        let mut pause = PAUSE_MIN;
+        let mut backoff = BACKOFF;
         loop {
             let begun = Instant::now();
             for url in self.discovery.candidates().await {
@@ -74,10 +73,9 @@ impl Session {
                 }
             }
             if begun.elapsed() >= SETTLED {
-                pause = PAUSE_MIN;
+                backoff.reset();
             }
-            sleep(pause.mul_f64(rand::random_range(0.5..=1.0))).await;
-            pause = (pause * 2).min(PAUSE_MAX);
+            sleep(jittered(backoff.next_pause(), rand::random())).await;
         }
     }
 

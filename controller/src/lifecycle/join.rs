@@ -3,14 +3,12 @@
 //! A repeated request changes nothing: the cluster knows the process by its disk.
 
 use crate::settings::config::Settings;
+use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_client::api::http::SetMember;
 use holdfast_client::{Client, RequestOptions};
-use std::time::Duration;
 
-/// First pause between two requests. It doubles each time.
-const PAUSE_MIN: Duration = Duration::from_millis(200);
-/// Longest pause between two requests.
-const PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Pauses between requests.
+const BACKOFF: Backoff = Backoff::from_ms(200, 5_000);
 /// How long one request may take with all its attempts, in milliseconds.
 const REQUEST_MS: u64 = 12_000;
 
@@ -48,7 +46,7 @@ pub async fn ask_until_admitted(settings: &Settings) {
         }
     };
     let request = SetMember { id: settings.expected.id, peer_addr: settings.advertise_peer.clone() };
-    let mut pause = PAUSE_MIN;
+    let mut backoff = BACKOFF;
     loop {
         match ask(&client, &request, settings).await {
             Ok(id) => tracing::info!(id, "the cluster has added this controller"),
@@ -56,7 +54,6 @@ pub async fn ask_until_admitted(settings: &Settings) {
                 tracing::warn!(%error, "--join: the cluster has not added this controller; trying again")
             }
         }
-        tokio::time::sleep(pause.mul_f64(rand::random_range(0.5..=1.0))).await;
-        pause = (pause * 2).min(PAUSE_MAX);
+        tokio::time::sleep(jittered(backoff.next_pause(), rand::random())).await;
     }
 }

@@ -166,7 +166,7 @@ pub async fn register(
 /// A proposal that was handed to a leader can't be called back. If that leader is cut off just then, its entry may be
 /// committed after the drone has given up here and has registered at another controller, and then replaces that newer
 /// session. The drone is closed with `CLOSE_NAME_TAKEN` there and registers again, after a pause of up to a second (its
-/// `BACKOFF_MAX`). Nothing is lost: renewals, reports and actions are repeated.
+/// `BACKOFF`). Nothing is lost: renewals, reports and actions are repeated.
 async fn propose(
     app: &App,
     origin: Origin,

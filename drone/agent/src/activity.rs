@@ -21,15 +21,13 @@
 use crate::tables::{Schedule, Table};
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity};
 use holdfast_api::limits::ACTIVITIES_MAX;
+use holdfast_types::backoff::Backoff;
 use std::collections::BTreeSet;
 
 /// A backend that had a connection is said to be idle after this long without one, in milliseconds.
 pub const IDLE_AFTER_MS: i64 = 2_000;
-/// After how long what was not acknowledged is said again, in milliseconds; it doubles. Controllers that are older than
-/// this message never acknowledge it.
-const SAY_AGAIN_MS_MIN: i64 = 2_000;
-/// Longest such time.
-const SAY_AGAIN_MS_MAX: i64 = 60_000;
+/// Pauses before an unacknowledged notice is sent again. Controllers that are older than this message never acknowledge it.
+const BACKOFF: Backoff = Backoff::from_ms(2_000, 60_000);
 /// What the last look has found says nothing any more after this long, in milliseconds: looks may hang.
 const LOOK_VALID_MS: i64 = 5_000;
 
@@ -65,7 +63,7 @@ struct Sent {
     activity_id: i64,
     notice: Notice,
     again_at_ms: i64,
-    pause_ms: i64,
+    backoff: Backoff,
 }
 
 #[derive(Debug)]
@@ -213,9 +211,9 @@ impl Tracker {
                 if watched.said.is_none_or(|(_, said)| said != notice) {
                     watched.said = Some((activity_id, notice));
                 }
-                let pause_ms = match watched.sent {
-                    Some(sent) if sent.notice == notice => (2 * sent.pause_ms).min(SAY_AGAIN_MS_MAX),
-                    _ => SAY_AGAIN_MS_MIN,
+                let mut backoff = match watched.sent {
+                    Some(sent) if sent.notice == notice => sent.backoff,
+                    _ => BACKOFF,
                 };
                 let (connections, idle_ms) = match notice {
                     Notice::Busy => (watched.open.max(1), 0),
@@ -230,7 +228,8 @@ impl Tracker {
                     connections,
                     idle_ms,
                 });
-                let sent = Sent { activity_id, notice, again_at_ms: now_ms + pause_ms, pause_ms };
+                let again_at_ms = now_ms + backoff.next_pause().as_millis() as i64;
+                let sent = Sent { activity_id, notice, again_at_ms, backoff };
                 if let Some(before) = watched.sent.replace(sent) {
                     self.no_longer_in_flight(before.activity_id, &id);
                 }

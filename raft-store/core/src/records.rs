@@ -15,6 +15,7 @@ use crate::codec::OneVersion;
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
 use crate::outcome::{Outcome, Refusal};
 use bincode::{Decode, Encode};
+use holdfast_types::backoff::Backoff;
 use holdfast_types::{
     AccessGrant, BackendState, BackendStatus, KeyConfig, LeaseConfig, Offer, TerminationKind,
     TerminationReason,
@@ -299,7 +300,8 @@ impl BackendRecord {
     /// Why no backend of its key can be started now, after this one has failed to start.
     pub fn backs_off(&self, now_ms: u64) -> Option<Refusal> {
         let doublings = self.failed_starts.checked_sub(2)?;
-        let back_off_ms = BACK_OFF_MS_MIN.saturating_mul(1 << doublings.min(32)).min(BACK_OFF_MS_MAX);
+        let back_off_ms =
+            Backoff::from_ms(BACK_OFF_MS_MIN, BACK_OFF_MS_MAX).pause(doublings).as_millis() as u64;
         let (ended_at_ms, state) = self.history.last()?;
         let wait_ms = ended_at_ms.saturating_add(back_off_ms).checked_sub(now_ms).filter(|ms| *ms > 0)?;
         let cause = match state {

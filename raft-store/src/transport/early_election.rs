@@ -9,12 +9,13 @@
 use super::leader_link::{LeaderLink, Leadership};
 use super::wire::Witness;
 use crate::election::run::Elector;
+use holdfast_types::backoff::Backoff;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::type_config::TypeConfigExt;
 use std::time::Duration;
 
-/// Pause after the first attempt to connect; it doubles. The kernel closes the sockets of a process one by one.
-const PAUSE_MIN: Duration = Duration::from_millis(1);
+/// Pauses between attempts to connect: the kernel closes the sockets of a process one by one. The election timeout bounds them.
+const BACKOFF: Backoff = Backoff::from_ms(1, u64::MAX);
 
 /// What a witness needs of a replica, or of a controller of the simulation.
 pub trait Follower: Elector {
@@ -51,14 +52,15 @@ pub async fn run(follower: &impl Follower) {
 
 /// Tries until the leader's host refuses a connection, or until the leader's silence says as much.
 async fn await_refusal<F: Follower>(follower: &F, leader: Leadership) {
-    let (timing, mut pause) = (follower.election().timing, PAUSE_MIN);
-    while pause < timing.silence() {
+    let (timing, mut backoff) = (follower.election().timing, BACKOFF);
+    while let pause = backoff.next_pause()
+        && pause < timing.silence()
+    {
         if follower.is_refused_by(leader.id, timing.silence()).await {
             tracing::info!(leader = leader.id, "the leader has closed its connections and refuses new ones");
             follower.link().refused(leader);
             return follower.election().has_ended(leader.id);
         }
         F::Config::sleep(pause).await;
-        pause *= 2;
     }
 }

@@ -32,6 +32,8 @@ pub mod schemas;
 pub mod watch;
 
 pub use error::{ApiError, ApiErrorKind};
+#[doc(hidden)]
+pub use holdfast_types::backoff;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     FieldError, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason, address, backend,

@@ -6,6 +6,7 @@
 mod access;
 pub mod address;
 pub mod backend;
+pub mod backoff;
 mod build;
 mod controller_url;
 mod field_error;
