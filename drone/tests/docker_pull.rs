@@ -16,7 +16,7 @@ const AUTHORIZATION: &str = "Basic dXNlcjpzZWNyZXQ=";
 const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 fn digest(bytes: &[u8]) -> String {
-    let hash: String = Sha256::digest(bytes).iter().map(|byte| format!("{byte:02x}")).collect();
+    let hash = hex::encode(Sha256::digest(bytes));
     format!("sha256:{hash}")
 }
 

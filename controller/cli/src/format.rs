@@ -27,18 +27,11 @@ pub(crate) fn time_left(ms: i64) -> String {
 /// A time in UTC, `2026-11-24T22:56:22Z`. `ms` is milliseconds since 1970.
 pub(crate) fn time(ms: u64) -> String {
     let seconds = ms / 1_000;
-    let (days, second) = (seconds / 86_400, seconds % 86_400);
-    // Counted from 1 March of the year 0 in cycles of 400 years, so that leap days come at the end of a year.
-    let shifted = days + 719_468;
-    let (cycle, day_of_cycle) = (shifted / 146_097, shifted % 146_097);
-    let year_of_cycle =
-        (day_of_cycle - day_of_cycle / 1_460 + day_of_cycle / 36_524 - day_of_cycle / 146_096) / 365;
-    let day_of_year = day_of_cycle - (365 * year_of_cycle + year_of_cycle / 4 - year_of_cycle / 100);
-    let month_from_march = (5 * day_of_year + 2) / 153;
-    let day = day_of_year - (153 * month_from_march + 2) / 5 + 1;
-    let month = if month_from_march < 10 { month_from_march + 3 } else { month_from_march - 9 };
-    let year = cycle * 400 + year_of_cycle + u64::from(month <= 2);
-    format!("{year:04}-{month:02}-{day:02}T{:02}:{:02}:{:02}Z", second / 3_600, second / 60 % 60, second % 60)
+    let Ok(at) = time::UtcDateTime::from_unix_timestamp(seconds.cast_signed()) else {
+        // After the year 9999.
+        return format!("@{seconds}");
+    };
+    format!("{}T{:02}:{:02}:{:02}Z", at.date(), at.hour(), at.minute(), at.second())
 }
 
 /// Text from elsewhere, made safe to print. Tables and fields do it for what is in them.
@@ -107,6 +100,7 @@ mod tests {
             (1_709_251_200_000, "2024-03-01T00:00:00Z"),
             (1_795_560_982_000, "2026-11-24T22:56:22Z"),
             (4_107_542_400_000, "2100-03-01T00:00:00Z"),
+            (u64::MAX, "@18446744073709551"),
         ] {
             assert_eq!(time(ms), text);
         }

@@ -12,7 +12,7 @@ const CHOSEN_SECRET_LENGTH_MIN: usize = 43;
 
 /// The hash of a secret, under which the state has its access token.
 pub fn digest(secret: &str) -> String {
-    Sha256::digest(secret).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(secret))
 }
 
 /// Reads the file of `--bootstrap-token-file`. The error says what is wrong with it, without anything of its content. May wait

@@ -150,8 +150,7 @@ impl Server {
             members: waiting.iter().map(|prepared| prepared.settings.advertise_peer.clone()).collect(),
             lease,
             format_level_max: None,
-            admin_digest: matches!(access, Access::Tokens { .. })
-                .then(|| Sha256::digest(ADMIN).iter().map(|byte| format!("{byte:02x}")).collect()),
+            admin_digest: matches!(access, Access::Tokens { .. }).then(|| hex::encode(Sha256::digest(ADMIN))),
         };
         if let Some(first) = waiting.first() {
             first.waiting.init(&init).await.unwrap();

@@ -91,7 +91,7 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
         drones: counts.drones,
         rows: reader.rows_read(),
         bytes: reader.bytes(),
-        sha256: sha256.iter().map(|byte| format!("{byte:02x}")).collect(),
+        sha256: hex::encode(sha256),
     })
 }
 

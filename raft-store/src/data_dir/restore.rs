@@ -233,7 +233,7 @@ impl Plan {
             state.load(kept).map_err(wrote)?;
         }
         let sha256 = reader.sha256().unwrap_or_default();
-        if hex(&sha256) != self.backup.sha256 {
+        if hex::encode(sha256) != self.backup.sha256 {
             return Err(bad(BackupError::Content("it changed while it was read".to_owned())));
         }
         let access_tokens = std::mem::take(&mut carry.access_tokens);
@@ -288,10 +288,6 @@ fn open<'a>(file: &Path, in_memory: &'a Option<Vec<u8>>) -> Result<Box<dyn Read 
 
 fn bad(file: &Path, error: BackupError) -> RestoreError {
     RestoreError::Backup { file: file.to_owned(), error }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Which rows a new cluster gets, and what becomes of them.

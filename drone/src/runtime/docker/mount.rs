@@ -20,6 +20,7 @@ use holdfast_api::{FieldError, KeyConfig};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::{Mode, mkdirat};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
@@ -86,21 +87,17 @@ fn check_path(path: &str) -> Result<(), FieldError> {
 
 /// A directory's name for any text. Different texts have different names; `%` begins what stands for something else.
 fn encode(text: &str) -> String {
-    let plain = |at: usize, b: u8| b.is_ascii_alphanumeric() || b"_-".contains(&b) || (b == b'.' && at > 0);
-    let mut name = String::new();
-    for (at, byte) in text.bytes().enumerate() {
-        if plain(at, byte) {
-            name.push(char::from(byte));
-        } else {
-            name.push_str(&format!("%{byte:02X}"));
-        }
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'_').remove(b'-').remove(b'.');
+    let mut name = utf8_percent_encode(text, ESCAPED).to_string();
+    if name.starts_with('.') {
+        name.replace_range(..1, "%2E");
     }
     if name.is_empty() {
         // A name that nothing else is encoded to.
         return "%".to_owned();
     }
     if name.len() > NAME_BYTES_MAX {
-        let hash: String = Sha256::digest(text).iter().map(|byte| format!("{byte:02x}")).collect();
+        let hash = hex::encode(Sha256::digest(text));
         // Only ASCII is in it.
         name.truncate(NAME_BYTES_KEPT);
         // No text is encoded with "%=" in it.

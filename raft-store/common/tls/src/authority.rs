@@ -29,7 +29,7 @@ pub struct Authority(Issuer<'static, KeyPair>);
 /// otherwise a certificate of one looks like a damaged one of the other.
 fn authority(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
-    let id: String = params.key_identifier(key).iter().take(8).map(|byte| format!("{byte:02x}")).collect();
+    let id = hex::encode(params.key_identifier(key).into_iter().take(8).collect::<Vec<_>>());
     params.distinguished_name.push(DnType::CommonName, format!("Holdfast trial CA {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];

@@ -5,6 +5,7 @@ use futures::{Sink, SinkExt, Stream, StreamExt};
 use holdfast_api::drone::ControllerHandshake;
 use holdfast_api::message;
 use holdfast_tls::explain;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Url;
 use serde::Serialize;
 use std::time::Duration;
@@ -90,13 +91,9 @@ impl Purpose<'_> {
 
 /// A text as one part of a path or query.
 pub fn percent_encoded(text: &str) -> String {
-    let part = |byte: u8| match byte {
-        b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'.' | b'_' | b'~' | b':' => {
-            char::from(byte).to_string()
-        }
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(part).collect()
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 impl Discovery {
@@ -217,5 +214,6 @@ mod tests {
     #[test]
     fn a_text_becomes_one_part_of_a_url() {
         assert_eq!(percent_encoded("GPU 2/ü&x"), "GPU%202%2F%C3%BC%26x");
+        assert_eq!(percent_encoded("a-b.c_~:80"), "a-b.c_~:80");
     }
 }
