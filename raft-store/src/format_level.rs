@@ -29,7 +29,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
     if !replica.leads(&metrics) || !replica.formed.load(Ordering::Acquire) {
         return Err(MemberError::NotLeader);
     }
-    let now = replica.directory.standing.format_level();
+    let now = replica.endpoint.standing.format_level();
     if level == now {
         return Ok(false);
     }
@@ -41,7 +41,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
         let versions = if *id == replica.id() {
             Ok(Versions::own())
         } else {
-            dial(&replica.directory, *id, node, Mode::Rpc).await.map(|connection| connection.versions)
+            dial(&replica.endpoint, *id, node, Mode::Rpc).await.map(|connection| connection.versions)
         };
         match versions {
             Ok(versions) if versions.has_level(level) => Ok(*id),

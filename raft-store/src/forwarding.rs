@@ -68,7 +68,7 @@ impl LeaderSearch {
 /// The answer to an acquisition while the replicas' checksums differ and the state has no record of it yet. (A command of a
 /// later format level is refused by the state machine alone: a replica that lags does not know the level in force.)
 pub fn refused_before(replica: &Replica, command: &Command) -> Option<ProposedReply> {
-    let refusal = replica.directory.checksums.refusal().filter(|_| command.acquires())?;
+    let refusal = replica.checksums.refusal().filter(|_| command.acquires())?;
     let applied = *replica.applied.borrow();
     Some(ProposedReply {
         outcome: Outcome::Refused(refusal),
@@ -139,13 +139,13 @@ async fn propose_here(
     // The first command of a cluster forms it, and anchors its time; nothing may come before.
     if !replica.formed.load(Ordering::Acquire)
         || !replica.disk.may_lead()
-        || replica.directory.checksums.is_stopped()
+        || replica.checksums.is_stopped()
         || !replica.takes_proposals()
     {
         return Err(ProposeRefusal::NotLeader);
     }
     until_acknowledged(replica, deadline).await;
-    if replica.directory.checksums.refusal().is_some()
+    if replica.checksums.refusal().is_some()
         && let Ok(decoded) = decode::<Proposal>(&proposal)
         && let Some(refused) = refused_before(replica, &decoded.command)
     {
@@ -168,14 +168,14 @@ pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) ->
 async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
     // A read makes openraft send heartbeats, which a leader that gives way must not.
     let leads = replica.election.leader() == Some(replica.id());
-    if !leads || replica.disk.is_stuck() || replica.directory.checksums.is_stopped() {
+    if !leads || replica.disk.is_stuck() || replica.checksums.is_stopped() {
         return None;
     }
     if planted(Bug::ReadsAskNoMajority) {
         let (applied, term) = (*replica.applied.borrow(), replica.metrics().current_term);
         return Some(ReadIndexReply { index: applied.index, term, now_ms: applied.cluster_time_ms });
     }
-    let number = replica.directory.confirmations.next_number();
+    let number = replica.endpoint.confirmations.next_number();
     let linearizer = replica.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
     let log_id = *linearizer.read_log_id().log_id();
     let term = log_id.leader_id.term;
@@ -199,7 +199,7 @@ async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
     let (me, mut leader) = (replica.id(), replica.leader.subscribe());
     tokio::select! {
         biased;
-        () = replica.directory.confirmations.quorum(me, since, membership.get_joint_config()) => true,
+        () = replica.endpoint.confirmations.quorum(me, since, membership.get_joint_config()) => true,
         _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != me)) => false,
         () = tokio::time::sleep(replica.election.timing.response()) => false,
     }

@@ -151,8 +151,8 @@ pub mod simulated {
     pub use crate::tasks::leader_duties::{due_ends, due_tick, needs_newer_snapshot};
     pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
-    pub use crate::transport::directory::Directory;
     pub use crate::transport::early_election::{Follower, run as elect_early};
+    pub use crate::transport::endpoint::Endpoint;
     pub use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, CONNECT_TIMEOUT, HELLO_TIMEOUT};
     pub use crate::transport::known_prefix::skip_known;
     pub use crate::transport::leader_link::{Incoming, LeaderLink, Leadership};

@@ -34,8 +34,9 @@ use crate::system::lifetime::Lifetime;
 use crate::system::raft_thread::RaftThread;
 use crate::tasks::{disk_watch, leader_duties, scrub};
 use crate::transport::client::RpcClients;
-use crate::transport::directory::Directory;
 use crate::transport::early_election;
+use crate::transport::empty_append_delay::Hurries;
+use crate::transport::endpoint::Endpoint;
 use crate::transport::opening::Openings;
 use crate::transport::spares::Spares;
 use futures::future::BoxFuture;
@@ -142,13 +143,16 @@ async fn start(
     let me = Me { id: naming.member_id, cluster_id: naming.cluster_id.clone(), disk: log.disk().clone() };
     let id = me.id;
     tracing::info!(id, cluster = %me.cluster_id, disk = %me.disk.identity, start = me.disk.starts.last().number, "this is a member");
-    let directory = Directory::new(me, config.advertise_url.clone(), Standing::new(members));
-    let directory = Arc::new(directory.with_checksums(checksums).with_tls(config.peer_tls.clone()));
+    let endpoint = Endpoint::new(me, config.advertise_url.clone(), Standing::new(members));
+    let endpoint = Arc::new(endpoint.with_tls(config.peer_tls.clone()));
+    let (checksums, hurries) = (Arc::new(checksums), Arc::<Hurries>::default());
     let timing = Timing::from_ms(config.election_timeout_ms);
-    let election = Arc::new(Election::new(id, directory.me.disk.starts.last().number, timing, boot_ms));
-    let (election_clients, spares) = (Arc::new(RpcClients::new(directory.clone())), Arc::<Spares>::default());
+    let election = Arc::new(Election::new(id, endpoint.me.disk.starts.last().number, timing, boot_ms));
+    let (election_clients, spares) = (Arc::new(RpcClients::new(endpoint.clone())), Arc::<Spares>::default());
     let network = PeerFactory {
-        directory: directory.clone(),
+        endpoint: endpoint.clone(),
+        checksums: checksums.clone(),
+        hurries: hurries.clone(),
         snapshots: snapshots.clone(),
         elections: election_clients.clone(),
         spares: spares.clone(),
@@ -164,10 +168,12 @@ async fn start(
         raft: raft.clone(),
         proposals,
         storage: Storage { log, state, snapshots: snapshots.clone(), _lock: lock },
-        clients: RpcClients::new(directory.clone()),
+        clients: RpcClients::new(endpoint.clone()),
         election_clients,
         election: election.clone(),
-        directory: directory.clone(),
+        endpoint: endpoint.clone(),
+        checksums: checksums.clone(),
+        leader_link: Arc::default(),
         stamper: stamper.clone(),
         disk: Arc::new(DiskFitness::default()),
         applied: applied_rx,
@@ -178,7 +184,10 @@ async fn start(
         config,
     });
     let server = Arc::new(PeerServer {
-        directory,
+        endpoint,
+        checksums,
+        hurries,
+        leader_link: replica.leader_link.clone(),
         naming: naming.clone(),
         raft: raft.clone(),
         election,
@@ -327,7 +336,7 @@ async fn keep_spares(replica: &Replica, spares: &Spares) {
         let membership = metrics.membership_config.membership();
         let linked = membership.voter_ids().filter(|id| links.contains_key(id));
         let voters = linked.filter_map(|id| Some((id, membership.get_node(&id)?.clone())));
-        spares.keep(&replica.directory, voters.collect()).await;
+        spares.keep(&replica.endpoint, voters.collect()).await;
         tokio::time::sleep(replica.election.timing.silent_interval()).await;
     }
 }
@@ -338,7 +347,7 @@ async fn watch_leader(replica: Arc<Replica>) {
     // The metrics change with every entry, and this part of them when there is something to see here. Both are sent
     // before this task runs, which shares its thread with their sender.
     let mut server = replica.raft.server_metrics();
-    let mut urls = replica.directory.changes();
+    let mut urls = replica.endpoint.directory.changes();
     let mut fitness = replica.disk.changes();
     let mut outlook = replica.election.outlook();
     loop {
@@ -358,7 +367,7 @@ async fn watch_leader(replica: Arc<Replica>) {
             let leader = followed.filter(|id| *id != replica.id() || !replica.disk.is_stuck());
             // A removed member is no longer contacted by leaders, so what it knew is out of date.
             let leader = leader.filter(|_| replica.removed().is_none());
-            let info = leader.map(|id| LeaderInfo { id, url: replica.directory.url_of(id) });
+            let info = leader.map(|id| LeaderInfo { id, url: replica.endpoint.directory.url_of(id) });
             if leads_with_quorum(&now, &replica.election) {
                 replica.stamper.term_began(now.current_term);
                 replica.stamper.heard_of_leader();

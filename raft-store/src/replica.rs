@@ -4,6 +4,7 @@ use crate::api::{LeaderInfo, StoreConfig};
 use crate::election::pulse::Pulse;
 use crate::election::run::Elector;
 use crate::election::shared::Election;
+use crate::known::checksums::Checksums;
 use crate::log::store::LogStore;
 use crate::machine::{AppliedTo, Raft, StateMachine};
 use crate::member::naming::Naming;
@@ -16,8 +17,8 @@ use crate::state::handle::StateHandle;
 use crate::system::disk_fitness::DiskFitness;
 use crate::system::lifetime::Lifetime;
 use crate::transport::client::{RpcClient, RpcClients};
-use crate::transport::directory::Directory;
 use crate::transport::early_election::Follower;
+use crate::transport::endpoint::Endpoint;
 use crate::transport::leader_link::LeaderLink;
 use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
 use bytes::Bytes;
@@ -60,7 +61,10 @@ pub struct Replica {
     pub proposals: ProposalQueue,
     pub storage: Storage,
     /// What it tells its peers and learns from them.
-    pub directory: Arc<Directory>,
+    pub endpoint: Arc<Endpoint>,
+    pub checksums: Arc<Checksums>,
+    /// The newest leader that sent anything, and whether it is still connected.
+    pub leader_link: Arc<LeaderLink>,
     /// For requests to its peers.
     pub clients: RpcClients,
     /// For pulses, votes and heartbeats, which must not wait behind proposals.
@@ -85,13 +89,13 @@ pub struct Replica {
 /// the simulation, as the next three.
 pub fn has_answered<C: RaftTypeConfig<NodeId = u64, Term = u64>>(
     metrics: &RaftMetrics<C>,
-    directory: &Directory,
+    endpoint: &Endpoint,
     id: u64,
     recent: Duration,
 ) -> bool {
     let at = metrics.heartbeat.as_ref().and_then(|beats| beats.get(&id).copied().flatten());
     at.is_some_and(|at| at.into_inner().elapsed() <= recent)
-        && directory.confirmations.has_accepted(id, metrics.current_term)
+        && endpoint.confirmations.has_accepted(id, metrics.current_term)
 }
 
 /// Whether this member leads now. Its outlook alone may be that from before a long pause of the process.
@@ -174,7 +178,7 @@ impl Replica {
 
     /// Whether that member has answered a heartbeat that was sent no longer ago than that.
     pub fn answers_within(&self, metrics: &Metrics, id: u64, recent: Duration) -> bool {
-        id == self.id() || has_answered(metrics, &self.directory, id, recent)
+        id == self.id() || has_answered(metrics, &self.endpoint, id, recent)
     }
 
     /// Whether that member is in touch with this leader, although it may have stalled for a moment.
@@ -184,7 +188,7 @@ impl Replica {
 
     /// Why this member serves no one any more, if it was removed.
     pub fn removed(&self) -> Option<String> {
-        self.directory
+        self.endpoint
             .standing
             .dismissed()
             .then(|| format!("member {} was removed from the cluster", self.id()))
@@ -195,7 +199,7 @@ impl Replica {
         if let Some(why) = self.life.failure().or_else(|| self.removed()) {
             return Some(why);
         }
-        if self.directory.checksums.is_stopped() {
+        if self.checksums.is_stopped() {
             return Some("its state is not that of the majority".to_owned());
         }
         self.life.cancel.is_cancelled().then(|| "it is stopping".to_owned())
@@ -292,7 +296,7 @@ impl Elector for Replica {
 
 impl Follower for Replica {
     fn link(&self) -> &LeaderLink {
-        &self.directory.leader
+        &self.leader_link
     }
 
     async fn is_refused_by(&self, member: u64, within: Duration) -> bool {

@@ -11,7 +11,7 @@ use crate::state::activity::Activity;
 use crate::store::Store;
 use crate::system::boot_clock::boot_ms;
 use crate::system::disk_fitness::Unfit;
-use crate::transport::directory::Problem;
+use crate::transport::contacts::Problem;
 use openraft::async_runtime::watch::WatchReceiver;
 use prometheus_client::metrics::histogram::Histogram;
 use std::collections::BTreeMap;
@@ -114,8 +114,10 @@ impl Store {
     /// read that no majority has confirmed: what this member knows of a leader may be out of date then.
     pub fn no_majority(&self) -> Option<String> {
         let voters: Vec<u64> = self.replica.metrics().membership_config.membership().voter_ids().collect();
-        let problems: Vec<(u64, Problem)> =
-            voters.iter().filter_map(|id| Some((*id, self.replica.directory.problem(*id)?))).collect();
+        let problems: Vec<(u64, Problem)> = voters
+            .iter()
+            .filter_map(|id| Some((*id, self.replica.endpoint.contacts.problem(*id)?)))
+            .collect();
         why_no_majority(voters.len(), &problems)
     }
 
@@ -192,14 +194,14 @@ impl Store {
             .membership_config
             .membership()
             .nodes()
-            .filter_map(|(member, _)| Some((*member, replica.directory.problem(*member)?)))
+            .filter_map(|(member, _)| Some((*member, replica.endpoint.contacts.problem(*member)?)))
             .collect();
         let of_voters = voters.iter().filter_map(|voter| problems.get(voter));
         let lost_majority = lost_majority(voters.len(), of_voters);
         let problem = |member: u64| {
             let Some(problem) = problems.get(&member) else {
-                let refusal = replica.directory.snapshot_refusal(member);
-                return refusal.or_else(|| replica.directory.standing.awaits(member));
+                let refusal = replica.endpoint.contacts.snapshot_refusal(member);
+                return refusal.or_else(|| replica.endpoint.standing.awaits(member));
             };
             let lost = lost_majority.clone().filter(|_| *problem == Problem::LostDisk);
             Some(lost.unwrap_or_else(|| problem.to_string()))
@@ -208,13 +210,13 @@ impl Store {
             .membership_config
             .membership()
             .nodes()
-            .map(|(member, node)| (member, node, replica.directory.versions_of(*member)))
+            .map(|(member, node)| (member, node, replica.endpoint.directory.versions_of(*member)))
             .map(|(member, node, versions)| MemberStatus {
                 id: *member,
                 peer_addr: node.peer_addr.clone(),
                 identity: node.identity,
                 problem: problem(*member),
-                url: replica.directory.url_of(*member),
+                url: replica.endpoint.directory.url_of(*member),
                 version: versions.as_ref().map(|versions| versions.program.clone()),
                 format_level_max: versions.map(|versions| versions.format_level_max),
                 voter: shown.contains(member),
@@ -242,8 +244,8 @@ impl Store {
             applied: replica.applied.borrow().index,
             snapshot: replica.storage.snapshots.index(),
             members,
-            checksums: replica.directory.checksums.status(),
-            format_level: replica.directory.standing.format_level(),
+            checksums: replica.checksums.status(),
+            format_level: replica.endpoint.standing.format_level(),
         }
     }
 
@@ -254,7 +256,7 @@ impl Store {
 
     /// Log index of the membership in force: it changes when a member comes, goes or moves.
     pub fn membership_index(&self) -> u64 {
-        self.replica.directory.standing.index()
+        self.replica.endpoint.standing.index()
     }
 
     /// First log index that is still in this replica's log; what comes before is in its snapshot.

@@ -77,7 +77,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
     }
     // The recorded values, and those that became known since.
     let mut values = split.values.clone();
-    for (member, seen) in state.values_at(me, &replica.directory.checksums.seen(), index) {
+    for (member, seen) in state.values_at(me, &replica.checksums.seen(), index) {
         if let Err(at) = values.binary_search_by_key(&member, |(known, _)| *known) {
             values.insert(at, (member, seen));
         }
@@ -132,7 +132,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
 }
 
 fn nothing_to_decide(replica: &Replica, state: &State) -> String {
-    let seen = replica.directory.checksums.seen();
+    let seen = replica.checksums.seen();
     match state.compare(replica.id(), &seen).verdict {
         Verdict::Undecided { index, values, missing } => format!(
             "at index {index} {}, and members {missing:?} have not answered yet: they are waited for until it is known \

@@ -134,7 +134,7 @@ pub async fn run(replica: Arc<Replica>) {
 }
 
 async fn look(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, StateError> {
-    let checksums = &replica.directory.checksums;
+    let checksums = &replica.checksums;
     let me = replica.id();
     let state = read_state(&replica.storage.state)?;
     let newest = state.own.keys().next_back().copied().unwrap_or(0);
@@ -233,7 +233,7 @@ async fn ask_all(replica: &Replica, state: &State) {
         }
     });
     for (member, published) in join_all(asked).await.into_iter().flatten() {
-        replica.directory.checksums.answered(member, published);
+        replica.checksums.answered(member, published);
     }
 }
 
@@ -284,7 +284,7 @@ async fn record(replica: &Replica) -> Result<(), StateError> {
     }
     let state = read_state(&replica.storage.state)?;
     let command = {
-        let seen = replica.directory.checksums.seen();
+        let seen = replica.checksums.seen();
         let me = replica.id();
         let index = match (&state.record.split, &seen.note, state.compare(me, &seen).verdict) {
             (Some(split), ..) => split.index,
@@ -357,7 +357,7 @@ async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
         replica.config.data_dir.display()
     );
     tracing::error!(%why, "this replica's checksum differs from the others'");
-    replica.directory.checksums.stopped.store(true, Ordering::Release);
+    replica.checksums.stopped.store(true, Ordering::Release);
     replica.storage.snapshots.close();
     replica.raft.runtime_config().elect(false);
     let (dir, text) = (replica.config.data_dir.clone(), why.clone());

@@ -92,7 +92,7 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
         nodes: membership.nodes().map(|(id, node)| (*id, node.clone())).collect(),
         voters: settled_voters(membership, membership),
         is_joint: membership.get_joint_config().len() > 1,
-        used: replica.directory.standing.applied_changes().borrow().used.clone(),
+        used: replica.endpoint.standing.applied_changes().borrow().used.clone(),
         log_id: *effective.log_id(),
     };
     match change {
@@ -154,7 +154,7 @@ impl Present<'_> {
                 cluster_id: naming.cluster_id,
             });
         }
-        let level = self.replica.directory.standing.format_level();
+        let level = self.replica.endpoint.standing.format_level();
         if !versions.has_level(level) {
             return Err(MemberError::Unsafe(lacks_level(&peer_addr, &versions, level)));
         }
@@ -194,7 +194,7 @@ impl Present<'_> {
         let reached = match id == self.replica.id() {
             // A member does not dial itself, but it can ask who answers there.
             true => check_leads_to(self.replica, id, &node).await,
-            false => dial(&self.replica.directory, id, &node, Mode::Rpc).await.map(drop),
+            false => dial(&self.replica.endpoint, id, &node, Mode::Rpc).await.map(drop),
         };
         reached.map_err(|why| MemberError::invalid("peer_addr", format!("is not usable: {why}")))?;
         let others = self.nodes.keys().copied().filter(|other| *other != id).collect();
@@ -256,7 +256,7 @@ pub async fn majority_remains(
         let follows = |voter: &u64| {
             let matched = now.replication.as_ref().and_then(|all| all.get(voter).copied().flatten());
             *voter == replica.id()
-                || !replica.directory.checksums.is_contested()
+                || !replica.checksums.is_contested()
                 || matched.is_some_and(|at| at.index >= purged)
         };
         let answers = |voter: &u64| replica.answers_within(&now, *voter, asked.elapsed()) && follows(voter);

@@ -108,12 +108,12 @@ pub async fn run(replica: Arc<Replica>) {
 
 async fn keep_current(replica: &Replica) {
     let mut server = replica.raft.server_metrics();
-    let mut applied = replica.directory.standing.applied_changes();
+    let mut applied = replica.endpoint.standing.applied_changes();
     loop {
         // The change is marked as seen before the value is read, so that no change is missed.
         let in_force = server.borrow_and_update().membership_config.clone();
         applied.mark_unchanged();
-        replica.directory.keep_current(&in_force, replica.leads(&replica.metrics()));
+        replica.endpoint.keep_current(&in_force, replica.leads(&replica.metrics()));
         tokio::select! {
             changed = server.changed() => if changed.is_err() { return },
             changed = applied.changed() => if changed.is_err() { return },
@@ -141,11 +141,11 @@ async fn do_duties(replica: &Replica) {
 async fn lead(replica: &Replica) {
     let metrics = replica.metrics();
     if !replica.leads(&metrics) || !replica.formed.load(Ordering::Acquire) {
-        replica.directory.standing.set_awaits(None);
+        replica.endpoint.standing.set_awaits(None);
         return;
     }
     let step = next_of(&metrics, &|id| replica.answers(&metrics, id));
-    let standing = &replica.directory.standing;
+    let standing = &replica.endpoint.standing;
     standing.set_awaits(match &step {
         Step::Await { learner, silent } => Some((
             *learner,

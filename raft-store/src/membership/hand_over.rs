@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// The voters that could take over now, the most advanced first.
 fn successors(replica: &Replica, metrics: &Metrics) -> Vec<u64> {
-    let (differing, links) = (replica.directory.checksums.status().differing, replica.election.links());
+    let (differing, links) = (replica.checksums.status().differing, replica.election.links());
     let matched = |id: &u64| Some(metrics.replication.as_ref()?.get(id)?.as_ref()?.index);
     let is_linked = |id: &u64| links.get(id).is_some_and(|link| link.pulse.quorum.is_some());
     let voters = metrics.membership_config.membership().voter_ids();

@@ -11,7 +11,7 @@ use crate::replica::Replica;
 use crate::system::boot_clock::since_ms;
 use crate::transport::certificates;
 use crate::transport::client::ask;
-use crate::transport::directory::Problem;
+use crate::transport::contacts::Problem;
 use crate::transport::frames::HELLO_TIMEOUT;
 use crate::transport::opening::open;
 use crate::transport::wire::{Greeting, Opening, OpeningReply, Reply, Request};
@@ -108,8 +108,12 @@ pub async fn watch_own_address(replica: Arc<Replica>) {
     let watch = async {
         loop {
             tokio::time::sleep(OWN_CHECK_EVERY).await;
-            let dial = replica.directory.begin_dial();
-            replica.directory.dialled(replica.id(), dial, own_problem(&replica).await.map(Problem::Refuses));
+            let dial = replica.endpoint.contacts.begin_dial();
+            replica.endpoint.contacts.dialled(
+                replica.id(),
+                dial,
+                own_problem(&replica).await.map(Problem::Refuses),
+            );
         }
     };
     replica.life.cancel.run_until_cancelled(watch).await;
@@ -120,7 +124,7 @@ async fn own_problem(replica: &Replica) -> Option<String> {
     if silent_ms <= LEADERLESS_TIMEOUTS * replica.config.election_timeout_ms {
         return None;
     }
-    let node = replica.directory.standing.member(replica.id())?;
+    let node = replica.endpoint.standing.member(replica.id())?;
     let why = check_leads_to(replica, replica.id(), &node).await.err()?;
     Some(format!(
         "it listens at {}, and does not reach itself at its recorded peer address ({why})",

@@ -1,14 +1,16 @@
 //! openraft's view of the peers.
 
 use crate::election::shared::Election;
+use crate::known::checksums::Checksums;
 use crate::raft::types::{Member, TypeConfig, Vote};
 use crate::snapshot::build::SnapshotOf;
 use crate::snapshot::send::SnapshotSender;
 use crate::snapshot::store::{SnapshotData, Snapshots};
 use crate::transport::client::{RpcClient, RpcClients, RpcError, connect};
 use crate::transport::confirmations::Moment;
-use crate::transport::directory::{Directory, Problem};
-use crate::transport::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay};
+use crate::transport::contacts::Problem;
+use crate::transport::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay, Hurries};
+use crate::transport::endpoint::Endpoint;
 use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames};
 use crate::transport::known_prefix::skip_known;
 use crate::transport::learner_gate::{LearnerGate, PROMOTION_POLL};
@@ -39,7 +41,9 @@ type StreamItem = Result<StreamAppendResult<C>, RPCError<C>>;
 /// Makes clients for the peers.
 pub struct PeerFactory {
     /// What this member tells its peers.
-    pub directory: Arc<Directory>,
+    pub endpoint: Arc<Endpoint>,
+    pub checksums: Arc<Checksums>,
+    pub hurries: Arc<Hurries>,
     /// Records the progress of snapshots on their way to peers.
     pub snapshots: Arc<Snapshots>,
     /// For pulses, votes and heartbeats. openraft makes a client for each vote and each term; the pulses keep these connected.
@@ -52,7 +56,9 @@ impl PeerFactory {
     fn client(&self, target: u64, node: &Member, pipelined: bool) -> PeerNetwork {
         PeerNetwork {
             rpc: self.elections.get(target, node.clone()),
-            directory: self.directory.clone(),
+            endpoint: self.endpoint.clone(),
+            checksums: self.checksums.clone(),
+            hurries: self.hurries.clone(),
             snapshots: self.snapshots.clone(),
             spares: self.spares.clone(),
             election: self.election.clone(),
@@ -78,7 +84,9 @@ impl RaftNetworkFactory<C> for PeerFactory {
 
 pub struct PeerNetwork {
     rpc: Arc<RpcClient>,
-    directory: Arc<Directory>,
+    endpoint: Arc<Endpoint>,
+    checksums: Arc<Checksums>,
+    hurries: Arc<Hurries>,
     snapshots: Arc<Snapshots>,
     spares: Arc<Spares>,
     election: Arc<Election>,
@@ -110,19 +118,19 @@ impl PeerNetwork {
         S: Stream<Item = AppendEntriesRequest<C>> + OptionalSend + Unpin + 'static,
     {
         let Some(first) = input.next().await else { return Ok(Box::pin(stream::empty())) };
-        if let Some(known) = skip_known(&first, self.target, &self.election, &self.directory) {
+        if let Some(known) = skip_known(&first, self.target, &self.election, &self.endpoint) {
             return Ok(Box::pin(stream::iter([Ok(known)])));
         }
         let input = stream::iter([first]).chain(input);
-        let node = self.directory.standing.member(self.target).unwrap_or_else(|| self.node.clone());
-        let frames = self.spares.take(&self.directory, self.target, &node).await.map_err(unreachable)?;
+        let node = self.endpoint.standing.member(self.target).unwrap_or_else(|| self.node.clone());
+        let frames = self.spares.take(&self.endpoint, self.target, &node).await.map_err(unreachable)?;
         let (sink, replies) = frames.split();
         let (under_way, sent) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
-        let hurry = self.directory.hurry(self.target);
-        let (directory, target) = (self.directory.clone(), self.target);
-        let to_voter = move || directory.standing.is_voter(target);
-        let directory = self.directory.clone();
-        let next_number = move || directory.confirmations.next_number();
+        let hurry = self.hurries.of(self.target);
+        let (endpoint, target) = (self.endpoint.clone(), self.target);
+        let to_voter = move || endpoint.standing.is_voter(target);
+        let endpoint = self.endpoint.clone();
+        let next_number = move || endpoint.confirmations.next_number();
         let writer = AbortOnDropHandle::new(tokio::spawn(write_appends(
             input,
             sink,
@@ -132,8 +140,7 @@ impl PeerNetwork {
             to_voter,
             next_number,
         )));
-        let state =
-            Pipeline { sent, replies, directory: self.directory.clone(), target: self.target, writer };
+        let state = Pipeline { sent, replies, endpoint: self.endpoint.clone(), target: self.target, writer };
         Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
             let (mut state, node) = state?;
             let Some(sent) = state.sent.recv().await else {
@@ -156,7 +163,7 @@ struct Pipeline {
     /// When each request was sent, in order.
     sent: mpsc::Receiver<Result<Moment, String>>,
     replies: stream::SplitStream<Frames>,
-    directory: Arc<Directory>,
+    endpoint: Arc<Endpoint>,
     target: u64,
     writer: AbortOnDropHandle<Option<stream::SplitSink<Frames, Bytes>>>,
 }
@@ -181,14 +188,16 @@ impl Pipeline {
         };
         let term = sent.term;
         match &reply {
-            StreamReply::Matching(Some(upto)) => self.directory.acknowledged(self.target, term, upto.index),
-            StreamReply::Conflict(at) if self.directory.has_lost(self.target, term, at.index) => {
+            StreamReply::Matching(Some(upto)) => {
+                self.endpoint.contacts.acknowledged(self.target, term, upto.index)
+            }
+            StreamReply::Conflict(at) if self.endpoint.contacts.has_lost(self.target, term, at.index) => {
                 return Err(unreachable(Problem::LostAcknowledged));
             }
             _ => {}
         }
         if matches!(reply, StreamReply::Matching(_) | StreamReply::Conflict(_)) {
-            self.directory.confirmations.record(self.target, sent);
+            self.endpoint.confirmations.record(self.target, sent);
         }
         Ok(reply.into())
     }
@@ -281,7 +290,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
         option: RPCOption,
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let request = Request::Append(Append::of(&rpc).map_err(network)?);
-        let (term, confirmations) = (rpc.vote.leader_id.term, &self.directory.confirmations);
+        let (term, confirmations) = (rpc.vote.leader_id.term, &self.endpoint.confirmations);
         let sent = Moment { term, number: confirmations.next_number() };
         let reply = match self.ask(&request, option.hard_ttl()).await? {
             Reply::Append(reply) => reply,
@@ -289,7 +298,8 @@ impl RaftNetworkV2<C> for PeerNetwork {
         };
         // A heartbeat's previous entry is the last one that this follower acknowledged.
         let prev = rpc.prev_log_id.map_or(0, |prev| prev.index);
-        if matches!(reply, AppendReply::Conflict) && self.directory.has_lost(self.target, term, prev) {
+        if matches!(reply, AppendReply::Conflict) && self.endpoint.contacts.has_lost(self.target, term, prev)
+        {
             return Err(unreachable(Problem::LostAcknowledged));
         }
         if !matches!(reply, AppendReply::HigherVote(_)) {
@@ -321,7 +331,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
             Reply::Vote(reply) => {
                 if reply.granted {
                     let last_log_id = reply.last_log_id.map(Into::into);
-                    self.directory.confirmations.record_vote(self.target, ask.vote.term, last_log_id);
+                    self.endpoint.confirmations.record_vote(self.target, ask.vote.term, last_log_id);
                 }
                 Ok(reply.into())
             }
@@ -349,19 +359,23 @@ impl RaftNetworkV2<C> for PeerNetwork {
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         let send = async {
             let index = snapshot.meta.last_log_id.map_or(0, |id| id.index);
-            self.directory
-                .checksums
+            self.checksums
                 .confirm(index)
                 .await
                 .map_err(|e| StreamingError::Network(NetworkError::from_string(e)))?;
-            let connection = connect(&self.directory, self.target, &self.node, Mode::Snapshot)
+            let connection = connect(&self.endpoint, self.target, &self.node, Mode::Snapshot)
                 .await
                 .map_err(|e| StreamingError::Unreachable(Unreachable::from_string(e)))?;
             let transfers = &self.snapshots.transfers;
-            let sender = SnapshotSender { target: self.target, directory: &self.directory, transfers };
+            let sender = SnapshotSender {
+                target: self.target,
+                contacts: &self.endpoint.contacts,
+                checksums: &self.checksums,
+                transfers,
+            };
             let sent = sender.send(connection.frames, vote, &snapshot).await;
             let its_vote = sent.map_err(|e| StreamingError::Network(NetworkError::from_string(e)))?;
-            self.directory.acknowledged(self.target, vote.leader_id.term, index);
+            self.endpoint.contacts.acknowledged(self.target, vote.leader_id.term, index);
             Ok(SnapshotResponse::new(its_vote))
         };
         tokio::select! {

@@ -2,6 +2,7 @@
 
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::election::shared::Election;
+use crate::known::checksums::Checksums;
 use crate::machine::Raft;
 use crate::member::naming::Naming;
 use crate::raft::stamper::Stamper;
@@ -10,9 +11,10 @@ use crate::rocksdb::open_files;
 use crate::snapshot::messages::SnapshotReply;
 use crate::snapshot::receive::{SnapshotReceiver, receive_header};
 use crate::transport::contradiction::{contradicts, snapshot_contradicts};
-use crate::transport::directory::Directory;
+use crate::transport::empty_append_delay::Hurries;
+use crate::transport::endpoint::Endpoint;
 use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, reply};
-use crate::transport::leader_link::Leadership;
+use crate::transport::leader_link::{LeaderLink, Leadership};
 use crate::transport::opening::Openings;
 use crate::transport::protocol_1;
 use crate::transport::wire::{
@@ -82,7 +84,10 @@ pub trait Forwarded: Send + Sync + 'static {
 
 /// Serves the peers of one replica.
 pub struct PeerServer<F> {
-    pub directory: Arc<Directory>,
+    pub endpoint: Arc<Endpoint>,
+    pub checksums: Arc<Checksums>,
+    pub hurries: Arc<Hurries>,
+    pub leader_link: Arc<LeaderLink>,
     pub naming: Naming,
     pub raft: Raft,
     pub election: Arc<Election>,
@@ -135,7 +140,7 @@ impl<F: Forwarded> PeerServer<F> {
 
     async fn serve(self: &Arc<Self>, stream: TcpStream, from: SocketAddr) -> io::Result<()> {
         let (mut frames, greeting) = self.openings.receive(stream, from).await?;
-        let directory = &self.directory;
+        let endpoint = &self.endpoint;
         let Greeting { versions, content: opening, .. } = &greeting;
         let hello = match opening {
             Opening::Hello(hello) => hello,
@@ -156,20 +161,20 @@ impl<F: Forwarded> PeerServer<F> {
                     // repeated.
                     naming.founding = None;
                 }
-                let identity = directory.me.disk.identity;
+                let identity = endpoint.me.disk.identity;
                 let identified = OpeningReply::Identified { identity, naming: Some(naming) };
                 return reply(&mut frames, Greeting::new(identified)).await;
             }
         };
         let now = hello.starts.last();
-        match directory.welcome(versions, hello, frames.get_ref().certificate()) {
-            Ok(welcome) => reply(&mut frames, directory.greeting(welcome)).await?,
+        match endpoint.welcome(versions, hello, frames.get_ref().certificate()) {
+            Ok(welcome) => reply(&mut frames, endpoint.greeting(welcome)).await?,
             Err(refusal) => {
                 reply(&mut frames, Greeting::new(OpeningReply::Refused(refusal.clone()))).await?;
                 return Err(io::Error::other(refusal));
             }
         }
-        let _open = directory.leader.opened(hello.from);
+        let _open = self.leader_link.opened(hello.from);
         let certificate = frames.get_ref().certificate().cloned();
         let served = async {
             match hello.mode {
@@ -181,12 +186,12 @@ impl<F: Forwarded> PeerServer<F> {
         tokio::select! {
             // The first one also takes in what the greeting tells, which some connections are opened for alone.
             biased;
-            refusal = directory.until_refuted(hello, &greeting, certificate.as_ref()) => {
+            refusal = endpoint.until_refuted(hello, &greeting, certificate.as_ref()) => {
                 Err(io::Error::other(refusal))
             }
             served = served => served,
-            () = directory.standing.until_gone(hello.from) => Ok(()),
-            () = directory.until_newer(hello.from_identity, now) => Ok(()),
+            () = endpoint.standing.until_gone(hello.from) => Ok(()),
+            () = endpoint.until_newer(hello.from_identity, now) => Ok(()),
         }
     }
 
@@ -218,8 +223,8 @@ impl<F: Forwarded> PeerServer<F> {
                     let waits_to_apply = matches!(request, Request::Propose { .. } | Request::ReadIndex);
                     let body = encode(&this.handle(request, from).await);
                     // An invented id must not make the directory grow.
-                    if waits_to_apply && this.directory.standing.member(from).is_some() {
-                        this.directory.hurry(from).notify_one();
+                    if waits_to_apply && this.endpoint.standing.member(from).is_some() {
+                        this.hurries.of(from).notify_one();
                     }
                     let mut frame = BytesMut::with_capacity(8 + body.len());
                     frame.put_u64_le(id);
@@ -239,7 +244,7 @@ impl<F: Forwarded> PeerServer<F> {
     async fn handle(&self, request: Request, from: u64) -> Reply {
         match request {
             Request::Append(append) => {
-                self.directory.heard_leader(append.vote.term, append.vote.node);
+                self.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
                 let request = match append.into_request().map_err(io::Error::other).and_then(|request| {
                     self.check_append(&request)?;
                     Ok(request)
@@ -304,7 +309,7 @@ impl<F: Forwarded> PeerServer<F> {
             Request::LeaderGone(leader) => Reply::LeaderGone(self.forwarded.witness(leader)),
             Request::Pulse(pulse) => Reply::Pulse(self.election.respond(from, pulse)),
             Request::Checksums { from, published } => {
-                Reply::Checksums(self.directory.checksums.exchange(from, published))
+                Reply::Checksums(self.checksums.exchange(from, published))
             }
             Request::AcceptChecksum { index, value } => {
                 Reply::ChecksumAccepted(self.forwarded.accept_checksum_here(index, value).await)
@@ -343,7 +348,7 @@ impl<F: Forwarded> PeerServer<F> {
         let reader = async {
             while let Some(frame) = stream.next().await {
                 let append: Append = decode(&frame?).map_err(io::Error::other)?;
-                self.directory.heard_leader(append.vote.term, append.vote.node);
+                self.leader_link.heard(Leadership { term: append.vote.term, id: append.vote.node });
                 let request = append.into_request().map_err(io::Error::other)?;
                 self.check_append(&request)?;
                 if requests.send(request).await.is_err() {

@@ -1,5 +1,6 @@
 //! Sends a snapshot: its description, then the files from where the receiver has stopped.
 
+use crate::known::checksums::Checksums;
 use crate::raft::types::Vote;
 use crate::snapshot::build::SnapshotOf;
 use crate::snapshot::messages::{
@@ -7,7 +8,7 @@ use crate::snapshot::messages::{
 };
 use crate::snapshot::partial::checksum_before;
 use crate::snapshot::transfers::Transfers;
-use crate::transport::directory::Directory;
+use crate::transport::contacts::Contacts;
 use crate::transport::frames::Frames;
 use bytes::{Bytes, BytesMut};
 use futures::{SinkExt, StreamExt};
@@ -54,7 +55,8 @@ async fn next_reply(frames: &mut Frames, patience: Duration, what: &str) -> io::
 pub struct SnapshotSender<'a> {
     pub target: u64,
     /// Records why the member refuses a snapshot, and what it has acknowledged.
-    pub directory: &'a Directory,
+    pub contacts: &'a Contacts,
+    pub checksums: &'a Checksums,
     /// Records the progress of the transfer.
     pub transfers: &'a Transfers,
 }
@@ -78,13 +80,13 @@ impl SnapshotSender<'_> {
             }
             SnapshotReply::Installed(vote) => return Ok(vote.into()),
             SnapshotReply::Failed(why) => {
-                self.directory.set_snapshot_refusal(self.target, Some(why.clone()));
+                self.contacts.set_snapshot_refusal(self.target, Some(why.clone()));
                 // openraft retries at once.
                 tokio::time::sleep(SNAPSHOT_REFUSED_PAUSE).await;
                 return Err(io::Error::other(why));
             }
         };
-        self.directory.set_snapshot_refusal(self.target, None);
+        self.contacts.set_snapshot_refusal(self.target, None);
         self.transfers.progressed(self.target, index, bytes);
         stalls("sending a snapshot", frames.send(Bytes::from(encode(&begin)))).await?;
         let mut offset = begin.offset;
@@ -95,7 +97,7 @@ impl SnapshotSender<'_> {
             }
             let mut left = size.saturating_sub(std::mem::take(&mut offset));
             while left > 0 {
-                self.directory.checksums.check_sending(index).map_err(io::Error::other)?;
+                self.checksums.check_sending(index).map_err(io::Error::other)?;
                 let want = usize::try_from(left).unwrap_or(usize::MAX).min(SNAPSHOT_CHUNK_BYTES);
                 let mut frame = BytesMut::zeroed(4 + want);
                 file.read_exact(&mut frame[4..]).await?;
@@ -111,7 +113,7 @@ impl SnapshotSender<'_> {
             SnapshotReply::Installed(installed_as) => {
                 self.transfers.arrived(self.target);
                 if Vote::from(installed_as) == vote {
-                    self.directory.acknowledged(self.target, vote.leader_id.term, index);
+                    self.contacts.acknowledged(self.target, vote.leader_id.term, index);
                 }
                 Ok(installed_as.into())
             }

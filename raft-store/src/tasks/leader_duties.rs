@@ -72,7 +72,7 @@ fn may_stand(replica: &Replica, began_boot_ms: u64) -> bool {
     let heard_boot_ms = replica.stamper.leader_heard_boot_ms.load(Ordering::Acquire).max(began_boot_ms);
     let patience_ms = replica.config.election_timeout_ms * UNFIT_STANDS_TIMEOUTS;
     let is_needed = || boot_ms().saturating_sub(heard_boot_ms) > patience_ms;
-    let is_sound = !replica.directory.checksums.is_stopped() && replica.removed().is_none();
+    let is_sound = !replica.checksums.is_stopped() && replica.removed().is_none();
     is_sound && (replica.disk.may_lead() || is_needed())
 }
 
@@ -110,7 +110,7 @@ async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
         propose(replica, tick, None).await;
     }
     let quiet = boot_ms().saturating_sub(last_applied.1) >= COMPARE_AFTER_MS;
-    let awaited = replica.directory.checksums.is_awaited_beyond(applied - applied % CHECKSUM_EVERY);
+    let awaited = replica.checksums.is_awaited_beyond(applied - applied % CHECKSUM_EVERY);
     if !applied.is_multiple_of(CHECKSUM_EVERY) && (quiet || awaited) {
         for _ in applied..applied.next_multiple_of(CHECKSUM_EVERY) {
             if !propose(replica, Command::Tick, None).await {

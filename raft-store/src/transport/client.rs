@@ -1,7 +1,8 @@
 //! Connecting to a peer, and requests on an rpc connection.
 
 use super::certificates;
-use super::directory::{Directory, Problem};
+use super::contacts::Problem;
+use super::endpoint::Endpoint;
 use super::frames::{Frames, HELLO_TIMEOUT};
 use super::opening::{OpenError, open};
 use super::wire::{Bind, Greeting, Mode, Opening, OpeningReply, Refusal, Reply, Request, Versions};
@@ -63,48 +64,43 @@ pub struct Identified {
 
 /// Connects to a member, where the membership says it is or else as `node` says, and says hello.
 pub async fn connect(
-    directory: &Directory,
+    endpoint: &Endpoint,
     target: u64,
     node: &Member,
     mode: Mode,
 ) -> Result<Connection, String> {
-    let recorded = directory.standing.member(target);
-    dial(directory, target, recorded.as_ref().unwrap_or(node), mode).await
+    let recorded = endpoint.standing.member(target);
+    dial(endpoint, target, recorded.as_ref().unwrap_or(node), mode).await
 }
 
 /// Connects to exactly that address and says hello to that disk.
-pub async fn dial(
-    directory: &Directory,
-    target: u64,
-    node: &Member,
-    mode: Mode,
-) -> Result<Connection, String> {
+pub async fn dial(endpoint: &Endpoint, target: u64, node: &Member, mode: Mode) -> Result<Connection, String> {
     let addr = &node.peer_addr;
-    let dial = directory.begin_dial();
+    let dial = endpoint.contacts.begin_dial();
     within_time(addr, async {
-        let hello = directory.greeting(Opening::Hello(directory.hello(target, node, mode)));
-        let names = certificates::names(&directory.me.cluster_id, target, [addr.as_str()]);
-        let opened = open(addr, directory.tls.as_ref(), names, &hello).await.map_err(|error| {
+        let hello = endpoint.greeting(Opening::Hello(endpoint.hello(target, node, mode)));
+        let names = certificates::names(&endpoint.me.cluster_id, target, [addr.as_str()]);
+        let opened = open(addr, endpoint.tls.as_ref(), names, &hello).await.map_err(|error| {
             if let OpenError::Tls(why) = &error {
-                directory.dialled(target, dial, Some(Problem::Refuses(why.clone())));
+                endpoint.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
             }
             error.to_string()
         });
         let (frames, greeting) = opened?;
-        directory.greeted(target, &greeting);
+        endpoint.greeted(target, &greeting);
         let Greeting { versions, content: reply, .. } = greeting;
         match reply {
             OpeningReply::Welcome { identity, starts, url } => {
                 let answer = (identity, &starts, url.as_str());
-                let protocol = directory.welcomed((target, node), dial, &versions, answer)?;
+                let protocol = endpoint.welcomed((target, node), dial, &versions, answer)?;
                 Ok(Connection { frames, versions, protocol })
             }
             OpeningReply::Refused(Refusal::Waiting(identity)) => {
-                let naming = directory.name_for((target, node), dial, identity)?;
-                ask(addr, directory.tls.as_ref(), Opening::Bind(Bind { identity, naming })).await?;
+                let naming = endpoint.name_for((target, node), dial, identity)?;
+                ask(addr, endpoint.tls.as_ref(), Opening::Bind(Bind { identity, naming })).await?;
                 Err(format!("{addr} has just been named member {target}"))
             }
-            OpeningReply::Refused(refusal) => Err(directory.was_refused((target, node), dial, &refusal)),
+            OpeningReply::Refused(refusal) => Err(endpoint.was_refused((target, node), dial, &refusal)),
             OpeningReply::Identified { .. } => {
                 Err(format!("{addr} gave an answer that does not belong to a hello"))
             }
@@ -151,7 +147,7 @@ impl Drop for Live {
 
 /// Requests to one peer over one connection, which is opened when it is needed and again after it broke.
 pub struct RpcClient {
-    directory: Arc<Directory>,
+    endpoint: Arc<Endpoint>,
     target: u64,
     node: Member,
     /// Locked while it connects.
@@ -160,8 +156,8 @@ pub struct RpcClient {
 
 impl RpcClient {
     /// A client that connects when it is first used.
-    pub fn new(directory: Arc<Directory>, target: u64, node: Member) -> Self {
-        Self { directory, target, node, live: Arc::default() }
+    pub fn new(endpoint: Arc<Endpoint>, target: u64, node: Member) -> Self {
+        Self { endpoint, target, node, live: Arc::default() }
     }
 
     /// Sends a request and waits for its answer, together at most `timeout`.
@@ -200,7 +196,7 @@ impl RpcClient {
 
     /// Sends a pulse, and returns the response. A member of protocol 1 knows no pulses, and a pre-vote shows as much of it.
     pub async fn exchange(&self, pulse: Pulse, timeout: Duration) -> Option<Pulse> {
-        let (me, request) = (self.directory.me.id, Request::Pulse(pulse));
+        let (me, request) = (self.endpoint.me.id, Request::Pulse(pulse));
         let protocol = tokio::time::timeout(timeout, self.live()).await.ok()?.ok()?.protocol;
         let request = if protocol >= request.protocol() { request } else { protocol_1::question(me) };
         match self.request(&request, timeout).await.ok()? {
@@ -227,10 +223,10 @@ impl RpcClient {
             return Ok(live.clone());
         }
         *slot = None;
-        let (directory, target, node) = (self.directory.clone(), self.target, self.node.clone());
+        let (endpoint, target, node) = (self.endpoint.clone(), self.target, self.node.clone());
         // A task of its own: the caller may give up before the peer has answered, and the next request needs the connection.
         let connecting = tokio::spawn(async move {
-            let live = Arc::new(start(connect(&directory, target, &node, Mode::Rpc).await?));
+            let live = Arc::new(start(connect(&endpoint, target, &node, Mode::Rpc).await?));
             *slot = Some(live.clone());
             Ok(live)
         });
@@ -240,14 +236,14 @@ impl RpcClient {
 
 /// The clients for requests to members.
 pub struct RpcClients {
-    directory: Arc<Directory>,
+    endpoint: Arc<Endpoint>,
     clients: Mutex<HashMap<u64, Arc<RpcClient>>>,
 }
 
 impl RpcClients {
     /// Opens no connection.
-    pub fn new(directory: Arc<Directory>) -> Self {
-        Self { directory, clients: Mutex::default() }
+    pub fn new(endpoint: Arc<Endpoint>) -> Self {
+        Self { endpoint, clients: Mutex::default() }
     }
 
     /// The client for a member, which is `node` by the membership in force.
@@ -256,7 +252,7 @@ impl RpcClients {
         match clients.get(&target) {
             Some(client) if client.node == node => client.clone(),
             _ => {
-                let client = Arc::new(RpcClient::new(self.directory.clone(), target, node));
+                let client = Arc::new(RpcClient::new(self.endpoint.clone(), target, node));
                 clients.insert(target, client.clone());
                 client
             }
@@ -387,8 +383,8 @@ mod tests {
         let node = Member { peer_addr, identity: peer.identity };
         tokio::spawn(busy_peer(listener, peer));
         let me = Me { id: 1, cluster_id: "c".into(), disk: disk() };
-        let directory = Directory::new(me, String::new(), Standing::new(watch::Sender::default()));
-        let clients = RpcClients::new(Arc::new(directory));
+        let endpoint = Endpoint::new(me, String::new(), Standing::new(watch::Sender::default()));
+        let clients = RpcClients::new(Arc::new(endpoint));
         let ask = |patience| {
             let client = clients.get(2, node.clone());
             async move { client.request(&Request::MayLead, patience).await }

@@ -10,7 +10,7 @@ use crate::raft::encoding::{WireLogId, WireVote};
 use crate::raft::types::Member;
 use crate::store::Store;
 use crate::transport::client::RpcClient;
-use crate::transport::directory::Directory;
+use crate::transport::endpoint::Endpoint;
 use crate::transport::wire::{Append, AppendReply, Reply, Request};
 use holdfast_types::LeaseConfig;
 use std::sync::Arc;
@@ -59,10 +59,10 @@ fn stranger(store: &Store) -> RpcClient {
     starts.begin();
     let disk = Disk { identity: DiskIdentity::random(), starts };
     let me = Me { id: 2, cluster_id: store.replica.naming.cluster_id.clone(), disk };
-    let directory = Directory::new(me, "http://127.0.0.1:2".into(), Standing::new(watch::Sender::default()));
-    let identity = store.replica.directory.me.disk.identity;
+    let endpoint = Endpoint::new(me, "http://127.0.0.1:2".into(), Standing::new(watch::Sender::default()));
+    let identity = store.replica.endpoint.me.disk.identity;
     let peer_addr = store.replica.config.peer_listen.to_string();
-    RpcClient::new(Arc::new(directory), 1, Member { peer_addr, identity })
+    RpcClient::new(Arc::new(endpoint), 1, Member { peer_addr, identity })
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -4,18 +4,34 @@
 //! lone entry as many messages as for two. Such an append is held for [`EMPTY_APPEND_DELAY`], because the next entry
 //! usually comes within that time and carries the commit index; the held append is then dropped. Its answer is not
 //! missed, because the answer to the entry says more. If a caller on the follower waits for the commit index, the
-//! append is sent at once (`Directory::hurry`).
+//! append is sent at once ([`Hurries`]).
 //!
 //! Nothing else waits: not an entry, not a probe, not the first message of a connection.
 
 use crate::raft::types::{LogId, TypeConfig};
 use openraft::raft::AppendEntriesRequest;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::Notify;
 
 /// Longest time that a newer commit index alone is kept from a follower. The timer rounds it up to whole milliseconds.
 pub const EMPTY_APPEND_DELAY: Duration = Duration::from_millis(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
+
+/// For each peer, the signal that a caller there waits for the commit index.
+#[derive(Default)]
+pub struct Hurries(Mutex<BTreeMap<u64, Arc<Notify>>>);
+
+impl Hurries {
+    /// Notified when the connection that appends to a member must send the commit index at once. Call it for members
+    /// only: they are few, and no entry is ever removed.
+    pub fn of(&self, id: u64) -> Arc<Notify> {
+        self.0.lock().entry(id).or_default().clone()
+    }
+}
 
 /// What was sent on one connection, and what is held back. See the module.
 #[derive(Default)]

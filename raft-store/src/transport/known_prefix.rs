@@ -8,7 +8,7 @@
 //!
 //! Only entries of earlier terms are taken as known. Raft commits none by counting who has them, so no commit rests on this.
 
-use super::directory::Directory;
+use super::endpoint::Endpoint;
 use crate::election::pulse::Pulse;
 use crate::election::shared::Election;
 use crate::raft::types::{LeaderId, LogEntry, LogId, Vote};
@@ -20,19 +20,19 @@ pub fn skip_known<C>(
     request: &AppendEntriesRequest<C>,
     target: u64,
     election: &Election,
-    directory: &Directory,
+    endpoint: &Endpoint,
 ) -> Option<StreamAppendResult<C>>
 where
     C: RaftTypeConfig<LeaderId = LeaderId, Vote = Vote, Entry = LogEntry>,
 {
     let term = request.vote.leader_id.term;
     let Pulse { stable_index, last_log, .. } = election.pulse_of(target, term).unwrap_or_default();
-    let (end, is_first) = directory.confirmations.log_of_voter(target, term).unzip();
+    let (end, is_first) = endpoint.confirmations.log_of_voter(target, term).unzip();
     // A conflict just behind the end of its log bounds the search. The pulse may be out of date, but a conflict that is none
     // only makes the leader send entries again.
     if let Some(end) = end.or(last_log.map(Into::into))
         && (is_first == Some(true) || request.prev_log_id.is_some_and(|prev| prev.index > end.index))
-        && !directory.has_acknowledged(target, term, end.index + 1)
+        && !endpoint.contacts.has_acknowledged(target, term, end.index + 1)
     {
         return Some(Err(StreamAppendError::Conflict(LogId { index: end.index + 1, ..end })));
     }
@@ -42,7 +42,7 @@ where
     };
     let last = request.entries.iter().map(|entry| entry.log_id).rfind(|id| is_known(*id))?;
     // If it lacks them after all, it has lost them.
-    directory.acknowledged(target, term, last.index);
+    endpoint.contacts.acknowledged(target, term, last.index);
     Some(Ok(Some(last)))
 }
 
@@ -55,14 +55,14 @@ mod tests {
     use crate::member::naming::{Disk, DiskIdentity, Me, Starts};
     use crate::raft::encoding::WireLogId;
 
-    struct Leader(Election, Directory);
+    struct Leader(Election, Endpoint);
 
     impl Leader {
         fn new() -> Self {
             let disk = Disk { identity: DiskIdentity::random(), starts: Starts::default() };
             let (me, standing) =
                 (Me { id: 1, cluster_id: "c".into(), disk }, Standing::new(Default::default()));
-            Self(Election::new(1, 1, Timing::from_ms(200), || 0), Directory::new(me, String::new(), standing))
+            Self(Election::new(1, 1, Timing::from_ms(200), || 0), Endpoint::new(me, String::new(), standing))
         }
 
         /// What is known of the entries of term 1 after `prev` up to `last`, sent in `term`.
@@ -114,7 +114,7 @@ mod tests {
             [Lacks(13), Has(12), Nothing]
         );
         assert_eq!(leader.probe(4, 4, 12), Nothing, "the vote was for another term");
-        leader.1.acknowledged(2, 3, 13);
+        leader.1.contacts.acknowledged(2, 3, 13);
         assert_eq!(leader.probe(3, 20, 28), Nothing, "its log has grown since");
         leader.1.confirmations.record_vote(2, 5, Some(WireLogId { term: 2, index: 12 }.into()));
         assert_eq!(

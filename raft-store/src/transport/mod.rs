@@ -15,12 +15,14 @@
 pub mod certificates;
 pub mod client;
 pub mod confirmations;
+pub mod contacts;
 pub mod contradiction;
 #[cfg(test)]
 mod contradiction_test;
 pub mod directory;
 pub mod early_election;
 pub mod empty_append_delay;
+pub mod endpoint;
 pub mod frames;
 pub mod hello;
 pub mod known_prefix;

@@ -1,7 +1,7 @@
 //! One idle append connection to each voter. Opening one takes up to three round trips, which a new leader can't afford.
 
 use super::client::connect;
-use super::directory::Directory;
+use super::endpoint::Endpoint;
 use super::frames::Frames;
 use super::wire::Mode;
 use crate::raft::types::Member;
@@ -21,11 +21,11 @@ impl Spares {
     }
 
     /// The idle connection to that member, or else a new one.
-    pub async fn take(&self, directory: &Directory, target: u64, node: &Member) -> Result<Frames, String> {
+    pub async fn take(&self, endpoint: &Endpoint, target: u64, node: &Member) -> Result<Frames, String> {
         let spare = self.open().remove(&target).filter(|(to, _)| to == node);
         match spare {
             Some((_, frames)) => Ok(frames),
-            None => Ok(connect(directory, target, node, Mode::Append).await?.frames),
+            None => Ok(connect(endpoint, target, node, Mode::Append).await?.frames),
         }
     }
 
@@ -35,12 +35,12 @@ impl Spares {
     }
 
     /// Keeps one for each of these members, and no others.
-    pub async fn keep(&self, directory: &Directory, members: BTreeMap<u64, Member>) {
+    pub async fn keep(&self, endpoint: &Endpoint, members: BTreeMap<u64, Member>) {
         self.open().retain(|id, (node, _)| members.get(id) == Some(node));
         let lacking = members.into_iter().filter(|(id, _)| !self.open().contains_key(id));
         let dials = lacking.map(|(id, node)| async move {
             // The pulses show what keeps a member from being reached.
-            if let Ok(connection) = connect(directory, id, &node, Mode::Append).await {
+            if let Ok(connection) = connect(endpoint, id, &node, Mode::Append).await {
                 self.put(id, node, connection.frames);
             }
         });

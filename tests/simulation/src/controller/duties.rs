@@ -39,7 +39,7 @@ pub async fn watch(controller: Arc<Controller>) {
             let metrics = controller.raft.metrics();
             let now = metrics.borrow_watched();
             let leads = now.current_leader == Some(controller.owner.member) && now.state.is_leader();
-            controller.directory.keep_current(&in_force, leads);
+            controller.endpoint.keep_current(&in_force, leads);
             if leads_with_quorum(&now, &controller.election) {
                 controller.stamper.term_began(now.current_term);
                 controller.stamper.heard_of_leader();
@@ -94,7 +94,7 @@ pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_m
 
 async fn form(controller: &Controller, lease: LeaseConfig) {
     let command = Command::FormCluster(FormCluster {
-        cluster_id: controller.directory.me.cluster_id.clone(),
+        cluster_id: controller.endpoint.me.cluster_id.clone(),
         token_secret: [7; 32],
         lease,
         terminated_keep_ms: TERMINATED_KEEP_MS,
@@ -122,7 +122,7 @@ async fn change_members(controller: &Controller) {
     let metrics = controller.raft.metrics().borrow_watched().clone();
     let answers = |id: u64| {
         id == controller.owner.member
-            || has_answered(&metrics, &controller.directory, id, controller.election.recent(id))
+            || has_answered(&metrics, &controller.endpoint, id, controller.election.recent(id))
     };
     let Some(change) = next_of(&metrics, &answers).change() else { return };
     let last_membership_log_id = *metrics.membership_config.log_id();

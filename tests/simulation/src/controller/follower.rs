@@ -48,7 +48,7 @@ impl Elector for Controller {
 
 impl Follower for Controller {
     fn link(&self) -> &LeaderLink {
-        &self.directory.leader
+        &self.leader_link
     }
 
     async fn is_refused_by(&self, member: u64, within: Duration) -> bool {

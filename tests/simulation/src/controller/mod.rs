@@ -14,8 +14,9 @@ use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;
 use bytes::Bytes;
 use holdfast_raft_store::simulated::{
-    Directory, DiskJudge, Election, LogId, Member, Moment, ProposeRefusal, Proposed, ProposedReply,
-    ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts, until_acknowledged,
+    DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,
+    ProposedReply, ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts,
+    until_acknowledged,
 };
 use holdfast_types::planted::{Bug, planted};
 use openraft::ReadPolicy;
@@ -31,7 +32,8 @@ pub struct Controller {
     pub raft: Raft,
     pub log: LogStore,
     pub state: SharedState,
-    pub directory: Arc<Directory>,
+    pub endpoint: Arc<Endpoint>,
+    pub leader_link: LeaderLink,
     pub stamper: Arc<Stamper>,
     pub election: Arc<Election>,
     pub disk: Mutex<DiskJudge>,
@@ -40,7 +42,7 @@ pub struct Controller {
 impl Controller {
     /// The leader that this member follows, or is.
     pub fn leader(&self) -> Option<u64> {
-        self.election.leader().filter(|_| !self.directory.standing.dismissed())
+        self.election.leader().filter(|_| !self.endpoint.standing.dismissed())
     }
 
     /// Whether this member leads and can do so.
@@ -50,7 +52,7 @@ impl Controller {
 
     /// Why this member serves no one any more, if so.
     pub fn stopped(&self) -> Option<String> {
-        if self.directory.standing.dismissed() {
+        if self.endpoint.standing.dismissed() {
             return Some("it was removed".to_owned());
         }
         self.raft.metrics().borrow_watched().running_state.as_ref().err().map(ToString::to_string)
@@ -104,7 +106,7 @@ impl Controller {
                 (index_of(self.state.applied()), self.raft.metrics().borrow_watched().current_term);
             return Some(ReadIndexReply { index, term, now_ms: self.state.cluster_time_ms() });
         }
-        let confirmations = &self.directory.confirmations;
+        let confirmations = &self.endpoint.confirmations;
         let number = confirmations.next_number();
         let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
         let log_id = *linearizer.read_log_id().log_id();
@@ -125,7 +127,10 @@ impl Controller {
                 {
                     return Answer::Failed("the connection broke".to_owned());
                 }
-                self.directory.heard_leader(request.vote.leader_id.term, request.vote.leader_id.voted_for);
+                self.leader_link.heard(Leadership {
+                    term: request.vote.leader_id.term,
+                    id: request.vote.leader_id.voted_for,
+                });
                 let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|e| e.log_id));
                 if let Some(why) = self.contradiction(request.vote, contradicts(self.log.committed(), ids)) {
                     return Answer::Failed(why);

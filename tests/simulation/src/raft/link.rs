@@ -8,7 +8,7 @@ use crate::world::later;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use holdfast_raft_store::simulated::{
-    APPENDS_IN_FLIGHT_MAX, Directory, Election, LearnerGate, LogId, Member, Moment, ProposeRefusal,
+    APPENDS_IN_FLIGHT_MAX, Election, Endpoint, LearnerGate, LogId, Member, Moment, ProposeRefusal,
     ProposedReply, Pulse, ReadIndexReply, TypeConfig, Vote, skip_known,
 };
 use holdfast_types::planted::{Bug, planted};
@@ -128,7 +128,7 @@ type C = Simulated;
 /// Makes the connections of a member.
 pub struct Links {
     pub owner: Owner,
-    pub directory: Arc<Directory>,
+    pub endpoint: Arc<Endpoint>,
     pub election: Arc<Election>,
     /// Whether a follower that lacks what it has acknowledged is dismissed.
     pub notices_losses: bool,
@@ -145,7 +145,7 @@ impl RaftNetworkFactory<C> for Links {
         Link {
             is_pipelined: true,
             owner: self.owner,
-            directory: self.directory.clone(),
+            endpoint: self.endpoint.clone(),
             election: self.election.clone(),
             notices_losses: self.notices_losses,
             target,
@@ -157,7 +157,7 @@ impl RaftNetworkFactory<C> for Links {
 pub struct Link {
     is_pipelined: bool,
     owner: Owner,
-    directory: Arc<Directory>,
+    endpoint: Arc<Endpoint>,
     election: Arc<Election>,
     notices_losses: bool,
     target: u64,
@@ -194,16 +194,20 @@ impl Link {
     ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
         let term = request.vote.leader_id.term;
         let (prev, last) = (request.prev_log_id, last_of(&request));
-        let sent = Moment { term, number: self.directory.confirmations.next_number() };
+        let sent = Moment { term, number: self.endpoint.confirmations.next_number() };
         match self.ask(Ask::Append(request, turn), within).await? {
             Answer::Append(response) => {
                 match &response {
                     AppendEntriesResponse::Success => {
-                        self.directory.acknowledged(self.target, term, last.map_or(0, |last| last.index));
+                        self.endpoint.contacts.acknowledged(
+                            self.target,
+                            term,
+                            last.map_or(0, |last| last.index),
+                        );
                     }
                     AppendEntriesResponse::Conflict
                         if self.notices_losses
-                            && self.directory.has_lost(
+                            && self.endpoint.contacts.has_lost(
                                 self.target,
                                 term,
                                 prev.map_or(0, |prev| prev.index),
@@ -215,7 +219,7 @@ impl Link {
                     _ => {}
                 }
                 if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
-                    self.directory.confirmations.record(self.target, sent);
+                    self.endpoint.confirmations.record(self.target, sent);
                 }
                 let refused = matches!(response, AppendEntriesResponse::Conflict);
                 let is_mistaken = refused && planted(Bug::RefusalCountsAsAcknowledgement);
@@ -262,7 +266,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send> Pipeline<'_, S> {
             } else {
                 Some(self.input.next().await)
             };
-            let to_voter = self.link.directory.standing.is_voter(self.link.target);
+            let to_voter = self.link.endpoint.standing.is_voter(self.link.target);
             match next {
                 Some(Some(request)) => {
                     let requests = self.gate.offer(real(request), to_voter);
@@ -284,7 +288,7 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline
     async fn responses(mut self) -> BoxStream<'s, Item> {
         let link = self.link;
         let Some(first) = self.next().await else { return Box::pin(stream::empty()) };
-        if let Some(known) = skip_known(&first, link.target, &link.election, &link.directory) {
+        if let Some(known) = skip_known(&first, link.target, &link.election, &link.endpoint) {
             return Box::pin(stream::iter([Ok(known)]));
         }
         self.passed.push_front(first);
@@ -349,7 +353,7 @@ impl RaftNetworkV2<C> for Link {
         match self.ask(Ask::Vote(request), option.hard_ttl()).await? {
             Answer::Vote(response) => {
                 if response.vote_granted {
-                    self.directory.confirmations.record_vote(self.target, term, response.last_log_id);
+                    self.endpoint.confirmations.record_vote(self.target, term, response.last_log_id);
                 }
                 Ok(response)
             }
@@ -380,7 +384,7 @@ impl RaftNetworkV2<C> for Link {
         let sending = self.ask(Ask::Snapshot(vote, Arc::new(snapshot)), SNAPSHOT_TIMEOUT);
         match SimRuntime::select2(sending, cancel).await {
             Select2::First(Ok(Answer::Installed(vote))) => {
-                self.directory.acknowledged(self.target, term, index);
+                self.endpoint.contacts.acknowledged(self.target, term, index);
                 Ok(SnapshotResponse::new(vote))
             }
             Select2::First(Ok(other)) => Err(unexpected(&other).into()),

@@ -6,7 +6,7 @@ use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
 use holdfast_raft_store::simulated::{
-    Directory, Disk as DiskName, DiskJudge, Election, Me, Member, Naming, Stamper, Standing, Timing, elect,
+    Disk as DiskName, DiskJudge, Election, Endpoint, Me, Member, Naming, Stamper, Standing, Timing, elect,
     elect_early, raft_config,
 };
 use holdfast_raft_store::{DiskIdentity, StoreConfig};
@@ -147,14 +147,14 @@ impl World {
             let stamper = Arc::new(Stamper::with_clock(boot_ms));
             let members = tokio::sync::watch::Sender::default();
             let standing = Standing::new(members.clone());
-            let directory = Arc::new(Directory::new(me, format!("http://h{host}"), standing));
+            let endpoint = Arc::new(Endpoint::new(me, format!("http://h{host}"), standing));
             let state = SharedState::open(owner, &disk, stamper.clone(), members);
             let log = LogStore::open(owner.member, &disk, state.clone(), stamper.clone());
-            let start = directory.me.disk.starts.last().number;
+            let start = endpoint.me.disk.starts.last().number;
             let election = Arc::new(Election::new(owner.member, start, Timing::from_ms(timeout_ms), boot_ms));
             let links = Links {
                 owner,
-                directory: directory.clone(),
+                endpoint: endpoint.clone(),
                 election: election.clone(),
                 notices_losses: checks,
             };
@@ -167,7 +167,8 @@ impl World {
                 raft: raft.clone(),
                 log,
                 state,
-                directory,
+                endpoint,
+                leader_link: Default::default(),
                 stamper,
                 election,
                 disk: DiskJudge::new(0, timeout_ms).into(),

@@ -144,7 +144,7 @@ impl World {
             let recent = Duration::from_millis(self.election_timeout_ms);
             let answers = |voter: &u64| {
                 *voter == controller.owner.member
-                    || has_answered(&metrics, &controller.directory, *voter, recent)
+                    || has_answered(&metrics, &controller.endpoint, *voter, recent)
             };
             let answering = enter(process, || remaining.iter().copied().filter(answers).collect());
             if check_removal(id, &remaining, &answering).is_err() {

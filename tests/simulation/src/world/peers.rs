@@ -25,12 +25,12 @@ impl World {
         if let Ask::Vote(request) = &ask
             && request.leadership_transfer
         {
-            let link = &sender.directory.leader;
+            let link = &sender.leader_link;
             if link.newest().is_some_and(|leader| link.is_gone(leader)) {
                 crate::invariants::observe(|it| it.early_terms.insert(request.vote.leader_id.term));
             }
         }
-        let node = sender.directory.standing.member(target).unwrap_or(node);
+        let node = sender.endpoint.standing.member(target).unwrap_or(node);
         let to = host_at(&node.peer_addr);
         match self.dial(from, to, &ask) {
             Ok(0) => self.send_to_peer((from, to), target, node, ask, reply),
@@ -99,10 +99,8 @@ impl World {
         let Some(receiver) = self.hosts[to].controller().cloned() else {
             return self.answer_peer(to, from, Err(AskError::NotSent("it is starting".to_owned())), reply);
         };
-        self.connected
-            .entry((from.start, start))
-            .or_insert_with(|| receiver.directory.leader.opened(from.member));
-        if self.options.checks_identity && receiver.directory.standing.is_gone(from.member) {
+        self.connected.entry((from.start, start)).or_insert_with(|| receiver.leader_link.opened(from.member));
+        if self.options.checks_identity && receiver.endpoint.standing.is_gone(from.member) {
             self.connected.remove(&(from.start, start));
         }
         match &ask {
@@ -177,10 +175,10 @@ impl World {
         if !self.options.checks_identity {
             return Ok(());
         }
-        let directory = &sender.directory;
-        let dial = directory.begin_dial();
+        let endpoint = &sender.endpoint;
+        let dial = endpoint.contacts.begin_dial();
         let Some(receiver) = running.controller.as_ref() else {
-            let naming = directory.name_for((target, node), dial, running.identity)?;
+            let naming = endpoint.name_for((target, node), dial, running.identity)?;
             self.hosts[to].disk().naming = Some(naming);
             self.note(|| format!("host {to} is named member {target}"));
             self.after(10 * MS, move |world| {
@@ -189,14 +187,14 @@ impl World {
             });
             return Err("it has just been named".to_owned());
         };
-        let hello = directory.hello(target, node, Mode::Rpc);
-        match receiver.directory.welcome(&Versions::own(), &hello, None) {
-            Ok(OpeningReply::Welcome { identity, starts, url }) => directory
-                .welcomed((target, node), dial, &Versions::own(), (identity, &starts, &url))
-                .map(drop),
+        let hello = endpoint.hello(target, node, Mode::Rpc);
+        match receiver.endpoint.welcome(&Versions::own(), &hello, None) {
+            Ok(OpeningReply::Welcome { identity, starts, url }) => {
+                endpoint.welcomed((target, node), dial, &Versions::own(), (identity, &starts, &url)).map(drop)
+            }
             Ok(other) => Err(format!("the answer to the hello is {other:?}")),
             Err(refusal) => {
-                let why = directory.was_refused((target, node), dial, &refusal);
+                let why = endpoint.was_refused((target, node), dial, &refusal);
                 self.counts.hellos_refused += 1;
                 self.note(|| format!("host {to} refuses member {}: {refusal}", from.member));
                 Err(why)

@@ -401,7 +401,7 @@ impl World {
         let now_ns = self.now_ns();
         let failing_since = self.hosts[owner.host].running.as_ref().and_then(|running| running.failing_since);
         let fails = failing_since.is_some_and(|since_ns| now_ns - since_ns > FAILING_MAX_NS);
-        if fails || controller.directory.standing.dismissed() || now_ns - heard_ns > SILENCE_MAX_NS {
+        if fails || controller.endpoint.standing.dismissed() || now_ns - heard_ns > SILENCE_MAX_NS {
             return self.end_session(number, false);
         }
         self.send_due(number, false);

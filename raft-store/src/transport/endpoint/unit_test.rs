@@ -1,57 +1,30 @@
-//! What a directory concludes from dials, acknowledgements, starts and certificates.
+//! What an endpoint concludes from starts and certificates.
 
 use super::*;
 use crate::known::standing::AppliedMembers;
 use crate::member::naming::Disk;
 use holdfast_tls::PeerFiles;
 
-fn directory() -> Directory {
+fn endpoint() -> Endpoint {
     let disk = Disk { identity: DiskIdentity::default(), starts: Starts::default() };
     let me = Me { id: 1, cluster_id: "c".into(), disk };
-    Directory::new(me, "http://a".into(), Standing::new(watch::Sender::default()))
-}
-
-#[test]
-fn only_what_was_acknowledged_in_this_term_can_be_lost() {
-    let directory = directory();
-    directory.acknowledged(2, 3, 10);
-    directory.acknowledged(2, 3, 7);
-    assert!(!directory.has_lost(2, 3, 11) && directory.problem(2).is_none());
-    assert!(!directory.has_lost(2, 4, 10), "another leader may have had it removed in between");
-    assert!(directory.has_lost(2, 3, 10));
-    assert_eq!(directory.problem(2), Some(Problem::LostAcknowledged));
-    directory.acknowledged(3, 3, 10);
-    directory.acknowledged(3, 5, 4);
-    assert!(!directory.has_lost(3, 5, 10) && directory.has_lost(3, 5, 4));
-}
-
-#[test]
-fn the_newest_dial_says_whether_a_member_can_be_reached() {
-    let directory = directory();
-    let (to_ended_process, to_new_process) = (directory.begin_dial(), directory.begin_dial());
-    directory.dialled(2, to_new_process, None);
-    directory.dialled(2, to_ended_process, Some(Problem::SetBack));
-    assert_eq!(directory.problem(2), None, "an answer that was handled late");
-    directory.dialled(2, directory.begin_dial(), Some(Problem::SetBack));
-    assert_eq!(directory.problem(2), Some(Problem::SetBack));
-    directory.dialled(2, directory.begin_dial(), None);
-    assert_eq!(directory.problem(2), None);
+    Endpoint::new(me, "http://a".into(), Standing::new(watch::Sender::default()))
 }
 
 #[test]
 fn an_older_process_of_a_member_is_not_taken_for_it() {
-    let (directory, disk) = (directory(), DiskIdentity::random());
+    let (endpoint, disk) = (endpoint(), DiskIdentity::random());
     let mut starts = Starts::default();
     starts.begin();
     let mut copy = starts.clone();
-    assert!(directory.saw(disk, &starts) && directory.saw(disk, &copy));
+    assert!(endpoint.saw(disk, &starts) && endpoint.saw(disk, &copy));
     starts.begin();
-    assert!(directory.saw(disk, &starts));
-    assert!(!directory.saw(disk, &copy));
+    assert!(endpoint.saw(disk, &starts));
+    assert!(!endpoint.saw(disk, &copy));
     copy.begin();
     copy.begin();
-    assert!(!directory.saw(disk, &copy), "however often it is started");
-    assert_eq!(directory.sender(2, disk).seen, Some(starts.last()));
+    assert!(!endpoint.saw(disk, &copy), "however often it is started");
+    assert_eq!(endpoint.sender(2, disk).seen, Some(starts.last()));
 }
 
 fn applied(ids: &[u64]) -> AppliedMembers {
@@ -77,30 +50,29 @@ fn certificates_from_before_members_were_known_are_checked_later() {
     let (certificate, key) = (file("cert", &right.certificate), file("key", &right.key));
     let tls = PeerTls::load(PeerFiles { certificate, key, ca: file("ca", &ca.certificate) }).unwrap();
     let published = watch::Sender::new(applied(&[3, 4]));
-    let directory =
-        Directory { standing: Standing::new(published.clone()), ..directory() }.with_tls(Some(tls));
+    let endpoint = Endpoint { standing: Standing::new(published.clone()), ..endpoint() }.with_tls(Some(tls));
 
     let member = |id: u64| Member { peer_addr: format!("10.0.0.{id}:1"), ..Member::default() };
-    let hello = Hello { from: 2, ..directory.hello(1, &member(1), Mode::Rpc) };
+    let hello = Hello { from: 2, ..endpoint.hello(1, &member(1), Mode::Rpc) };
     let mut greeting = Greeting::new(());
     certificates::tell(&mut greeting, &MemberAddrs::default());
     let connected = |issued: &holdfast_tls::authority::Issued| {
         let certificate = CertificateDer::from(issued.der.clone());
-        directory.until_refuted(&hello, &greeting, Some(&certificate)).now_or_never()
+        endpoint.until_refuted(&hello, &greeting, Some(&certificate)).now_or_never()
     };
     let in_force = |ids: [u64; 2]| {
         let nodes = ids.map(|id| (id, member(id))).into_iter().collect::<BTreeMap<_, _>>();
         StoredMembership::new(None, openraft::Membership::new(vec![ids.into()], nodes).unwrap())
     };
     // It has applied an older membership, to which neither it nor its leader belongs.
-    directory.keep_current(&in_force([3, 4]), false);
-    assert_eq!((connected(&wrong), directory.told_addrs.lock().len()), (None, 0));
+    endpoint.keep_current(&in_force([3, 4]), false);
+    assert_eq!((connected(&wrong), endpoint.told_addrs.lock().len()), (None, 0));
 
     published.send_replace(applied(&[1, 2]));
-    directory.keep_current(&in_force([1, 2]), false);
+    endpoint.keep_current(&in_force([1, 2]), false);
     assert!(connected(&wrong).unwrap().to_string().contains("issued for [10.0.0.9]"));
-    assert_eq!(directory.told_addrs.lock().len(), 0);
-    assert_eq!((connected(&right), directory.told_addrs.lock().len()), (None, 1));
+    assert_eq!(endpoint.told_addrs.lock().len(), 0);
+    assert_eq!((connected(&right), endpoint.told_addrs.lock().len()), (None, 1));
 }
 
 #[test]
@@ -110,12 +82,12 @@ fn a_certificate_must_be_that_of_the_member_that_shows_it() {
     let (authority, _) = Authority::create(until).unwrap();
     let issued = |names: &[&str]| CertificateDer::from(authority.issue(names, until).unwrap().der);
     let (by_id, by_host) = (issued(&["member-2.c"]), issued(&["10.0.0.2"]));
-    let new = directory();
+    let new = endpoint();
     assert_eq!(new.check_certificate(9, Some(&by_host)), Ok(()), "a new member knows no one");
     let applied = watch::Sender::new(applied(&[1]));
-    let directory = Directory { standing: Standing::new(applied), ..new };
+    let endpoint = Endpoint { standing: Standing::new(applied), ..new };
     let refused = |id, certificate: &CertificateDer<'_>| {
-        directory.check_certificate(id, Some(certificate)).err().map(|refusal| refusal.to_string())
+        endpoint.check_certificate(id, Some(certificate)).err().map(|refusal| refusal.to_string())
     };
     assert_eq!(refused(2, &by_id), None);
     assert!(refused(3, &by_id).unwrap().contains("issued for [member-2.c], and not for member-3.c"));
@@ -124,7 +96,7 @@ fn a_certificate_must_be_that_of_the_member_that_shows_it() {
     assert!(refused(2, &by_host).unwrap().contains("issued for [10.0.0.2], and not for member-2.c"));
     let told = |by, index, addr: &str| {
         let addrs = BTreeMap::from([(2, addr.to_owned())]);
-        directory.told_addrs.lock().insert(by, MemberAddrs { index, addrs });
+        endpoint.told_addrs.lock().insert(by, MemberAddrs { index, addrs });
     };
     told(1, 0, "10.0.0.2:1");
     assert!(refused(2, &by_host).is_some(), "this member knows as much itself");
