@@ -10,6 +10,7 @@ pub mod backoff;
 mod build;
 mod controller_url;
 mod field_error;
+pub mod guard;
 mod key;
 pub mod lease;
 pub mod limits;
