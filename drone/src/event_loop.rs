@@ -5,6 +5,7 @@
 use crate::adopt::{Link, reach};
 use crate::backend_store::CreateError;
 use crate::boot_timer::AsyncBootTimer;
+use crate::clock::ReadClock;
 use crate::connections::{LOOK_EVERY, look_at};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::disk_tasks::DiskTasks;

@@ -33,6 +33,7 @@ mod adopt;
 mod backend_store;
 mod boot_timer;
 mod check;
+mod clock;
 mod config;
 mod connections;
 mod data_dir;
@@ -52,6 +53,7 @@ mod session;
 mod small_files;
 
 pub use check::{CHECK_ARGUMENT, check};
+pub use clock::ReadClock;
 pub use config::Config;
 pub use holdfast_agent::{DroneClock, Duty, LeaseKeeper};
 pub use run::run;

@@ -9,6 +9,7 @@
 //! The drone leaves a controller that closes the socket, is silent, or leaves renewals unanswered, and then avoids it. It also
 //! moves from a follower to the leader, unless it avoids the leader or cannot reach it.
 
+use crate::clock::ReadClock;
 use crate::event::{Event, SessionEvent};
 use crate::renewal_wait::RenewalWait;
 use futures::{SinkExt, StreamExt};

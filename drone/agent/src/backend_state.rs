@@ -11,7 +11,7 @@ use crate::activity::Place;
 use crate::clock::DroneClock;
 use holdfast_api::backend::message;
 use holdfast_api::{BackendState, BackendStatus, Deadlines, TerminationKind, TerminationReason};
-use holdfast_guard::{EndNow, Report, Update};
+use holdfast_types::guard::{EndNow, Report, Update};
 use std::net::SocketAddr;
 
 /// The exit code of a process that a signal has ended is the signal's number and this.

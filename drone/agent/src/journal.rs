@@ -24,7 +24,7 @@
 
 use holdfast_api::http::RunOptions;
 use holdfast_api::{KeyConfig, TerminationKind, TerminationReason};
-use holdfast_guard::{OUTCOME_VERSION, OutcomeHead, Report};
+use holdfast_types::guard::{OUTCOME_VERSION, OutcomeHead, Report};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;

@@ -25,7 +25,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-cli", &["api", "backup", "client", "guard", "logging", "program", "tls"]),
     ("holdfast-controller", &["api", "client", "core", "logging", "program", "raft-store", "tls", "types"]),
     ("holdfast-guard", &["logging", "types"]),
-    ("holdfast-agent", &["api", "guard", "types"]),
+    ("holdfast-agent", &["api", "types"]),
     ("holdfast-drone", &["agent", "api", "guard", "logging", "program"]),
     ("holdfast-model", &["agent", "api", "core", "types"]),
     ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "raft-store", "types"]),

@@ -6,7 +6,7 @@ use crate::backend_state::{Changes, Desired, Left, Lifecycle, Observation};
 use crate::journal::{Fate, Judged, Record};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
-use holdfast_guard::{EndNow, Update};
+use holdfast_types::guard::{EndNow, Update};
 use holdfast_types::planted::{Bug, planted};
 use tracing::{info, warn};
 

@@ -6,7 +6,7 @@ use crate::journal::{EndNote, Judged};
 use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone};
 use holdfast_api::http::{Executable, RunOptions};
 use holdfast_api::{Deadlines, KeyConfig, TerminationKind};
-use holdfast_guard::Update;
+use holdfast_types::guard::Update;
 use std::net::SocketAddr;
 
 /// What the agent learns.

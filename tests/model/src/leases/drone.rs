@@ -95,7 +95,7 @@ impl Decisions {
     /// An agent that has started at this moment, with a session.
     fn agent(&self, now: i64) -> Agent {
         let start = Start {
-            clock: DroneClock::start(),
+            clock: DroneClock::with_offset(0),
             incarnation: INCARNATION.to_owned(),
             boot_id: "boot".to_owned(),
             cluster_id: Some(CLUSTER.to_owned()),

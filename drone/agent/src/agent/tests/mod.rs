@@ -16,7 +16,7 @@ use holdfast_api::drone::{
     AcquiredKey, Action, ActionMessage, ControllerHandshake, MessageToDrone, VersionInfo,
 };
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_guard::Update;
+use holdfast_types::guard::Update;
 use std::net::SocketAddr;
 
 /// The lease of the tests.

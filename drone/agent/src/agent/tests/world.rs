@@ -5,7 +5,7 @@
 
 use super::*;
 use holdfast_api::drone::{RenewKeysResponse, RenewRefusal, RenewedKey};
-use holdfast_guard::{EndNow, Report};
+use holdfast_types::guard::{EndNow, Report};
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
 /// What is durable of a backend.

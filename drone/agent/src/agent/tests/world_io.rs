@@ -3,7 +3,7 @@
 use super::world::{Dir, Guard, Io, World};
 use super::*;
 use crate::journal::Fate;
-use holdfast_guard::Report;
+use holdfast_types::guard::Report;
 
 impl World {
     /// One of the things that were asked for happens, or fails.
