@@ -16,6 +16,11 @@ const RETRY_AFTER_S: HeaderValue = HeaderValue::from_static("1");
 /// `Retry-After` of an acquisition while the replicas' checksums differ, in seconds.
 const CHECKSUMS_RETRY_AFTER_S: u64 = 10;
 
+/// At most 64 characters of a string from the client, for an error message or a log line.
+pub fn shortened(text: &str) -> String {
+    text.chars().take(64).collect()
+}
+
 /// A refused request. Its answer is an [`ApiError`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind:?}: {message}")]
@@ -41,6 +46,10 @@ impl Failure {
 
     pub fn not_found(message: impl Into<String>) -> Self {
         Self::new(ApiErrorKind::NotFound, message)
+    }
+
+    pub fn unknown_backend(id: &str) -> Self {
+        Self::not_found(format!("there is no backend {:?}", shortened(id)))
     }
 
     /// An invalid request whose HTTP status is not 400.

@@ -2,7 +2,7 @@
 
 use crate::certs::CertsArgs;
 use crate::doctor::DoctorArgs;
-use crate::row_limit::Limit;
+use crate::listing::Limit;
 use crate::snapshot::SnapshotCommand;
 use crate::spawn_args::SpawnArgs;
 use crate::tokens::TokensCommand;

@@ -2,10 +2,21 @@
 
 use crate::error::CliError;
 use crate::output::{Column, Out, table};
+use clap::Args;
 use futures::{Stream, StreamExt, TryStreamExt};
 use holdfast_client::ClientError;
 use holdfast_client::api::limits::LIST_LIMIT_MAX;
 use serde::Serialize;
+
+/// Rows that a listing shows unless `--limit` says otherwise.
+const ROWS_DEFAULT: usize = 1_000;
+
+#[derive(Debug, Args)]
+pub(crate) struct Limit {
+    /// Most rows to show
+    #[arg(long = "limit", value_name = "ROWS", default_value_t = ROWS_DEFAULT)]
+    pub(crate) rows: usize,
+}
 
 /// Rows of a page if `limit` rows are shown: one more tells whether there are more.
 pub(crate) fn page_rows(limit: usize) -> Option<usize> {

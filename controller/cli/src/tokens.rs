@@ -2,9 +2,8 @@
 
 use crate::error::CliError;
 use crate::format::{clean, duration, time};
-use crate::listing;
+use crate::listing::{self, Limit};
 use crate::output::{Column, Out};
-use crate::row_limit::Limit;
 use clap::{Args, Subcommand};
 use holdfast_client::Client;
 use holdfast_client::api::access_tokens::{AccessTokenInfo, CreateAccessToken};

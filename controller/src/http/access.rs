@@ -4,13 +4,12 @@
 //! space.
 
 use super::access_tokens::{KnownTokens, Refused, find_bootstrap};
+use super::args::ReadBody;
 use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
 use super::endpoints::{self, Endpoint, Users};
-use super::read_body::ReadBody;
-use super::shortened::shortened;
 use crate::app::App;
-use crate::error::Failure;
+use crate::error::{Failure, shortened};
 use crate::reporting::audit::{Act, AuditLog, shown_body};
 use crate::reporting::metrics::Metrics;
 use crate::secrets::ids;

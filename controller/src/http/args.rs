@@ -1,8 +1,6 @@
 //! Reads a request: path, query, headers and body. Each refusal names the part that is wrong.
 
 use super::caller::Caller;
-use super::read_body::ReadBody;
-use super::shortened::shortened;
 use crate::app::Consistency;
 use crate::error::Failure;
 use crate::limits::client_limits::Client;
@@ -26,7 +24,7 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 /// Most bytes of a body that is too long that are read and dropped, so that the client is still there to read the
@@ -41,6 +39,10 @@ static LARGE_BODIES: LazyLock<Places> =
     LazyLock::new(|| Places::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The body of a request, once it was read. Passes it from the handler to the audit log.
+#[derive(Clone, Default)]
+pub struct ReadBody(pub Arc<OnceLock<Bytes>>);
 /// Of UTF-8 and of UTF-16.
 const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 /// Longest query parameter, in bytes. Each name has a lower bound of its own.
@@ -79,7 +81,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Clients {
 pub fn backend_in_path(id: &str) -> Result<&str, Failure> {
     match check_name("backend", id) {
         Ok(()) => Ok(id),
-        Err(_) => Err(Failure::not_found(format!("there is no backend {:?}", shortened(id)))),
+        Err(_) => Err(Failure::unknown_backend(id)),
     }
 }
 

@@ -4,7 +4,6 @@ use super::answers::{Replayable, scan, update};
 use super::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
 use super::caller::Caller;
 use super::passed_on::{pass_on, was_passed_on};
-use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::secrets::token::{seal_position, unseal_position};
@@ -94,8 +93,8 @@ pub async fn status(
 ) -> Result<Json<BackendStatusMessage>, Failure> {
     let id = backend_in_path(&id)?;
     let point = app.read(query.consistency()?).await?;
-    let backend = point.view.backend(id)?.ok_or_else(|| unknown(id))?;
-    let (time_ms, state) = backend.history.last().ok_or_else(|| unknown(id))?;
+    let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
+    let (time_ms, state) = backend.history.last().ok_or_else(|| Failure::unknown_backend(id))?;
     Ok(Json(status_message(*time_ms, state)))
 }
 

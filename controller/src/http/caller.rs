@@ -1,6 +1,5 @@
 //! Who has sent a request, as far as access tokens tell.
 
-use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::settings::config::Access;
@@ -91,7 +90,7 @@ impl Caller {
         if backend.is_none() {
             backend = app.read(Consistency::Linearizable).await?.view.backend(id)?;
         }
-        self.check_namespace(&backend.ok_or_else(|| unknown(id))?.key.namespace)
+        self.check_namespace(&backend.ok_or_else(|| Failure::unknown_backend(id))?.key.namespace)
     }
 
     /// Completes when its access token was revoked or has expired.

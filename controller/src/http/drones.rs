@@ -2,9 +2,8 @@
 
 use super::answers::{Replayable, scan, update};
 use super::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
-use super::shortened::shortened;
 use crate::app::{App, Consistency};
-use crate::error::Failure;
+use crate::error::{Failure, shortened};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{

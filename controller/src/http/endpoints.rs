@@ -2,8 +2,7 @@
 //!
 //! The router is made of this list, so there is no endpoint without an entry.
 
-use super::shortened::shortened;
-use crate::error::Failure;
+use crate::error::{Failure, shortened};
 use axum::Router;
 use axum::extract::{MatchedPath, Query};
 use axum::handler::Handler;

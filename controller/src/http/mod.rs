@@ -22,19 +22,16 @@ pub mod members;
 pub mod metrics;
 mod openapi;
 mod passed_on;
-mod read_body;
 pub mod ready;
 mod request_log;
-mod shortened;
 mod snapshot;
 mod sockets;
 mod sse;
 mod tokens;
-mod unknown_backend;
 mod watch;
 
 use crate::app::App;
-use crate::error::Failure;
+use crate::error::{Failure, shortened};
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::http::request::Parts;
@@ -174,7 +171,7 @@ fn with_refusals(paths: Router<App>) -> Router<App> {
 }
 
 async fn unknown_path(uri: Uri) -> Failure {
-    Failure::not_found(format!("there is no path {:?}", shortened::shortened(uri.path())))
+    Failure::not_found(format!("there is no path {:?}", shortened(uri.path())))
 }
 
 async fn wrong_method(request: Request) -> Failure {
@@ -182,8 +179,7 @@ async fn wrong_method(request: Request) -> Failure {
 }
 
 fn no_such_method(request: &Parts) -> Failure {
-    let (method, path) =
-        (shortened::shortened(request.method.as_str()), shortened::shortened(request.uri.path()));
+    let (method, path) = (shortened(request.method.as_str()), shortened(request.uri.path()));
     Failure::invalid_with(
         StatusCode::METHOD_NOT_ALLOWED,
         format!("{path:?} does not allow the method {method}"),

@@ -2,7 +2,7 @@
 //!
 //! Other requests are not logged: there can be more than ten thousand a second.
 
-use super::shortened::shortened;
+use crate::error::shortened;
 use crate::limits::log_budget;
 use axum::extract::{FromRequestParts, Request};
 use axum::http::HeaderValue;

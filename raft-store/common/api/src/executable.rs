@@ -1,8 +1,7 @@
 //! What a backend runs: a process, or a container in Plane's form.
 
 use crate::field_schemas as schemas;
-use crate::limits::{EXEC_STRING_BYTES_MAX, USER_BYTES_MAX};
-use crate::process_limits::{CPU_PERCENT, MEMORY_LIMIT_BYTES, PROCESSES_MAX};
+use crate::limits::{CPU_PERCENT, EXEC_STRING_BYTES_MAX, MEMORY_LIMIT_BYTES, PROCESSES_MAX, USER_BYTES_MAX};
 use holdfast_types::FieldError;
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};

@@ -24,7 +24,6 @@ pub mod http;
 pub mod limits;
 pub mod lock;
 pub mod message;
-mod process_limits;
 pub mod proxy;
 pub mod request_id;
 mod run_options;

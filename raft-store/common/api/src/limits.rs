@@ -1,6 +1,7 @@
 //! All bounds on what clients and drones may send.
 
 pub use holdfast_types::limits::*;
+use std::ops::RangeInclusive;
 
 /// Longest HTTP body and longest drone socket message, in bytes.
 pub const BODY_BYTES_MAX: usize = 1024 * 1024;
@@ -43,3 +44,9 @@ pub const DRAIN_DEADLINE_MS_MAX: u64 = 30 * 24 * 60 * 60 * 1000;
 pub const LIST_LIMIT_DEFAULT: usize = 100;
 /// Most rows of one page of a listing.
 pub const LIST_LIMIT_MAX: usize = 1000;
+/// Values of `memory_limit_bytes`. With less, hardly any program starts.
+pub(crate) const MEMORY_LIMIT_BYTES: RangeInclusive<u64> = 1 << 20..=1 << 50;
+/// Values of `cpu_percent`: up to a thousand CPUs.
+pub(crate) const CPU_PERCENT: RangeInclusive<u64> = 1..=100_000;
+/// Values of `processes_max`. Linux has no more process ids.
+pub(crate) const PROCESSES_MAX: RangeInclusive<u64> = 1..=1 << 22;
