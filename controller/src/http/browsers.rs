@@ -10,8 +10,7 @@
 //! | whose own name was made to lead here (DNS rebinding) | that name as `Host` |
 //! | that submits a form, or did not ask whether it may send JSON | another content type than `application/json` |
 
-use super::shortened::shortened;
-use crate::error::Failure;
+use crate::error::{Failure, shortened};
 use crate::settings::config::Settings;
 use axum::http::header::{CONTENT_ENCODING, CONTENT_TYPE, HOST, ORIGIN};
 use axum::http::request::Parts;

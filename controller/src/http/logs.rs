@@ -6,7 +6,6 @@
 use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use super::caller::Caller;
 use super::passed_on::{pass_on, was_passed_on};
-use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::drones::live_sessions::LogsWanted;
 use crate::error::Failure;
@@ -54,7 +53,7 @@ pub async fn logs(
         Some(_) => return Err(Failure::invalid("follow", "must be true or false")),
     };
     let point = app.read(Consistency::Linearizable).await?;
-    let backend = point.view.backend(id)?.ok_or_else(|| unknown(id))?;
+    let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
     caller.check_namespace(&backend.key.namespace)?;
     let drone = point
         .view

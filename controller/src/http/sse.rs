@@ -5,7 +5,6 @@
 
 use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use super::backends::status_message;
-use super::unknown_backend::unknown;
 use crate::app::App;
 use crate::error::Failure;
 use crate::limits::client_limits::ClientPlace;
@@ -88,7 +87,12 @@ pub async fn status_stream(
     let places = (app.open.status_streams.take()?, app.status_streams.begin(clients)?);
     // Before the read, so that no change after it is missed.
     let subscription = app.wakeups.subscribe(Topic::Backend(id.clone()));
-    let backend = app.read(query.consistency()?).await?.view.backend(&id)?.ok_or_else(|| unknown(&id))?;
+    let backend = app
+        .read(query.consistency()?)
+        .await?
+        .view
+        .backend(&id)?
+        .ok_or_else(|| Failure::unknown_backend(&id))?;
     let last = last_event(&headers);
     if last == Some(BackendStatus::Terminated) {
         // Nothing follows. An EventSource would ask again every few seconds, unless it gets this.
