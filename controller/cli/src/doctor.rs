@@ -1,9 +1,9 @@
 //! `holdfast doctor`: what would go wrong with controllers, drones or clients on this machine, before it does.
 
-use crate::dev::beside_this;
 use crate::error::CliError;
 use crate::format::count;
 use crate::output::{Column, Out, table};
+use crate::programs::beside_this;
 use clap::Args;
 use futures::future::join_all;
 use holdfast_client::api::Build;

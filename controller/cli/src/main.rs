@@ -35,6 +35,7 @@ mod listing;
 mod lock;
 mod logs;
 mod output;
+mod programs;
 mod progress;
 mod retention;
 mod run;

@@ -3,10 +3,10 @@
 //! Saving and checking need only the format of the file. Restoring writes databases: for that this program starts
 //! `holdfast-controller`, so that it needs no RocksDB itself.
 
-use crate::dev::beside_this;
 use crate::error::CliError;
 use crate::format::{duration, time};
 use crate::output::{Out, fields};
+use crate::programs::beside_this;
 use crate::{progress, retention};
 use clap::{Args, Subcommand};
 use holdfast_backup::{Summary, inspect};

@@ -14,7 +14,7 @@ use crate::args::DevArgs;
 use crate::error::CliError;
 use crate::format::duration;
 use crate::output::Out;
-pub(crate) use children::beside_this;
+use crate::programs::beside_this;
 use children::{Patience, Running, any_alive, described, next_end, start, stop};
 use futures::TryStreamExt;
 use futures::future::join_all;
