@@ -63,7 +63,8 @@ impl Failure {
 
     /// The caller was locked out while it waited.
     pub fn withdrawn() -> Self {
-        let message = "the access token was revoked or has expired; the request may have taken effect before";
+        let message =
+            "the access token was revoked or has expired; the request may already have taken effect";
         Self::new(ApiErrorKind::OutcomeUnknown, message)
     }
 

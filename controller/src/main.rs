@@ -129,7 +129,7 @@ fn main() -> ExitCode {
             print_error(&error);
             if runtime.block_on(disk_full::wait(&settings, &error.to_string(), stop)) {
                 let error = disk_full::restart();
-                print_error(&format_args!("cannot start again: {error}"));
+                print_error(&format_args!("cannot restart: {error}"));
                 return ExitCode::from(FAILED);
             }
             ExitCode::SUCCESS

@@ -41,7 +41,7 @@ fn isolation() -> Finding {
     let problem = tried.err().map(|error| {
         format!("({error}) run the drone as root with CAP_SYS_ADMIN; with --shared-user instead, {SHARED_USER_LOSS}")
     });
-    finding("processes", problem, "backends can reach neither the drone's files nor those of others")
+    finding("processes", problem, "backends can access neither the drone's files nor each other's")
 }
 
 fn containers() -> Finding {
@@ -49,20 +49,20 @@ fn containers() -> Finding {
     let problem = (!may_kill).then(|| {
         format!("run the drone as root or with CAP_KILL; with --engine-kills instead, {ENGINE_KILLS_LOSS}")
     });
-    finding("containers", problem, "they end at their deadlines even if the container engine hangs")
+    finding("containers", problem, "they are killed at their deadlines even if the container engine hangs")
 }
 
 fn reboots() -> Finding {
     let is_certain = boot_id().is_ok_and(|boot_id| Machine::read(&boot_id).is_certain());
     let problem = (!is_certain).then(|| {
-        "this machine can't be recognised for certain (/etc/machine-id and the firmware's product UUID must be readable, and \
-         the drone must not run in a container), so after a reboot the keys of its backends expire before they are free"
+        "this machine can't be identified reliably (/etc/machine-id and the firmware's product UUID must be readable, and \
+         the drone must not run in a container), so after a reboot the keys of its backends stay held until they expire"
             .to_owned()
     });
     finding(
         "reboots",
         problem,
-        "the keys of backends that a reboot has ended are free once the drone is back",
+        "after a reboot, the keys of its backends are freed as soon as the drone is back",
     )
 }
 

@@ -28,7 +28,7 @@ const MAX_BACKENDS: RangeInclusive<u32> = 1..=20_000;
 #[derive(Debug, Clone, Parser)]
 #[command(name = "holdfast-drone")]
 pub struct Config {
-    /// Name of this drone, unique in its cluster: begins with "dr"; a-z, 0-9 and '-'. Without it one is drawn for the data
+    /// Name of this drone, unique in its cluster: begins with "dr"; a-z, 0-9 and '-'. By default one is generated for the data
     /// directory
     #[arg(long, value_parser = checked("name", check_drone_name))]
     pub name: Option<String>,
@@ -46,22 +46,22 @@ pub struct Config {
     /// Cluster that this drone serves
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("cluster", check_cluster))]
     pub cluster: String,
-    /// Pool that this drone is in; requests that name no pool go to drones without one
+    /// Pool of this drone; requests that specify no pool go to drones without one
     #[arg(long, default_value = "", hide_default_value = true, value_parser = checked("pool", check_pool))]
     pub pool: String,
-    /// Labels of this drone; a request can ask for a drone that has some of them
+    /// Labels of this drone; a request can require a drone with certain labels
     #[arg(long, value_name = "NAME=VALUE,...", value_delimiter = ',', value_parser = name_and_value("labels"))]
     pub labels: Vec<(String, String)>,
-    /// Most backends that this drone runs at a time
+    /// Maximum number of backends that this drone runs at a time
     #[arg(long, value_name = "NUMBER", value_parser = number("max-backends", MAX_BACKENDS))]
     pub max_backends: Option<u32>,
-    /// Directory of this drone alone, for its journal and its backends' files and output
+    /// Directory for this drone's journal and its backends' files and output; must not be shared
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Address that backends listen on and are reached at
+    /// Address at which backends listen and can be reached
     #[arg(long, value_name = "ADDRESS", default_value = "127.0.0.1", value_parser = backend_ip)]
     pub ip: IpAddr,
-    /// What a backend is: a process of this machine, or a container of its engine
+    /// Whether backends run as processes or as containers
     #[arg(long, value_name = "process|docker", default_value = "process", hide_possible_values = true)]
     pub runtime: RuntimeKind,
     /// With --runtime docker: Unix socket of the container engine
@@ -72,22 +72,22 @@ pub struct Config {
         value_parser = |path: &str| absolute("docker-socket", path)
     )]
     pub docker_socket: PathBuf,
-    /// With --runtime docker: directory below which backends may mount directories; without it they may mount none
+    /// With --runtime docker: directory under which backends may mount directories; by default mounts are disabled
     #[arg(long, value_name = "DIR", value_parser = |path: &str| absolute("mount-base", path))]
     pub mount_base: Option<PathBuf>,
-    /// With --runtime docker: the engine's runtime for containers, such as runsc; without it the engine's default
+    /// With --runtime docker: OCI runtime for containers, such as runsc; if omitted, the engine's default
     #[arg(long, value_name = "NAME")]
     pub docker_runtime: Option<String>,
-    /// With --runtime docker: the engine's driver for output; without it json-file, with a share of --output-bytes-max
+    /// With --runtime docker: the engine's logging driver; by default json-file, with a share of --output-bytes-max
     #[arg(long, value_name = "NAME")]
     pub log_driver: Option<String>,
-    /// Option of --log-driver; may be repeated
+    /// Option for --log-driver; may be repeated
     #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value("log-opt"), requires = "log_driver")]
     pub log_opt: Vec<(String, String)>,
-    /// With --runtime docker: remove this drone's ended containers, and all images that no container uses, after this time
+    /// With --runtime docker: remove this drone's exited containers, and all images that no container uses, after this time
     #[arg(long = "prune-after", value_name = "DURATION", value_parser = duration_ms("prune-after", PRUNE_AFTER_MS))]
     pub prune_after_ms: Option<u64>,
-    /// Start even if backends can reach the drone's files and guards, as they can without root
+    /// Start even if backends can access the drone's files and guards, which is the case without root
     #[arg(
         long,
         value_name = "BOOL",
@@ -99,8 +99,8 @@ pub struct Config {
         value_parser = BoolishValueParser::new()
     )]
     pub shared_user: bool,
-    /// Allow resource_limits of processes with control groups of version 2; such backends leave the drone's group, and with it
-    /// the restrictions of its unit
+    /// Allow resource_limits for processes with cgroup v2; such backends leave the drone's cgroup, and with it the restrictions
+    /// of its systemd unit
     #[arg(
         long,
         value_name = "BOOL",
@@ -112,7 +112,7 @@ pub struct Config {
         value_parser = BoolishValueParser::new()
     )]
     pub sibling_cgroups: bool,
-    /// With --runtime docker: start even if only the engine can end containers, as it is without root or CAP_KILL
+    /// With --runtime docker: start even if only the engine can kill containers, which is the case without root or CAP_KILL
     #[arg(
         long,
         value_name = "BOOL",
@@ -124,7 +124,7 @@ pub struct Config {
         value_parser = BoolishValueParser::new()
     )]
     pub engine_kills: bool,
-    /// Output to keep of all backends together, in bytes or with KiB, MiB or GiB
+    /// Total backend output to keep, in bytes or with KiB, MiB or GiB
     #[arg(
         long,
         value_name = "SIZE",
@@ -132,13 +132,13 @@ pub struct Config {
         value_parser = size_bytes("output-bytes-max", u64::MAX)
     )]
     pub output_bytes_max: u64,
-    /// Address to serve /metrics and /ready on; without it there are no metrics
+    /// Address to serve /metrics and /ready on; disabled by default
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("metrics-listen"))]
     pub metrics_listen: Option<SocketAddr>,
-    /// What to log, such as debug or info,holdfast_drone=debug; without it RUST_LOG applies
+    /// Log filter, such as debug or info,holdfast_drone=debug; falls back to RUST_LOG
     #[arg(long, value_name = "FILTER", env = "RUST_LOG", default_value = "info")]
     pub log: Filter,
-    /// How log lines look: text, or a JSON object on each line
+    /// Log format: text, or one JSON object per line
     #[arg(long, value_name = "text|json", default_value_t)]
     pub log_format: Format,
 }
@@ -146,9 +146,9 @@ pub struct Config {
 /// What runs backends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum RuntimeKind {
-    /// Processes of this machine.
+    /// Processes on this machine.
     Process,
-    /// Containers of this machine's engine.
+    /// Containers of this machine's container engine.
     Docker,
 }
 
@@ -166,7 +166,7 @@ impl Config {
         match config.controllers.len() {
             0..=CONTROLLERS_MAX => Ok(config),
             count => Err(holdfast_program::settings::usage_error(&format!(
-                "controller must be at most {CONTROLLERS_MAX} URLs, got {count}"
+                "controller must list at most {CONTROLLERS_MAX} URLs, got {count}"
             ))),
         }
     }
@@ -184,7 +184,7 @@ fn backend_ip(text: &str) -> Result<IpAddr, FieldError> {
         Ok(ip) if !ip.is_unspecified() && !ip.is_multicast() => Ok(ip),
         _ => Err(FieldError::new(
             "ip",
-            format!("must be an IP address at which backends are reached, got {text:?}"),
+            format!("must be an IP address at which backends can be reached, got {text:?}"),
         )),
     }
 }
@@ -312,8 +312,8 @@ mod tests {
             (&["--cluster=c d"], "cluster must be HOST or HOST:PORT"),
             (&["--docker-socket=docker.sock"], "docker-socket must be an absolute path, got \"docker.sock\""),
             (&["--mount-base=../data"], "mount-base must be an absolute path"),
-            (&["--pool=a\n"], "pool must not hold control characters"),
-            (&["--ip=0.0.0.0"], "ip must be an IP address at which backends are reached, got \"0.0.0.0\""),
+            (&["--pool=a\n"], "pool must not contain control characters"),
+            (&["--ip=0.0.0.0"], "ip must be an IP address at which backends can be reached, got \"0.0.0.0\""),
             (&["--config=/nonexistent"], "/nonexistent: No such file"),
         ] {
             let error = complete(args).unwrap_err();

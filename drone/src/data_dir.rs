@@ -120,7 +120,7 @@ impl DataDir {
                 let id = String::from_utf8(bytes).map_err(io::Error::other)?;
                 Ok(Some(id.trim().to_owned()).filter(|id| !id.is_empty()))
             }
-            Content::Bytes(_) | Content::NoFile => Err(io::Error::other("it is no file with an id")),
+            Content::Bytes(_) | Content::NoFile => Err(io::Error::other("it is not a file containing an id")),
         };
         read().map_err(|source| DataDirError::Io { path: path.clone(), source })
     }

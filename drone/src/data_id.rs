@@ -134,7 +134,7 @@ fn parse(bytes: &[u8]) -> Result<Stored, String> {
     let Head { version } = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
     if version > VERSION {
         return Err(format!(
-            "it has version {version}, of a newer holdfast-drone; this one reads up to {VERSION}"
+            "it has version {version}, written by a newer holdfast-drone; this one reads up to {VERSION}"
         ));
     }
     serde_json::from_slice(bytes).map_err(|e| e.to_string())

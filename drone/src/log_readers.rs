@@ -50,7 +50,7 @@ impl LogReaders {
             tokio::spawn(reader.pass_on(output()))
         } else {
             tokio::spawn(async move {
-                let problem = format!("this drone has {READERS_MAX} readers of output already");
+                let problem = format!("this drone already has {READERS_MAX} output readers");
                 reader.send(Vec::new(), true, Some(problem)).await;
             })
         };

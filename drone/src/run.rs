@@ -30,12 +30,12 @@ const CLOSE_MAX: Duration = Duration::from_secs(1);
 /// Something failed while it ran.
 const EXIT_FAILED: u8 = 1;
 /// What `--shared-user` gives up.
-pub const SHARED_USER_LOSS: &str = "a backend can read and remove the drone's files and those of other backends, and signal \
-                                guards, so that a faulty one can end all others; and if drone and guard are both killed, a \
-                                process that has changed its environment is not found and runs on, past the key's expiry";
+pub const SHARED_USER_LOSS: &str = "a backend can read and remove the drone's files and those of other backends, and \
+ signal guards, so that a faulty one can kill all others; and if drone and guard are both killed, a process that has \
+ changed its environment is not found and keeps running past the key's expiry";
 /// What `--engine-kills` gives up.
-pub const ENGINE_KILLS_LOSS: &str = "a container runs on past its deadline, and its key goes to another backend, while the engine \
-                                 does not answer";
+pub const ENGINE_KILLS_LOSS: &str = "a container keeps running past its deadline, and its key goes to another backend, \
+     while the engine is unresponsive";
 /// Digits of the data id that make the name of a drone without one.
 const NAME_DIGITS: usize = 12;
 /// Wrong use.
@@ -68,8 +68,8 @@ pub fn run(config: Config, clock: DroneClock) -> ExitCode {
             }
             Err(e) => {
                 return usage(&format!(
-                    "backends cannot have mounts of their own ({e}): run the drone as root with CAP_SYS_ADMIN, or accept \
-                     with --shared-user that {SHARED_USER_LOSS}"
+                    "backends cannot have their own mount namespaces ({e}): run the drone as root with CAP_SYS_ADMIN, or \
+                     accept with --shared-user that {SHARED_USER_LOSS}"
                 ));
             }
         },
@@ -77,8 +77,8 @@ pub fn run(config: Config, clock: DroneClock) -> ExitCode {
     if config.runtime == RuntimeKind::Docker && !processes::may_signal_all().unwrap_or(false) {
         if !config.engine_kills {
             return usage(&format!(
-                "--runtime docker: this drone cannot end containers itself: run it as root or with CAP_KILL, or accept with \
-                 --engine-kills that {ENGINE_KILLS_LOSS}"
+                "--runtime docker: this drone cannot kill containers itself: run it as root or with CAP_KILL, or accept \
+                 with --engine-kills that {ENGINE_KILLS_LOSS}"
             ));
         }
         warn!("--engine-kills, since this drone cannot end containers itself: {ENGINE_KILLS_LOSS}");

@@ -87,9 +87,9 @@ enum End {
     Socket(#[from] SocketError),
     #[error("{0} leads now")]
     Moved(String),
-    #[error("renewals are not answered: moving to {0}")]
+    #[error("renewals get no response: moving to {0}")]
     Stalled(String),
-    #[error("more than {QUEUE_MAX} messages wait")]
+    #[error("more than {QUEUE_MAX} messages are queued")]
     Full,
     #[error("the drone is stopping")]
     Stopping,

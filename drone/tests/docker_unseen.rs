@@ -190,6 +190,6 @@ async fn a_drone_that_cannot_see_the_engine_does_not_start() {
     for surroundings in [other_namespace, hidden] {
         let (code, message) = refused(&ground, surroundings);
         assert_eq!(code, Some(1), "{surroundings}: {message}");
-        assert!(message.contains("cannot be seen"), "{surroundings}: {message}");
+        assert!(message.contains("is not visible"), "{surroundings}: {message}");
     }
 }

@@ -64,7 +64,11 @@ async fn a_backend_that_cannot_start_says_what_is_missing() {
             json!({}),
             "spawn_config.executable must have a command (process) or an image (container)".to_owned(),
         ),
-        ("../escape", json!({"command": ["true"]}), "backend_id may hold only a-z, 0-9 and '-'".to_owned()),
+        (
+            "../escape",
+            json!({"command": ["true"]}),
+            "backend_id may contain only a-z, 0-9 and '-'".to_owned(),
+        ),
         (
             "ba-image",
             json!({"image": "app"}),

@@ -140,22 +140,22 @@ pub enum MemberError {
     #[error("no leader was found in time; nothing was done")]
     NotLeader,
     /// Made or not made. Asking again is safe.
-    #[error("the outcome is unknown: {0}; asking again is safe")]
+    #[error("the outcome is unknown: {0}; it is safe to retry")]
     OutcomeUnknown(String),
     /// The id was that of a member that was removed.
     #[error(
-        "member {0} was removed, and no id is used twice: empty its data directory and add it as a new member"
+        "member {0} was removed, and ids are never reused: empty its data directory and add it as a new member"
     )]
     IdUsed(u64),
     /// The address is that of a member whose disk was lost: what answers there is a new process.
     #[error(
-        "peer_addr is that of member {0}, but what answers there has a new disk: what member {0} had acknowledged is lost. \
-         Remove member {0}, then add the new process"
+        "peer_addr belongs to member {0}, but the process there has a new disk: the entries that member {0} had \
+         acknowledged are lost. Remove member {0}, then add the new process"
     )]
     LostDisk(u64),
     /// The process is not waiting: its disk is a member already.
     #[error(
-        "peer_addr {peer_addr} is answered by member {member} of cluster {cluster_id}, which is no waiting process: empty \
+        "peer_addr {peer_addr} belongs to member {member} of cluster {cluster_id}, which is not waiting to be added: empty \
          its data directory first"
     )]
     Named {
@@ -205,7 +205,7 @@ pub enum ProposeError {
     #[error("the outcome is unknown: {0}")]
     OutcomeUnknown(String),
     /// Certainly not done: the proposal is larger than an entry may be.
-    #[error("the proposal has {0} bytes, at most {1} are allowed")]
+    #[error("the proposal is {0} bytes, at most {1} are allowed")]
     TooLarge(usize, usize),
     /// Certainly not done: too many proposals are in flight on this replica.
     #[error("too many proposals are in flight; nothing was done")]

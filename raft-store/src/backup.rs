@@ -96,7 +96,7 @@ impl Sink {
         if Instant::now() >= self.ends {
             return Err(late("the backup took too long"));
         }
-        let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "no one reads the backup any more");
+        let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the reader of the backup has disconnected");
         match self.sender.try_send(Ok(Bytes::from(bytes))) {
             Ok(()) => Ok(()),
             Err(TrySendError::Closed(_)) => Err(gone()),

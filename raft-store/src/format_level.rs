@@ -23,7 +23,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
     }
     // No member is added meanwhile.
     let Ok(_alone) = tokio::time::timeout(CHANGE_DEADLINE, replica.changing.lock()).await else {
-        return Err(MemberError::Busy("a change of the membership is in progress".into()));
+        return Err(MemberError::Busy("a membership change is in progress".into()));
     };
     let metrics = replica.metrics();
     if !replica.leads(&metrics) || !replica.formed.load(Ordering::Acquire) {
@@ -46,7 +46,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
         match versions {
             Ok(versions) if versions.has_level(level) => Ok(*id),
             Ok(versions) => Err(format!("member {id} runs {versions}")),
-            Err(why) => Err(format!("member {id} does not answer ({why})")),
+            Err(why) => Err(format!("member {id} does not respond ({why})")),
         }
     });
     let answers = join_all(asked).await;
@@ -55,7 +55,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
     if !lacking.is_empty() {
         let lacking = lacking.join("; ");
         return Err(MemberError::Unsafe(format!(
-            "not every member is known to have format level {level}: {lacking}"
+            "not every member is known to support format level {level}: {lacking}"
         )));
     }
     let members = answers.into_iter().flatten().collect();

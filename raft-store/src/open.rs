@@ -249,7 +249,7 @@ fn check_databases(
     let formed = View(state).cluster().map_err(storage("reading the state", &state_dir))?;
     if let Some(cluster) = formed.as_ref().filter(|cluster| cluster.cluster_id != cluster_id) {
         return Err(storage("comparing log and state", dir)(format!(
-            "the log is that of cluster {cluster_id}, the state that of cluster {}",
+            "the log belongs to cluster {cluster_id}, but the state to cluster {}",
             cluster.cluster_id
         )));
     }

@@ -200,7 +200,7 @@ impl Replica {
             return Some(why);
         }
         if self.checksums.is_stopped() {
-            return Some("its state is not that of the majority".to_owned());
+            return Some("its state differs from the majority's".to_owned());
         }
         self.life.cancel.is_cancelled().then(|| "it is stopping".to_owned())
     }

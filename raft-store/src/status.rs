@@ -276,7 +276,7 @@ fn why_no_majority(voters: usize, problems: &[(u64, Problem)]) -> Option<String>
         return Some(lost);
     }
     let each: Vec<String> = problems.iter().map(|(id, problem)| format!("member {id}: {problem}")).collect();
-    Some(format!("no majority of the {voters} voters can be talked to ({})", each.join("; ")))
+    Some(format!("no majority of the {voters} voters is reachable ({})", each.join("; ")))
 }
 
 /// What to do if a majority of the disks is lost; `None` if it is not. Pure.
@@ -284,8 +284,8 @@ fn lost_majority<'a>(voters: usize, problems: impl Iterator<Item = &'a Problem>)
     let lost = problems.filter(|problem| **problem == Problem::LostDisk).count();
     (lost > 0 && voters - lost <= voters / 2).then(|| {
         format!(
-            "{lost} of {voters} voters have lost their disks, so that what a majority had acknowledged may be gone: restore a \
-             backup into a new cluster of one, and add the others with empty data directories"
+            "{lost} of {voters} voters have lost their disks, so committed entries may be lost: restore a backup into a \
+             new cluster of one, and add the others with empty data directories"
         )
     })
 }

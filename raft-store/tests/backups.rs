@@ -307,15 +307,15 @@ async fn what_is_damaged_unfinished_or_in_use_is_not_restored_and_says_so() {
     let whole = std::fs::read(&file).unwrap();
     let damaged = new.dir.path().join("damaged");
     for (content, named) in [
-        (whole[..whole.len() / 2].to_vec(), "cut off"),
-        (whole[..whole.len() - 1].to_vec(), "cut off"),
+        (whole[..whole.len() / 2].to_vec(), "truncated"),
+        (whole[..whole.len() - 1].to_vec(), "truncated"),
         (
             [&whole[..whole.len() / 2], &[whole[whole.len() / 2] ^ 4], &whole[whole.len() / 2 + 1..]]
                 .concat(),
             "wrong checksum",
         ),
         ([whole.as_slice(), b"x"].concat(), "follow its end"),
-        (b"something else".to_vec(), "not a backup"),
+        (b"something else".to_vec(), "not a Holdfast backup"),
     ] {
         std::fs::write(&damaged, content).unwrap();
         let error = restore(&options(&damaged, &new)).await.unwrap_err();

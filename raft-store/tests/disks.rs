@@ -115,8 +115,8 @@ async fn a_directory_that_was_set_back_is_refused_by_its_peers() {
     let mut set_back = config(dir.path(), &addrs, 1);
     set_back.data_dir = dir.path().join("copy");
     let copy = common::reopen(&set_back).await;
-    met_problem(&stores[0], 1, "was set back").await;
-    met_problem(&copy, 2, "was set back").await;
+    met_problem(&stores[0], 1, "was rolled back").await;
+    met_problem(&copy, 2, "was rolled back").await;
     assert!(copy.linearizable(Duration::from_millis(500)).await.is_err());
     stores[0].linearizable(DEADLINE).await.unwrap();
     copy.stop().await;

@@ -68,7 +68,7 @@ async fn a_member_that_was_away_while_the_level_was_raised_follows() {
     let (configs, mut stores) = cluster(&dir, 3).await;
     stores.pop().unwrap().stop().await;
     let refused = stores[0].raise_format_level(2, DEADLINE).await;
-    let named = |why: &str| why.contains("member 3 does not answer");
+    let named = |why: &str| why.contains("member 3 does not respond");
     assert!(matches!(&refused, Err(MemberError::Unsafe(why)) if named(why)), "{refused:?}");
     // As if it had answered just before it went away.
     let command = Command::RaiseFormatLevel { level: 2, members: vec![1, 2, 3] };

@@ -118,9 +118,9 @@ async fn a_member_without_its_own_certificate_is_refused_and_both_say_why() {
             "is issued for [127.0.7.4], and not for 127.0.7.3",
             "is issued for [127.0.7.4], and not for",
         ),
-        (Some(expired), "its certificate has expired", "refuses our certificate: it has expired"),
-        (Some(foreign), "issued by none of the CAs", "refuses our certificate: it does not trust the CA"),
-        (None, "does not speak TLS", "accepts only connections by TLS"),
+        (Some(expired), "its certificate has expired", "rejected our certificate: it has expired"),
+        (Some(foreign), "not issued by a trusted CA", "rejected our certificate: it does not trust the CA"),
+        (None, "does not speak TLS", "accepts only TLS connections"),
     ] {
         secure.cluster.stop(3).await;
         match certificate {

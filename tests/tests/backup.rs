@@ -73,7 +73,7 @@ async fn a_backup_is_saved_from_any_member_checked_and_refused_when_damaged() {
     let mut flipped = whole.clone();
     flipped[whole.len() / 3] ^= 0x10;
     let into = dir.join("into").display().to_string();
-    for (content, named) in [(flipped, "wrong checksum"), (whole[..whole.len() - 9].to_vec(), "cut off")] {
+    for (content, named) in [(flipped, "wrong checksum"), (whole[..whole.len() - 9].to_vec(), "truncated")] {
         std::fs::write(&damaged, content).unwrap();
         let restore = ["snapshot", "restore", &damaged_name, "--data-dir", &into, "--advertise-peer", "a:1"];
         for args in [&["snapshot", "inspect", &damaged_name][..], &restore] {

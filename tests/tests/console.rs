@@ -24,13 +24,13 @@ async fn the_console_of_a_follower_survives_a_change_of_leader() {
 
     cluster.controllers[0].kill9();
     page.wait("/Member [23] has led for/.test(document.body.innerText)").await;
-    page.wait_text("Member 1 does not answer the leader").await;
+    page.wait_text("Member 1 does not respond to the leader").await;
 
     page.choose("Keys").await;
     page.choose(&held.backend_id).await;
     page.wait_text("It has been ready for").await;
-    page.choose("End…").await;
-    page.choose("End backend").await;
+    page.choose("Terminate…").await;
+    page.choose("Terminate backend").await;
     cluster.wait_free("room").await;
     page.wait_text("a client or an operator asked for it").await;
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
@@ -89,7 +89,7 @@ async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
     page.choose("dr-0").await;
     page.choose("Drain…").await;
     page.choose("Drain drone").await;
-    page.wait_text("Take backends again…").await;
+    page.wait_text("Accept backends again…").await;
     close_dialogs(&mut page).await;
 
     page.choose("Sign out").await;

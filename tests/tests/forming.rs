@@ -24,7 +24,7 @@ async fn init(cluster: &Cluster, index: usize, members: &[String], lease: &str) 
 async fn init_patiently(cluster: &Cluster, index: usize, members: &[String], lease: &str) -> Answer {
     wait_until("the init is answered", LONG, async || {
         let answer = init(cluster, index, members, lease).await;
-        if answer.text.contains("does not answer") { Err(answer) } else { Ok(answer) }
+        if answer.text.contains("does not respond") { Err(answer) } else { Ok(answer) }
     })
     .await
 }
@@ -86,12 +86,12 @@ async fn waiting_controllers_say_so_and_one_init_makes_them_a_cluster() {
     wait_until("the member that does not answer is named", LONG, async || {
         let answer = init(&cluster, 0, &[members[0].clone(), no_one.clone()], SHORT_LEASE).await;
         let error = answer.refused(ApiErrorKind::ChangeUnsafe);
-        if error.message.contains(&format!("member {no_one} does not answer")) { Ok(()) } else { Err(error) }
+        if error.message.contains(&format!("member {no_one} does not respond")) { Ok(()) } else { Err(error) }
     })
     .await;
     let elsewhere = init_patiently(&cluster, 2, &members[..2], SHORT_LEASE).await;
     let elsewhere = elsewhere.refused(ApiErrorKind::InvalidRequest);
-    assert!(elsewhere.message.contains("does not name this controller"), "{elsewhere:?}");
+    assert!(elsewhere.message.contains("does not include this controller"), "{elsewhere:?}");
     assert!(reason(&cluster, 0).await.starts_with("waiting for"));
     // Asked at the second: ids are those of the list all the same.
     let formed: InitResult = init_patiently(&cluster, 1, &members, SHORT_LEASE).await.ok();
@@ -129,7 +129,7 @@ async fn an_init_that_was_cut_short_is_repeated_where_it_began_and_nowhere_else(
         if reason(&cluster, 0).await.starts_with("an init of") { Ok(error) } else { Err(error) }
     })
     .await;
-    assert!(refused.message.contains(&format!("member {gate_addr} does not answer")), "{refused:?}");
+    assert!(refused.message.contains(&format!("member {gate_addr} does not respond")), "{refused:?}");
     assert!(refused.message.contains("repeat the init at this controller"), "{refused:?}");
     // Before and after a restart of the one that began it.
     for _ in 0..2 {

@@ -188,7 +188,9 @@ async fn bodies_that_are_no_json_or_too_large_are_refused() {
         let answer = cluster.http.ask(Method::POST, &url, &[], Some(body)).await;
         assert_eq!(answer.status.as_u16(), 413);
         assert_eq!(answer.json()["code"], "InvalidRequest");
-        assert!(answer.json()["message"].as_str().unwrap().contains("larger than 1048576 bytes"));
+        assert!(
+            answer.json()["message"].as_str().unwrap().contains("larger than the limit of 1048576 bytes")
+        );
     }
     // Half a request.
     let mut half = TcpStream::connect(cluster.url(0).trim_start_matches("http://")).await.unwrap();
@@ -283,7 +285,7 @@ async fn frames_that_are_no_messages_close_the_drone_socket_with_a_reason() {
         (Message::text(json!({"name": "dr-x"}).to_string()), "not a handshake"),
         (Message::text(json!({"version": version, "name": "x"}).to_string()), "name must begin with 'dr'"),
         (Message::text(json!({"version": version, "name": ""}).to_string()), "name must not be empty"),
-        (Message::text(json!({"version": version, "name": "dr-X"}).to_string()), "name may hold only"),
+        (Message::text(json!({"version": version, "name": "dr-X"}).to_string()), "name may contain only"),
         (Message::text(json!({"version": version, "name": "d".repeat(46)}).to_string()), "name is 46 bytes"),
         (
             Message::text(json!({"version": version, "name": "dr-x", "incarnation": ""}).to_string()),

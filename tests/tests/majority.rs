@@ -48,7 +48,7 @@ async fn status_and_metrics_show_round_trips_and_why_no_one_leads() {
     let view: ClusterView = cluster.http.get(&url).await.ok();
     assert_eq!(view.round_trips.iter().map(|trip| trip.member).collect::<Vec<_>>(), [1]);
     assert_eq!(view.no_leader.unwrap().cause, "no_majority");
-    let status = wait_status(&cluster, "member 1 reaches no majority of the voters").await;
+    let status = wait_status(&cluster, "member 1 cannot reach a majority of the voters").await;
     assert!(status.contains("1 of 2 voters answer, 2 are needed: start the others"), "{status}");
     assert!(!status.contains("cluster remove"), "{status}");
 }
@@ -110,7 +110,7 @@ async fn status_says_that_all_addresses_have_changed_and_moves_end_it() {
     }
     (0..3).for_each(|index| cluster.restart_controller(index));
     let status = wait_status(&cluster, "the peer address of members 1, 2, 3 has changed").await;
-    assert!(status.contains(&format!("member 2: it listens at {}", moves[1].1)), "{status}");
+    assert!(status.contains(&format!("member 2: it listens on {}", moves[1].1)), "{status}");
     assert!(!status.contains("cluster remove") && !status.contains("start"), "{status}");
 
     // Dropping it closes the relays and their connections.
@@ -153,7 +153,7 @@ async fn an_address_that_only_the_leader_reaches_is_refused() {
     let leader = hosts.leader_of(&[0, 1, 2]).await;
     let id = (leader + 1).to_string();
     let moved = hosts.members[leader].cli(&["cluster", "move", &id, "127.0.0.1:7200"]).await;
-    moved.refused(&["is not usable from member", &format!("does not lead to member {id}")]);
+    moved.refused(&["is not usable from member", &format!("is not the address of member {id}")]);
 
     let (follower, spare) = ((leader + 1) % 3, hosts.members[3].peer_addr());
     hosts.start(&[3]);

@@ -246,7 +246,7 @@ async fn wrong_changes_are_refused_by_name_and_one_is_made_at_a_time() {
     let no_one = cluster.free_addr().to_string();
     let taken = cluster.info().await.members[1].peer_addr.clone();
     for (peer_addr, problem) in
-        [(no_one.as_str(), "is not usable"), ("nonsense", "must be HOST:PORT"), (&taken, "is that of member")]
+        [(no_one.as_str(), "is not usable"), ("nonsense", "must be HOST:PORT"), (&taken, "belongs to member")]
     {
         let refused = set(&cluster, 0, 3, peer_addr).await.refused(ApiErrorKind::InvalidRequest);
         assert!(refused.message.contains("peer_addr") && refused.message.contains(problem), "{refused:?}");
@@ -351,7 +351,7 @@ async fn a_learner_becomes_a_voter_although_its_leader_dies() {
     cluster.wait_role(new, &["learner"]).await;
     open.store(true, Ordering::SeqCst);
     // Of four voters three would be needed, and two answer: the learner must not be the third.
-    cluster.wait_problem(new, "is no voter while voters").await;
+    cluster.wait_problem(new, "is not promoted to voter while voters").await;
     cluster.restart_controller(leader);
     cluster.wait_role(new, &["follower", "leader"]).await;
     cluster.wait_controller(new).await;

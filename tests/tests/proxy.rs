@@ -35,7 +35,7 @@ async fn urls_open_without_the_leader_and_without_a_majority() {
         for connected in [&first, &second] {
             assert_opens(&cluster, address, connected).await;
         }
-        let attempts = proxy.log().matches("can serve no requests").count();
+        let attempts = proxy.log().matches("cannot serve requests").count();
         if attempts > 2 { Ok(()) } else { Err(attempts) }
     })
     .await;

@@ -101,7 +101,7 @@ async fn all_programs_use_tls_through_the_death_of_the_leader() {
         .output()
         .unwrap();
     let said = String::from_utf8_lossy(&stranger.stderr);
-    assert!(stranger.status.code() == Some(3) && said.contains("issued by none of the CAs"), "{said}");
+    assert!(stranger.status.code() == Some(3) && said.contains("not issued by a trusted CA"), "{said}");
     let proxy_log = std::fs::read_to_string(proxy_log.path()).unwrap();
     assert!(proxy_log.contains("connected"), "{proxy_log}");
     for log in [&proxy_log, &cluster.drones[0].log(), &*said, &*text] {

@@ -30,18 +30,18 @@ const DEV_CONTROLLERS: RangeInclusive<u16> = 1..=9;
 const DEV_DRONES: RangeInclusive<u16> = 0..=26;
 
 /// Heading of the flags that all commands have.
-const GLOBAL: &str = "Options of all commands";
+const GLOBAL: &str = "Global options";
 
 const AFTER_HELP: &str = "\
-For the flags of a command its name comes in front: HOLDFAST_KEYS_LIST_LIMIT, or [keys.list] limit = 10 in the file.
+A subcommand's flags are prefixed with its name: HOLDFAST_KEYS_LIST_LIMIT, or [keys.list] limit = 10 in the file.
 
-Exit codes: 0 done, 1 refused by the service or failed, 2 wrong use, 3 no controller reachable.";
+Exit codes: 0 success, 1 refused by the service or failed, 2 usage error, 3 no controller reachable.";
 
 /// Holdfast keeps at most one running backend per key.
 #[derive(Debug, Parser)]
 #[command(name = "holdfast", after_help = AFTER_HELP)]
 pub(crate) struct Cli {
-    /// Controllers to ask; the leader is found through any of them
+    /// Controllers to connect to; the leader is found through any of them
     #[arg(
         long,
         global = true,
@@ -71,15 +71,15 @@ pub(crate) struct Cli {
     )]
     pub(crate) timeout_ms: u64,
 
-    /// Name the requests of this command in the logs of controllers and drones
+    /// Id that identifies this command's requests in the logs of controllers and drones
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "ID", value_parser = checked("request-id", request_id::check))]
     pub(crate) request_id: Option<String>,
 
-    /// What to log on standard error, such as info or holdfast_client=debug
+    /// Log filter for standard error, such as info or holdfast_client=debug
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "FILTER", default_value = "off")]
     pub(crate) log: Filter,
 
-    /// How log lines look: text, or a JSON object on each line
+    /// Log format: text, or one JSON object per line
     #[arg(long, global = true, help_heading = GLOBAL, value_name = "text|json", default_value_t)]
     pub(crate) log_format: Format,
 
@@ -93,7 +93,7 @@ pub(crate) enum Command {
     Dev(DevArgs),
     /// Get the backend that holds a key; start one if the key is free
     Connect(Box<ConnectArgs>),
-    /// List and watch the held keys, let one expire, free one that has expired
+    /// List and watch held keys, prevent their renewal, or free an expired one
     #[command(subcommand)]
     Keys(KeysCommand),
     /// Hold a key while a command runs on this machine, without a drone
@@ -101,23 +101,23 @@ pub(crate) enum Command {
     /// Hold keys from scripts, without a drone
     #[command(subcommand)]
     Lock(crate::lock::LockCommand),
-    /// List the backends, read their output, end them
+    /// List backends, read their output, or terminate them
     #[command(subcommand)]
     Backends(BackendsCommand),
-    /// List the drones, which run the backends, and drain them
+    /// List and drain drones, which run the backends
     #[command(subcommand)]
     Drones(DronesCommand),
-    /// Form a cluster of controllers, show its state, change its members
+    /// Form a cluster of controllers, show its status, or change its members
     #[command(subcommand)]
     Cluster(ClusterCommand),
     /// Save, check and restore backups
     #[command(subcommand)]
     Snapshot(SnapshotCommand),
-    /// Make certificates for a trial: a CA, and a certificate for each controller
+    /// Create test certificates: a CA, and a certificate for each controller
     Certs(CertsArgs),
-    /// Check this machine, and the cluster as it is seen from here
+    /// Check this machine and its connection to the cluster
     Doctor(DoctorArgs),
-    /// Create, list and revoke access tokens, which say who may do what
+    /// Create, list and revoke access tokens
     #[command(subcommand)]
     Tokens(TokensCommand),
     /// Print a completion script for a shell
@@ -126,7 +126,7 @@ pub(crate) enum Command {
         /// The shell
         shell: clap_complete::Shell,
     },
-    /// Write the manual pages into a directory, one for each command
+    /// Write the man pages into a directory, one per command
     #[command(hide = true)]
     ManPages {
         /// The directory, which must exist
@@ -142,13 +142,13 @@ pub(crate) struct DevArgs {
     /// Number of drones
     #[arg(long, value_name = "NUMBER", default_value = "1", value_parser = number("drones", DEV_DRONES))]
     pub(crate) drones: u16,
-    /// The proxy listens on this port. The controllers serve HTTP on those after it, and replicate 100 above them
+    /// Port of the proxy. The controllers serve HTTP on the following ports, and replicate on ports 100 higher
     #[arg(long, default_value_t = 7100, value_name = "PORT")]
     pub(crate) base_port: u16,
-    /// Directory to keep data and logs in; without it they are removed at the end
+    /// Directory for data and logs; by default they are removed on exit
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Lease durations of a new cluster; those that are left out have these defaults
+    /// Lease durations of a new cluster; omitted ones keep these defaults
     #[arg(long, value_name = LeaseConfig::default().to_string())]
     pub(crate) lease: Option<LeaseConfig>,
 }
@@ -159,25 +159,25 @@ Examples:
   holdfast connect --key notes --wait -- python3 server.py    # the backend of notes; started if the key is free
   holdfast connect --key notes                                # only if a backend is running")]
 pub(crate) struct ConnectArgs {
-    /// Name of the key; without it a new key with a random name
+    /// Name of the key; by default a new key with a random name
     #[arg(long, value_name = "NAME")]
     pub(crate) key: Option<String>,
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) namespace: String,
-    /// Tag of the key; a held key must have the same one
+    /// Tag of the key; if the key is held, its tag must match
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) tag: String,
     /// Pool of drones to start the backend in
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) pool: String,
-    /// Cluster to start the backend in; without it the controllers' default
+    /// Cluster to start the backend in; if omitted, the controllers' default cluster
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("cluster", check_cluster))]
     pub(crate) cluster: Option<String>,
     /// User to issue the connection token to
     #[arg(long)]
     pub(crate) user: Option<String>,
-    /// What proxies tell the backend about the user, with each request
+    /// Data about the user that proxies pass to the backend with each request
     #[arg(long, value_name = "JSON", value_parser = json_object)]
     pub(crate) auth: Option<Map<String, Value>>,
     #[command(flatten)]
@@ -188,7 +188,7 @@ pub(crate) struct ConnectArgs {
     /// Wait until the backend is ready, and print its address
     #[arg(long)]
     pub(crate) wait: bool,
-    /// How long --wait waits
+    /// Timeout for --wait
     #[arg(
         long = "wait-timeout",
         value_name = "DURATION",
@@ -196,10 +196,10 @@ pub(crate) struct ConnectArgs {
         value_parser = duration_ms("wait-timeout", ANY_MS)
     )]
     pub(crate) wait_timeout_ms: u64,
-    /// Wait up to --timeout for a drone that can take the backend
+    /// Wait up to --timeout for a drone that can accept the backend
     #[arg(long)]
     pub(crate) wait_for_drone: bool,
-    /// How long to wait for a key whose backend is ending; without it the controllers' default
+    /// How long to wait for a key whose backend is terminating; if omitted, the controllers' default
     #[arg(long = "wait-for-key", value_name = "DURATION", value_parser = duration_ms("wait-for-key", ANY_MS))]
     pub(crate) wait_for_key_ms: Option<u64>,
     /// Container image to start
@@ -217,26 +217,26 @@ pub(crate) enum KeysCommand {
         /// Only this namespace
         #[arg(long)]
         namespace: Option<String>,
-        /// Only names that begin with this
+        /// Only names with this prefix
         #[arg(long)]
         prefix: Option<String>,
         #[command(flatten)]
         limit: Limit,
     },
-    /// Print who acquires and who frees which key, until Ctrl-C
+    /// Print acquisitions and releases of keys until Ctrl-C
     #[command(after_help = "\
-With --json each event is a JSON object on a line. Its `id` is what --from takes. A key's fencing token is a log index too.
+With --json each event is one line of JSON, whose `id` can be passed to --from. A key's fencing token is also a log index.
 
 Example:
-  holdfast keys watch --prefix room- --from 4711    # what has happened since the acquisition with token 4711")]
+  holdfast keys watch --prefix room- --from 4711    # everything since the acquisition with token 4711")]
     Watch {
         /// Only this namespace
         #[arg(long)]
         namespace: Option<String>,
-        /// Only names that begin with this
+        /// Only names with this prefix
         #[arg(long)]
         prefix: Option<String>,
-        /// Begin after this event or log index; without it with what happens now
+        /// Start after this event or log index; by default only new events are printed
         #[arg(long, value_name = "INDEX[.SUB]")]
         from: Option<KeyPosition>,
         /// Print renewals too
@@ -245,7 +245,7 @@ Example:
     },
     /// Show one held key
     Show(KeyArgs),
-    /// Refuse to renew a key: its backend ends when the lease does
+    /// Stop renewing a key: its backend is terminated when the lease runs out
     PreventRenewal(KeyArgs),
     /// Undo prevent-renewal, if the key has not expired
     AllowRenewal(KeyArgs),
@@ -264,9 +264,9 @@ pub(crate) struct KeyArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendsCommand {
-    /// List the backends, including those that have ended recently
+    /// List the backends, including recently terminated ones
     List {
-        /// Only ids that begin with this
+        /// Only ids with this prefix
         #[arg(long)]
         prefix: Option<String>,
         #[command(flatten)]
@@ -279,11 +279,11 @@ pub(crate) enum BackendsCommand {
     },
     /// Print the output of a backend
     Logs(LogsArgs),
-    /// End a backend: SIGTERM, and SIGKILL after its grace period
+    /// Terminate a backend: SIGTERM, then SIGKILL after its grace period
     Terminate {
         /// Id of the backend
         id: String,
-        /// Send SIGKILL at once
+        /// Send SIGKILL immediately
         #[arg(long)]
         hard: bool,
     },
@@ -293,13 +293,13 @@ pub(crate) enum BackendsCommand {
 pub(crate) struct LogsArgs {
     /// Id of the backend
     pub(crate) id: String,
-    /// How many of the last lines to print first
+    /// Number of lines to print from the end of the existing output
     #[arg(long, value_name = "LINES", default_value_t = LOG_LINES_DEFAULT)]
     pub(crate) tail: usize,
-    /// Deprecated: asks for as many lines as the API gives
+    /// Deprecated: requests as many lines as the API allows
     #[arg(long, hide = true)]
     pub(crate) data_dir: Vec<PathBuf>,
-    /// Print new output as it comes, until the backend has ended
+    /// Keep printing new output until the backend terminates
     #[arg(long, short)]
     pub(crate) follow: bool,
 }
@@ -316,23 +316,23 @@ pub(crate) enum DronesCommand {
     },
     /// Stop starting backends on a drone, for example before maintenance
     Drain(DrainArgs),
-    /// Undo drain: the drone gets new backends again
+    /// Undo drain: the drone accepts new backends again
     Undrain(DroneArgs),
-    /// Declare that the machine of a drone is dead, which frees its keys at once
+    /// Declare a drone's machine dead, which frees its keys immediately
     Lost(LostArgs),
 }
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Only you can know that a machine is dead. If it still runs, its keys can get a second backend each while the first one runs.
-A drone that is started again later registers as before. One of Plane's needs `holdfast drones lost NAME --undo` first.")]
+Only you can know that a machine is dead. If it is still running, each of its keys can end up with two backends.
+A drone that is restarted later registers as usual. A Plane drone needs `holdfast drones lost NAME --undo` first.")]
 pub(crate) struct LostArgs {
     #[command(flatten)]
     pub(crate) drone: DroneArgs,
     /// Do not ask for confirmation
     #[arg(long)]
     pub(crate) yes: bool,
-    /// Let drones of Plane's use the name again
+    /// Allow Plane drones to use the name again
     #[arg(long, conflicts_with = "yes")]
     pub(crate) undo: bool,
 }
@@ -353,13 +353,13 @@ Example:
 pub(crate) struct DrainArgs {
     #[command(flatten)]
     pub(crate) drone: DroneArgs,
-    /// End the remaining backends after this time; without it they continue
+    /// Terminate the remaining backends after this time; by default they keep running
     #[arg(long = "deadline", value_name = "DURATION", value_parser = duration_ms("deadline", ANY_MS))]
     pub(crate) deadline_ms: Option<u64>,
     /// Wait until no backend is left on the drone
     #[arg(long)]
     pub(crate) wait: bool,
-    /// How long --wait waits, counted from the deadline if there is one
+    /// Timeout for --wait, counted from the deadline if there is one
     #[arg(
         long = "wait-timeout",
         value_name = "DURATION",
@@ -373,23 +373,23 @@ pub(crate) struct DrainArgs {
 pub(crate) enum ClusterCommand {
     /// Show whether the cluster is healthy, and what to do if it is not
     Status {
-        /// Show it again every two seconds, until Ctrl-C
+        /// Refresh every two seconds until Ctrl-C
         #[arg(long)]
         watch: bool,
     },
-    /// Wait up to --timeout until each controller of --controller can serve: for scripts and health checks
+    /// Wait up to --timeout until every --controller can serve requests; for scripts and health checks
     Ready,
     /// List the controllers
     Members,
-    /// Form a new cluster of controllers that wait for it
+    /// Form a new cluster from waiting controllers
     #[command(after_help = "\
-The first controller of --controller that answers is asked. It must be one of the members. Repeat an interrupted init at
+The request goes to the first --controller that responds, which must be a member. Repeat an interrupted init at
 the same controller.
 
 Example:
   holdfast --controller http://10.0.0.1:7101 cluster init --members 10.0.0.1:7201,10.0.0.2:7201,10.0.0.3:7201")]
     Init {
-        /// Peer addresses of the members, as they reach one another; their ids will be 1, 2, 3 in this order
+        /// Peer addresses at which the members reach each other; they get the ids 1, 2, 3 in this order
         #[arg(
             long,
             value_name = "HOST:PORT,...",
@@ -398,26 +398,26 @@ Example:
             value_parser = checked("members", check_host_port)
         )]
         members: Vec<String>,
-        /// Lease durations; those that are left out have these defaults
+        /// Lease durations; omitted ones keep these defaults
         #[arg(long, value_name = LeaseConfig::default().to_string())]
         lease: Option<LeaseConfig>,
     },
-    /// Add a controller that waits to be added; it gets a new id
+    /// Add a waiting controller to the cluster; it gets a new id
     #[command(
         after_help = "Example:\n  holdfast cluster add 10.0.0.4:7201 --wait",
         allow_missing_positional = true
     )]
     Add {
-        /// Deprecated: the id that it gets
+        /// Deprecated: id of the new member
         #[arg(hide = true)]
         id: Option<u64>,
-        /// Peer address of the controller, as the members reach it
+        /// Peer address at which the members reach the controller
         #[arg(value_name = "HOST:PORT", value_parser = checked("the address", check_host_port))]
         peer_addr: String,
-        /// Wait until the controller votes
+        /// Wait until the controller is a voter
         #[arg(long)]
         wait: bool,
-        /// How long --wait waits
+        /// Timeout for --wait
         #[arg(
             long = "wait-timeout",
             value_name = "DURATION",
@@ -430,36 +430,36 @@ Example:
     Move {
         /// Id of the member
         id: u64,
-        /// Its new peer address, as the other members reach it
+        /// New peer address at which the other members reach it
         #[arg(value_name = "HOST:PORT", value_parser = checked("the address", check_host_port))]
         peer_addr: String,
     },
-    /// Remove a controller forever; its id is never used again
+    /// Remove a controller permanently; its id is never reused
     Remove {
         /// Id of the member
         id: u64,
     },
-    /// Decide which state is right if the controllers' checksums differ and no majority agrees
+    /// Choose the correct state when the controllers' checksums differ and no majority agrees
     #[command(after_help = "\
-Controllers with another checksum at that index are removed from the cluster and stop for good. `holdfast cluster status`
+Controllers with a different checksum at that index are removed from the cluster and stop permanently. `holdfast cluster status`
 shows the index and the checksums.")]
     AcceptChecksum {
         /// Log index at which the checksums differ
         index: u64,
-        /// The right checksum
+        /// The correct checksum
         value: String,
     },
-    /// Show the format level, or raise it once every controller runs a version that knows the new one
+    /// Show the format level, or raise it once every controller runs a version that supports the new one
     #[command(after_help = "\
-The format level says which commands and records all controllers understand. After it is raised, no earlier version can be
-started again in the cluster's data directories.")]
+The format level determines which commands and records all controllers understand. After it is raised, no earlier version can be
+started on the cluster's data directories.")]
     FormatLevel {
-        /// The new level; without it, the level and what each controller knows are shown
+        /// The new level; if omitted, shows the current level and what each controller supports
         level: Option<u32>,
     },
-    /// Make the leader hand over leadership
+    /// Transfer leadership to another member
     TransferLeader {
-        /// Id of the member to hand over to; without it the leader chooses
+        /// Id of the new leader; by default the current leader chooses
         #[arg(long, value_name = "ID")]
         to: Option<u64>,
     },

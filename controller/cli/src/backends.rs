@@ -42,7 +42,7 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
         BackendsCommand::Terminate { id, hard } => {
             let kind = if hard { TerminationKind::Hard } else { TerminationKind::Soft };
             client.terminate(&id, kind).await?;
-            let text = if hard { "is being killed" } else { "was asked to end" };
+            let text = if hard { "is being killed" } else { "was asked to terminate" };
             out.result(&json!({ "id": id, "kind": kind }), &format!("{id} {text}"))
         }
     }

@@ -26,15 +26,15 @@ const SECRET: u32 = 0o600;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-Further controllers get certificates of the same CA if the command is repeated with their addresses and the same directory.
+To issue certificates for more controllers from the same CA, repeat the command with their addresses and the same directory.
 
 Example:
   holdfast certs 10.0.0.1 10.0.0.2 10.0.0.3")]
 pub(crate) struct CertsArgs {
-    /// Addresses of the controllers, as the others, drones and clients reach them
+    /// Addresses at which other controllers, drones and clients reach the controllers
     #[arg(value_name = "HOST", required = true, value_parser = host)]
     pub(crate) hosts: Vec<String>,
-    /// Directory to write into; files in it are never replaced
+    /// Output directory; existing files are never overwritten
     #[arg(long, value_name = "DIR", default_value = "certs")]
     pub(crate) dir: PathBuf,
 }
@@ -59,8 +59,9 @@ impl Files {
 
 pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
     let CertsArgs { dir, hosts } = args;
-    let made =
-        |error: holdfast_tls::authority::Error| CliError::Failed(format!("no certificate was made: {error}"));
+    let made = |error: holdfast_tls::authority::Error| {
+        CliError::Failed(format!("no certificate was created: {error}"))
+    };
     let files: Vec<(&String, Files)> = hosts.iter().map(|host| (host, Files::new(dir, host))).collect();
     // Before anything is written.
     for path in files.iter().flat_map(|(_, files)| [&files.certificate, &files.key]) {
@@ -101,9 +102,9 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
         )
     });
     let text = format!(
-        "Certificates for {VALID_DAYS} days are in {}. Start the programs with these flags, and with https:// in all URLs of \
-         controllers:\n\n{}\nholdfast-drone, holdfast-proxy and holdfast:\n  --ca {}\n\n{} signs further certificates: keep \
-         it off the controllers.",
+        "Certificates valid for {VALID_DAYS} days are in {}. Start the programs with these flags, and with https:// in all \
+         controller URLs:\n\n{}\nholdfast-drone, holdfast-proxy and holdfast:\n  --ca {}\n\n{} signs further \
+         certificates: keep it off the controllers.",
         dir.display(),
         flags.collect::<Vec<_>>().join("\n"),
         ca.certificate.display(),
@@ -114,7 +115,7 @@ pub(crate) fn run(args: &CertsArgs, out: &Out) -> Result<(), CliError> {
 
 fn exists(path: &Path) -> CliError {
     CliError::Failed(format!(
-        "{} exists and is not replaced: remove it, or give another --dir",
+        "{} already exists and will not be overwritten: remove it, or choose another --dir",
         path.display()
     ))
 }

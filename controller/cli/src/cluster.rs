@@ -100,8 +100,8 @@ async fn init(
                     format!("cluster {id} is formed: {members}")
                 } else {
                     format!(
-                        "all members of cluster {id} have answered: {members}\n\
-                         it has no leader yet; `holdfast cluster status` shows when it has one"
+                        "all members of cluster {id} have responded: {members}\nit has no leader yet; `holdfast cluster \
+                         status` shows when it has one"
                     )
                 };
                 if formed.members.len() == 2 {
@@ -164,14 +164,14 @@ async fn add(client: &Client, change: SetMember, wait_ms: Option<u64>, out: &Out
     let text = match (done.role.as_str(), done.updated) {
         ("voter", _) => format!("member {id} votes"),
         (_, true) => format!("member {id} is added; it votes when it has caught up"),
-        (_, false) => format!("member {id} was added before; it votes when it has caught up"),
+        (_, false) => format!("member {id} was already added; it votes when it has caught up"),
     };
     out.result(&done, &text)
 }
 
 /// Fails at `until`: a script that continued might remove another member next.
 async fn wait_for_vote(client: &Client, change: &SetMember, id: u64, until: Instant) -> Result<(), CliError> {
-    let bar = progress::entries(&format!("member {id} catches up"));
+    let bar = progress::entries(&format!("member {id} is catching up"));
     loop {
         let info = client.cluster_info().await?;
         let member = info.members.iter().find(|member| member.id == id);
@@ -205,7 +205,7 @@ async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Resu
              acquired again"
         )
     } else {
-        format!("checksum {value} at index {index} was accepted before")
+        format!("checksum {value} at index {index} was already accepted")
     };
     out.result(&DrainResult { updated, remaining: None }, &text)
 }
@@ -216,13 +216,14 @@ async fn transfer_leader(client: &Client, to: Option<u64>, out: &Out) -> Result<
         return Err(CliError::Failed("no leader is known; try again in a few seconds".to_owned()));
     };
     if to.is_some() && to == info.leader {
-        return out.result(&DrainResult { updated: false, remaining: None }, "that member leads already");
+        return out
+            .result(&DrainResult { updated: false, remaining: None }, "that member is already the leader");
     }
     let updated = client.transfer_leader_at(&url, to).await?;
     let text = if updated {
         "the leader has handed over"
     } else {
-        "the leader has not handed over: no other voter answers; see `holdfast cluster status`"
+        "the leader has not handed over: no other voter responds; see `holdfast cluster status`"
     };
     out.result(&DrainResult { updated, remaining: None }, text)
 }

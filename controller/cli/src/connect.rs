@@ -151,7 +151,7 @@ async fn follow(
         match message.status {
             BackendStatus::Terminated => {
                 return Err(CliError::Failed(format!(
-                    "{} ended before it was ready: {}",
+                    "{} terminated before it was ready: {}",
                     response.backend_id,
                     described(&message)
                 )));

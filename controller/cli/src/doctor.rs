@@ -36,7 +36,7 @@ const FREE_BYTES_MIN: u64 = 1 << 30;
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Run it on each machine, as the user that will run the program there. FAIL means that something will not work, WARN that it
-will work less well than it could.")]
+will work, but not as well as it could.")]
 pub(crate) struct DoctorArgs {
     /// Directory on the disk that a controller or drone will use
     #[arg(long, value_name = "DIR", default_value = ".")]
@@ -115,13 +115,15 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
 fn controller(url: &str, answer: &Result<ClusterInfo, ClientError>, took: Duration) -> Finding {
     match answer {
         Ok(_) => finding("controller", Grade::Ok, format!("{url} answers in {}", millis(took.as_micros()))),
-        Err(ClientError::Refused(error, _)) => {
-            finding("controller", Grade::Warn, format!("{url} is reached, but refuses: {error}"))
-        }
+        Err(ClientError::Refused(error, _)) => finding(
+            "controller",
+            Grade::Warn,
+            format!("{url} is reachable, but refused the request: {error}"),
+        ),
         Err(error) => finding(
             "controller",
             Grade::Warn,
-            format!("{url} does not answer ({error}): start it, or correct --controller"),
+            format!("{url} does not respond ({error}): start it, or correct --controller"),
         ),
     }
 }
@@ -149,7 +151,10 @@ async fn peers(info: &ClusterInfo) -> Vec<Finding> {
             Ok(Err(error)) => error.to_string(),
             Err(_) => "no answer".to_owned(),
         };
-        let says = format!("{} can't be reached ({problem}): a controller here needs it", member.peer_addr);
+        let says = format!(
+            "{} can't be reached ({problem}): a controller on this machine must be able to reach it",
+            member.peer_addr
+        );
         Some(finding("peer address", Grade::Warn, says))
     }));
     tried.await.into_iter().flatten().collect()
@@ -234,7 +239,7 @@ fn sync_finding(mut times_us: Vec<u128>) -> Finding {
     let measured = format!("median {}, longest {}", millis(median), millis(worst));
     if worst > SYNC_WORST_US_MAX {
         let says = format!(
-            "{measured}: a leader here would seem dead at times; use a faster disk or a longer --election-timeout"
+            "{measured}: a leader here would sometimes appear to be dead; use a faster disk or a longer --election-timeout"
         );
         finding("disk sync", Grade::Warn, says)
     } else if median > SYNC_US_MAX {
@@ -269,7 +274,7 @@ async fn drone() -> Vec<Finding> {
     let answer = tokio::process::Command::new(program).arg("check").output().await;
     let read = answer.ok().and_then(|answer| serde_json::from_slice::<Vec<Guarantee>>(&answer.stdout).ok());
     let Some(guarantees) = read else {
-        return vec![finding("drone", Grade::Warn, "not checked: holdfast-drone is of another version")];
+        return vec![finding("drone", Grade::Warn, "not checked: holdfast-drone is a different version")];
     };
     let graded = |of: Guarantee| {
         let grade = if of.is_good { Grade::Ok } else { Grade::Warn };

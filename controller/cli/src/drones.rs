@@ -43,7 +43,7 @@ pub(crate) async fn run(client: &Client, command: DronesCommand, out: &Out) -> R
             let cluster = cluster_of(client, &name, cluster).await?;
             let undo = DrainRequest { undo: true, ..DrainRequest::default() };
             let result = client.drain_with(&cluster, &name, &undo).await?;
-            let text = if result.updated { "takes backends again" } else { "was not draining" };
+            let text = if result.updated { "accepts backends again" } else { "was not draining" };
             out.result(&result, &format!("{name} {text}"))
         }
     }
@@ -57,7 +57,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
         let request = LostRequest { undo, ..LostRequest::default() };
         let result = client.declare_lost(&cluster, &name, &request).await?;
         let text = if result.updated { "can be used again" } else { "was not refused" };
-        return out.result(&result, &format!("the name {name} {text} by drones of Plane's"));
+        return out.result(&result, &format!("the name {name} {text} by Plane drones"));
     }
     let drone = find(client, &name, cluster).await?;
     if !yes {
@@ -71,7 +71,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
         (true, backends) => {
             format!("is declared lost; the keys of its {} are free", count(backends, "backend"))
         }
-        (false, _) => "was declared lost before".to_owned(),
+        (false, _) => "was already declared lost".to_owned(),
     };
     out.result(&result, &format!("{name} {text}"))
 }
@@ -80,14 +80,14 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
 fn risk(drone: &DroneInfo, expiry_ms: u64) -> String {
     let heard = match drone.last_heartbeat_age_ms {
         Some(ms @ 0..SILENT_MS) => format!("IS ALIVE: its last heartbeat came {} ago", duration(ms)),
-        Some(ms) => format!("was last heard of {} ago", duration(ms)),
+        Some(ms) => format!("was last heard from {} ago", duration(ms)),
         None => "has sent no heartbeat since it connected".to_owned(),
     };
     format!(
         "{} {heard}, and has {}.\n\
-         If that machine still runs, a second backend can be started for each of these keys while the first one runs, and \
-         the two can damage each other's data.\n\
-         Without this command the keys are free {} after their last renewal.",
+         If that machine is still running, a second backend can be started for each of these keys while the first is \
+         alive, and the two can damage each other's data.\n\
+         Without this command the keys are freed {} after their last renewal.",
         clean(&drone.name),
         count(drone.backend_count, "backend"),
         duration(expiry_ms),
@@ -124,19 +124,19 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
             if end.is_some_and(|end| Instant::now() >= end) {
                 let left = count(left, "backend");
                 return Err(CliError::Failed(format!(
-                    "{name} still has {left}; wait longer with --wait-timeout, or end them with --deadline"
+                    "{name} still has {left}; wait longer with --wait-timeout, or terminate them with --deadline"
                 )));
             }
             tokio::time::sleep(POLL).await;
         }
         result.remaining = Some(0);
-        text = "takes no new backends and has none".to_owned();
+        text = "accepts no new backends and has none".to_owned();
     }
     out.result(&result, &format!("{name} {text}"))
 }
 
 fn drained(result: &DrainResult) -> String {
-    let text = if result.updated { "takes no new backends" } else { "was draining already" };
+    let text = if result.updated { "accepts no new backends" } else { "was already draining" };
     match result.remaining {
         // An older controller does not say it.
         None => text.to_owned(),

@@ -63,7 +63,7 @@ impl CliError {
             Self::Client(ClientError::Unreachable { .. }) => {
                 writeln!(
                     stderr,
-                    "holdfast: {self}; --controller names others, `holdfast dev` starts some here"
+                    "holdfast: {self}; use --controller to name others, or `holdfast dev` to start a local cluster"
                 )
             }
             error => writeln!(stderr, "holdfast: {error}"),
@@ -87,13 +87,13 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
     Some(match error.kind {
         ApiErrorKind::NoLeader => "`holdfast cluster status` shows what is missing.",
         ApiErrorKind::NoDroneAvailable => {
-            "`holdfast drones list` shows which drones there are. `connect --wait-for-drone` waits for one."
+            "`holdfast drones list` lists the drones. `connect --wait-for-drone` waits for one."
         }
         ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder.",
         ApiErrorKind::KeyUnheldNoSpawnConfig => "To start a backend, add an --image or -- COMMAND.",
-        ApiErrorKind::NoClusterProvided => "Give the cluster with --cluster HOST:PORT.",
+        ApiErrorKind::NoClusterProvided => "Specify the cluster with --cluster HOST:PORT.",
         ApiErrorKind::KeyNotExpired => "`holdfast keys prevent-renewal` lets it expire.",
-        ApiErrorKind::Unauthorized => "Give an access token by --token-file or HOLDFAST_TOKEN.",
+        ApiErrorKind::Unauthorized => "Provide an access token with --token-file or HOLDFAST_TOKEN.",
         ApiErrorKind::BackendIdUsed => "Choose another --id, or leave it out.",
         ApiErrorKind::BackendFailing => {
             "`holdfast backends list` and `holdfast backends logs` show what went wrong."

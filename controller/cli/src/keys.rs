@@ -39,7 +39,12 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
         }
         KeysCommand::PreventRenewal(KeyArgs { name, namespace }) => {
             client.prevent_renewal(&name, &namespace).await?;
-            done(out, &name, &namespace, "is not renewed any more; its backend ends when the lease does")
+            done(
+                out,
+                &name,
+                &namespace,
+                "will no longer be renewed; its backend is terminated when the lease runs out",
+            )
         }
         KeysCommand::AllowRenewal(KeyArgs { name, namespace }) => {
             client.allow_renewal(&name, &namespace).await?;

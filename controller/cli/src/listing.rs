@@ -13,7 +13,7 @@ const ROWS_DEFAULT: usize = 1_000;
 
 #[derive(Debug, Args)]
 pub(crate) struct Limit {
-    /// Most rows to show
+    /// Maximum number of rows to show
     #[arg(long = "limit", value_name = "ROWS", default_value_t = ROWS_DEFAULT)]
     pub(crate) rows: usize,
 }

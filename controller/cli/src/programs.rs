@@ -11,7 +11,7 @@ pub(crate) fn beside_this(program: &str) -> Result<PathBuf, CliError> {
         Ok(path)
     } else {
         Err(CliError::Failed(format!(
-            "{} is missing; install it beside this program, or build it with cargo build --release",
+            "{} is missing; install it in the same directory as this program, or build it with cargo build --release",
             path.display()
         )))
     }

@@ -31,18 +31,19 @@ const KEEP: RangeInclusive<usize> = 1..=100_000;
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the running cluster
     Save {
-        /// File to write; an older one is replaced when the new one is complete and checked
+        /// File to write; an existing one is replaced only after the new backup is complete and verified
         file: PathBuf,
-        /// FILE is a directory: name the backup by cluster and time, then delete this cluster's oldest until this many are left
+        /// Treat FILE as a directory: name the backup by cluster and time, and keep only this many of the cluster's newest
+        /// backups
         #[arg(long, value_name = "BACKUPS", value_parser = number("keep", KEEP))]
         keep: Option<usize>,
     },
-    /// Check a backup from end to end, and show what it holds
+    /// Verify a backup and show what it contains
     Inspect {
         /// The backup
         file: PathBuf,
     },
-    /// Make the data directory of the first member of a new cluster from a backup
+    /// Restore a backup into the data directory of a new cluster's first member
     Restore(RestoreArgs),
 }
 
@@ -50,7 +51,7 @@ pub(crate) enum SnapshotCommand {
 #[command(after_help = "\
 Then start a controller with that directory, and add the other controllers with `holdfast cluster add`.
 
-With --auth tokens name a file with the first access token of the new cluster: it has none of the old administrators.
+With --auth tokens, provide a file with the new cluster's first access token: old admin tokens are not restored.
 
 Example:
   holdfast snapshot restore backup --data-dir /var/lib/holdfast/controller-1 --advertise-peer 10.0.0.1:7201 \\
@@ -58,28 +59,28 @@ Example:
 pub(crate) struct RestoreArgs {
     /// The backup, or the data directory of a stopped controller of format 0
     file: PathBuf,
-    /// Data directory to make; it must be missing or empty
+    /// Data directory to create; it must be missing or empty
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
-    /// Peer address of the new member, as those that are added later reach it
+    /// Peer address at which members added later reach the new member
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
     advertise_peer: Option<String>,
     /// Deprecated: id of the member
     #[arg(long, hide = true)]
     id: Option<String>,
-    /// Deprecated: all members, as their controllers get them
+    /// Deprecated: all members, as passed to their controllers
     #[arg(long, hide = true)]
     initial_cluster: Option<String>,
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     above_token: Option<u64>,
-    /// How long no key can be acquired after the start; needed if the lease was made longer after the backup
+    /// How long to refuse acquisitions after startup; needed if the lease was lengthened after the backup
     #[arg(long, value_name = "DURATION")]
     quarantine: Option<String>,
-    /// File with a new access token for the administrator of the new cluster, as `openssl rand -hex 32` makes it
+    /// File with a new admin token for the new cluster, such as the output of `openssl rand -hex 32`
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
-    /// Keep the access tokens of administrators, although some may have been revoked after the backup was made
+    /// Keep admin tokens, although some may have been revoked after the backup was made
     #[arg(long)]
     keep_admin_tokens: bool,
 }
@@ -183,7 +184,7 @@ fn shown(summary: &Summary) -> String {
 
 async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     if args.advertise_peer.is_none() && args.initial_cluster.is_none() {
-        return Err(CliError::Usage("--advertise-peer HOST:PORT must be given".to_owned()));
+        return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
     }
     // Checked here first, so that a damaged backup gets this program's error.
     if !args.file.is_dir() {
@@ -224,7 +225,9 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     let problem = said.trim().trim_start_matches("holdfast-controller: ").to_owned();
     match output.status.code() {
         Some(2) => Err(CliError::Usage(problem)),
-        _ if problem.is_empty() => Err(CliError::Failed(format!("the restore ended with {}", output.status))),
+        _ if problem.is_empty() => {
+            Err(CliError::Failed(format!("the restore failed with {}", output.status)))
+        }
         _ => Err(CliError::Failed(problem)),
     }
 }
@@ -240,6 +243,9 @@ mod tests {
         assert!(check(&file).unwrap_err().to_string().contains(&file.display().to_string()));
         std::fs::write(&file, b"no backup").unwrap();
         let error = check(&file).unwrap_err().to_string();
-        assert!(error.contains(&file.display().to_string()) && error.contains("not a backup"), "{error}");
+        assert!(
+            error.contains(&file.display().to_string()) && error.contains("not a Holdfast backup"),
+            "{error}"
+        );
     }
 }

@@ -12,19 +12,19 @@ pub(crate) struct SpawnArgs {
     /// Id of the new backend; it must never have been used before
     #[arg(long, value_parser = checked("id", check_name))]
     pub(crate) id: Option<String>,
-    /// End the backend when it had no connection for this long
+    /// Terminate the backend after this long without a connection
     #[arg(long = "max-idle", value_name = "DURATION", value_parser = seconds("max-idle"))]
     pub(crate) max_idle_seconds: Option<i32>,
-    /// End the backend this long after its start
+    /// Terminate the backend this long after it starts
     #[arg(long = "lifetime", value_name = "DURATION", value_parser = seconds("lifetime"))]
     pub(crate) lifetime_seconds: Option<i32>,
-    /// Use one token for all connections, valid until the backend ends
+    /// Use one token for all connections, valid until the backend terminates
     #[arg(long)]
     pub(crate) static_token: bool,
     /// Serve the backend on this subdomain of the cluster
     #[arg(long, value_parser = checked("subdomain", check_subdomain))]
     pub(crate) subdomain: Option<String>,
-    /// Mount a directory of the drone into the container: that of the key, or PATH below the drone's --mount-base
+    /// Mount a directory from the drone into the container: the key's own, or PATH under the drone's --mount-base
     #[arg(long, value_name = "PATH", num_args = 0..=1, require_equals = true, default_missing_value = "", requires = "image")]
     pub(crate) mount: Option<String>,
 }

@@ -28,7 +28,7 @@ pub(crate) enum TokensCommand {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Make an access token invalid, and close the connections that use it
+    /// Revoke an access token and close the connections that use it
     Revoke {
         /// Name of the access token
         name: String,
@@ -39,7 +39,7 @@ pub(crate) enum TokensCommand {
 #[command(after_help = "\
 Roles:
   admin    everything
-  connect  connect to keys, end backends and read their output; with --namespace only there
+  connect  connect to keys, terminate backends and read their output; with --namespace only there
   drone    what one drone needs
   proxy    what proxies and DNS servers need
   read     read everything but backups, output and access tokens
@@ -48,18 +48,18 @@ Examples:
   holdfast tokens create alice --role admin
   holdfast tokens create dr-a --role drone --drone dr-a | install -m 0600 -o holdfast /dev/stdin /etc/holdfast/drone-token")]
 pub(crate) struct CreateArgs {
-    /// Name of the access token, for the listing and the audit log
+    /// Name of the access token, shown in listings and the audit log
     pub(crate) name: String,
-    /// What its holder may do: admin, connect, drone, proxy or read
+    /// Role of the token: admin, connect, drone, proxy or read
     #[arg(long)]
     pub(crate) role: AccessRole,
-    /// With the role drone: name of the drone
+    /// With --role drone: name of the drone
     #[arg(long, value_name = "NAME")]
     pub(crate) drone: Option<String>,
-    /// With the role connect: the only namespace whose keys it is for
+    /// With --role connect: restrict the token to keys in this namespace
     #[arg(long, value_name = "NAMESPACE")]
     pub(crate) namespace: Option<String>,
-    /// How long it is valid; without it, until it is revoked
+    /// How long the token is valid; by default until it is revoked
     #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration_ms("expires-in", 1..=u64::MAX))]
     pub(crate) expires_in_ms: Option<u64>,
 }

@@ -216,13 +216,13 @@ async fn a_drain_can_have_a_deadline_be_waited_for_and_be_undone() {
     })
     .await;
     let drained = run(&controller.url, &["drones", "drain", "dr-a", "--deadline", "5m", "--wait"]).await;
-    assert_eq!(stdout(&drained), "dr-a takes no new backends and has none\n");
+    assert_eq!(stdout(&drained), "dr-a accepts no new backends and has none\n");
     assert_eq!(controller.lines().iter().filter(|line| line.starts_with("GET")).count(), 4);
     let cluster = ["--cluster", "c"];
     let drained = run(&controller.url, &[&["drones", "drain", "dr-a"][..], &cluster].concat()).await;
-    assert_eq!(stdout(&drained), "dr-a takes no new backends and has 3 backends\n");
+    assert_eq!(stdout(&drained), "dr-a accepts no new backends and has 3 backends\n");
     let undone = run(&controller.url, &[&["drones", "undrain", "dr-a"][..], &cluster].concat()).await;
-    assert_eq!(stdout(&undone), "dr-a takes backends again\n");
+    assert_eq!(stdout(&undone), "dr-a accepts backends again\n");
     let listed = run(&controller.url, &["drones", "list"]).await;
     assert!(stdout(&listed).contains("stopping"), "{listed:?}");
     let bodies: Vec<_> =
@@ -301,7 +301,7 @@ async fn connect_fails_if_the_backend_does_not_get_ready() {
     let ended = one_backend(&["scheduled", "terminated"]).await;
     let output = run(&ended.url, &connect).await;
     assert_eq!(output.status.code(), Some(1));
-    assert!(stderr(&output).contains("ba-1 ended before it was ready"), "{output:?}");
+    assert!(stderr(&output).contains("ba-1 terminated before it was ready"), "{output:?}");
     assert_eq!(serde_json::from_str::<Value>(stdout(&output)).unwrap()["status"], "terminated");
     let slow = one_backend(&["scheduled", "loading"]).await;
     let output = run(&slow.url, &connect).await;

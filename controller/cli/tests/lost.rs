@@ -25,7 +25,7 @@ async fn a_drone_is_declared_lost_only_after_the_risk_is_accepted() {
     let lost = ["drones", "lost", "dr-a"];
     let silent = one_drone(40_000).await;
     let refused = run(&silent.url, &lost).await;
-    assert_fails(&refused, 2, "dr-a was last heard of 40s ago, and has 3 backends.");
+    assert_fails(&refused, 2, "dr-a was last heard from 40s ago, and has 3 backends.");
     assert_fails(&refused, 2, "Add --yes if the machine is dead.");
     assert_fails(
         &run(&one_drone(900).await.url, &lost).await,
@@ -37,7 +37,7 @@ async fn a_drone_is_declared_lost_only_after_the_risk_is_accepted() {
     let done = run(&silent.url, &[&lost[..], &["--yes"]].concat()).await;
     assert_eq!(stdout(&done), "dr-a is declared lost; the keys of its 3 backends are free\n");
     let allowed = run(&silent.url, &[&lost[..], &["--undo"]].concat()).await;
-    assert_eq!(stdout(&allowed), "the name dr-a can be used again by drones of Plane's\n");
+    assert_eq!(stdout(&allowed), "the name dr-a can be used again by Plane drones\n");
     let asked: Vec<_> = silent.asked().into_iter().filter(|asked| asked.line.starts_with("POST")).collect();
     assert!(asked.iter().all(|asked| asked.line == "POST /ctrl/c/c/d/dr-a/lost"));
     let bodies: Vec<_> = asked.iter().map(|asked| asked.body.as_str()).collect();

@@ -17,7 +17,7 @@ const CONFIG_VARIABLE: &str = "HOLDFAST_PROXY_CONFIG";
 /// The name of a proxy begins with this.
 const NAME_PREFIX: &str = "px";
 
-/// Leads the URLs that a connect returns to their backends.
+/// Routes the URLs that connect returns to their backends.
 #[derive(Debug, Clone, Parser)]
 #[command(name = "holdfast-proxy")]
 pub struct Config {
@@ -32,7 +32,7 @@ pub struct Config {
     pub controllers: Vec<ControllerUrl>,
     #[command(flatten)]
     pub(crate) access: ControllerAccess,
-    /// Cluster whose backends are reached here; its name is the host in their URLs
+    /// Cluster whose backends this proxy serves; its name is the host in their URLs
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("cluster", check_cluster))]
     pub cluster: String,
     /// Name of this proxy, beginning with "px" [default: a random one]
@@ -41,22 +41,22 @@ pub struct Config {
     /// Address to serve clients on: HTTPS with --tls-cert, otherwise HTTP
     #[arg(long, value_name = "HOST:PORT", default_value = "0.0.0.0:8080", value_parser = listen_addr("listen"))]
     pub listen: SocketAddr,
-    /// PEM file with the certificate and its intermediates; read again when it changes, and on SIGHUP
+    /// PEM file with the certificate and its intermediates; reloaded when it changes, and on SIGHUP
     #[arg(long, value_name = "FILE")]
     pub tls_cert: Option<PathBuf>,
-    /// PEM file with the key of the certificate
+    /// PEM file with the certificate's private key
     #[arg(long, value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// Where to send clients that ask for "/"
+    /// URL to redirect requests for "/" to
     #[arg(long, value_name = "URL", value_parser = redirect)]
     pub root_redirect_url: Option<HeaderValue>,
-    /// Address to serve /metrics and /ready on; without it there are no metrics
+    /// Address to serve /metrics and /ready on; disabled by default
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("metrics-listen"))]
     pub metrics_listen: Option<SocketAddr>,
-    /// What to log, such as debug or info,holdfast_proxy::access=off; without it RUST_LOG applies
+    /// Log filter, such as debug or info,holdfast_proxy::access=off; falls back to RUST_LOG
     #[arg(long, value_name = "FILTER", env = "RUST_LOG", default_value = "info")]
     pub log: Filter,
-    /// How log lines look: text, or a JSON object on each line
+    /// Log format: text, or one JSON object per line
     #[arg(long, value_name = "text|json", default_value_t)]
     pub log_format: Format,
 }
@@ -71,7 +71,7 @@ impl Config {
         if config.controllers.len() > CONTROLLERS_MAX {
             let count = config.controllers.len();
             return Err(holdfast_program::settings::usage_error(&format!(
-                "controller must be at most {CONTROLLERS_MAX} URLs, got {count}"
+                "controller must list at most {CONTROLLERS_MAX} URLs, got {count}"
             )));
         }
         if config.tls_cert.is_some() != config.tls_key.is_some() {

@@ -60,7 +60,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
             }
         };
         if proxy.connections.len() >= proxy.limits.connections {
-            complain(&format_args!("there are {} already", proxy.limits.connections));
+            complain(&format_args!("{} are already open", proxy.limits.connections));
             continue;
         }
         set_options(&stream);

@@ -30,9 +30,9 @@ const STATIC_TOKEN: &str = "s.";
 pub(crate) enum Refusal {
     #[error("the path must begin with a connection token: /TOKEN/…")]
     NoToken,
-    #[error("the path leads above the backend's root")]
+    #[error("the path points outside the backend's root")]
     AboveRoot,
-    #[error("CONNECT and TRACE are not usable here")]
+    #[error("CONNECT and TRACE are not supported")]
     Method,
     #[error("the request must name one host")]
     Host,

@@ -14,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep};
 pub(crate) enum BodyError {
     #[error("the client sent nothing for {0:?}")]
     TooSlow(Duration),
-    #[error("the client broke off: {0}")]
+    #[error("the client aborted the request: {0}")]
     Client(#[from] hyper::Error),
 }
 

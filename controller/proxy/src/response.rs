@@ -27,15 +27,15 @@ pub(crate) enum Own {
     Gone,
     #[error("the backend is still starting")]
     Starting,
-    #[error("too many requests wait for a backend")]
+    #[error("too many requests are waiting for a backend")]
     Busy,
     #[error("the backend cannot be reached")]
     Unreachable,
-    #[error("the backend gave no valid response")]
+    #[error("the backend sent an invalid response")]
     Invalid,
-    #[error("the backend did not answer in time")]
+    #[error("the backend did not respond in time")]
     TimedOut,
-    #[error("the body of the request did not arrive in time")]
+    #[error("the request body did not arrive in time")]
     SlowBody,
     #[error("ready")]
     Ready,
@@ -75,7 +75,7 @@ impl Own {
         let (title, advice, sign) = match self {
             Self::Starting | Self::Busy | Self::NotReady => (
                 "Your session is starting",
-                "This page opens by itself in a moment.",
+                "This page will open automatically in a moment.",
                 Sign::Turning { reload_after_s: RETRY_AFTER_S },
             ),
             Self::Gone => (
@@ -84,7 +84,7 @@ impl Own {
                 Sign::Ended,
             ),
             Self::Unreachable | Self::Invalid | Self::TimedOut => {
-                ("This session does not answer", "Reload the page in a moment.", Sign::Problem)
+                ("This session is not responding", "Reload the page in a moment.", Sign::Problem)
             }
             Self::BadRequest(_) | Self::WrongHost | Self::SlowBody | Self::Ready => (
                 "This address does not work",

@@ -42,7 +42,7 @@ pub enum StartError {
     #[error(transparent)]
     Access(#[from] FieldError),
     /// There is no client for HTTP.
-    #[error("cannot ask controllers: {0}")]
+    #[error("cannot query the controllers: {0}")]
     Discovery(String),
 }
 

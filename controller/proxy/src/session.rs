@@ -41,7 +41,7 @@ const MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 enum End {
     #[error("{0}")]
     Socket(#[from] SocketError),
-    #[error("the controller can serve no requests")]
+    #[error("the controller cannot serve requests")]
     NotReady,
 }
 

@@ -148,7 +148,7 @@ impl Audited {
             caller,
             address: from.map(|ConnectInfo(from)| from.ip().to_canonical().to_string()),
             what: format!("{} {}", request.method, request.uri),
-            outcome: "unknown: the connection ended before the answer".to_owned(),
+            outcome: "unknown: the connection ended before the response".to_owned(),
             request_id: holdfast_api::request_id::of(&request.headers)
                 .map_or_else(ids::request, str::to_owned),
             body: ReadBody::default(),
@@ -293,11 +293,11 @@ async fn ask(
     }
     match asked {
         Ok(answer) if answer.status().is_success() => Ok(()),
-        Ok(_) => Err(Refused::Unauthorized("the service of --forward-auth does not allow this request")),
+        Ok(_) => Err(Refused::Unauthorized("the --forward-auth service denied this request")),
         Err(error) => {
             let error = error.without_url();
             tracing::warn!(%error, "the service of --forward-auth did not answer");
-            let message = "the service of --forward-auth can't be asked; nothing was done";
+            let message = "the --forward-auth service is unavailable; nothing was done";
             let failure = Failure::new(ApiErrorKind::Other, message);
             Err(Failure { status: Some(StatusCode::BAD_GATEWAY), ..failure }.into())
         }

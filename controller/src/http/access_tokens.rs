@@ -40,7 +40,8 @@ impl<E: Into<Failure>> From<E> for Refused {
     }
 }
 
-const NO_TOKEN: Refused = Refused::Unauthorized("an access token is needed: \"Authorization: Bearer TOKEN\"");
+const NO_TOKEN: Refused =
+    Refused::Unauthorized("an access token is required: \"Authorization: Bearer TOKEN\"");
 const UNKNOWN_TOKEN: Refused =
     Refused::Unauthorized("this access token is unknown; it may have been revoked, or have expired");
 
@@ -132,8 +133,8 @@ impl KnownTokens {
         result.map_err(|error| {
             let why = self.store.not_ready().unwrap_or_else(|| error.to_string());
             let message = format!(
-                "this controller can't ask the leader which access tokens were revoked, so only /ctrl/cluster and /ctrl/status \
-                 answer: {why}"
+                "this controller cannot check with the leader which access tokens were revoked, so it serves only \
+                 /ctrl/cluster and /ctrl/status: {why}"
             );
             Failure::new(ApiErrorKind::NoLeader, message)
         })
@@ -147,7 +148,8 @@ pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(),
     let (Some(known), Some(token)) = (known, token) else { return Ok(()) };
     known.catch_up(if is_administrative { Duration::ZERO } else { TRUSTED_FOR }).await?;
     if known.look_up(&token.digest)?.is_none() {
-        let message = "the access token was revoked or has expired while the body was sent; nothing was done";
+        let message =
+            "the access token was revoked or expired while the body was being sent; nothing was done";
         return Err(Failure::new(ApiErrorKind::Unauthorized, message));
     }
     Ok(())
@@ -158,7 +160,7 @@ pub async fn check_again(request: &Parts, is_administrative: bool) -> Result<(),
 pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<AccessToken, Refused> {
     let digest = access_secrets::digest(bearer(headers)?);
     let Some(file) = file.map(Path::to_owned) else {
-        let message = "this controller has no --bootstrap-token-file, so it forms no cluster";
+        let message = "this controller has no --bootstrap-token-file, so it cannot form a cluster";
         return Err(Failure::new(ApiErrorKind::Forbidden, message).into());
     };
     let secret = tokio::task::spawn_blocking(move || access_secrets::read(&file)).await;
@@ -171,7 +173,7 @@ pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<
         )
     })?;
     if access_secrets::digest(&secret) != digest {
-        return Err(Refused::Unauthorized("this is not the token of --bootstrap-token-file"));
+        return Err(Refused::Unauthorized("this is not the token in --bootstrap-token-file"));
     }
     Ok(AccessToken { digest, name: FIRST_ACCESS_TOKEN.to_owned(), grant: AccessGrant::ADMIN })
 }

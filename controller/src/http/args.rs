@@ -139,10 +139,7 @@ impl QueryArgs {
 }
 
 pub fn bad_cursor() -> Failure {
-    Failure::invalid(
-        "cursor",
-        "is not the next_cursor of a listing; leave it out to begin with the first page",
-    )
+    Failure::invalid("cursor", "is not the next_cursor of a listing; omit it to start at the first page")
 }
 
 /// Encodes a position in a listing as an opaque cursor.
@@ -218,7 +215,7 @@ impl Write {
 
 async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
     let too_large =
-        || Failure::too_large(format!("the body is larger than {BODY_BYTES_MAX} bytes, which is the limit"));
+        || Failure::too_large(format!("the body is larger than the limit of {BODY_BYTES_MAX} bytes"));
     if client_waits && body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }

@@ -34,7 +34,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
         let known = parts.extensions.get::<Self>().cloned();
-        known.ok_or_else(|| Failure::new(ApiErrorKind::Other, "it was not decided who may use this path"))
+        known.ok_or_else(|| Failure::new(ApiErrorKind::Other, "no access rule is defined for this path"))
     }
 }
 
@@ -72,8 +72,9 @@ impl Caller {
     pub fn check_namespace(&self, namespace: &str) -> Result<(), Failure> {
         match self.namespace() {
             Some(own) if own != namespace => {
-                let message =
-                    format!("this access token is for keys of the namespace {own:?}, not of {namespace:?}");
+                let message = format!(
+                    "this access token is restricted to the namespace {own:?}, and cannot use {namespace:?}"
+                );
                 Err(Failure::new(ApiErrorKind::Forbidden, message))
             }
             _ => Ok(()),

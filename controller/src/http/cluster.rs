@@ -78,13 +78,13 @@ pub async fn cluster(
         None => {}
         Some("leader") => {
             let leader = app.store.leader().borrow().as_ref().map(|leader| leader.id);
-            let no_answer = || Failure::new(ApiErrorKind::NoLeader, "no leader answers now");
+            let no_answer = || Failure::new(ApiErrorKind::NoLeader, "no leader is responding");
             let leader = leader.ok_or_else(no_answer)?;
             if leader != app.store.id() && !was_passed_on(&headers) {
                 return pass_on(&app, leader, &uri, &headers, LEADER_TIMEOUT).await.ok_or_else(no_answer);
             }
         }
-        Some(_) => return Err(Failure::invalid("from", "must be leader, or left out")),
+        Some(_) => return Err(Failure::invalid("from", "must be leader, or omitted")),
     }
     Ok(Json(own_view(&app, query.consistency()?).await?).into_response())
 }
@@ -176,7 +176,7 @@ pub async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Jso
 
 /// The request is not forwarded, since the client may have meant this member.
 fn not_the_leader(status: &ReplicaStatus) -> Failure {
-    let this = format!("member {} does not lead, so it has nothing to hand over", status.id);
+    let this = format!("member {} is not the leader, so it has nothing to hand over", status.id);
     match &status.leader {
         Some(LeaderInfo { url: Some(url), .. }) => {
             Failure::new(ApiErrorKind::InvalidRequest, format!("{this}; ask the leader, {url}"))
@@ -231,7 +231,9 @@ mod tests {
         let mut status = replica(Some(2));
         let failure = not_the_leader(&status);
         assert_eq!(failure.kind, ApiErrorKind::InvalidRequest);
-        assert!(failure.message.contains("member 1 does not lead") && failure.message.ends_with("member 2"));
+        assert!(
+            failure.message.contains("member 1 is not the leader") && failure.message.ends_with("member 2")
+        );
         status.leader = Some(LeaderInfo { id: 2, url: Some("http://two:1".into()) });
         assert!(not_the_leader(&status).message.ends_with("http://two:1"));
         assert_eq!(not_the_leader(&replica(None)).kind, ApiErrorKind::NoLeader);

@@ -116,7 +116,7 @@ impl Endpoint {
             };
             if !known.contains(&name.as_str()) {
                 let all = if known.is_empty() { "there is none".to_owned() } else { known.join(", ") };
-                return refused(&format!("is no parameter of {} {}: {all}", self.method, self.path));
+                return refused(&format!("is not a parameter of {} {}: {all}", self.method, self.path));
             }
             if given[..at].iter().any(|(earlier, _)| earlier == name) {
                 return refused("is given twice");

@@ -42,7 +42,7 @@ pub async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChan
     };
     make(&app, change).await.map_err(|mut failure| {
         if failure.kind == ApiErrorKind::NotFound {
-            failure.message.push_str(", and no controller that could take this id waits at the address");
+            failure.message.push_str(", and no controller that could take this id is waiting at the address");
         }
         failure
     })

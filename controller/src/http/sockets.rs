@@ -54,7 +54,7 @@ impl Upgrade {
         serve: impl FnOnce(Arc<EarlyBytes>, WebSocket) -> F + Send + 'static,
     ) -> Result<Response, Failure> {
         let upgrade = self.upgrade.map_err(|rejection| {
-            let message = format!("this path is a WebSocket: {}", rejection.body_text());
+            let message = format!("this path requires a WebSocket connection: {}", rejection.body_text());
             Failure::invalid_with(StatusCode::UPGRADE_REQUIRED, message)
         })?;
         if app.stopping.is_cancelled() {

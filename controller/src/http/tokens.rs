@@ -54,7 +54,7 @@ async fn change(app: &App, command: Command) -> Result<u64, Failure> {
     }
     app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(|error| {
         let message =
-            format!("the cluster has made the change, but this controller does not know it yet: {error}");
+            format!("the cluster has made the change, but this controller has not applied it yet: {error}");
         Failure::new(ApiErrorKind::OutcomeUnknown, message)
     })?;
     Ok(answer.cluster_time_ms)

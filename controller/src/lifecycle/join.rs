@@ -21,7 +21,7 @@ async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Resul
     // A process that was added is named at once, and asks no more.
     if request.id.is_some() && !added.updated {
         return Err(format!(
-            "member {} exists: if it had another disk, remove it, and give a new --id or none",
+            "member {} exists: if its disk was replaced, remove it, and give a new --id or none",
             added.id
         ));
     }

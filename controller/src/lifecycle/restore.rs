@@ -10,16 +10,16 @@ use holdfast_raft_store::restore::{RestoreError, RestoreOptions, Restored, check
 use serde_json::json;
 use std::path::PathBuf;
 
-/// Make the data directory of the first member of a new cluster from a backup; the others are added to it
+/// Restore a backup into the data directory of a new cluster's first member; add the other members afterwards
 #[derive(Debug, Clone, Parser)]
 #[command(name = "holdfast-controller restore", bin_name = "holdfast-controller restore", version)]
 pub struct RestoreFlags {
     /// The backup, or a data directory of format 0
     pub file: PathBuf,
-    /// Data directory to make: missing or empty
+    /// Data directory to create; it must be missing or empty
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
-    /// Where the members that are added later reach this one
+    /// Peer address at which members added later reach this one
     #[arg(long, value_name = "HOST:PORT", required_unless_present = "initial_cluster")]
     pub advertise_peer: Option<String>,
     /// Id of the member
@@ -28,17 +28,17 @@ pub struct RestoreFlags {
     /// All members. Only the first is restored, and its controller adds the others
     #[arg(long, hide = true, value_parser = Members::parse)]
     pub initial_cluster: Option<Members>,
-    /// Make new tokens larger than this one too; needed if a wall clock was wrong at this restore or an earlier one
+    /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN", default_value_t = 0)]
     pub above_token: u64,
     /// Refuse acquisitions for this long, if it is longer than the backup's expiry; needed if the lease durations were
     /// raised after the backup was made
     #[arg(long, value_name = "DURATION")]
     pub quarantine: Option<String>,
-    /// File with a new access token for the administrator of the new cluster: 43 random characters or more
+    /// File with a new admin token for the new cluster: at least 43 random characters
     #[arg(long, value_name = "FILE")]
     pub bootstrap_token_file: Option<PathBuf>,
-    /// Keep the access tokens of administrators; one that was revoked after the backup was made is valid again
+    /// Keep admin tokens; any that was revoked after the backup was made becomes valid again
     #[arg(long)]
     pub keep_admin_tokens: bool,
     /// Print JSON
@@ -87,8 +87,8 @@ impl RestoreFlags {
             return Ok(match self.json {
                 true => json!({"data_dir": self.data_dir, "id": member_id, "added_by": first}).to_string(),
                 false => format!(
-                    "member {member_id} needs no restore: start it with --id and --initial-cluster, and member {first}, which \
-                     is restored and started with the same list, adds it"
+                    "member {member_id} needs no restore: start it with --id and --initial-cluster. Restore member {first} \
+                     and start it with the same list, and it adds this member"
                 ),
             });
         }
@@ -126,12 +126,13 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
     let access_tokens = match restored.access_tokens.as_slice() {
         [] => "no access token is kept".to_owned(),
         kept => format!(
-            "these access tokens are valid, also if they were revoked after the backup was made; revoke what should not be: {}",
+            "these access tokens are valid, even if they were revoked after the backup was made; revoke any that should \
+             not be: {}",
             kept.join(", ")
         ),
     };
     let ahead = match restored.is_ahead_of_clock {
-        true => ", which is ahead of this machine's clock: give the next restore --above-token",
+        true => ", which is ahead of this machine's clock: pass --above-token to the next restore",
         false => "",
     };
     format!(
@@ -139,7 +140,7 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
          tokens continue above {}{ahead}\n\
          {} keys are freed and {} backends given up as lost; no key is acquired for {} s after the start\n\
          {access_tokens}\n\
-         end every controller of the old cluster before this one is started, then start the others with empty data \
+         stop every controller of the old cluster before you start this one, then start the others with empty data \
          directories and add them: holdfast cluster add HOST:PORT",
         restored.member_id,
         restored.cluster_id,

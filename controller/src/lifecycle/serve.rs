@@ -39,7 +39,7 @@ pub enum ServeError {
     #[error("--{0}")]
     Unexpected(#[from] FieldError),
     /// The HTTP address can't be bound.
-    #[error("can't listen on {addr}: {error}; give another address with --listen or --pub-listen")]
+    #[error("can't listen on {addr}: {error}; choose another address with --listen or --pub-listen")]
     Listen {
         /// Address of `--listen` or `--pub-listen`.
         addr: SocketAddr,

@@ -55,7 +55,7 @@ impl Batcher {
 
 /// After `time` the outcome is not waited for, and counts as unknown.
 pub async fn within(time: Duration, answer: impl Future<Output = Answer>) -> Answer {
-    let late = |_| Err(ProposeError::OutcomeUnknown("there was no answer in time".to_owned()));
+    let late = |_| Err(ProposeError::OutcomeUnknown("there was no response in time".to_owned()));
     tokio::time::timeout(time, answer).await.unwrap_or_else(late)
 }
 

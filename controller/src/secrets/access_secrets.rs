@@ -26,8 +26,8 @@ pub fn read(file: &Path) -> Result<String, String> {
         && secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));
     if !is_sound {
         return Err(format!(
-            "{} must hold {CHOSEN_SECRET_LENGTH_MIN} to {SECRET_BYTES_MAX} random letters and digits, as \"openssl rand -hex 32\" \
-             makes them",
+            "{} must contain {CHOSEN_SECRET_LENGTH_MIN} to {SECRET_BYTES_MAX} random letters and digits, such as the \
+             output of \"openssl rand -hex 32\"",
             file.display()
         ));
     }

@@ -77,7 +77,7 @@ impl Token {
 
 /// The payload can't be written as JSON or is too long to be encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the token can't be made: {0}")]
+#[error("the token cannot be created: {0}")]
 pub struct NotIssued(String);
 
 pub fn issue(secret: &[u8; 32], payload: &Payload) -> Result<String, NotIssued> {

@@ -19,22 +19,22 @@ const PROTOCOLS: &[&[u8]] = &[b"http/1.1"];
 /// See the module.
 #[derive(Debug, Clone, Default, Args)]
 pub struct TlsFlags {
-    /// PEM file with the certificate of the HTTP API and its intermediates; with it, --listen takes HTTPS alone
+    /// PEM file with the certificate of the HTTP API and its intermediates; if set, --listen accepts only HTTPS
     #[arg(long, value_name = "FILE")]
     tls_cert: Option<PathBuf>,
-    /// PEM file with the key of --tls-cert
+    /// PEM file with the private key of --tls-cert
     #[arg(long, value_name = "FILE")]
     tls_key: Option<PathBuf>,
-    /// PEM file with a CA; with it, each client of the HTTP API must show a certificate of this CA
+    /// PEM file with a CA; if set, clients of the HTTP API must present a certificate issued by it
     #[arg(long, value_name = "FILE")]
     client_ca: Option<PathBuf>,
-    /// PEM file with the certificate that this controller shows to the others; with it, they must use TLS too
+    /// PEM file with the certificate that this controller presents to its peers; if set, they must use TLS too
     #[arg(long, value_name = "FILE")]
     peer_tls_cert: Option<PathBuf>,
-    /// PEM file with the key of --peer-tls-cert
+    /// PEM file with the private key of --peer-tls-cert
     #[arg(long, value_name = "FILE")]
     peer_tls_key: Option<PathBuf>,
-    /// PEM file with the CA that has issued the certificates of all controllers
+    /// PEM file with the CA that issued the certificates of all controllers
     #[arg(long, value_name = "FILE")]
     peer_ca: Option<PathBuf>,
 }
@@ -124,7 +124,7 @@ pub(crate) async fn accept(tls: &ServerTls, mut socket: Socket) -> io::Result<St
         return tls.accept(socket).await;
     }
     // By this error clients try the next controller, as they must while TLS is switched on for one after another.
-    let message = "this controller accepts only TLS: its URL begins with https://".to_owned();
+    let message = "this controller accepts only TLS: use https:// in its URL".to_owned();
     let body =
         serde_json::to_string(&ApiError { id: ids::error_id(), kind: ApiErrorKind::NoLeader, message })?;
     let head = "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: application/json";

@@ -53,7 +53,7 @@ impl BackendList {
         self.backends += page.backends.len();
         if self.backends > BACKENDS_LISTED_MAX || self.pages.len() >= PAGES_QUEUED_MAX {
             return Err(End::bad_message(format_args!(
-                "the list has {} backends so far and {} pages that wait, at most {BACKENDS_LISTED_MAX} backends and \
+                "the list has {} backends so far and {} queued pages, at most {BACKENDS_LISTED_MAX} backends and \
                  {PAGES_QUEUED_MAX} pages are allowed",
                 self.backends,
                 self.pages.len()

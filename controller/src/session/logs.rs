@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use tokio::sync::mpsc::error::TrySendError;
 
 /// Stands for lines that a reader had no room for.
-const SKIPPED: &str = "[holdfast: lines were left out here, because they were not read in time]";
+const SKIPPED: &str = "[holdfast: lines were dropped here, because they were not read in time]";
 
 /// The readers of one session, by the numbers that the drone knows them by.
 #[derive(Debug, Default)]

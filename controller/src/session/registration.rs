@@ -53,10 +53,10 @@ pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
     check_labels("labels", &handshake.offer.labels)?;
     match (&handshake.incarnation, &handshake.data_id) {
         (Some(_), None) => {
-            Err(FieldError::new("data_id", "is missing: a drone that gives an incarnation gives both"))
+            Err(FieldError::new("data_id", "is missing: incarnation and data_id must be sent together"))
         }
         (None, Some(_)) => {
-            Err(FieldError::new("incarnation", "is missing: a drone that gives a data_id gives both"))
+            Err(FieldError::new("incarnation", "is missing: incarnation and data_id must be sent together"))
         }
         _ => Ok(()),
     }
@@ -118,7 +118,7 @@ pub async fn register(
 ) -> Result<(Session, Vec<Message>), End> {
     let allowed = |handshake: &DroneHandshake| match &origin.only_name {
         Some(only) if *only != handshake.name => {
-            Err(FieldError::new("name", format!("must be {only:?}, for which the access token is")))
+            Err(FieldError::new("name", format!("must be {only:?}, for which the access token was issued")))
         }
         _ => check(handshake),
     };

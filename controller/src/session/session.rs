@@ -228,7 +228,7 @@ impl Session {
                 }
                 Frame::Bad(reason) => Err(End::bad_message(reason)),
             },
-            Message::Binary(_) => Err(End::bad_message("binary frames are not understood")),
+            Message::Binary(_) => Err(End::bad_message("binary frames are not supported")),
             Message::Ping(_) => {
                 self.has_pinged = true;
                 Ok(())
@@ -348,7 +348,7 @@ impl Session {
             return Err(End::go_elsewhere("this controller was removed from the cluster"));
         }
         if app.proposals.proposer.failing_for() > FAILING_MAX {
-            return Err(End::go_elsewhere("this controller reaches no leader"));
+            return Err(End::go_elsewhere("this controller cannot reach a leader"));
         }
         if app.proposals.proposer.behind_for() > BEHIND_MAX {
             return Err(End::go_elsewhere("this controller lags behind the cluster"));

@@ -41,13 +41,13 @@ const DISK_RESERVE_BYTES_MAX: u64 = 1 << 40;
 #[derive(Debug, Clone, Parser)]
 #[command(name = "holdfast-controller")]
 pub struct Flags {
-    /// Directory of this replica alone, for its log and state
+    /// Directory for this replica's log and state; must not be shared
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
     /// Address to serve HTTP on
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("listen"))]
     listen: SocketAddr,
-    /// Further address to serve /pub on, and nothing else: for clients in the internet
+    /// Additional address that serves only /pub, for clients on the internet
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("pub-listen"))]
     pub_listen: Option<SocketAddr>,
     /// Address to listen on for the other controllers
@@ -56,19 +56,19 @@ pub struct Flags {
     /// URL at which clients, drones and the other controllers reach this one [default: http(s):// and --listen]
     #[arg(long, value_name = "URL", value_parser = |url: &str| advertised_url("advertise-url", url))]
     advertise_url: Option<String>,
-    /// Address at which the other controllers reach --peer-listen, given to them by --join [default: --peer-listen]
+    /// Address at which the other controllers reach --peer-listen; --join sends it to them [default: --peer-listen]
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("advertise-peer", check_host_port))]
     advertise_peer: Option<String>,
-    /// Member id that this controller takes with --initial-cluster or --join; another member's data directory is refused
+    /// Member id for --initial-cluster or --join; the controller refuses to start on another member's data directory
     #[arg(long, value_name = "ID", value_parser = number("id", CHOSEN_IDS))]
     id: Option<u64>,
-    /// Members of a new cluster with their peer addresses. The one with the lowest id runs `cluster init` once all of them wait
+    /// Members of a new cluster with their peer addresses. The one with the lowest id runs `cluster init` once all are waiting
     #[arg(long, value_name = "ID=HOST:PORT,...", value_parser = Members::parse)]
     initial_cluster: Option<Members>,
-    /// Lease durations for --initial-cluster; a cluster that was formed with other ones is refused
+    /// Lease durations for --initial-cluster; the controller refuses a cluster that was formed with different ones
     #[arg(long, value_name = LeaseConfig::default().to_string())]
     lease: Option<LeaseConfig>,
-    /// Controllers of a running cluster, which this one asks to add it while it belongs to no cluster
+    /// Controllers of a running cluster to join, if this controller is not a member of a cluster yet
     #[arg(
         long,
         value_name = "URL,...",
@@ -80,20 +80,20 @@ pub struct Flags {
     join_access: ControllerAccess,
     #[command(flatten, next_help_heading = "Options for TLS")]
     tls: TlsFlags,
-    /// Cluster for requests whose spawn_config names none
+    /// Cluster for requests whose spawn_config does not specify one
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("default-cluster", check_cluster))]
     default_cluster: Option<String>,
     /// Who may use /ctrl [default: forward with --forward-auth, tokens with --bootstrap-token-file, otherwise none]
     #[arg(long, value_name = "MODE")]
     auth: Option<AuthMode>,
-    /// HTTP service that is asked about each request to /ctrl, with its headers; 2xx lets it pass. With https:// its certificate
-    /// is checked as those of controllers are: see --ca
+    /// HTTP service that authorizes each request to /ctrl from its headers; a 2xx response allows it. With https:// its
+    /// certificate is verified like a controller's: see --ca
     #[arg(long, value_name = "URL", value_parser = forward_url)]
     forward_auth: Option<Url>,
-    /// File with the access token that may form a cluster here, and becomes its first one: 43 random characters or more
+    /// File with the access token that may form a cluster here and becomes its first token: at least 43 random characters
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
-    /// Ask for an access token at /metrics too
+    /// Require an access token for /metrics too
     #[arg(
         long,
         value_name = "BOOL",
@@ -105,10 +105,10 @@ pub struct Flags {
         value_parser = BoolishValueParser::new()
     )]
     protect_metrics: bool,
-    /// Append a line of JSON to this file for each administrative act; without it they are in the log
+    /// Append a line of JSON to this file for each administrative action; by default they go to the regular log
     #[arg(long, value_name = "FILE")]
     audit_log: Option<PathBuf>,
-    /// Most connects, and most status streams, that one access token, or one address, may have in progress at this controller
+    /// Maximum number of concurrent connects, and of status streams, per access token or client address at this controller
     #[arg(
         long,
         value_name = "NUMBER",
@@ -116,7 +116,8 @@ pub struct Flags {
         value_parser = number("connects-per-client", CONNECTS_PER_CLIENT)
     )]
     connects_per_client: usize,
-    /// Serve without authentication although other machines reach --listen: anyone there can then run commands on all drones
+    /// Serve without authentication even though other machines can reach --listen: anyone there can then run commands on all
+    /// drones
     #[arg(
         long,
         value_name = "BOOL",
@@ -128,7 +129,7 @@ pub struct Flags {
         value_parser = BoolishValueParser::new()
     )]
     insecure: bool,
-    /// Origins whose web pages may use /ctrl, and further names of this controller [always: --advertise-url]
+    /// Origins whose web pages may use /ctrl, and additional names of this controller [always: --advertise-url]
     #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = origin_url)]
     allowed_origin: Vec<Url>,
     /// How long the leader may be silent before another one is elected
@@ -139,7 +140,7 @@ pub struct Flags {
         value_parser = duration_ms("election-timeout", ELECTION_TIMEOUT_MS)
     )]
     election_timeout_ms: u64,
-    /// How long terminated backends are listed; takes effect in a cluster that this controller is asked to form
+    /// How long terminated backends stay listed; applies only when this controller forms the cluster
     #[arg(
         long = "terminated-keep",
         value_name = "DURATION",
@@ -147,8 +148,8 @@ pub struct Flags {
         value_parser = duration_ms("terminated-keep", TERMINATED_KEEP_MS)
     )]
     terminated_keep_ms: u64,
-    /// How many acquisitions and releases of keys are kept, so that a watch of keys can continue where it broke off; takes
-    /// effect as --terminated-keep
+    /// Number of key acquisitions and releases to keep so that an interrupted watch can resume; applies only when this
+    /// controller forms the cluster
     #[arg(
         long = "key-history",
         value_name = "EVENTS",
@@ -156,7 +157,7 @@ pub struct Flags {
         value_parser = number("key-history", KEY_HISTORY)
     )]
     key_events_kept: u32,
-    /// Log entries between two snapshots
+    /// Number of log entries between snapshots
     #[arg(
         long,
         value_name = "ENTRIES",
@@ -164,8 +165,7 @@ pub struct Flags {
         value_parser = number("snapshot-every", SNAPSHOT_EVERY)
     )]
     snapshot_every: u64,
-    /// Disk space to keep free in the data directory, in bytes or with KiB, MiB or GiB; with less, this controller does not
-    /// lead
+    /// Disk space to keep free in the data directory, in bytes or with KiB, MiB or GiB; below it, this controller does not lead
     #[arg(
         long = "disk-reserve",
         value_name = "SIZE",
@@ -173,24 +173,24 @@ pub struct Flags {
         value_parser = size_bytes("disk-reserve", DISK_RESERVE_BYTES_MAX)
     )]
     disk_reserve_bytes: u64,
-    /// Memory for the cache and write buffers of the state, taken only as it is needed. The default suits a few million keys
+    /// Memory for the state's cache and write buffers, allocated on demand. The default suits a few million keys
     #[arg(long, value_name = "SIZE", default_value = size_text(StateMemory::BYTES_DEFAULT), value_parser = state_memory)]
     state_memory: StateMemory,
-    /// What to log, such as debug or info,holdfast_raft_store=debug; without it RUST_LOG applies
+    /// Log filter, such as debug or info,holdfast_raft_store=debug; falls back to RUST_LOG
     #[arg(long, value_name = "FILTER", env = "RUST_LOG", default_value = "info,openraft=error")]
     pub log: Filter,
-    /// How log lines look: text, or a JSON object on each line
+    /// Log format: text, or one JSON object per line
     #[arg(long, value_name = "text|json", default_value_t)]
     pub log_format: Format,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum AuthMode {
-    /// Everyone who reaches this controller
+    /// Anyone who can reach this controller
     None,
     /// Holders of access tokens: see `holdfast tokens`
     Tokens,
-    /// Whom the service of --forward-auth allows it
+    /// Anyone whom the --forward-auth service allows
     Forward,
 }
 
@@ -226,9 +226,9 @@ fn forward_url(text: &str) -> Result<Url, FieldError> {
     let wrong = |problem| Err(FieldError::new("forward-auth", problem));
     match Url::parse(text) {
         Ok(url) if !matches!(url.scheme(), "http" | "https") || !url.has_host() => wrong(FORWARD_AUTH_FORM),
-        Ok(url) if !url.username().is_empty() || url.password().is_some() => {
-            wrong("must have no user: the service gets the authorization of each request")
-        }
+        Ok(url) if !url.username().is_empty() || url.password().is_some() => wrong(
+            "must not include a user name: the service receives the Authorization header of each request",
+        ),
         Ok(url) => Ok(url),
         Err(_) => wrong(FORWARD_AUTH_FORM),
     }
@@ -310,13 +310,13 @@ impl Settings {
         let mut found = Vec::new();
         if is_exposed(self.store.peer_listen) && self.tls.peers.is_none() {
             found.push(
-                "everyone who reaches --peer-listen can change the cluster, whatever --auth is: give --peer-tls-cert, \
-                 --peer-tls-key and --peer-ca, or let only controllers reach it",
+                "anyone who can reach --peer-listen can change the cluster, regardless of --auth: set --peer-tls-cert, \
+                 --peer-tls-key and --peer-ca, or make it reachable only by controllers",
             );
         }
         if is_exposed(self.listen) && self.access != Access::Open && self.advertise_url.starts_with("http://")
         {
-            found.push("access tokens cross the network unencrypted: give --tls-cert and --tls-key");
+            found.push("access tokens cross the network unencrypted: set --tls-cert and --tls-key");
         }
         found
     }
@@ -349,20 +349,20 @@ impl Flags {
         if self.join.len() > URLS_MAX {
             return Err(FieldError::new(
                 "join",
-                format!("must be at most {URLS_MAX} URLs, got {}", self.join.len()),
+                format!("must list at most {URLS_MAX} URLs, got {}", self.join.len()),
             ));
         }
         let says_where = |address: SocketAddr| !address.ip().is_unspecified() && address.port() != 0;
         let missing = |flag, other, address| {
             FieldError::new(
                 flag,
-                format!("must be given: --{other} {address} does not say where others reach this controller"),
+                format!("is required: others cannot reach this controller at --{other} {address}"),
             )
         };
         let tls = self.tls.settle()?;
         let advertise_url = match self.advertise_url {
             Some(url) if tls.api.is_some() && url.starts_with("http://") => {
-                let problem = format!("must begin with https://, since there is a --tls-cert, got {url}");
+                let problem = format!("must begin with https://, since --tls-cert is set, got {url}");
                 return Err(FieldError::new("advertise-url", problem));
             }
             Some(url) => url,
@@ -386,8 +386,8 @@ impl Flags {
         }
         if access == Access::Open && !self.insecure && !listen.ip().to_canonical().is_loopback() {
             let problem = format!(
-                "must be an address that only this machine reaches, got {listen}: without authentication everyone who \
-                 reaches it can run commands on all drones. Give --auth tokens, or --insecure if only those you trust reach it"
+                "must be a loopback address, got {listen}: without authentication anyone who can reach it can run commands \
+                 on all drones. Use --auth tokens, or --insecure if only trusted clients can reach it"
             );
             return Err(FieldError::new("listen", problem));
         }
@@ -543,16 +543,13 @@ mod tests {
             (&["--listen=::1"], "listen must be HOST:PORT with an IPv6 address in brackets ([::1]:PORT)"),
             (&["--peer-listen=127.0.0.1:7101"], "peer-listen must differ from --listen"),
             (&["--pub-listen=127.0.0.1:7101"], "pub-listen must differ from --listen"),
-            (&["--listen=0.0.0.0:1"], "advertise-url must be given"),
-            (&["--join=http://a:1", "--peer-listen=0.0.0.0:7201"], "advertise-peer must be given"),
+            (&["--listen=0.0.0.0:1"], "advertise-url is required"),
+            (&["--join=http://a:1", "--peer-listen=0.0.0.0:7201"], "advertise-peer is required"),
             (&["--join=nonsense"], "join must be http://HOST:PORT"),
             (&["--join=,"], "join must be http://HOST:PORT"),
             (&["--advertise-peer=a"], "advertise-peer must be HOST:PORT"),
             (&["--default-cluster=a b"], "default-cluster must be HOST or HOST:PORT"),
-            (
-                &["--listen=10.0.0.1:1"],
-                "listen must be an address that only this machine reaches, got 10.0.0.1:1",
-            ),
+            (&["--listen=10.0.0.1:1"], "listen must be a loopback address, got 10.0.0.1:1"),
             (&["--listen=[::]:1", "--advertise-url=a:1", "--auth=none"], "or --insecure"),
             (&["--allowed-origin=https://a/b"], "allowed-origin must be http://HOST:PORT"),
             (&["--allowed-origin=file:///"], "allowed-origin must be http://HOST:PORT"),
@@ -567,7 +564,7 @@ mod tests {
             (&["--protect-metrics"], "protect-metrics can't be given together with --auth none"),
             (&["--connects-per-client=0"], "connects-per-client must be 1..=1000000, got 0"),
             (&["--forward-auth=ftp://a/"], "forward-auth must be http(s)://HOST:PORT/PATH"),
-            (&["--forward-auth=http://u@a/"], "forward-auth must have no user"),
+            (&["--forward-auth=http://u@a/"], "forward-auth must not include a user name"),
             (&["--forward-auth=a"], "forward-auth must be http(s)://HOST:PORT/PATH"),
         ] {
             let error = complete(args).unwrap_err();

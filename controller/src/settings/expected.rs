@@ -80,8 +80,9 @@ impl Expected {
     pub fn check_lease(&self, formed: Option<LeaseConfig>) -> Result<(), FieldError> {
         match self.lease.zip(formed) {
             Some((given, formed)) if given != formed => {
-                let problem =
-                    format!("is {given}, but the cluster was formed with {formed}: give that, or none");
+                let problem = format!(
+                    "is {given}, but the cluster was formed with {formed}: use that value, or omit the flag"
+                );
                 Err(FieldError::new("lease", problem))
             }
             _ => Ok(()),
@@ -92,7 +93,7 @@ impl Expected {
     pub fn check(&self, store: &Store) -> Result<(), FieldError> {
         if let Some(given) = self.id.filter(|given| *given != store.id()) {
             let problem = format!(
-                "is {given}, but the data directory is that of member {}: give that, or none",
+                "is {given}, but the data directory belongs to member {}: use that id, or omit the flag",
                 store.id()
             );
             return Err(FieldError::new("id", problem));

@@ -26,7 +26,7 @@ pub async fn receive<H: DeserializeOwned>(
 ) -> Result<H, End> {
     let text = tokio::select! {
         first = tokio::time::timeout(TIMEOUT, first_text(stream)) => {
-            first.map_err(|_| End::bad_message("no handshake came in time"))??
+            first.map_err(|_| End::bad_message("no handshake arrived in time"))??
         }
         () = app.stopping.cancelled() => return Err(End::go_elsewhere("this controller is stopping")),
     };
@@ -37,7 +37,7 @@ async fn first_text(stream: &mut SplitStream<WebSocket>) -> Result<String, End> 
     loop {
         match stream.next().await {
             Some(Ok(Message::Text(text))) => return Ok(text.as_str().to_owned()),
-            Some(Ok(Message::Binary(_))) => return Err(End::bad_message("binary frames are not understood")),
+            Some(Ok(Message::Binary(_))) => return Err(End::bad_message("binary frames are not supported")),
             Some(Ok(Message::Ping(_) | Message::Pong(_))) => {}
             Some(Ok(Message::Close(_)) | Err(_)) | None => return Err(End::Gone),
         }

@@ -14,19 +14,19 @@ use std::io::{self, Read};
 pub enum BackupError {
     #[error("reading failed: {0}")]
     Read(#[from] io::Error),
-    #[error("this is not a backup of Holdfast")]
+    #[error("this is not a Holdfast backup")]
     NotABackup,
     #[error("the backup has format {0}, this program reads format {FORMAT} only")]
     Format(u32),
     /// This program is too old for it.
     #[error("{0}")]
     Newer(String),
-    #[error("the backup is cut off: it ends at byte {at}, in the middle of {what}")]
+    #[error("the backup is truncated: it ends at byte {at}, in the middle of {what}")]
     CutOff { at: u64, what: &'static str },
     #[error("the backup is damaged: the part at byte {at} {problem}")]
     Frame { at: u64, problem: String },
     /// Every frame is intact, but frames are missing, repeated or exchanged.
-    #[error("the backup is damaged: its checksum (SHA-256) is not that of its content")]
+    #[error("the backup is damaged: its checksum (SHA-256) does not match its content")]
     Digest,
     #[error("the backup is damaged: {0} bytes or more follow its end")]
     TooLong(u64),
@@ -185,7 +185,7 @@ impl<R: Read> Reader<R> {
                 self.trailer = Some(trailer);
                 Ok(None)
             }
-            _ => Err(frame("is of no known kind")),
+            _ => Err(frame("is of an unknown kind")),
         }
     }
 

@@ -78,7 +78,7 @@ pub enum Refusal {
     },
     #[error("the key is free and the request has no spawn_config")]
     NoSpawnConfig,
-    #[error("no drone of that cluster and pool can take a backend now")]
+    #[error("no drone of that cluster and pool can accept a backend now")]
     NoDrone,
     #[error("backend id {0:?} was used before")]
     BackendIdUsed(String),
@@ -96,15 +96,15 @@ pub enum Refusal {
     #[error("this Idempotency-Key was used for another request")]
     IdempotencyMismatch,
     /// A bound of [`crate::limits`] is reached.
-    #[error("{0} is at its limit")]
+    #[error("{0} has reached its limit")]
     Full(String),
     /// The lease durations break the rule of the timeline.
     #[error("{0}")]
     Lease(String),
     /// Backends that the cluster of the backup started may still be running.
     #[error(
-        "this cluster was restored from a backup; keys can be acquired in {} s, when every backend of the old cluster \
-         has ended", .wait_ms.div_ceil(1000)
+        "this cluster was restored from a backup; keys can be acquired in {} s, when every backend of the old cluster has \
+         terminated", .wait_ms.div_ceil(1000)
     )]
     Restored {
         /// How long until keys can be acquired, in milliseconds.
@@ -112,7 +112,7 @@ pub enum Refusal {
     },
     /// The states of the replicas differ, and it is not known which is right.
     #[error(
-        "the controllers' checksums differ at log index {index} and no majority agrees, so no key is acquired until an \
+        "the controllers' checksums differ at log index {index} and no majority agrees, so no key can be acquired until an \
          operator decides: see \"holdfast cluster status\", then run \"holdfast cluster accept-checksum\""
     )]
     ChecksumsDiffer { index: u64 },
@@ -123,7 +123,7 @@ pub enum Refusal {
     #[error("{0}")]
     FormatLevel(String),
     /// The command belongs to a later format level.
-    #[error("the cluster's format level does not have this yet: see \"holdfast cluster format-level\"")]
+    #[error("the cluster's format level does not support this yet: see \"holdfast cluster format-level\"")]
     LevelTooLow,
     /// A connect finds a program, or a program finds any holder, itself included.
     #[error("the key is held by {holder:?}")]
@@ -131,29 +131,29 @@ pub enum Refusal {
         /// The backend's id, or what the program calls itself.
         holder: String,
     },
-    #[error("this token does not hold the key, or no longer: end what relies on it")]
+    #[error("this token does not hold the key, or no longer does: stop any work that relies on it")]
     NotHolder,
     #[error("renewal of this key is prevented; it stays held until its deadline")]
     RenewalPrevented,
     /// The incarnation, or each drone of that name that gives none, was declared lost.
     #[error(
-        "this drone was declared lost: start it again (a drone of Plane's: \"holdfast drones lost NAME --undo\")"
+        "this drone was declared lost: restart it (for a Plane drone: \"holdfast drones lost NAME --undo\")"
     )]
     DeclaredLost,
     /// Another incarnation than the one that was to be declared lost has the name.
-    #[error("drone {0:?} was started again, so it is not lost: see \"holdfast drones list\"")]
+    #[error("drone {0:?} was restarted, so it is not lost: see \"holdfast drones list\"")]
     DroneRestarted(String),
-    #[error("name is that of another access token, {0:?}; revoke it first, or choose another name")]
+    #[error("name is already used by another access token, {0:?}; revoke it first, or choose another name")]
     AccessTokenExists(String),
     #[error("there is no access token {0:?}")]
     NoSuchAccessToken(String),
     /// Without it no one could make another.
-    #[error("no access token of an administrator would be left that never expires; create one first")]
+    #[error("this would leave no admin token that never expires; create one first")]
     LastAdmin,
     /// The last backends of the key have all failed to start.
     #[error(
-        "the last {failed_starts} backends of this key ended with an error right after their start ({cause}); the next one \
-         can be started in {} s", .wait_ms.div_ceil(1000)
+        "the last {failed_starts} backends of this key failed right after they started ({cause}); the next one can be \
+         started in {} s", .wait_ms.div_ceil(1000)
     )]
     BacksOff {
         /// How long until the next one can be started, in milliseconds.

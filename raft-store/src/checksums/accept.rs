@@ -51,7 +51,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
     if metrics.committed_membership_config.log_id() != effective.log_id()
         || effective.membership().get_joint_config().len() > 1
     {
-        return Err(MemberError::Busy("the last change of the membership has not ended yet".into()));
+        return Err(MemberError::Busy("the last membership change has not finished yet".into()));
     }
     let unreadable = |error: String| MemberError::Stopped(format!("reading the state failed: {error}"));
     // A peer's request is handled on the raft thread, which must not read the state.
@@ -69,7 +69,7 @@ pub async fn accept_here(replica: &Replica, index: u64, value: u64) -> Result<bo
         return Err(MemberError::invalid(
             "index",
             format!(
-                "is {index}, and what is to be decided is the checksum at index {}, where {}",
+                "is {index}, but the disputed checksum is at index {}, where {}",
                 split.index,
                 show_values(&split.values)
             ),
@@ -135,12 +135,12 @@ fn nothing_to_decide(replica: &Replica, state: &State) -> String {
     let seen = replica.checksums.seen();
     match state.compare(replica.id(), &seen).verdict {
         Verdict::Undecided { index, values, missing } => format!(
-            "at index {index} {}, and members {missing:?} have not answered yet: they are waited for until it is known \
+            "at index {index} {}, and members {missing:?} have not responded yet: waiting for them until it is certain \
              that no majority agrees",
             show_values(&values)
         ),
         Verdict::Split { index, .. } => {
-            format!("the difference at index {index} is not recorded yet: ask again in a moment")
+            format!("the difference at index {index} is not recorded yet: try again in a moment")
         }
         _ => "the replicas' checksums do not differ: there is nothing to decide".to_owned(),
     }

@@ -350,7 +350,7 @@ fn say(watch: &mut Watch, status: &ChecksumStatus) {
 /// This replica's state is wrong: it hands over, and never serves again.
 async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
     let why = format!(
-        "{why}. The state of this replica (member {}) is wrong, so it has stopped for good. Remove the member (holdfast \
+        "{why}. The state of this replica (member {}) is wrong, so it has stopped permanently. Remove the member (holdfast \
          cluster remove {}), empty {}, start the controller again and add it (holdfast cluster add)",
         replica.id(),
         replica.id(),

@@ -65,16 +65,16 @@ pub fn check_ends(log: &LogStore, state: &StateHandle, snapshots: &Snapshots) ->
     let held = applied.max(snapshot).map_or(0, |id| id.index);
     if held < purged {
         return Err(io::Error::other(format!(
-            "the state goes to index {held}, but the log begins after {purged}: state and snapshots have lost what was \
-             durable; give this member an empty data directory"
+            "the state ends at index {held}, but the log begins after {purged}: state and snapshots have lost durable \
+             data; give this member an empty data directory"
         )));
     }
     if let (Some(vote), Some(applied)) = (vote, applied)
         && vote.leader_id.term < applied.leader_id.term
     {
         return Err(io::Error::other(format!(
-            "the state holds an entry of term {}, but the log has voted in term {} at most: the log has lost what was \
-             durable; give this member an empty data directory",
+            "the state holds an entry of term {}, but the log has voted in term {} at most: the log has lost durable data; \
+             give this member an empty data directory",
             applied.leader_id.term, vote.leader_id.term
         )));
     }

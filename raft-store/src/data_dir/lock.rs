@@ -15,9 +15,9 @@ pub const RESTORING: &str = "RESTORING";
 pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
     std::fs::create_dir_all(dir)
         .and_then(|()| sync_parent(dir))
-        .map_err(storage("making the data directory", dir))?;
+        .map_err(storage("creating the data directory", dir))?;
     let path = dir.join("LOCK");
-    let file = File::create(&path).map_err(storage("making the lock file", &path))?;
+    let file = File::create(&path).map_err(storage("creating the lock file", &path))?;
     // SAFETY: the descriptor is open for the length of the call.
     if unsafe { libc::flock(file.as_raw_fd(), libc::LOCK_EX | libc::LOCK_NB) } != 0 {
         return Err(OpenError::Locked(PathBuf::from(dir)));

@@ -65,7 +65,9 @@ pub fn backup(dir: &Path) -> io::Result<Vec<u8>> {
     let meta = |key: &[u8]| get(&state, Table::Meta.name(), key);
     check_stopped(&log, index(meta(b"applied")?)?)?;
     let known = |key: &[u8]| match meta(key) {
-        Ok(value) => value.ok_or_else(|| StateError::Read("it belongs to no formed cluster".to_owned())),
+        Ok(value) => {
+            value.ok_or_else(|| StateError::Read("it does not belong to a formed cluster".to_owned()))
+        }
         Err(error) => Err(StateError::Read(error.to_string())),
     };
     let header = format0::header_of_state(&member, known, wall_ms()).map_err(io_error)?;

@@ -171,7 +171,7 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
         let name = entry.map_err(failed)?.file_name();
         if !NOTHING.iter().any(|nothing| name == *nothing) {
             return Err(RestoreError::DataDir(format!(
-                "{} is not empty (it holds {}): a restore makes a new data directory and touches no other",
+                "{} is not empty (it contains {}): a restore only writes to a new data directory",
                 dir.display(),
                 name.display()
             )));
@@ -271,9 +271,7 @@ fn read_directory(options: &RestoreOptions) -> Result<Vec<u8>, RestoreError> {
         .find_map(|above| above.canonicalize().ok())
         .is_some_and(|at| at.starts_with(&source))
     {
-        return Err(RestoreError::Arguments(
-            "data-dir must be outside of the directory that is restored".into(),
-        ));
+        return Err(RestoreError::Arguments("data-dir must be outside the directory being restored".into()));
     }
     old_directory::backup(&source).map_err(refused)
 }

@@ -198,5 +198,5 @@ fn the_cause_of_no_leader_names_who_responds_and_how_fast() {
     assert_eq!(why(&member).cause, "slow_majority");
     assert!(why(&member).detail.ends_with("member 1 does not respond; member 3 responds in 900.0 ms"));
     member.link(3, Role::Following, 1);
-    assert!(why(&member).detail.contains("does not reach the leader that others follow"));
+    assert!(why(&member).detail.contains("cannot reach the leader that others follow"));
 }

@@ -12,9 +12,9 @@ pub fn no_leader(me: u64, voters: &Voters, links: &Links) -> NoLeader {
     let [no_majority, slow_majority, electing] = NoLeader::CAUSES;
     let is_followed = links.values().any(|link| link.pulse.role == Role::Following);
     let (cause, what) = match voters.round_trip(me, links) {
-        None => (no_majority, "reaches no majority of the voters"),
+        None => (no_majority, "cannot reach a majority of the voters"),
         Some(quorum) if quorum > NEAR => (slow_majority, "reaches a majority of the voters only slowly"),
-        Some(_) if is_followed => (electing, "does not reach the leader that others follow"),
+        Some(_) if is_followed => (electing, "cannot reach the leader that others follow"),
         Some(_) => (electing, "reaches a majority of the voters, and an election is due"),
     };
     let others: BTreeSet<u64> = voters.0.iter().flatten().copied().filter(|id| *id != me).collect();

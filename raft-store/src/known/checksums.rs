@@ -104,11 +104,13 @@ impl Checksums {
     /// whatever came after; and its receiver then replays the log by itself, so that it has a checksum of its own to add.
     pub fn check_sending(&self, end: u64) -> Result<(), String> {
         if self.is_stopped() {
-            return Err("this replica's state is not that of the majority: it sends no snapshot".to_owned());
+            return Err(
+                "this replica's state differs from the majority's, so it does not send snapshots".to_owned()
+            );
         }
         match self.seen().split.filter(|_| *self.agreed.borrow() < end) {
             Some(index) => Err(format!(
-                "the replicas' checksums differ at index {index}: no snapshot is sent before it is known which are right"
+                "the replicas' checksums differ at index {index}: no snapshot is sent until it is known which are correct"
             )),
             None => Ok(()),
         }

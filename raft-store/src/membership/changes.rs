@@ -36,7 +36,7 @@ pub fn check_removal(
     }
     if answering.len() <= remaining.len() / 2 {
         return Err(MemberError::Unsafe(format!(
-            "of the voters that would remain ({remaining:?}) only {answering:?} answer, which is no majority: the \
+            "of the voters that would remain ({remaining:?}) only {answering:?} respond, which is not a majority: the \
              cluster would stop"
         )));
     }
@@ -62,7 +62,7 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
         return Err(answer_as_follower(replica, change).await);
     }
     let Ok(_alone) = replica.changing.try_lock() else {
-        return Err(MemberError::Busy("another change of the membership is in progress".into()));
+        return Err(MemberError::Busy("another membership change is in progress".into()));
     };
     let metrics = replica.metrics();
     if !replica.leads(&metrics) || !replica.formed.load(Ordering::Acquire) {
@@ -70,7 +70,7 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
     }
     let effective = metrics.membership_config.clone();
     if metrics.committed_membership_config.log_id() != effective.log_id() {
-        return Err(MemberError::Busy("the last change of the membership is not committed yet".into()));
+        return Err(MemberError::Busy("the last membership change is not committed yet".into()));
     }
     // The record of used ids must include the membership that is changed, and a new member must know the format level, which
     // one of the last entries may raise.
@@ -84,7 +84,7 @@ pub async fn change_here(replica: &Replica, change: MemberChange) -> Result<Memb
     let mut applied = replica.applied.clone();
     let caught_up = applied.wait_for(|to| to.index >= index);
     if !matches!(tokio::time::timeout(STEP_DEADLINE, caught_up).await, Ok(Ok(_))) {
-        return Err(MemberError::Busy("the last change of the membership is not applied yet".into()));
+        return Err(MemberError::Busy("the last membership change is not applied yet".into()));
     }
     let membership = effective.membership();
     let present = Present {
@@ -159,7 +159,7 @@ impl Present<'_> {
             return Err(MemberError::Unsafe(lacks_level(&peer_addr, &versions, level)));
         }
         if self.nodes.len() >= MEMBERS_MAX {
-            let problem = format!("is one too many: {MEMBERS_MAX} members are allowed");
+            let problem = format!("exceeds the limit of {MEMBERS_MAX} members");
             return Err(MemberError::invalid("peer_addr", problem));
         }
         let change = MemberChange::Add { peer_addr: peer_addr.clone() };
@@ -187,7 +187,7 @@ impl Present<'_> {
             return Ok(self.unchanged(id));
         }
         if let Some((other, _)) = self.nodes.iter().find(|(_, node)| node.peer_addr == peer_addr) {
-            return Err(MemberError::invalid("peer_addr", format!("is that of member {other}")));
+            return Err(MemberError::invalid("peer_addr", format!("belongs to member {other}")));
         }
         // The recorded disk stays, so what answers at the new address must be this very member.
         let node = Member { peer_addr, identity: known.identity };
@@ -217,7 +217,7 @@ impl Present<'_> {
             };
         }
         if self.is_joint {
-            return Err(MemberError::Busy("the last change of the membership has not ended yet".into()));
+            return Err(MemberError::Busy("the last membership change has not finished yet".into()));
         }
         if !self.voters.contains(&id) {
             self.write(ChangeMembers::RemoveNodes(BTreeSet::from([id]))).await?;
@@ -288,12 +288,12 @@ pub async fn write(
             // The first of two steps may have been made; the next leader completes the change.
             ClientWriteError::ForwardToLeader(_) => MemberError::NotLeader,
             ClientWriteError::LogEntryDiscarded(_) => {
-                MemberError::OutcomeUnknown("the leader changed meanwhile".into())
+                MemberError::OutcomeUnknown("the leader changed in the meantime".into())
             }
             ClientWriteError::PreconditionFailed(_)
             | ClientWriteError::ChangeMembershipError(
                 ChangeMembershipError::InProgress(_) | ChangeMembershipError::UncommittedLeaderLog(_),
-            ) => MemberError::Busy("another change of the membership came first".into()),
+            ) => MemberError::Busy("another membership change came first".into()),
             ClientWriteError::ChangeMembershipError(error) => MemberError::Unsafe(error.to_string()),
         }),
         Ok(Err(RaftError::Fatal(fatal))) => Err(MemberError::Stopped(fatal.to_string())),

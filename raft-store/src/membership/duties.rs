@@ -150,7 +150,7 @@ async fn lead(replica: &Replica) {
         Step::Await { learner, silent } => Some((
             *learner,
             format!(
-                "has caught up, but is no voter while voters {silent:?} do not answer: start or remove them"
+                "has caught up, but is not promoted to voter while voters {silent:?} do not respond: start or remove them"
             ),
         )),
         _ => None,

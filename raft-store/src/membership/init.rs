@@ -60,7 +60,7 @@ pub enum InitError {
         problem: String,
     },
     /// A member could not be asked.
-    #[error("member {addr} does not answer: {why}. Nothing was formed; repeat the init at this controller")]
+    #[error("member {addr} does not respond: {why}. Nothing was formed; repeat the init at this controller")]
     NoAnswer {
         /// Its address.
         addr: String,
@@ -69,8 +69,8 @@ pub enum InitError {
     },
     /// A member belongs to something else.
     #[error(
-        "member {addr} is bound to {to}; nothing was done. If that was never formed, repeat its init where it began. Empty no \
-         data directory before \"holdfast cluster status\" has shown that none of its members serves"
+        "member {addr} is bound to {to}; nothing was done. If that was never formed, repeat its init where it began. Do \
+         not empty any data directory until \"holdfast cluster status\" shows that none of its members is serving"
     )]
     Bound {
         /// Its address.
@@ -88,7 +88,7 @@ pub enum InitError {
     #[error("another init is in progress at this controller; nothing was done")]
     Busy,
     /// This process is a member of a formed cluster.
-    #[error("this controller is member {member} of cluster {cluster_id} already")]
+    #[error("this controller is already member {member} of cluster {cluster_id}")]
     AlreadyInitialised {
         /// Its id.
         member: u64,
@@ -115,7 +115,7 @@ fn check(request: &InitRequest) -> Result<(), InitError> {
             return Err(invalid("members", format!("names {addr} twice")));
         }
         if !CHOSEN_IDS.contains(&id) || founders(&request.members[..at]).any(|(other, _)| other == id) {
-            return Err(invalid("members", format!("has the id {id} twice, or outside of {CHOSEN_IDS:?}")));
+            return Err(invalid("members", format!("has the id {id} twice, or outside {CHOSEN_IDS:?}")));
         }
     }
     request.lease.check().map_err(|error| invalid("lease", error.problem))
@@ -130,8 +130,8 @@ fn own_place(own: DiskIdentity, members: &[String], answers: &[Identified]) -> R
         }
     }
     answers.iter().position(|answer| answer.identity == own).ok_or_else(|| {
-        let problem = "does not name this controller: ask one of the members, and give the addresses at which they \
-                       reach each other";
+        let problem = "does not include this controller: send the request to one of the members, and list the addresses at \
+         which they reach each other";
         invalid("members", problem)
     })
 }
@@ -155,8 +155,8 @@ fn first_level(
         "members",
         match begun {
             Some(level) => format!(
-                "do not all know format level {level}, at which the init began here: {each}. Start a version that knows it, \
-                 or empty the data directories of all its members"
+                "do not all support format level {level}, at which the init began here: {each}. Start a version that \
+                 supports it, or empty the data directories of all its members"
             ),
             None => format!("have no format level in common: {each}"),
         },
@@ -343,7 +343,7 @@ mod tests {
         // Begun by a newer version, which was replaced by this one since.
         let refused = first(&[own, next], Some(FORMAT_LEVEL_MAX + 1), None).unwrap_err().to_string();
         let why =
-            format!("do not all know format level {}, at which the init began here", FORMAT_LEVEL_MAX + 1);
+            format!("do not all support format level {}, at which the init began here", FORMAT_LEVEL_MAX + 1);
         assert!(refused.contains(&why), "{refused}");
     }
 

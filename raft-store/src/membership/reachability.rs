@@ -35,11 +35,11 @@ pub async fn check_leads_to(replica: &Replica, id: u64, node: &Member) -> Result
     let opened = open(addr, replica.config.peer_tls.as_ref(), names, &question);
     let opened = tokio::time::timeout(HELLO_TIMEOUT, opened).await;
     let opened =
-        opened.map_err(|_| format!("{addr} did not answer within {} ms", HELLO_TIMEOUT.as_millis()))?;
+        opened.map_err(|_| format!("{addr} did not respond within {} ms", HELLO_TIMEOUT.as_millis()))?;
     match opened.map_err(|error| error.to_string())?.1.content {
         OpeningReply::Identified { identity, .. } if identity == node.identity => Ok(()),
         OpeningReply::Refused(refusal) => Err(format!("{addr}: {refusal}")),
-        _ => Err(format!("{addr} does not lead to member {id}")),
+        _ => Err(format!("{addr} is not the address of member {id}")),
     }
 }
 
@@ -54,7 +54,7 @@ pub async fn answer_as_follower(replica: &Replica, change: MemberChange) -> Memb
             let answer = ask(&peer_addr, replica.config.peer_tls.as_ref(), Opening::Identify).await;
             answer.and_then(|answer| match answer.naming {
                 None => Ok(()),
-                Some(naming) => Err(format!("{peer_addr} leads to member {}", naming.member_id)),
+                Some(naming) => Err(format!("{peer_addr} is the address of member {}", naming.member_id)),
             })
         }
         MemberChange::Move { id, peer_addr } if is_new(&peer_addr) => match membership.get_node(&id) {
@@ -127,7 +127,7 @@ async fn own_problem(replica: &Replica) -> Option<String> {
     let node = replica.endpoint.standing.member(replica.id())?;
     let why = check_leads_to(replica, replica.id(), &node).await.err()?;
     Some(format!(
-        "it listens at {}, and does not reach itself at its recorded peer address ({why})",
+        "it listens on {}, and cannot reach itself at its recorded peer address ({why})",
         replica.config.peer_listen
     ))
 }

@@ -99,7 +99,7 @@ impl Table<'_> {
         let trailer = content.split_off(size as usize);
         let found = checksum(&content, trailer[0]).wrapping_add(of_place(self.base, offset));
         if word(&trailer, 1) != Some(found) {
-            return Err(self.damaged(format!("the checksum of its {name} at offset {offset} does not fit")));
+            return Err(self.damaged(format!("the checksum of its {name} at offset {offset} does not match")));
         }
         Ok(content)
     }
@@ -127,7 +127,7 @@ pub fn check_table(path: &Path) -> io::Result<()> {
     let (last, rest) = (without[FOOTER_BYTES - 1], &without[..FOOTER_BYTES - 1]);
     let found = checksum(rest, last).wrapping_add(of_place(base, footer_at));
     if footer[0] != XXH3 || footer[1..5] != EXTENDED_MAGIC || found != stored {
-        return Err(damaged("the checksum of its footer does not fit"));
+        return Err(damaged("the checksum of its footer does not match"));
     }
     let table = Table { path, file, footer_at, base };
     let metaindex_at = footer_at.checked_sub(metaindex_bytes + TRAILER_BYTES as u64);

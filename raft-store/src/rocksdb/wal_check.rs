@@ -146,7 +146,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     if at + HEADER + len <= block_end
         && let Some((FULL | FIRST, _)) = fragment(content, next(at + HEADER + len))
     {
-        return Err(format!("the checksum of the record at offset {record} does not fit"));
+        return Err(format!("the checksum of the record at offset {record} does not match"));
     }
     // Zeroes up to the end of a page or of the file: a page that was never written.
     let lost_page = (at / PAGE..content.len().div_ceil(PAGE)).any(|page| {
@@ -156,7 +156,7 @@ fn broken(content: &[u8], at: usize, record: usize) -> Result<Found, String> {
     });
     let short = at + HEADER + len > content.len();
     if !lost_page && (!short || at + HEADER + len > block_end) {
-        return Err(format!("the checksum of the record at offset {record} does not fit"));
+        return Err(format!("the checksum of the record at offset {record} does not match"));
     }
     // Check whether the whole record is there under another length.
     let crc = u32::from_le_bytes([header[0], header[1], header[2], header[3]]);

@@ -47,7 +47,7 @@ impl std::fmt::Display for Unfit {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Full { free, reserve } => {
-                write!(f, "the disk is full: {free} bytes are free, and {reserve} are to be kept free")
+                write!(f, "the disk is full: {free} bytes are free, and {reserve} are reserved")
             }
             Self::Stuck { what, ms } => {
                 write!(

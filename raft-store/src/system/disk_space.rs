@@ -45,9 +45,7 @@ pub fn check_room(needed: u64, free: u64, reserve: u64) -> Result<(), String> {
     if needed == 0 || needed <= free.saturating_sub(reserve) {
         return Ok(());
     }
-    Err(format!(
-        "{needed} more bytes do not fit: {free} are free on its disk, and {reserve} are to be kept free"
-    ))
+    Err(format!("{needed} more bytes do not fit: {free} are free on its disk, and {reserve} are reserved"))
 }
 
 #[cfg(test)]
@@ -59,7 +57,7 @@ mod tests {
         assert_eq!(check_room(60, 100, 40), Ok(()));
         let refused = check_room(61, 100, 40).unwrap_err();
         assert!(
-            ["61 more", "100 are free", "40 are to"].iter().all(|part| refused.contains(part)),
+            ["61 more", "100 are free", "40 are reserved"].iter().all(|part| refused.contains(part)),
             "{refused}"
         );
         assert!(check_room(1, 10, 40).is_err());

@@ -85,7 +85,7 @@ async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
             let (named, formed) = (&replica.naming.cluster_id, cluster.cluster_id);
             replica
                 .life
-                .fail(format!("this disk is that of cluster {named}, but its log formed cluster {formed}"));
+                .fail(format!("this disk belongs to cluster {named}, but its log formed cluster {formed}"));
             return Ok(());
         }
         replica.formed.store(true, Ordering::Release);

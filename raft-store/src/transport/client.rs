@@ -101,9 +101,7 @@ pub async fn dial(endpoint: &Endpoint, target: u64, node: &Member, mode: Mode) -
                 Err(format!("{addr} has just been named member {target}"))
             }
             OpeningReply::Refused(refusal) => Err(endpoint.was_refused((target, node), dial, &refusal)),
-            OpeningReply::Identified { .. } => {
-                Err(format!("{addr} gave an answer that does not belong to a hello"))
-            }
+            OpeningReply::Identified { .. } => Err(format!("{addr} sent an unexpected response to a hello")),
         }
     })
     .await
@@ -117,7 +115,7 @@ pub async fn ask(addr: &str, tls: Option<&PeerTls>, question: Opening) -> Result
         match content {
             OpeningReply::Identified { identity, naming } => Ok(Identified { identity, naming, versions }),
             OpeningReply::Refused(refusal) => Err(format!("{addr}: {refusal}")),
-            OpeningReply::Welcome { .. } => Err(format!("{addr} gave an answer that belongs to a hello")),
+            OpeningReply::Welcome { .. } => Err(format!("{addr} responded as if to a hello")),
         }
     })
     .await
@@ -126,7 +124,7 @@ pub async fn ask(addr: &str, tls: Option<&PeerTls>, question: Opening) -> Result
 async fn within_time<T>(addr: &str, work: impl Future<Output = Result<T, String>>) -> Result<T, String> {
     tokio::time::timeout(HELLO_TIMEOUT, work)
         .await
-        .map_err(|_| format!("{addr} did not answer within {} ms", HELLO_TIMEOUT.as_millis()))?
+        .map_err(|_| format!("{addr} did not respond within {} ms", HELLO_TIMEOUT.as_millis()))?
 }
 
 struct Live {
@@ -168,7 +166,9 @@ impl RpcClient {
             .map_err(|_| RpcError::NotSent("connecting took too long".into()))?
             .map_err(RpcError::NotSent)?;
         if request.protocol() > live.protocol {
-            return Err(RpcError::NotSent("the member runs a version that does not know the request".into()));
+            return Err(RpcError::NotSent(
+                "the member runs a version that does not support the request".into(),
+            ));
         }
         let id = live.next_id.fetch_add(1, Ordering::Relaxed);
         let (answer, answered) = oneshot::channel();
@@ -189,7 +189,7 @@ impl RpcClient {
             Ok(result) => result,
             Err(_) => {
                 live.close_if_silent();
-                Err(RpcError::NoAnswer(format!("nothing came within {} ms", timeout.as_millis())))
+                Err(RpcError::NoAnswer(format!("nothing was received within {} ms", timeout.as_millis())))
             }
         }
     }

@@ -12,7 +12,7 @@ pub enum Problem {
     LostDisk,
     /// A newer process of it was seen.
     #[error(
-        "its data directory is a copy or was set back: remove this member, empty its directory, then add it"
+        "its data directory is a copy or was rolled back: remove this member, empty its directory, then add it"
     )]
     SetBack,
     /// It lacks what it had acknowledged to this leader.
@@ -96,7 +96,7 @@ impl Contacts {
             return;
         };
         // Logged once: the numbers in it change all the time.
-        if refusals.insert(id, format!("it takes no snapshot: {why}")).is_none() {
+        if refusals.insert(id, format!("it does not accept a snapshot: {why}")).is_none() {
             tracing::error!(member = id, %why, "a member takes no snapshot");
         }
     }

@@ -175,7 +175,7 @@ impl Endpoint {
     ) -> Result<u32, String> {
         let addr = &node.peer_addr;
         if identity.differs(node.identity) {
-            return Err(format!("{addr} gave an answer that does not belong to a hello"));
+            return Err(format!("{addr} sent an unexpected response to a hello"));
         }
         if !self.saw(identity, starts) {
             self.contacts.dialled(target, dial, Some(Problem::SetBack));

@@ -140,7 +140,7 @@ impl Openings {
             Err(_) if self.tls.is_none() && is_tls(frames.read_buffer()) => {
                 frames.get_mut().write_all(b"This controller has no certificate.\n").await?;
                 Err(ReceiveError::Refused(
-                    "it connects by TLS, and this controller has no certificate: give every controller --peer-tls-cert, \
+                    "it connects with TLS, and this controller has no certificate: give every controller --peer-tls-cert, \
                      --peer-tls-key and --peer-ca, or none",
                 ))
             }
@@ -181,7 +181,7 @@ async fn refuse_plain(socket: TcpStream) -> io::Result<()> {
     // What it says does not matter, but must be read: otherwise the system may drop the answer when the socket is closed.
     first(&mut frames).await?;
     let refusal = Refusal::Other(
-        "it accepts only connections by TLS: give this controller --peer-tls-cert, --peer-tls-key and --peer-ca"
+        "it accepts only TLS connections: give this controller --peer-tls-cert, --peer-tls-key and --peer-ca"
             .to_owned(),
     );
     reply(&mut frames, Greeting::new(OpeningReply::Refused(refusal))).await

@@ -71,7 +71,7 @@ impl Versions {
 impl fmt::Display for Versions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { program, format_level_min: min, format_level_max: max, .. } = self;
-        write!(f, "holdfast {program}, which knows the format levels {min} to {max}")
+        write!(f, "holdfast {program}, which supports format levels {min} to {max}")
     }
 }
 
@@ -160,14 +160,14 @@ pub enum Refusal {
     OtherCluster(String),
     #[error("it is member {id} with disk {identity}")]
     OtherReceiver { id: u64, identity: DiskIdentity },
-    #[error("the membership records disk {0} for the member that connects")]
+    #[error("the membership records disk {0} for the connecting member")]
     OtherSender(DiskIdentity),
     /// The sender's removal is committed.
-    #[error("the member that connects was removed from the cluster")]
+    #[error("the connecting member was removed from the cluster")]
     Removed,
     #[error(
-        "the member that connects lacks its own start number {0}, which was seen here: its data directory is a copy, or was \
-         set back"
+        "the connecting member lacks its own start number {0}, which was seen here: its data directory is a copy, or was \
+         rolled back"
     )]
     SetBack(u64),
     #[error("{0}")]

@@ -5,7 +5,7 @@ use holdfast_tests::harness::LONG;
 use holdfast_tests::hosts::Hosts;
 
 /// What is said of a lost disk where no majority is left to remove it.
-const RESTORE: &str = "2 of 3 voters have lost their disks, so that what a majority had acknowledged may be gone: restore a \
+const RESTORE: &str = "2 of 3 voters have lost their disks, so committed entries may be lost: restore a \
                        backup into a new cluster of one, and add the others with empty data directories";
 
 /// A follower of a cluster of three.

@@ -44,7 +44,7 @@ async fn a_process_of_another_cluster_at_a_members_address_harms_no_one() {
 
 /// What peers say of it.
 const SET_BACK: &str =
-    "its data directory is a copy or was set back: remove this member, empty its directory, then add it";
+    "its data directory is a copy or was rolled back: remove this member, empty its directory, then add it";
 
 /// A directory that was set back is refused by peers that know a newer start. Both say so.
 #[tokio::test(flavor = "multi_thread")]

@@ -54,7 +54,7 @@ async fn an_initial_cluster_forms_when_all_wait_and_a_lost_disk_waits() {
     cluster.controllers[2].unset_flag("--initial-cluster");
     assert_refused(&mut cluster, 2, ["--lease", "renew=2s,soft=4s,hard=5s,expiry=7s"], "was formed with")
         .await;
-    assert_refused(&mut cluster, 2, ["--id", "2"], "is that of member 3").await;
+    assert_refused(&mut cluster, 2, ["--id", "2"], "belongs to member 3").await;
     cluster.restart_controller(2);
 
     // The member that runs the init, and one more: a majority waits, and forms nothing.

@@ -130,7 +130,10 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     let away = (cluster.leader().await + 1) % 3;
     stop(&mut cluster.controllers[away]).await;
     let refused = raise_level(&cluster).await.refused(ApiErrorKind::ChangeUnsafe);
-    assert!(refused.message.contains(&format!("member {} does not answer", cluster.id(away))), "{refused:?}");
+    assert!(
+        refused.message.contains(&format!("member {} does not respond", cluster.id(away))),
+        "{refused:?}"
+    );
     cluster.restart_controller(away);
     cluster.wait_controller(away).await;
     assert!(raise_level(&cluster).await.status.is_success());

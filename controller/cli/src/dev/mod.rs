@@ -98,7 +98,7 @@ impl DataDir {
                 let temporary = tempfile::Builder::new()
                     .prefix("holdfast-dev-")
                     .tempdir()
-                    .map_err(|error| CliError::io("making a temporary directory", error))?;
+                    .map_err(|error| CliError::io("creating a temporary directory", error))?;
                 Ok(Self { path: temporary.path().to_owned(), temporary: Some(temporary) })
             }
         }
@@ -218,7 +218,7 @@ async fn get_ready(
         (index, status) = next_end(children) => {
             let running = children.get(index);
             Err(CliError::Failed(format!(
-                "{} ended before it was ready ({}).{}",
+                "{} exited before it was ready ({}).{}",
                 running.map_or("a process", |running| running.label.as_str()),
                 described(status),
                 running.map(log_end).unwrap_or_default()
@@ -282,21 +282,21 @@ async fn watch(children: &mut [Running], signals: &mut Signals, out: &Out) -> Re
             (index, status) = next_end(children) => {
                 if let Some(running) = children.get(index) {
                     out.note(&format!(
-                        "{} (pid {}) ended by itself: {}; its log: {}",
+                        "{} (pid {}) exited unexpectedly: {}; its log: {}",
                         running.label, running.pid, described(status), running.log.display()
                     ));
                 }
             }
         }
     }
-    Err(CliError::Failed("all processes have ended by themselves; see their logs".to_owned()))
+    Err(CliError::Failed("all processes have exited unexpectedly; see their logs".to_owned()))
 }
 
 /// Ends the drones and the proxy first, so that drones can still report the end of their backends. A further signal
 /// shortens the wait.
 async fn end(cluster: &mut Cluster, signals: &mut Signals, out: &Out) {
     if any_alive(&cluster.children) {
-        out.note("ending all processes (Ctrl-C again to hurry)");
+        out.note("stopping all processes (Ctrl-C again to force)");
     }
     let at = cluster.controllers.min(cluster.children.len());
     let (controllers, others) = cluster.children.split_at_mut(at);

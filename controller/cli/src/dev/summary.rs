@@ -59,7 +59,7 @@ impl Summary<'_> {
         for (running, url) in self.children.iter().zip(wheres) {
             lines.push(format!("  {:13} {url:22} pid {}", running.label, running.pid));
         }
-        let end = if self.temporary { " (removed at the end)" } else { "" };
+        let end = if self.temporary { " (removed on exit)" } else { "" };
         lines.push(String::new());
         lines.extend(plan.controllers.first().map(|first| format!("  the console is at {}/", first.url)));
         lines.push(format!("  data and logs in {}{end}", self.dir.display()));
@@ -69,7 +69,7 @@ impl Summary<'_> {
         lines.push(format!("  {} connect --key hello --wait -- {}", self.called(), sample_backend()));
         lines.push(format!("  {} keys list", self.called()));
         lines.push(String::new());
-        lines.push("Ctrl-C ends everything.".to_owned());
+        lines.push("Ctrl-C stops everything.".to_owned());
         lines.join("\n")
     }
 

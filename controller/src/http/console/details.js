@@ -223,7 +223,7 @@ class BackendDetails {
     const { backend } = this;
     if (backend === undefined) return;
     if (!backend) {
-      setText(this.words, "There is no such backend any more.");
+      setText(this.words, "This backend no longer exists.");
       this.actions.set([]);
       return;
     }
@@ -244,7 +244,7 @@ class BackendDetails {
       backend.status === "terminated"
         ? []
         : [
-            { name: "End", role: "connect", isHarmful: true, does: () => askToEnd(this.backend) },
+            { name: "Terminate", role: "connect", isHarmful: true, does: () => askToEnd(this.backend) },
             { name: "Kill", role: "connect", isHarmful: true, does: () => askToKill(this.backend) },
           ],
     );
@@ -269,7 +269,7 @@ class DroneDetails {
     const { drone } = this;
     if (drone === undefined) return;
     if (!drone) {
-      setText(this.words, "There is no such drone any more.");
+      setText(this.words, "This drone no longer exists.");
       this.actions.set([]);
       return;
     }
@@ -304,7 +304,7 @@ class DroneDetails {
     ]);
     this.actions.set([
       drone.draining && !drone.stopping
-        ? { name: "Take backends again", role: "admin", does: () => askToUndrain(this.drone) }
+        ? { name: "Accept backends again", role: "admin", does: () => askToUndrain(this.drone) }
         : { name: "Drain", role: "admin", isHarmful: true, does: () => askToDrain(this.drone) },
     ]);
   }

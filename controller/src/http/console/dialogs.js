@@ -70,20 +70,20 @@ const backendPath = (id, action) => `/ctrl/b/${encodeURIComponent(id)}/${action}
 
 const askToEnd = (backend) =>
   ask({
-    title: `End ${backend.id}?`,
-    text: `It is asked to end and may take its grace period to finish. Then its key ${keyLabel(backend.key.namespace, backend.key.name)} is free.`,
-    verb: "End backend",
+    title: `Terminate ${backend.id}?`,
+    text: `It is asked to terminate and may take its grace period to finish. Then its key ${keyLabel(backend.key.namespace, backend.key.name)} is free.`,
+    verb: "Terminate backend",
     isHarmful: true,
     does: async (_, waits) => {
       await act(backendPath(backend.id, "soft-terminate"), undefined, { waits });
-      return `${backend.id} is asked to end`;
+      return `${backend.id} was asked to terminate`;
     },
   });
 
 const askToKill = (backend) =>
   ask({
     title: `Kill ${backend.id}?`,
-    text: "It ends at once, without a grace period. What it has not saved is lost.",
+    text: "It is killed immediately, without a grace period. Unsaved data is lost.",
     verb: "Kill backend",
     isHarmful: true,
     does: async (_, waits) => {
@@ -98,13 +98,13 @@ function askForRenewal(key, isAllowed) {
     title: isAllowed ? `Let ${label} be renewed?` : `Prevent the renewal of ${label}?`,
     text: isAllowed
       ? "Its holder keeps the key for as long as it renews it."
-      : "Its holder ends when the present lease does, and the key is free after that.",
+      : "Its holder is terminated when the current lease runs out, and the key is free after that.",
     verb: isAllowed ? "Allow renewal" : "Prevent renewal",
     isHarmful: !isAllowed,
     does: async (_, waits) => {
       const body = { name: key.name, namespace: key.namespace };
       await act(`/ctrl/key/${isAllowed ? "allow" : "prevent"}-renewal`, body, { waits });
-      return `${label} ${isAllowed ? "can be renewed again" : "is renewed no more"}`;
+      return `${label} ${isAllowed ? "can be renewed again" : "will no longer be renewed"}`;
     },
   });
 }
@@ -114,12 +114,12 @@ const dronePath = (drone) => `/ctrl/c/${encodeURIComponent(drone.cluster)}/d/${e
 const askToDrain = (drone) =>
   ask({
     title: `Drain ${drone.name}?`,
-    text: `It takes no more backends. ${drone.backend_count ? `Its ${count(drone.backend_count, "backend")} continue, unless you set a time.` : "It has none now."}`,
+    text: `It accepts no new backends. ${drone.backend_count ? `Its ${count(drone.backend_count, "backend")} will keep running, unless you set a deadline.` : "It has none now."}`,
     fields: [
       field(
-        "End the remaining backends after",
+        "Terminate the remaining backends after",
         h("input", { name: "minutes", type: "number", min: 0, max: 43200, inputmode: "numeric" }),
-        "Minutes. Empty: they continue until they end by themselves.",
+        "In minutes. Leave empty to let them run until they exit.",
       ),
     ],
     verb: "Drain drone",
@@ -127,17 +127,17 @@ const askToDrain = (drone) =>
     does: async (form, waits) => {
       const minutes = form.get("minutes");
       const { remaining } = await act(dronePath(drone), minutes ? { deadline_ms: Math.round(minutes * MINUTE) } : {}, { waits });
-      return `${drone.name} takes no more backends; ${number(remaining ?? 0)} remain`;
+      return `${drone.name} accepts no new backends; ${number(remaining ?? 0)} remain`;
     },
   });
 
 const askToUndrain = (drone) =>
   ask({
-    title: `Let ${drone.name} take backends again?`,
-    verb: "Take backends again",
+    title: `Let ${drone.name} accept backends again?`,
+    verb: "Accept backends again",
     does: async (_, waits) => {
       await act(dronePath(drone), { undo: true }, { waits });
-      return `${drone.name} takes backends again`;
+      return `${drone.name} accepts backends again`;
     },
   });
 
@@ -155,7 +155,7 @@ function askToConnect({ namespace = "", name = "" } = {}) {
         field("Namespace", input("namespace", access.namespace ?? namespace, { readonly: access.namespace !== undefined })),
         field("Key", input("name", name, { required: true })),
       ),
-      field("Command to start", command, "One argument a line. It must listen on $PORT. Empty: connect only if the key is held."),
+      field("Command to start", command, "One argument per line. It must listen on $PORT. Leave empty to connect only if the key is held."),
       h("div", { class: "two" }, field("Or a container image", input("image", "")), field("Drone pool", input("pool", ""))),
     ],
     verb: "Connect",
@@ -201,6 +201,6 @@ function signInForm(message) {
     field("Access token", secret, "This tab keeps it until it is closed."),
     h("p", { class: "problem", role: "alert" }, message),
     h("button", { type: "submit", class: "main" }, "Sign in"),
-    h("p", { class: "hint" }, "An administrator makes tokens: ", h("code", {}, "holdfast tokens create alice --role read")),
+    h("p", { class: "hint" }, "An administrator can create tokens: ", h("code", {}, "holdfast tokens create alice --role read")),
   );
 }

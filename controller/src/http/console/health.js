@@ -10,11 +10,11 @@ function differences({ state, index, values = [], differing = [] }) {
   const each = values.map(({ member, value }) => `member ${member} has ${value}`).join(", ");
   if (state === "split") {
     return [
-      `The replicas differ at index ${index}, and no key is acquired: ${each}. Decide with \`holdfast cluster accept-checksum ${index} CHECKSUM\``,
+      `The replicas differ at index ${index}, and no key can be acquired: ${each}. Decide with \`holdfast cluster accept-checksum ${index} CHECKSUM\``,
     ];
   }
   if (state === "undecided") return [`The replicas differ at index ${index}, waiting for a majority: ${each}.`];
-  if (state === "minority") return [`The state of this controller is wrong at index ${index}: it stops.`];
+  if (state === "minority") return [`The state of this controller is wrong at index ${index}: it is stopping.`];
   return differing.length
     ? [`The state of member ${differing.join(", ")} is wrong: remove it, empty its data directory, and add it.`]
     : [];
@@ -25,10 +25,10 @@ function problemsOf({ cluster, leaders, drones }) {
   const problems = [];
   const isSettled = (leaders?.changes[0]?.age_ms ?? Infinity) > NEW_LEADER_MS;
   if (cluster.no_leader) {
-    problems.push(`No controller leads, so no key can be acquired or renewed: ${clean(cluster.no_leader.detail)}`);
+    problems.push(`There is no leader, so no key can be acquired or renewed: ${clean(cluster.no_leader.detail)}`);
   } else if (!cluster.leader) {
     problems.push(
-      "No controller leads, so no key can be acquired or renewed. An election takes a moment. If this stays, a majority of the controllers is needed: start them, and read their logs.",
+      "There is no leader, so no key can be acquired or renewed. An election takes a moment. If this persists, make sure that a majority of the controllers is running, and check their logs.",
     );
   }
   problems.push(...differences(cluster.checksum_agreement));
@@ -36,9 +36,9 @@ function problemsOf({ cluster, leaders, drones }) {
     const { id } = member;
     if (member.problem) problems.push(`Member ${id}: ${clean(member.problem)}`);
     else if (member.answers === false && isSettled && cluster.leader && !cluster.no_leader) {
-      problems.push(`Member ${id} does not answer the leader: start it, or replace it: \`holdfast cluster remove ${id}\``);
+      problems.push(`Member ${id} does not respond to the leader: start it, or replace it: \`holdfast cluster remove ${id}\``);
     } else if (member.lag > LAG_MAX) {
-      problems.push(`Member ${id} lacks ${number(member.lag)} log entries: if this number does not fall, look at its disk.`);
+      problems.push(`Member ${id} is ${number(member.lag)} log entries behind: if this number does not fall, check its disk.`);
     }
   }
   const silent = (drones?.rows ?? []).filter(
@@ -47,8 +47,8 @@ function problemsOf({ cluster, leaders, drones }) {
   for (const drone of silent.slice(0, DRONES_NAMED_MAX)) {
     const heard =
       drone.last_heartbeat_age_ms === undefined
-        ? "was never heard of"
-        : `was last heard of ${duration(drone.last_heartbeat_age_ms)} ago`;
+        ? "was never heard from"
+        : `was last heard from ${duration(drone.last_heartbeat_age_ms)} ago`;
     problems.push(
       `Drone ${drone.name} has ${count(drone.backend_count, "backend")} and ${heard}: its keys are free when they expire. If its machine is dead, this frees them now: \`holdfast drones lost ${drone.name}\``,
     );
@@ -61,7 +61,7 @@ const sinceChange = (change, leaders) => change.age_ms + performance.now() - lea
 
 /** One sentence about who leads and whether the others follow. */
 function clusterInWords({ cluster, leaders }) {
-  if (!cluster.leader || cluster.no_leader) return "What you see is what this controller knew last.";
+  if (!cluster.leader || cluster.no_leader) return "This is the last state that this controller knew.";
   const last = leaders?.changes.find((change) => change.leader === cluster.leader);
   const since = last ? ` has led for ${duration(sinceChange(last, leaders))}` : " leads";
   const others = cluster.members.filter((member) => member.id !== cluster.leader);
@@ -81,7 +81,7 @@ function checksumOf(member, { state, differing = [], values = [] }) {
 
 /** Tone and word of what a member does. */
 function roleOf(member) {
-  if (member.answers === false) return ["bad", "no answer"];
+  if (member.answers === false) return ["bad", "no response"];
   if (member.role === "leader") return ["leads", member.role];
   // Only the leader knows who follows.
   const follows = member.role !== "unknown" && (member.answers || member.id === data.ownId);

@@ -2,7 +2,7 @@
 
 const LEASE_MARKS = [
   ["renew", "renew_ms", "its drone renews the key"],
-  ["soft", "soft_terminate_ms", "without a renewal, its drone asks the backend to end"],
+  ["soft", "soft_terminate_ms", "without a renewal, its drone asks the backend to terminate"],
   ["hard", "hard_terminate_ms", "its drone, or a guard if the drone is dead, kills the backend"],
   ["free", "expiry_ms", "the key is free for another backend"],
 ];
@@ -24,7 +24,7 @@ function leaseOf(key, lease) {
 }
 
 /** What an operator should know about a key beside the time that it has left. */
-const LEASE_NOTES = { late: "renewal is late", soft: "ending", hard: "being killed" };
+const LEASE_NOTES = { late: "renewal is late", soft: "terminating", hard: "being killed" };
 
 /** Where the marks are, for all lines below this element. */
 function placeLeaseMarks(element, lease) {

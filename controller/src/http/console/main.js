@@ -2,7 +2,7 @@
 
 /** Time between two looks, in milliseconds. */
 const LOOK_MS = 2000;
-/** The same while this controller does not answer or no one leads. */
+/** The same while this controller does not respond or no one leads. */
 const TROUBLE_LOOK_MS = 500;
 /** Looking takes at most this part of the time, however long the lists are. */
 const LOOK_SHARE = 0.2;
@@ -102,7 +102,7 @@ async function loadCluster() {
 async function load() {
   const hasLeader = await loadCluster();
   if (route.view === "overview") data.leaders = { ...(await read("/ctrl/cluster/leaders")), seenAt: performance.now() };
-  if (!hasLeader) throw new Refused(503, "NoLeader", "no controller leads");
+  if (!hasLeader) throw new Refused(503, "NoLeader", "there is no leader");
   if (details) {
     const of = details;
     setText(of.problem, "");

@@ -56,11 +56,11 @@ async function send(path, { method = "GET", body, headers = {}, signal } = {}) {
     });
   } catch (error) {
     if (error.name === "AbortError") throw error;
-    throw new Refused(0, "Unreachable", "this controller does not answer");
+    throw new Refused(0, "Unreachable", "this controller does not respond");
   }
   if (answer.ok) return answer;
   const refusal = await answer.json().catch(() => ({}));
-  const message = clean(refusal.message ?? `the controller answered ${answer.status}`);
+  const message = clean(refusal.message ?? `the controller responded with ${answer.status}`);
   throw new Refused(answer.status, refusal.code ?? refusal.kind ?? "Other", message);
 }
 
@@ -68,7 +68,7 @@ async function json(answer) {
   try {
     return await answer.json();
   } catch {
-    throw new Refused(0, "Unreachable", "the answer of this controller broke off");
+    throw new Refused(0, "Unreachable", "the response from this controller was interrupted");
   }
 }
 

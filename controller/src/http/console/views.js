@@ -13,7 +13,7 @@ const isFailed = (backend) =>
   isEnded(backend) && (FAILURES.includes(backend.termination_reason) || (!backend.termination_reason && backend.exit_code !== 0));
 
 const REASONS = {
-  swept: "its time was over, it was idle for too long, or its drone was drained",
+  swept: "it reached its lifetime limit, it was idle for too long, or its drone was drained",
   external: "a client or an operator asked for it",
   keyexpired: "its key could not be renewed in time",
   lost: "its drone was silent until the key expired",
@@ -37,7 +37,7 @@ function causeOf(backend) {
       : `exit code ${backend.exit_code}`;
   const words = {
     swept: "time limit, idle or drained",
-    external: "asked to end",
+    external: "on request",
     keyexpired: "key not renewed",
     lost: "drone silent",
     startuptimeout: "not ready in time",
@@ -49,14 +49,14 @@ function causeOf(backend) {
 function stateInWords(backend) {
   const sinceMs = data.clusterTime() - backend.status_at;
   const reason = REASONS[backend.termination_reason];
-  if (!isEnded(backend)) return reason ? `It is ending: ${reason}.` : `It has been ${backend.status} for ${duration(sinceMs)}.`;
+  if (!isEnded(backend)) return reason ? `It is terminating: ${reason}.` : `It has been ${backend.status} for ${duration(sinceMs)}.`;
   const exit = backend.signal
     ? ` by signal ${backend.signal}`
     : backend.exit_code === undefined
       ? ""
       : ` with exit code ${backend.exit_code}`;
   const message = backend.message ? ` ${sentence(clean(backend.message))}` : "";
-  return `It ended ${ago(sinceMs)}${exit}${reason ? `: ${reason}` : ""}.${message}`;
+  return `It terminated ${ago(sinceMs)}${exit}${reason ? `: ${reason}` : ""}.${message}`;
 }
 
 function droneState(drone) {
@@ -71,9 +71,9 @@ function droneInWords(drone) {
   if (drone.stopping) return "It is shutting down.";
   if (drone.draining) {
     const leftMs = drone.drain_deadline === undefined ? null : drone.drain_deadline - data.clusterTime();
-    return `It takes no more backends.${leftMs === null ? "" : leftMs > 0 ? ` Those that it has are asked to end in ${duration(leftMs)}.` : " Those that it had were asked to end."}`;
+    return `It accepts no new backends.${leftMs === null ? "" : leftMs > 0 ? ` Its remaining backends will be terminated in ${duration(leftMs)}.` : " Its remaining backends were asked to terminate."}`;
   }
-  return drone.ready ? "It takes backends." : "It was not heard of lately, so it gets no backends.";
+  return drone.ready ? "It accepts backends." : "It has not been heard from recently, so it gets no backends.";
 }
 
 /** A list of the API with its table. */
@@ -126,7 +126,7 @@ const keyView = () =>
           keeps: (key) => !key.allow_renew || (data.lease && !["held", "program"].includes(leaseOf(key, data.lease).phase)),
         },
       ],
-      empty: "No key is held.",
+      empty: "No keys are held.",
       tools: may("connect") ? [h("button", { type: "button", class: "main", onclick: () => askToConnect() }, "Connect…")] : [],
       columns: [
         {
@@ -196,9 +196,9 @@ const backendView = () =>
       filters: [
         { name: "Running", keeps: (backend) => !isEnded(backend) },
         { name: "Failed", keeps: isFailed, order: byNumber((backend) => -backend.status_at) },
-        { name: "Ended", keeps: isEnded, order: byNumber((backend) => -backend.status_at) },
+        { name: "Terminated", keeps: isEnded, order: byNumber((backend) => -backend.status_at) },
       ],
-      empty: "There is no backend.",
+      empty: "There are no backends.",
       columns: [
         {
           name: "Backend",
@@ -240,7 +240,7 @@ const backendView = () =>
           set: (cell, backend) => setText(cell, backend.metrics && !isEnded(backend) ? bytes(backend.metrics.mem_used) : ""),
         },
         {
-          name: "Cause of its end",
+          name: "Termination reason",
           kind: "cause",
           set: (cell, backend) => {
             setText(cell, causeOf(backend));

@@ -12,7 +12,7 @@ pub(super) fn read(engine: Engine, container: String, lines: usize, follow: bool
     let (sender, output) = mpsc::channel(1);
     tokio::spawn(async move {
         let Some(docker) = engine.client() else {
-            let problem = io::Error::other("the container engine does not answer");
+            let problem = io::Error::other("the container engine does not respond");
             // Without a receiver no one wants to know.
             let _ = sender.send(Err(problem)).await;
             return;

@@ -23,9 +23,9 @@ pub(super) enum PreflightError {
     },
     /// They cannot be seen.
     #[error(
-        "--runtime docker: the process of the engine at {socket} cannot be seen ({source}), so neither could containers be \
-         seen to end: run the drone in the engine's PID namespace (docker run --pid=host), with /proc mounted without \
-         hidepid or with CAP_SYS_PTRACE"
+        "--runtime docker: the process of the engine at {socket} is not visible ({source}), so the drone could not verify \
+         that containers have exited: run the drone in the engine's PID namespace (docker run --pid=host), with /proc \
+         mounted without hidepid or with CAP_SYS_PTRACE"
     )]
     Invisible {
         /// The engine's socket.
@@ -46,7 +46,7 @@ pub(super) async fn check(socket: &Path) -> Result<(), PreflightError> {
         .map_err(|source| PreflightError::Unreachable { socket: socket_path(), source })?;
     // 0 stands for a process of a PID namespace that is not seen from this one.
     let visible = match credentials.pid().filter(|pid| *pid > 0) {
-        None => Err(io::Error::other("it is in a PID namespace that is not seen from here")),
+        None => Err(io::Error::other("it is in a PID namespace that is not visible from here")),
         Some(pid) => is_readable(pid).map_err(|e| io::Error::new(e.kind(), format!("process {pid}: {e}"))),
     };
     visible.map_err(|source| PreflightError::Invisible { socket: socket_path(), source })

@@ -125,7 +125,7 @@ impl Executable {
 impl ProcessExecutable {
     fn check(&self) -> Result<(), FieldError> {
         match self.command.first() {
-            None => return Err(FieldError::new(COMMAND, "must hold at least a program")),
+            None => return Err(FieldError::new(COMMAND, "must contain at least a program")),
             Some(program) if program.is_empty() => {
                 return Err(FieldError::new(
                     COMMAND,

@@ -61,7 +61,10 @@ impl RunOptions {
         const PATH: &str = "spawn_config.ready.http";
         check_text(PATH, path, READY_PATH_BYTES_MAX)?;
         if !path.starts_with('/') || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(FieldError::new(PATH, "must begin with '/' and hold printable ASCII without spaces"));
+            return Err(FieldError::new(
+                PATH,
+                "must begin with '/' and contain only printable ASCII without spaces",
+            ));
         }
         Ok(())
     }

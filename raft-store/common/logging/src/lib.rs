@@ -128,7 +128,7 @@ fn write_all() {
 
 fn report_lost(stderr: &mut File, lost_lines: &mut u64) {
     if *lost_lines > 0 {
-        let note = format!("({lost_lines} lines of log were dropped: standard error was full or slow)");
+        let note = format!("({lost_lines} log lines were dropped: standard error was full or slow)");
         if write_out(stderr, format!("{}\n", format::plain_line(&note)).as_bytes()).is_ok() {
             *lost_lines = 0;
         }

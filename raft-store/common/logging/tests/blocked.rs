@@ -42,7 +42,7 @@ fn a_stopped_terminal_blocks_no_thread_and_dropped_lines_are_counted() {
     // The terminal continues.
     let mut shown = String::new();
     let mut terminal = File::from(shows);
-    while !shown.contains("lines of log were dropped") {
+    while !shown.contains("log lines were dropped") {
         let mut chunk = [0u8; 4_096];
         let read = terminal.read(&mut chunk).unwrap();
         shown.push_str(&String::from_utf8_lossy(&chunk[..read]));

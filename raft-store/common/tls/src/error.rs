@@ -30,8 +30,8 @@ impl TlsError {
     pub(crate) fn file(path: impl Into<PathBuf>, error: pem::Error) -> Self {
         let problem = match error {
             pem::Error::Io(error) => error.to_string(),
-            pem::Error::NoItemsFound => "it holds none of the PEM sections that it should hold".to_owned(),
-            error => format!("it is no PEM file: {error}"),
+            pem::Error::NoItemsFound => "it contains none of the expected PEM sections".to_owned(),
+            error => format!("it is not a PEM file: {error}"),
         };
         Self::File { path: path.into(), problem }
     }
@@ -59,13 +59,13 @@ pub fn explain(error: &(dyn std::error::Error + 'static)) -> Option<String> {
 }
 
 fn text(error: &Error) -> String {
-    let said = |what: &str| format!("it refuses our certificate: {what}");
+    let said = |what: &str| format!("it rejected our certificate: {what}");
     match error {
-        Error::NoCertificatesPresented => "it shows no certificate".to_owned(),
+        Error::NoCertificatesPresented => "it presented no certificate".to_owned(),
         Error::InvalidCertificate(error) => certificate(error),
         Error::InvalidMessage(_) => "it does not speak TLS".to_owned(),
         Error::AlertReceived(alert) => match alert {
-            AlertDescription::CertificateRequired => "it demands a certificate, and we have none".to_owned(),
+            AlertDescription::CertificateRequired => "it requires a certificate, and we have none".to_owned(),
             AlertDescription::CertificateExpired => said("it has expired or is not valid yet"),
             AlertDescription::UnknownCA => said("it does not trust the CA that issued it"),
             AlertDescription::UnsupportedCertificate => said("it is not issued for this use"),
@@ -73,7 +73,7 @@ fn text(error: &Error) -> String {
             AlertDescription::CertificateUnknown | AlertDescription::AccessDenied => {
                 said("it gives no reason")
             }
-            other => format!("it ended the TLS handshake: {other:?}"),
+            other => format!("it aborted the TLS handshake: {other:?}"),
         },
         other => other.to_string(),
     }
@@ -84,7 +84,7 @@ fn certificate(error: &CertificateError) -> String {
     match error {
         E::Expired | E::ExpiredContext { .. } => "its certificate has expired".to_owned(),
         E::NotValidYet | E::NotValidYetContext { .. } => "its certificate is not valid yet".to_owned(),
-        E::UnknownIssuer => "its certificate was issued by none of the CAs that are trusted here".to_owned(),
+        E::UnknownIssuer => "its certificate was not issued by a trusted CA".to_owned(),
         E::NotValidForNameContext { expected, .. } => {
             let names = issued_for(error).join(", ");
             format!("its certificate is issued for [{names}], and not for {}", expected.to_str())

@@ -258,9 +258,9 @@ mod tests {
         for (tls, said) in [
             (
                 load("expired", &expired, &ca),
-                ["refuses our certificate: it has expired", "its certificate has expired"],
+                ["rejected our certificate: it has expired", "its certificate has expired"],
             ),
-            (load("foreign", &foreign, &ca), ["does not trust the CA", "issued by none of the CAs"]),
+            (load("foreign", &foreign, &ca), ["does not trust the CA", "not issued by a trusted CA"]),
         ] {
             let heard = connect(&tls, &["10.0.0.2"], &server).await;
             assert!(heard[0].contains(said[0]) && heard[1].contains(said[1]), "{heard:?}");
@@ -272,9 +272,9 @@ mod tests {
             ),
             (
                 &load("e", &expired, &ca),
-                ["its certificate has expired", "refuses our certificate: it has expired"],
+                ["its certificate has expired", "rejected our certificate: it has expired"],
             ),
-            (&load("f", &foreign, &strangers_ca), ["issued by none of the CAs", "does not trust the CA"]),
+            (&load("f", &foreign, &strangers_ca), ["not issued by a trusted CA", "does not trust the CA"]),
         ] {
             let heard = connect(&right, &["10.0.0.2"], server).await;
             assert!(heard[0].contains(said[0]) && heard[1].contains(said[1]), "{heard:?}");
@@ -282,7 +282,7 @@ mod tests {
         let none = ClientTls::new(Some(&dir.path().join("1-ca.pem")), None).unwrap();
         let heard = say(async |near| exchange(none.connect("10.0.0.2", near).await?).await, &server).await;
         assert!(
-            heard[0].contains("it demands a certificate") && heard[1].contains("shows no certificate"),
+            heard[0].contains("it requires a certificate") && heard[1].contains("presented no certificate"),
             "{heard:?}"
         );
     }

@@ -58,7 +58,7 @@ fn warning((file, expiry): (&Path, Option<SystemTime>), now: SystemTime) -> Opti
     let file = file.display();
     match expiry?.duration_since(now) {
         Err(_) => Some(format!(
-            "the certificate {file} has expired, so no one accepts it: replace the file; no restart is needed"
+            "the certificate {file} has expired, so peers reject it: replace the file; no restart is needed"
         )),
         Ok(left) if left > WARN_BEFORE => None,
         Ok(left) => {

@@ -20,7 +20,10 @@ pub fn check_host_port(field: &'static str, text: &str) -> Result<(), FieldError
 pub fn advertised_url(field: &'static str, text: &str) -> Result<String, FieldError> {
     if text.contains('@') {
         // Without the value: it holds a secret, and errors are logged.
-        return Err(FieldError::new(field, "must have no user part (TOKEN@HOST): others are told it"));
+        return Err(FieldError::new(
+            field,
+            "must not include a user part (TOKEN@HOST): it is advertised to others",
+        ));
     }
     url(field, text, &["http", "https"])
 }
@@ -136,6 +139,6 @@ mod tests {
             assert_eq!(error, format!("url must be http://HOST:PORT, got {bad:?}"));
         }
         let error = advertised_url("url", "http://secret@a:1").unwrap_err().to_string();
-        assert!(error.contains("must have no user part") && !error.contains("secret"), "{error}");
+        assert!(error.contains("must not include a user part") && !error.contains("secret"), "{error}");
     }
 }

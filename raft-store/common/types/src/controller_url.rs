@@ -70,7 +70,7 @@ impl ControllerUrl {
             // What looks like a password would be sent as a part of the token.
             return Err(FieldError::new(
                 field,
-                "must have a token alone before the '@': https://TOKEN@HOST:PORT",
+                "must have only a token before the '@': https://TOKEN@HOST:PORT",
             ));
         }
         let url = url(field, &format!("{}://{host}", scheme.trim_start()), schemes)?;

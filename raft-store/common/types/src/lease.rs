@@ -152,7 +152,7 @@ impl FromStr for LeaseConfig {
                 other => {
                     return Err(FieldError::new(
                         "lease",
-                        format!("has {other:?}; it knows renew, soft, hard and expiry"),
+                        format!("has {other:?}; expected renew, soft, hard or expiry"),
                     ));
                 }
             }

@@ -21,7 +21,7 @@ pub fn check_name_or_empty(field: &'static str, value: &str) -> Result<(), Field
         ));
     }
     if !value.bytes().all(|b| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-') {
-        return Err(FieldError::new(field, "may hold only a-z, 0-9 and '-'"));
+        return Err(FieldError::new(field, "may contain only a-z, 0-9 and '-'"));
     }
     Ok(())
 }
@@ -99,7 +99,7 @@ pub fn check_text(field: &'static str, value: &str, bytes_max: usize) -> Result<
         ));
     }
     if value.chars().any(char::is_control) {
-        return Err(FieldError::new(field, "must not hold control characters"));
+        return Err(FieldError::new(field, "must not contain control characters"));
     }
     Ok(())
 }

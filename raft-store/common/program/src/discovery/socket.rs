@@ -45,7 +45,7 @@ pub enum SocketError {
     #[error("no handshake: {0}")]
     Handshake(String),
     /// Nothing arrived for too long.
-    #[error("nothing arrived for {READ_TIMEOUT:?}")]
+    #[error("nothing was received for {READ_TIMEOUT:?}")]
     Silent,
     /// Nothing could be sent for too long.
     #[error("nothing could be sent for {SEND_TIMEOUT:?}")]
@@ -106,7 +106,7 @@ impl Discovery {
     ) -> Result<(Socket, ControllerHandshake), SocketError> {
         let mut socket = match timeout(CONNECT_TIMEOUT, self.connect(controller, purpose)).await {
             Ok(connected) => connected.map_err(SocketError::Connect)?,
-            Err(_) => return Err(SocketError::Connect(format!("no answer within {CONNECT_TIMEOUT:?}"))),
+            Err(_) => return Err(SocketError::Connect(format!("no response within {CONNECT_TIMEOUT:?}"))),
         };
         let exchange = async {
             send(&mut socket, frame(handshake)).await?;
@@ -193,7 +193,10 @@ pub async fn receive(
             Ok(Some(Ok(_))) => {}
             Ok(Some(Err(error))) => return Err(error.into()),
             Ok(None) => {
-                return Err(SocketError::Closed { code: 0, reason: "the controller hung up".to_owned() });
+                return Err(SocketError::Closed {
+                    code: 0,
+                    reason: "the controller closed the connection".to_owned(),
+                });
             }
             Err(_) => return Err(SocketError::Silent),
         }

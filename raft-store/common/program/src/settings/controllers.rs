@@ -13,13 +13,13 @@ const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 /// How to connect to controllers. To be flattened into the flags of a program.
 #[derive(Debug, Clone, Default, Args)]
 pub struct ControllerAccess {
-    /// PEM file with the CA of the controllers' certificates; without it those are trusted that the system trusts
+    /// PEM file with the CA of the controllers' certificates; by default the system's trusted CAs
     #[arg(long, global = true, value_name = "FILE")]
     ca: Option<PathBuf>,
-    /// PEM file with a certificate and its key, for controllers that have --client-ca
+    /// PEM file with a certificate and its private key, for controllers that set --client-ca
     #[arg(long, global = true, value_name = "FILE")]
     client_cert: Option<PathBuf>,
-    /// File with the access token for controllers whose URL has none; HOLDFAST_TOKEN can hold the token itself
+    /// File with the access token for controllers whose URL has none; alternatively, put the token itself in HOLDFAST_TOKEN
     #[arg(long, global = true, value_name = "FILE")]
     token_file: Option<PathBuf>,
     /// Only for the environment and the settings file

@@ -100,8 +100,8 @@ pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
     }
     let flag = command.get_arguments().find_map(Arg::get_long).unwrap_or("config");
     let mut help = format!(
-        "Each flag can also be set by an environment variable (--{flag} by {}; an empty one counts as absent)\n\
-         and in a TOML file ({flag} = \"...\"). The command line comes first, then the environment, the file, and the default.",
+        "Each flag can also be set by an environment variable (--{flag} by {}; an empty one is ignored)\n\
+         and in a TOML file ({flag} = \"...\"). The command line takes precedence, then the environment, then the file.",
         variable("HOLDFAST", flag)
     );
     if let Some(own) = command.get_after_help() {
@@ -191,7 +191,7 @@ fn with_defaults(
             }
             (None, Some(None)) => {
                 problem =
-                    Some(format!("{path}{long} must be a text, a number, a truth value, or a list of them"));
+                    Some(format!("{path}{long} must be a string, a number, a boolean, or an array of them"));
                 return arg;
             }
         };
@@ -352,7 +352,7 @@ mod tests {
             ("config = \"x\"", "config is not a setting"),
             ("[list]\nrow = 1", "list.row is not a setting"),
             ("list = 1", "list must be a table"),
-            ("pause = 1.5", "pause must be a text, a number"),
+            ("pause = 1.5", "pause must be a string, a number"),
             ("pause", "expected"),
             ("\ntoken = hf-secret", "line 2: string values must be quoted"),
             ("pause = \"20ms\"", "pause must be 50..=2000 ms, got 20 ms"),

@@ -69,7 +69,7 @@ pub fn listen_addr(flag: &'static str) -> impl Fn(&str) -> Result<SocketAddr, Fi
         let unknown =
             |why| FieldError::new(flag, format!("must be an address of this machine, got {text:?}: {why}"));
         let mut addresses = text.to_socket_addrs().map_err(|error| unknown(error.to_string()))?;
-        addresses.next().ok_or_else(|| unknown("it has no address".to_owned()))
+        addresses.next().ok_or_else(|| unknown("it does not resolve to an address".to_owned()))
     }
 }
 
