@@ -39,12 +39,12 @@ static LARGE_BODIES: LazyLock<Places> =
     LazyLock::new(|| Places::new(LARGE_BODIES_MAX, "large bodies that are arriving"));
 /// How long a body may take to arrive.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
+/// Of UTF-8 and of UTF-16.
+const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 
 /// The body of a request, once it was read. Passes it from the handler to the audit log.
 #[derive(Clone, Default)]
 pub struct ReadBody(pub Arc<OnceLock<Bytes>>);
-/// Of UTF-8 and of UTF-16.
-const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
 /// Longest query parameter, in bytes. Each name has a lower bound of its own.
 const PARAMETER_BYTES_MAX: usize = 4096;
 
