@@ -16,6 +16,11 @@ const RETRY_AFTER_S: HeaderValue = HeaderValue::from_static("1");
 /// `Retry-After` of an acquisition while the replicas' checksums differ, in seconds.
 const CHECKSUMS_RETRY_AFTER_S: u64 = 10;
 
+/// At most 64 characters of a string from the client, for an error message or a log line.
+pub fn shortened(text: &str) -> String {
+    text.chars().take(64).collect()
+}
+
 /// A refused request. Its answer is an [`ApiError`] as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{kind:?}: {message}")]
@@ -43,6 +48,10 @@ impl Failure {
         Self::new(ApiErrorKind::NotFound, message)
     }
 
+    pub fn unknown_backend(id: &str) -> Self {
+        Self::not_found(format!("there is no backend {:?}", shortened(id)))
+    }
+
     /// An invalid request whose HTTP status is not 400.
     pub fn invalid_with(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status: Some(status), ..Self::new(ApiErrorKind::InvalidRequest, message) }
@@ -54,7 +63,8 @@ impl Failure {
 
     /// The caller was locked out while it waited.
     pub fn withdrawn() -> Self {
-        let message = "the access token was revoked or has expired; the request may have taken effect before";
+        let message =
+            "the access token was revoked or has expired; the request may already have taken effect";
         Self::new(ApiErrorKind::OutcomeUnknown, message)
     }
 

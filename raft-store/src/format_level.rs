@@ -23,13 +23,13 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
     }
     // No member is added meanwhile.
     let Ok(_alone) = tokio::time::timeout(CHANGE_DEADLINE, replica.changing.lock()).await else {
-        return Err(MemberError::Busy("a change of the membership is in progress".into()));
+        return Err(MemberError::Busy("a membership change is in progress".into()));
     };
     let metrics = replica.metrics();
     if !replica.leads(&metrics) || !replica.formed.load(Ordering::Acquire) {
         return Err(MemberError::NotLeader);
     }
-    let now = replica.directory.standing.format_level();
+    let now = replica.endpoint.standing.format_level();
     if level == now {
         return Ok(false);
     }
@@ -41,12 +41,12 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
         let versions = if *id == replica.id() {
             Ok(Versions::own())
         } else {
-            dial(&replica.directory, *id, node, Mode::Rpc).await.map(|connection| connection.versions)
+            dial(&replica.endpoint, *id, node, Mode::Rpc).await.map(|connection| connection.versions)
         };
         match versions {
             Ok(versions) if versions.has_level(level) => Ok(*id),
             Ok(versions) => Err(format!("member {id} runs {versions}")),
-            Err(why) => Err(format!("member {id} does not answer ({why})")),
+            Err(why) => Err(format!("member {id} does not respond ({why})")),
         }
     });
     let answers = join_all(asked).await;
@@ -55,7 +55,7 @@ pub async fn raise_here(replica: &Replica, level: u32) -> Result<bool, MemberErr
     if !lacking.is_empty() {
         let lacking = lacking.join("; ");
         return Err(MemberError::Unsafe(format!(
-            "not every member is known to have format level {level}: {lacking}"
+            "not every member is known to support format level {level}: {lacking}"
         )));
     }
     let members = answers.into_iter().flatten().collect();

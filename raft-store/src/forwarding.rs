@@ -22,6 +22,7 @@ use bytes::Bytes;
 use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, Proposal};
 use holdfast_core::outcome::Outcome;
+use holdfast_types::backoff::Backoff;
 use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::raft::ReadPolicy;
@@ -31,22 +32,21 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Longest wait for another leader before the known one is asked again.
-const LEADER_POLL: Duration = Duration::from_millis(50);
-/// The first such wait; it doubles. While a leader is replaced, requests are refused for a few milliseconds.
-const LEADER_POLL_MIN: Duration = Duration::from_millis(2);
+/// Waits for another leader before the known one is asked again. While a leader is replaced, requests are refused for a few
+/// milliseconds.
+const LEADER_POLL: Backoff = Backoff::from_ms(2, 50);
 
 /// Looks for the leader until a deadline.
 pub struct LeaderSearch {
     leader: watch::Receiver<Option<LeaderInfo>>,
     until: Instant,
-    poll: Duration,
+    poll: Backoff,
 }
 
 impl LeaderSearch {
     /// Begins with the leader that this replica knows.
     pub fn new(replica: &Replica, deadline: Duration) -> Self {
-        Self { leader: replica.leader.subscribe(), until: Instant::now() + deadline, poll: LEADER_POLL_MIN }
+        Self { leader: replica.leader.subscribe(), until: Instant::now() + deadline, poll: LEADER_POLL }
     }
 
     /// Time until the deadline.
@@ -61,15 +61,14 @@ impl LeaderSearch {
 
     /// Waits until another leader is known, or for a short time.
     pub async fn changed(&mut self) {
-        let _ = tokio::time::timeout(self.left().min(self.poll), self.leader.changed()).await;
-        self.poll = (self.poll * 2).min(LEADER_POLL);
+        let _ = tokio::time::timeout(self.left().min(self.poll.next_pause()), self.leader.changed()).await;
     }
 }
 
 /// The answer to an acquisition while the replicas' checksums differ and the state has no record of it yet. (A command of a
 /// later format level is refused by the state machine alone: a replica that lags does not know the level in force.)
 pub fn refused_before(replica: &Replica, command: &Command) -> Option<ProposedReply> {
-    let refusal = replica.directory.checksums.refusal().filter(|_| command.acquires())?;
+    let refusal = replica.checksums.refusal().filter(|_| command.acquires())?;
     let applied = *replica.applied.borrow();
     Some(ProposedReply {
         outcome: Outcome::Refused(refusal),
@@ -140,13 +139,13 @@ async fn propose_here(
     // The first command of a cluster forms it, and anchors its time; nothing may come before.
     if !replica.formed.load(Ordering::Acquire)
         || !replica.disk.may_lead()
-        || replica.directory.checksums.is_stopped()
+        || replica.checksums.is_stopped()
         || !replica.takes_proposals()
     {
         return Err(ProposeRefusal::NotLeader);
     }
     until_acknowledged(replica, deadline).await;
-    if replica.directory.checksums.refusal().is_some()
+    if replica.checksums.refusal().is_some()
         && let Ok(decoded) = decode::<Proposal>(&proposal)
         && let Some(refused) = refused_before(replica, &decoded.command)
     {
@@ -169,14 +168,14 @@ pub async fn read_index_at(replica: &Replica, leader: u64, timeout: Duration) ->
 async fn read_index_here(replica: &Replica) -> Option<ReadIndexReply> {
     // A read makes openraft send heartbeats, which a leader that gives way must not.
     let leads = replica.election.leader() == Some(replica.id());
-    if !leads || replica.disk.is_stuck() || replica.directory.checksums.is_stopped() {
+    if !leads || replica.disk.is_stuck() || replica.checksums.is_stopped() {
         return None;
     }
     if planted(Bug::ReadsAskNoMajority) {
         let (applied, term) = (*replica.applied.borrow(), replica.metrics().current_term);
         return Some(ReadIndexReply { index: applied.index, term, now_ms: applied.cluster_time_ms });
     }
-    let number = replica.directory.confirmations.next_number();
+    let number = replica.endpoint.confirmations.next_number();
     let linearizer = replica.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
     let log_id = *linearizer.read_log_id().log_id();
     let term = log_id.leader_id.term;
@@ -200,7 +199,7 @@ async fn is_confirmed(replica: &Replica, since: Moment) -> bool {
     let (me, mut leader) = (replica.id(), replica.leader.subscribe());
     tokio::select! {
         biased;
-        () = replica.directory.confirmations.quorum(me, since, membership.get_joint_config()) => true,
+        () = replica.endpoint.confirmations.quorum(me, since, membership.get_joint_config()) => true,
         _ = leader.wait_for(|leader| leader.as_ref().is_none_or(|leader| leader.id != me)) => false,
         () = tokio::time::sleep(replica.election.timing.response()) => false,
     }

@@ -38,7 +38,6 @@ mod output;
 mod programs;
 mod progress;
 mod retention;
-mod row_limit;
 mod run;
 mod snapshot;
 mod spawn_args;

@@ -1,8 +1,6 @@
 //! Reads a request: path, query, headers and body. Each refusal names the part that is wrong.
 
 use super::caller::Caller;
-use super::read_body::ReadBody;
-use super::shortened::shortened;
 use crate::app::Consistency;
 use crate::error::Failure;
 use crate::limits::client_limits::Client;
@@ -25,7 +23,7 @@ use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::SocketAddr;
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock, OnceLock};
 use std::time::Duration;
 
 /// Most bytes of a body that is too long that are read and dropped, so that the client is still there to read the
@@ -42,6 +40,10 @@ static LARGE_BODIES: LazyLock<Places> =
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Of UTF-8 and of UTF-16.
 const BYTE_ORDER_MARKS: [&[u8]; 3] = [b"\xef\xbb\xbf", b"\xff\xfe", b"\xfe\xff"];
+
+/// The body of a request, once it was read. Passes it from the handler to the audit log.
+#[derive(Clone, Default)]
+pub struct ReadBody(pub Arc<OnceLock<Bytes>>);
 /// Longest query parameter, in bytes. Each name has a lower bound of its own.
 const PARAMETER_BYTES_MAX: usize = 4096;
 
@@ -78,7 +80,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Clients {
 pub fn backend_in_path(id: &str) -> Result<&str, Failure> {
     match check_name("backend", id) {
         Ok(()) => Ok(id),
-        Err(_) => Err(Failure::not_found(format!("there is no backend {:?}", shortened(id)))),
+        Err(_) => Err(Failure::unknown_backend(id)),
     }
 }
 
@@ -136,10 +138,7 @@ impl QueryArgs {
 }
 
 pub fn bad_cursor() -> Failure {
-    Failure::invalid(
-        "cursor",
-        "is not the next_cursor of a listing; leave it out to begin with the first page",
-    )
+    Failure::invalid("cursor", "is not the next_cursor of a listing; omit it to start at the first page")
 }
 
 /// Encodes a position in a listing as an opaque cursor.
@@ -215,7 +214,7 @@ impl Write {
 
 async fn read_body(body: Body, client_waits: bool) -> Result<Bytes, Failure> {
     let too_large =
-        || Failure::too_large(format!("the body is larger than {BODY_BYTES_MAX} bytes, which is the limit"));
+        || Failure::too_large(format!("the body is larger than the limit of {BODY_BYTES_MAX} bytes"));
     if client_waits && body.size_hint().lower() > BODY_BYTES_MAX as u64 {
         return Err(too_large());
     }

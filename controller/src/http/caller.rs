@@ -1,6 +1,5 @@
 //! Who has sent a request, as far as access tokens tell.
 
-use super::unknown_backend::unknown;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::settings::config::Access;
@@ -35,7 +34,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 
     async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Failure> {
         let known = parts.extensions.get::<Self>().cloned();
-        known.ok_or_else(|| Failure::new(ApiErrorKind::Other, "it was not decided who may use this path"))
+        known.ok_or_else(|| Failure::new(ApiErrorKind::Other, "no access rule is defined for this path"))
     }
 }
 
@@ -73,8 +72,9 @@ impl Caller {
     pub fn check_namespace(&self, namespace: &str) -> Result<(), Failure> {
         match self.namespace() {
             Some(own) if own != namespace => {
-                let message =
-                    format!("this access token is for keys of the namespace {own:?}, not of {namespace:?}");
+                let message = format!(
+                    "this access token is restricted to the namespace {own:?}, and cannot use {namespace:?}"
+                );
                 Err(Failure::new(ApiErrorKind::Forbidden, message))
             }
             _ => Ok(()),
@@ -91,7 +91,7 @@ impl Caller {
         if backend.is_none() {
             backend = app.read(Consistency::Linearizable).await?.view.backend(id)?;
         }
-        self.check_namespace(&backend.ok_or_else(|| unknown(id))?.key.namespace)
+        self.check_namespace(&backend.ok_or_else(|| Failure::unknown_backend(id))?.key.namespace)
     }
 
     /// Completes when its access token was revoked or has expired.

@@ -2,8 +2,7 @@
 //!
 //! The router is made of this list, so there is no endpoint without an entry.
 
-use super::shortened::shortened;
-use crate::error::Failure;
+use crate::error::{Failure, shortened};
 use axum::Router;
 use axum::extract::{MatchedPath, Query};
 use axum::handler::Handler;
@@ -117,7 +116,7 @@ impl Endpoint {
             };
             if !known.contains(&name.as_str()) {
                 let all = if known.is_empty() { "there is none".to_owned() } else { known.join(", ") };
-                return refused(&format!("is no parameter of {} {}: {all}", self.method, self.path));
+                return refused(&format!("is not a parameter of {} {}: {all}", self.method, self.path));
             }
             if given[..at].iter().any(|(earlier, _)| earlier == name) {
                 return refused("is given twice");

@@ -12,7 +12,7 @@ const CHOSEN_SECRET_LENGTH_MIN: usize = 43;
 
 /// The hash of a secret, under which the state has its access token.
 pub fn digest(secret: &str) -> String {
-    Sha256::digest(secret).iter().map(|byte| format!("{byte:02x}")).collect()
+    hex::encode(Sha256::digest(secret))
 }
 
 /// Reads the file of `--bootstrap-token-file`. The error says what is wrong with it, without anything of its content. May wait
@@ -26,8 +26,8 @@ pub fn read(file: &Path) -> Result<String, String> {
         && secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));
     if !is_sound {
         return Err(format!(
-            "{} must hold {CHOSEN_SECRET_LENGTH_MIN} to {SECRET_BYTES_MAX} random letters and digits, as \"openssl rand -hex 32\" \
-             makes them",
+            "{} must contain {CHOSEN_SECRET_LENGTH_MIN} to {SECRET_BYTES_MAX} random letters and digits, such as the \
+             output of \"openssl rand -hex 32\"",
             file.display()
         ));
     }

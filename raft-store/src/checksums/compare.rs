@@ -134,7 +134,7 @@ pub async fn run(replica: Arc<Replica>) {
 }
 
 async fn look(replica: &Replica, watch: &mut Watch) -> Result<Option<Stop>, StateError> {
-    let checksums = &replica.directory.checksums;
+    let checksums = &replica.checksums;
     let me = replica.id();
     let state = read_state(&replica.storage.state)?;
     let newest = state.own.keys().next_back().copied().unwrap_or(0);
@@ -233,7 +233,7 @@ async fn ask_all(replica: &Replica, state: &State) {
         }
     });
     for (member, published) in join_all(asked).await.into_iter().flatten() {
-        replica.directory.checksums.answered(member, published);
+        replica.checksums.answered(member, published);
     }
 }
 
@@ -284,7 +284,7 @@ async fn record(replica: &Replica) -> Result<(), StateError> {
     }
     let state = read_state(&replica.storage.state)?;
     let command = {
-        let seen = replica.directory.checksums.seen();
+        let seen = replica.checksums.seen();
         let me = replica.id();
         let index = match (&state.record.split, &seen.note, state.compare(me, &seen).verdict) {
             (Some(split), ..) => split.index,
@@ -350,14 +350,14 @@ fn say(watch: &mut Watch, status: &ChecksumStatus) {
 /// This replica's state is wrong: it hands over, and never serves again.
 async fn stop_for_good(replica: &Replica, Stop { why, successors }: Stop) {
     let why = format!(
-        "{why}. The state of this replica (member {}) is wrong, so it has stopped for good. Remove the member (holdfast \
+        "{why}. The state of this replica (member {}) is wrong, so it has stopped permanently. Remove the member (holdfast \
          cluster remove {}), empty {}, start the controller again and add it (holdfast cluster add)",
         replica.id(),
         replica.id(),
         replica.config.data_dir.display()
     );
     tracing::error!(%why, "this replica's checksum differs from the others'");
-    replica.directory.checksums.stopped.store(true, Ordering::Release);
+    replica.checksums.stopped.store(true, Ordering::Release);
     replica.storage.snapshots.close();
     replica.raft.runtime_config().elect(false);
     let (dir, text) = (replica.config.data_dir.clone(), why.clone());

@@ -171,7 +171,7 @@ fn empty_or_marked(dir: &Path) -> Result<(), RestoreError> {
         let name = entry.map_err(failed)?.file_name();
         if !NOTHING.iter().any(|nothing| name == *nothing) {
             return Err(RestoreError::DataDir(format!(
-                "{} is not empty (it holds {}): a restore makes a new data directory and touches no other",
+                "{} is not empty (it contains {}): a restore only writes to a new data directory",
                 dir.display(),
                 name.display()
             )));
@@ -233,7 +233,7 @@ impl Plan {
             state.load(kept).map_err(wrote)?;
         }
         let sha256 = reader.sha256().unwrap_or_default();
-        if hex(&sha256) != self.backup.sha256 {
+        if hex::encode(sha256) != self.backup.sha256 {
             return Err(bad(BackupError::Content("it changed while it was read".to_owned())));
         }
         let access_tokens = std::mem::take(&mut carry.access_tokens);
@@ -271,9 +271,7 @@ fn read_directory(options: &RestoreOptions) -> Result<Vec<u8>, RestoreError> {
         .find_map(|above| above.canonicalize().ok())
         .is_some_and(|at| at.starts_with(&source))
     {
-        return Err(RestoreError::Arguments(
-            "data-dir must be outside of the directory that is restored".into(),
-        ));
+        return Err(RestoreError::Arguments("data-dir must be outside the directory being restored".into()));
     }
     old_directory::backup(&source).map_err(refused)
 }
@@ -288,10 +286,6 @@ fn open<'a>(file: &Path, in_memory: &'a Option<Vec<u8>>) -> Result<Box<dyn Read 
 
 fn bad(file: &Path, error: BackupError) -> RestoreError {
     RestoreError::Backup { file: file.to_owned(), error }
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// Which rows a new cluster gets, and what becomes of them.

@@ -24,7 +24,6 @@ pub mod http;
 pub mod limits;
 pub mod lock;
 pub mod message;
-mod process_limits;
 pub mod proxy;
 pub mod request_id;
 mod run_options;
@@ -32,6 +31,8 @@ pub mod schemas;
 pub mod watch;
 
 pub use error::{ApiError, ApiErrorKind};
+#[doc(hidden)]
+pub use holdfast_types::backoff;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     FieldError, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason, address, backend,

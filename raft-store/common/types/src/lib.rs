@@ -6,9 +6,11 @@
 mod access;
 pub mod address;
 pub mod backend;
+pub mod backoff;
 mod build;
 mod controller_url;
 mod field_error;
+pub mod guard;
 mod key;
 pub mod lease;
 pub mod limits;

@@ -5,6 +5,7 @@ use futures::{Sink, SinkExt, Stream, StreamExt};
 use holdfast_api::drone::ControllerHandshake;
 use holdfast_api::message;
 use holdfast_tls::explain;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::Url;
 use serde::Serialize;
 use std::time::Duration;
@@ -44,7 +45,7 @@ pub enum SocketError {
     #[error("no handshake: {0}")]
     Handshake(String),
     /// Nothing arrived for too long.
-    #[error("nothing arrived for {READ_TIMEOUT:?}")]
+    #[error("nothing was received for {READ_TIMEOUT:?}")]
     Silent,
     /// Nothing could be sent for too long.
     #[error("nothing could be sent for {SEND_TIMEOUT:?}")]
@@ -90,13 +91,9 @@ impl Purpose<'_> {
 
 /// A text as one part of a path or query.
 pub fn percent_encoded(text: &str) -> String {
-    let part = |byte: u8| match byte {
-        b'0'..=b'9' | b'A'..=b'Z' | b'a'..=b'z' | b'-' | b'.' | b'_' | b'~' | b':' => {
-            char::from(byte).to_string()
-        }
-        _ => format!("%{byte:02X}"),
-    };
-    text.bytes().map(part).collect()
+    const ESCAPED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b':');
+    utf8_percent_encode(text, ESCAPED).to_string()
 }
 
 impl Discovery {
@@ -109,7 +106,7 @@ impl Discovery {
     ) -> Result<(Socket, ControllerHandshake), SocketError> {
         let mut socket = match timeout(CONNECT_TIMEOUT, self.connect(controller, purpose)).await {
             Ok(connected) => connected.map_err(SocketError::Connect)?,
-            Err(_) => return Err(SocketError::Connect(format!("no answer within {CONNECT_TIMEOUT:?}"))),
+            Err(_) => return Err(SocketError::Connect(format!("no response within {CONNECT_TIMEOUT:?}"))),
         };
         let exchange = async {
             send(&mut socket, frame(handshake)).await?;
@@ -196,7 +193,10 @@ pub async fn receive(
             Ok(Some(Ok(_))) => {}
             Ok(Some(Err(error))) => return Err(error.into()),
             Ok(None) => {
-                return Err(SocketError::Closed { code: 0, reason: "the controller hung up".to_owned() });
+                return Err(SocketError::Closed {
+                    code: 0,
+                    reason: "the controller closed the connection".to_owned(),
+                });
             }
             Err(_) => return Err(SocketError::Silent),
         }
@@ -217,5 +217,6 @@ mod tests {
     #[test]
     fn a_text_becomes_one_part_of_a_url() {
         assert_eq!(percent_encoded("GPU 2/ü&x"), "GPU%202%2F%C3%BC%26x");
+        assert_eq!(percent_encoded("a-b.c_~:80"), "a-b.c_~:80");
     }
 }
