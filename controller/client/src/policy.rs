@@ -2,6 +2,7 @@
 
 use crate::targets::Targets;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::backoff::{Backoff, jittered};
 use std::collections::HashMap;
 
 /// How long a request is retried by default, in milliseconds.
@@ -199,10 +200,8 @@ impl Plan {
 
 /// Pause after round `round` (from 0): between a half and the whole of a value that doubles up to [`BACKOFF_MS_MAX`].
 pub(crate) fn backoff_ms(round: u32, jitter: f64) -> u64 {
-    let full_ms = BACKOFF_MS_MIN.saturating_mul(1 << round.min(16)).min(BACKOFF_MS_MAX);
-    let half_ms = full_ms / 2;
-    // The product is at most `half_ms`, far inside what f64 holds exactly.
-    half_ms + (half_ms as f64 * jitter.clamp(0.0, 1.0)) as u64
+    let pause = jittered(Backoff::from_ms(BACKOFF_MS_MIN, BACKOFF_MS_MAX).pause(round), jitter);
+    u64::try_from(pause.as_millis()).unwrap_or(BACKOFF_MS_MAX)
 }
 
 #[cfg(test)]
