@@ -2,6 +2,7 @@
 //! IO, need not depend on `holdfast-guard`. That crate describes the protocol and how to change it.
 
 use serde::{Deserialize, Deserializer, Serialize};
+use std::path::PathBuf;
 
 /// Version of the outcome. It rises only if earlier drones must not use such a file: they end what may be left of the backend,
 /// and report it as lost.
