@@ -8,13 +8,13 @@ groups:
         for: 4s
         labels: {severity: critical}
         annotations:
-          summary: No controller leads, so no key can be acquired or renewed.
+          summary: There is no leader, so no key can be acquired or renewed.
       - alert: HoldfastControllerDown
         expr: up{job="holdfast-controller"} == 0
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Controller {{ $labels.instance }} does not answer.
+          summary: Controller {{ $labels.instance }} is not responding.
       - alert: HoldfastControllerFailed
         expr: holdfast_failed == 1
         for: 1m
@@ -30,7 +30,7 @@ groups:
         expr: sum(increase(holdfast_refusals_total{code="Overloaded"}[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: Controllers refuse requests because a bound is reached.
+          summary: Controllers are refusing requests because a limit has been reached.
 
   - name: holdfast-members
     rules:
@@ -40,19 +40,19 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: A controller can't talk to member {{ $labels.member }}.
+          summary: A controller cannot communicate with member {{ $labels.member }}.
       - alert: HoldfastMemberLags
         expr: max by (member) (holdfast_member_lag_entries) > 10000
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Member {{ $labels.member }} lacks {{ $value }} log entries.
+          summary: Member {{ $labels.member }} is {{ $value }} log entries behind.
       - alert: HoldfastStatesDiffer
         expr: max(holdfast_checksum_agreement{state=~"split|undecided"}) == 1
         for: 10s
         labels: {severity: critical}
         annotations:
-          summary: The controllers' states differ, and no key is acquired until an operator decides.
+          summary: The controllers' states differ, and no key can be acquired until an operator decides.
       - alert: HoldfastMemberDiffers
         expr: max(holdfast_checksum_differing_members) > 0
         labels: {severity: critical}
@@ -66,7 +66,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Controller {{ $labels.instance }} must not lead: {{ $labels.reason }}"
+          summary: "Controller {{ $labels.instance }} is unfit to be the leader: {{ $labels.reason }}"
       - alert: HoldfastDiskSpaceLow
         expr: holdfast_disk_free_bytes < 10 * holdfast_disk_reserve_bytes
         for: 10m
@@ -78,7 +78,7 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: One in a hundred syncs on {{ $labels.instance }} takes {{ $value | humanizeDuration }} or longer.
+          summary: The 99th percentile of log sync latency on {{ $labels.instance }} is {{ $value | humanizeDuration }}.
 
   - name: holdfast-drones
     rules:
@@ -86,18 +86,18 @@ groups:
         expr: sum(increase(holdfast_keys_expired_total[5m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: Keys were held until they expired, so a drone or a program was lost.
+          summary: Keys expired without being released, so a drone or a program was lost.
       - alert: HoldfastLeasesExpiring
         expr: max(holdfast_leases_expiring) > 0
         labels: {severity: warning}
         annotations:
-          summary: The keys of {{ $value }} backends are not renewed and expire soon.
+          summary: The keys of {{ $value }} backends are not being renewed and will expire soon.
       - alert: HoldfastRenewalsLate
         expr: sum(increase(holdfast_renewals_late_total[5m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Keys are renewed late, which leaves little time before their backends must end.
+          summary: Keys are being renewed late, which leaves little time before their backends are terminated.
       - alert: HoldfastDroneSilent
         expr: max by (drone_cluster, drone) (holdfast_drone_heartbeat_age_seconds) > 60
         labels: {severity: warning}
@@ -109,25 +109,25 @@ groups:
         for: 15s
         labels: {severity: warning}
         annotations:
-          summary: Drone {{ $labels.instance }} does not answer.
+          summary: Drone {{ $labels.instance }} is not responding.
       - alert: HoldfastDroneDisconnected
         # Two scrapes, so that a move to another controller does not count, and before backends end.
         expr: holdfast_drone_connected == 0
         for: 3s
         labels: {severity: critical}
         annotations:
-          summary: Drone {{ $labels.instance }} reaches no controller, so it can't renew its keys.
+          summary: Drone {{ $labels.instance }} cannot reach any controller, so it cannot renew its keys.
       - alert: HoldfastNoDroneReady
         expr: max(holdfast_drones{state="ready"}) == 0 and sum(holdfast_drones) > 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: No drone takes new backends.
+          summary: No drone is accepting new backends.
       - alert: HoldfastDroneClockWrong
         expr: sum(increase(holdfast_drone_clock_faults_total[10m])) > 0
         labels: {severity: critical}
         annotations:
-          summary: The clock of a drone runs at a rate that leases don't allow for.
+          summary: A drone's clock is drifting faster than leases tolerate.
       - alert: HoldfastBackendsFailToStart
         expr: sum by (cause) (increase(holdfast_backend_failed_starts_total[10m])) > 5
         labels: {severity: warning}
@@ -141,15 +141,15 @@ groups:
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: Proxy {{ $labels.instance }} does not answer.
+          summary: Proxy {{ $labels.instance }} is not responding.
       - alert: HoldfastProxyDisconnected
         expr: holdfast_proxy_connected == 0
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: Proxy {{ $labels.instance }} reaches no controller.
+          summary: Proxy {{ $labels.instance }} cannot reach any controller.
       - alert: HoldfastProxyFull
         expr: increase(holdfast_proxy_connections_refused_total[5m]) > 0
         labels: {severity: warning}
         annotations:
-          summary: Proxy {{ $labels.instance }} closes connections because it has too many.
+          summary: Proxy {{ $labels.instance }} is refusing connections because it has reached its connection limit.

@@ -17,18 +17,18 @@ tests:
         alertname: HoldfastDroneDisconnected
         exp_alerts:
           - exp_labels: {severity: critical, instance: cut-off}
-            exp_annotations: {summary: "Drone cut-off reaches no controller, so it can't renew its keys."}
+            exp_annotations: {summary: "Drone cut-off cannot reach any controller, so it cannot renew its keys."}
       - eval_time: 36s
         alertname: HoldfastDroneDown
         exp_alerts:
           - exp_labels: {severity: warning, job: holdfast-drone, instance: down}
-            exp_annotations: {summary: Drone down does not answer.}
+            exp_annotations: {summary: Drone down is not responding.}
       - {eval_time: 11s, alertname: HoldfastNoLeader}
       - eval_time: 26s
         alertname: HoldfastNoLeader
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "No controller leads, so no key can be acquired or renewed."}
+            exp_annotations: {summary: "There is no leader, so no key can be acquired or renewed."}
 
   - name: The leader is lost, and then all controllers are.
     interval: 15s
@@ -42,7 +42,7 @@ tests:
         alertname: HoldfastNoLeader
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: "No controller leads, so no key can be acquired or renewed."}
+            exp_annotations: {summary: "There is no leader, so no key can be acquired or renewed."}
       - {<<: *no_leader, eval_time: 10m}
 
   - name: The reason changes while a member can't be reached.
@@ -55,7 +55,7 @@ tests:
         alertname: HoldfastMemberProblem
         exp_alerts:
           - exp_labels: {severity: warning, member: "3"}
-            exp_annotations: {summary: "A controller can't talk to member 3."}
+            exp_annotations: {summary: "A controller cannot communicate with member 3."}
 
   - name: Counters that begin with 0 show their first events.
     interval: 15s
@@ -68,7 +68,7 @@ tests:
         alertname: HoldfastOverloaded
         exp_alerts:
           - exp_labels: {severity: warning}
-            exp_annotations: {summary: Controllers refuse requests because a bound is reached.}
+            exp_annotations: {summary: Controllers are refusing requests because a limit has been reached.}
 
   - name: All drones are silent. Before there are any, that is no problem.
     interval: 15s
@@ -81,4 +81,4 @@ tests:
         alertname: HoldfastNoDroneReady
         exp_alerts:
           - exp_labels: {severity: critical}
-            exp_annotations: {summary: No drone takes new backends.}
+            exp_annotations: {summary: No drone is accepting new backends.}

@@ -49,7 +49,7 @@ async fn status_and_metrics_show_round_trips_and_why_no_one_leads() {
     assert_eq!(view.round_trips.iter().map(|trip| trip.member).collect::<Vec<_>>(), [1]);
     assert_eq!(view.no_leader.unwrap().cause, "no_majority");
     let status = wait_status(&cluster, "member 1 cannot reach a majority of the voters").await;
-    assert!(status.contains("1 of 2 voters answer, 2 are needed: start the others"), "{status}");
+    assert!(status.contains("1 of 2 voters respond, 2 are needed: start the others"), "{status}");
     assert!(!status.contains("cluster remove"), "{status}");
 }
 

@@ -42,7 +42,7 @@ const COLUMNS: [Column; 8] = [
     Column::Left("PEERS"),
     Column::Right("APPLIED"),
     Column::Right("LAG"),
-    Column::Left("ANSWERS"),
+    Column::Left("RESPONDS"),
     Column::Maybe("ROUND TRIP"),
 ];
 
@@ -78,7 +78,7 @@ pub(crate) async fn run(
     }
     if out.json {
         return Err(CliError::Usage(
-            "--watch is for people: repeat the command to get JSON again".to_owned(),
+            "--watch cannot be used with --json: repeat the command instead".to_owned(),
         ));
     }
     let clear = if std::io::stdout().is_terminal() { CLEAR } else { "" };
@@ -97,7 +97,7 @@ pub(crate) async fn run(
 pub(crate) async fn members(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(), CliError> {
     let (mut view, source) = view(client, urls).await?;
     if let Some(url) = source {
-        out.note(&format!("no controller leads; this is what {url} last knew"));
+        out.note(&format!("there is no leader; this is the last state that {url} knew"));
     }
     let views = ask_members(client, urls, &mut view).await;
     out.result(&view.info.members, &member_table(&view, &views))
@@ -255,17 +255,18 @@ fn without_leader(view: &ClusterView, views: &Views, url: &str) -> Vec<String> {
                 .to_owned()
         }
         Some("no_majority") => {
-            "they run, but do not reach each other. Check the network between their peer addresses".to_owned()
+            "they are running, but cannot reach each other. Check the network between their peer addresses"
+                .to_owned()
         }
         Some("slow_majority") => {
-            "they answer each other too slowly. Check their network and their load".to_owned()
+            "they respond to each other too slowly. Check their network and their load".to_owned()
         }
-        _ => "an election may be in progress: look again in a few seconds, then read the controllers' logs"
+        _ => "an election may be in progress: check again in a few seconds, then read the controllers' logs"
             .to_owned(),
     };
     let summary = format!(
-        "no controller leads, so no key can be acquired or renewed, and no member can be added, moved or removed. {answering} \
-         of {voters} voters answer, {needed} are needed: {next}. What follows is what {url} last knew"
+        "there is no leader, so no key can be acquired or renewed, and no member can be added, moved or removed. {answering} \
+         of {voters} voters respond, {needed} are needed: {next}. Below is the last state that {url} knew"
     );
     let reasons = views.values().filter_map(|own| Some(own.no_leader.as_ref()?.detail.clone()));
     [summary].into_iter().chain(reasons).collect()
@@ -286,24 +287,25 @@ fn member_problem(member: &MemberInfo, views: &Views, is_serving: bool) -> Optio
     if !views.contains_key(&id) {
         let next = match (is_running(views, id), is_serving) {
             (true, _) => {
-                "it answers other members, so check its --advertise-url and the network from here".to_owned()
+                "it responds to other members, so check its --advertise-url and the network from here"
+                    .to_owned()
             }
             (false, false) => "start it".to_owned(),
             (false, true) => format!(
                 "start it, or replace it with `holdfast cluster remove {id}` and `holdfast cluster add HOST:PORT`"
             ),
         };
-        return Some(format!("member {id} does not answer at {at}: {next}"));
+        return Some(format!("member {id} does not respond at {at}: {next}"));
     }
     let cut_off = not_reached_from(views, id);
     if !cut_off.is_empty() {
         return Some(format!(
-            "member {id} runs, but is not reached at {peer_addr} from {}: check that address and the network",
+            "member {id} is running, but is unreachable at {peer_addr} from {}: check that address and the network",
             named(&cut_off)
         ));
     }
     let lag = member.lag.filter(|lag| *lag >= LAG_MAX)?;
-    Some(format!("member {id} lacks {lag} log entries: if this number does not fall, look at its disk"))
+    Some(format!("member {id} is {lag} log entries behind: if this number does not fall, check its disk"))
 }
 
 /// What is wrong, and what to do about it; the worst first. `stale_from` is the controller whose old view `view` is, if no one
@@ -322,10 +324,11 @@ fn problems(
     let silent =
         |drone: &&DroneInfo| !drone.ready && !drone.draining && !drone.lost && drone.backend_count > 0;
     for drone in drones.iter().filter(silent).take(DRONES_NAMED_MAX) {
-        let heard =
-            drone.last_heartbeat_age_ms.map_or("never".to_owned(), |ms| format!("{} ago", duration(ms)));
+        let heard = drone
+            .last_heartbeat_age_ms
+            .map_or("never heard from".to_owned(), |ms| format!("last heard from {} ago", duration(ms)));
         problems.push(format!(
-            "drone {} has {} and was last heard of {heard}: its keys are free when they expire. If its machine is dead, \
+            "drone {} has {} and was {heard}: its keys are free when they expire. If its machine is dead, \
              `holdfast drones lost {}` frees them now",
             drone.name,
             count(drone.backend_count, "backend"),
@@ -344,17 +347,19 @@ fn disagreement(of: &ChecksumAgreement) -> Option<String> {
     };
     match of.state.as_str() {
         "split" => Some(format!(
-            "the replicas DIFFER at index {index}, no key is acquired: {}; decide with `holdfast cluster accept-checksum {index} CHECKSUM`",
+            "the replicas DIFFER at index {index}, no key can be acquired: {}; decide with `holdfast cluster accept-checksum {index} CHECKSUM`",
             values()
         )),
         "undecided" => {
             Some(format!("the replicas DIFFER at index {index}, waiting for a majority: {}", values()))
         }
-        "minority" => Some(format!("WRONG STATE here at index {index}: this controller stops")),
+        "minority" => Some(format!("WRONG STATE here at index {index}: this controller is stopping")),
         _ if of.differing.is_empty() => None,
         _ => {
             let ids = of.differing.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
-            Some(format!("WRONG STATE on member {ids}: remove it, empty its data directory, add it"))
+            Some(format!(
+                "WRONG STATE on member {ids}: remove it, empty its data directory, and add it again"
+            ))
         }
     }
 }
@@ -502,17 +507,23 @@ mod tests {
         let info = cluster(&["leader", "follower", "follower"]);
         let views = measured(&info, &[&[1, 2, 3], &[2, 3]]);
         let found = problems(&views[&1], &views, None, &[]);
-        assert!(found[0].starts_with("member 1 runs, but is not reached at p:1 from member 2:"), "{found:?}");
-        assert!(found[1].starts_with("member 3 does not answer at http://c3: it answers other"), "{found:?}");
+        assert!(
+            found[0].starts_with("member 1 is running, but is unreachable at p:1 from member 2:"),
+            "{found:?}"
+        );
+        assert!(
+            found[1].starts_with("member 3 does not respond at http://c3: it responds to other"),
+            "{found:?}"
+        );
         assert_eq!(found.len(), 2);
-        assert!(member_table(&views[&2], &views).ends_with("no       70.0ms"));
+        assert!(member_table(&views[&2], &views).ends_with("no        70.0ms"));
     }
 
     #[test]
     fn each_cause_of_a_missing_leader_has_its_own_advice() {
         let info = cluster(&["unknown"; 3]);
         for (cause, advice) in [
-            ("no_majority", "do not reach each other"),
+            ("no_majority", "cannot reach each other"),
             ("slow_majority", "too slowly"),
             ("electing", "an election"),
         ] {
@@ -530,9 +541,9 @@ mod tests {
     fn each_problem_names_the_next_step() {
         let mut info = cluster(&["leader", "follower", "follower"]);
         let silent = said(&info, &[true, true, false], None);
-        assert!(silent.contains("member 3 does not answer at http://c3: start it, or"), "{silent}");
+        assert!(silent.contains("member 3 does not respond at http://c3: start it, or"), "{silent}");
         info.members[1].lag = Some(LAG_MAX);
-        assert!(said(&info, &[true; 3], None).contains("member 2 lacks 10000 log entries"));
+        assert!(said(&info, &[true; 3], None).contains("member 2 is 10000 log entries behind"));
         info.checksum_agreement.differing = vec![2];
         assert!(said(&info, &[true; 3], None).starts_with("WRONG STATE on member 2: remove it"));
     }
@@ -541,10 +552,10 @@ mod tests {
     fn without_a_leader_it_says_whether_enough_voters_answer() {
         let info = cluster(&["unknown", "unknown", "unknown", "learner"]);
         let few = said(&info, &[true, false, false, true], Some("http://c1"));
-        assert!(few.contains("1 of 3 voters answer, 2 are needed: start the others"), "{few}");
+        assert!(few.contains("1 of 3 voters respond, 2 are needed: start the others"), "{few}");
         let enough = said(&info, &[true, true, false, true], Some("http://c1"));
         assert!(
-            enough.contains("2 of 3 voters answer, 2 are needed: an election may be in progress"),
+            enough.contains("2 of 3 voters respond, 2 are needed: an election may be in progress"),
             "{enough}"
         );
     }
@@ -560,6 +571,6 @@ mod tests {
         let found = |drone| problems(&info.clone().into(), &views(&info, &[true]), None, &[drone]);
         assert!(found(drone(0, false)).is_empty() && found(drone(3, true)).is_empty());
         let silent = found(drone(3, false)).concat();
-        assert!(silent.starts_with("drone dr-a has 3 backends and was last heard of 40s ago"), "{silent}");
+        assert!(silent.starts_with("drone dr-a has 3 backends and was last heard from 40s ago"), "{silent}");
     }
 }

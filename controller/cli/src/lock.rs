@@ -20,13 +20,14 @@ Example:
   token=$(holdfast lock acquire nightly --wait 1m) && backup --fencing-token \"$token\"
   holdfast lock release nightly --token \"$token\"
 
-A script that runs longer than the lease renews it in time, or better runs under `holdfast run`, which ends it if the key is lost.")]
+A script that runs longer than the lease must renew it in time. Prefer `holdfast run`, which renews the lease and terminates the
+script if the key is lost.")]
 pub(crate) enum LockCommand {
     /// Acquire a free key, and print its fencing token
     Acquire(AcquireArgs),
-    /// Renew a key, which counts from now
+    /// Renew the lease of a key, starting from now
     Renew(HeldArgs),
-    /// Free a key
+    /// Release a key
     Release(HeldArgs),
 }
 
@@ -38,16 +39,16 @@ pub(crate) struct AcquireArgs {
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]
     namespace: String,
-    /// Tag of the key, which is shown
+    /// Tag of the key, shown in listings
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
-    /// What the key's listing shows as its holder; by default this host and the parent process
+    /// Holder name shown in listings; by default this host and the parent process
     #[arg(long)]
     holder: Option<String>,
-    /// How long the key stays held without a renewal; by default, and at most, as long as the cluster's leases
+    /// How long the key stays held without a renewal; the default and maximum is the cluster's lease expiry
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", TTL_MS))]
     ttl_ms: Option<u64>,
-    /// How long to wait while another holds the key
+    /// How long to wait if the key is held
     #[arg(long = "wait", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("wait", WAIT_MS))]
     wait_ms: u64,
 }
@@ -81,7 +82,7 @@ pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Res
         }
         LockCommand::Renew(HeldArgs { name, namespace, token }) => {
             let text = |lease: &LockLease| {
-                format!("{} is held for {} more", key(&namespace, &name), duration(lease.soft_in_ms))
+                format!("{} is held for another {}", key(&namespace, &name), duration(lease.soft_in_ms))
             };
             let held = HeldLock { name: name.clone(), namespace: namespace.clone(), token };
             let lease = client.renew_lock(&held).await?;
@@ -91,7 +92,7 @@ pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Res
             let text = key(&namespace, &name);
             match client.release_lock(&HeldLock { name, namespace, token }).await? {
                 true => out.result(&json!({ "updated": true }), &format!("{text} is free")),
-                false => Err(CliError::Failed(format!("{text} was not held under this token any more"))),
+                false => Err(CliError::Failed(format!("{text} is no longer held with this token"))),
             }
         }
     }

@@ -337,7 +337,7 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
     let text = run(&leader.url, &["cluster", "status"]).await;
     assert!(stdout(&text).contains("lease         renew=30s,soft=40s,hard=50s,expiry=60s"), "{text:?}");
     assert!(stdout(&text).contains("checksum      00000000000000ff at index 8"), "{text:?}");
-    let differ = "NOT HEALTHY\n- the replicas DIFFER at index 8, no key is acquired: member 1 has 00000000000000ff, member 2 \
+    let differ = "NOT HEALTHY\n- the replicas DIFFER at index 8, no key can be acquired: member 1 has 00000000000000ff, member 2 \
                   has 00000000000000fe; decide with `holdfast cluster accept-checksum 8 CHECKSUM`\n";
     assert!(stdout(&text).starts_with(differ), "{text:?}");
     assert!(stdout(&text).lines().last().unwrap().ends_with("-    -  no"), "{text:?}");

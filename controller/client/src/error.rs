@@ -41,7 +41,7 @@ pub enum ClientError {
         detail: String,
     },
     /// The answer came from something other than a Holdfast controller, or from a version that this client does not know.
-    #[error("{url} does not answer like a Holdfast controller: {detail}")]
+    #[error("{url} does not respond like a Holdfast controller: {detail}")]
     BadResponse {
         /// Where it came from.
         url: String,

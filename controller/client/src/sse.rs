@@ -19,7 +19,7 @@ pub(crate) struct Event {
 pub(crate) enum SseError {
     #[error("an event is longer than {EVENT_BYTES_MAX} bytes")]
     TooLong,
-    #[error("an event is not UTF-8")]
+    #[error("an event is not valid UTF-8")]
     NotUtf8,
 }
 

@@ -52,7 +52,7 @@ impl Stage {
             let (w, shown) = (&hosts.members[*at], format!("member {}: {LOST}", at + 1));
             w.wait_not_ready(WAITS).await;
             let (status, said) = tokio::join!(l.wait_status(&shown), w.cli(&["cluster", "status"]));
-            assert!(status.contains("no controller leads"), "{status}");
+            assert!(status.contains("there is no leader, so no key"), "{status}");
             said.refused(&[WAITS]);
         });
         join_all(met).await;
