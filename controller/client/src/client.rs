@@ -1,10 +1,11 @@
 //! The calls of the API, typed.
 
+use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::listing::{BackendFilter, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
 use crate::targets::normal_url;
-use crate::transport::{Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
+use crate::transport::{Attempts, Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
 use crate::watch::KeyWatch;
 use bytes::Bytes;
 use futures::Stream;
@@ -72,14 +73,13 @@ impl Client {
             call.idempotency_key = Some(random_idempotency_key());
         }
         let wait = Wait::from_now(request.capped_wait_ms());
-        call.wait = Some(wait);
+        let mut attempts = Attempts::default();
         loop {
-            let slice = Wait::from_now(WAIT_SLICE_MS / 2);
-            match self.run(&call).await {
+            match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
                 // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
-                        && slice.left_ms() == 0
+                        && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
                         && wait.left_ms() > 0 => {}
                 reply => return reply?.json(),
             }

@@ -4,18 +4,18 @@ use crate::client::Client;
 use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::policy::RequestOptions;
-use crate::transport::{Reply, Wait, random_idempotency_key};
+use crate::transport::{Attempts, Reply, Wait, random_idempotency_key};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
 use std::time::Duration;
+use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 /// Most renewals by which an acquisition whose response came late tries to get deadlines that lie ahead.
 const CONFIRMATIONS_MAX: usize = 3;
-/// Time for retries after the end of a wait, so that an attempt that is lost just then does not leave the outcome unknown.
-const LAST_RETRY_MS: u64 = 2_000;
-/// Shortest time between the starts of two rounds of attempts during a wait.
-const ROUND_MS_MIN: u64 = 250;
+/// Shortest time between the starts of two rounds of attempts during a wait: the `Retry-After` of a controller's refusals.
+const ROUND_MS_MIN: u64 = 1_000;
 /// Shortest time between two warnings that a wait gets no response.
 const WARN_EVERY_MS: u64 = 60_000;
 /// How long a withdrawal is tried. If it fails, the key expires.
@@ -31,26 +31,46 @@ fn is_transient(error: &ClientError) -> bool {
     )
 }
 
-/// Withdraws an acquisition in the background when it is dropped, unless it was taken out.
+/// An acquisition that may hold a key which the caller has not got. When it is dropped, it frees the key in the background.
 struct Unsettled<'a> {
     client: &'a Client,
+    /// `None` if there is nothing to take back.
     claim: Option<WithdrawClaim>,
+    /// Once it is known the key is released by it, which released controllers and format level 1 can do too.
+    token: Option<u64>,
 }
 
-impl Drop for Unsettled<'_> {
-    fn drop(&mut self) {
-        let (Some(claim), Ok(runtime)) = (self.claim.take(), tokio::runtime::Handle::try_current()) else {
-            return;
-        };
+impl Unsettled<'_> {
+    fn withdrawal(&mut self) -> Option<impl Future<Output = ()> + use<>> {
+        let (claim, token) = (self.claim.take()?, self.token);
         let client = self
             .client
             .with_options(RequestOptions { all_unreachable_ms: 0, ..self.client.options().clone() });
         let running = client.transport.withdrawals.subscribe();
-        runtime.spawn(async move {
-            let withdrawal = async { client.run(&client.post(["ctrl", "key", "withdraw"], &claim)?).await };
+        let withdrawal = async move {
+            match token {
+                Some(token) => client
+                    .release_lock(&HeldLock { name: claim.name, namespace: claim.namespace, token })
+                    .await
+                    .map(drop),
+                None => client.run(&client.post(["ctrl", "key", "withdraw"], &claim)?).await.map(drop),
+            }
+        };
+        Some(async move {
             let _ = timeout(Duration::from_millis(WITHDRAW_MS), withdrawal).await;
             drop(running);
-        });
+        })
+    }
+
+    /// Returns the task, which outlives the caller's future.
+    fn withdraw(&mut self) -> Option<JoinHandle<()>> {
+        Some(Handle::try_current().ok()?.spawn(self.withdrawal()?))
+    }
+}
+
+impl Drop for Unsettled<'_> {
+    fn drop(&mut self) {
+        self.withdraw();
     }
 }
 
@@ -60,8 +80,8 @@ impl Client {
     /// It waits for `wait_ms`, however long that is (`u64::MAX` is forever), also through outages. The deadlines in the result
     /// count from the moment when this function was called.
     ///
-    /// If it fails or its future is dropped, a key that was acquired meanwhile is freed in the background: see
-    /// [`Self::finish_withdrawals`]. Not so if the options have an `Idempotency-Key`, under which an earlier call may be at work.
+    /// If it fails, or its future is dropped ([`Self::finish_withdrawals`]), a key that was acquired meanwhile is freed. Not so if
+    /// the options have an `Idempotency-Key`, under which an earlier call may be at work.
     pub async fn acquire_lock(&self, request: &AcquireLock) -> Result<LockLease, ClientError> {
         let wait = Wait::from_now(request.wait_ms.unwrap_or(0));
         let has_own_key = self.options().idempotency_key.is_some();
@@ -71,35 +91,38 @@ impl Client {
                 namespace: request.namespace.clone(),
                 claim: random_idempotency_key(),
             });
-            let mut unsettled = Unsettled { client: self, claim };
-            let claim = unsettled.claim.as_ref().map(|claim| claim.claim.clone());
-            let acquired = match self.ask_for_lock(request, claim, wait).await {
-                Ok(reply) => self.confirm(request, &reply, wait.began_ms).await,
-                Err(refused @ ClientError::Refused(_, 400..500))
-                    if refused.kind() != Some(ApiErrorKind::NotHolder) =>
-                {
-                    unsettled.claim = None;
-                    return Err(refused);
-                }
-                Err(error) => Err(error),
+            let id = claim.as_ref().map(|claim| claim.claim.clone());
+            let (mut unsettled, mut attempts) =
+                (Unsettled { client: self, claim, token: None }, Attempts::default());
+            let acquired = async {
+                let lease: LockLease = self.ask_for_lock(request, id, wait, &mut attempts).await?.json()?;
+                unsettled.token = Some(lease.token);
+                self.confirm(request, lease, &attempts, wait.began_ms).await
             };
-            match acquired {
+            let error = match acquired.await {
                 Ok(lease) => {
                     unsettled.claim = None;
                     return Ok(lease);
                 }
-                // The key was lost before it could be used.
-                Err(error)
-                    if !has_own_key
-                        && wait.left_ms() > 0
-                        && (is_transient(&error) || error.kind() == Some(ApiErrorKind::NotHolder)) => {}
-                Err(error) => return Err(error),
+                Err(error) => error,
+            };
+            let is_lost = error.kind() == Some(ApiErrorKind::NotHolder);
+            if is_lost || (unsettled.token.is_none() && !attempts.any_unknown) {
+                unsettled.claim = None;
             }
+            if let Some(withdrawal) = unsettled.withdraw() {
+                let _ = withdrawal.await;
+            }
+            // The key was lost before it could be used.
+            if has_own_key || wait.left_ms() == 0 || !(is_lost || is_transient(&error)) {
+                return Err(error);
+            }
+            sleep(Duration::from_millis(ROUND_MS_MIN.min(wait.left_ms()))).await;
         }
     }
 
-    /// Waits until acquisitions that failed or were dropped have freed their keys, for two seconds at most. Call it before the
-    /// program exits.
+    /// Waits until acquisitions that were dropped have freed their keys, for two seconds at most. Call it before the program
+    /// exits.
     pub async fn finish_withdrawals(&self) {
         self.transport.withdrawals.closed().await;
     }
@@ -109,37 +132,31 @@ impl Client {
         request: &AcquireLock,
         claim: Option<String>,
         wait: Wait,
+        attempts: &mut Attempts,
     ) -> Result<Reply, ClientError> {
         let mut call = self.post(["ctrl", "key", "acquire"], request)?;
         // Released controllers, and format level 1, know only the `Idempotency-Key`.
         call.idempotency_key = call.idempotency_key.or(claim.clone());
-        (call.claim, call.wait) = (claim, Some(wait));
-        let usual = Wait { whole_ms: self.options().deadline_ms, ..wait };
-        let (mut is_unknown, mut warn_at_ms) = (false, 0);
+        call.claim = claim;
+        let mut warn_at_ms = 0;
         loop {
             let round = Wait::from_now(ROUND_MS_MIN);
-            let last_retry_ms =
-                if wait.whole_ms > 0 { wait.left_ms().saturating_add(LAST_RETRY_MS) } else { 0 };
-            let deadline_ms = usual.left_ms().max(last_retry_ms.min(usual.whole_ms.max(LAST_RETRY_MS)));
-            let options = RequestOptions { deadline_ms, ..self.options().clone() };
-            let error = match self.transport.run(&call, &options).await {
+            let error = match self.transport.run_waiting(&call, wait, self.options(), attempts).await {
                 Ok(reply) => return Ok(reply),
                 Err(error) => error,
             };
-            let is_held = error.kind() == Some(ApiErrorKind::KeyHeld);
-            if !is_held && !is_transient(&error) {
-                return Err(error);
-            }
-            is_unknown = !is_held && (is_unknown || matches!(error, ClientError::OutcomeUnknown { .. }));
-            if wait.left_ms() == 0 {
+            if is_transient(&error) && wait.left_ms() == 0 {
                 return Err(match error {
-                    ClientError::Unreachable { .. } | ClientError::Refused(..) if is_unknown => {
+                    ClientError::Unreachable { .. } | ClientError::Refused(..) if attempts.any_unknown => {
                         ClientError::OutcomeUnknown { detail: error.to_string() }
                     }
                     error => error,
                 });
             }
-            if !is_held && boot_ms() >= warn_at_ms {
+            if !is_transient(&error) && (error.kind() != Some(ApiErrorKind::KeyHeld) || wait.left_ms() == 0) {
+                return Err(error);
+            }
+            if is_transient(&error) && boot_ms() >= warn_at_ms {
                 tracing::warn!(key = request.name, %error, "still waiting for the key");
                 warn_at_ms = boot_ms() + WARN_EVERY_MS;
             }
@@ -147,19 +164,21 @@ impl Client {
         }
     }
 
-    /// The deadlines of an acquisition, counted from `called_ms`. It is renewed first if the response is late, or is a replay,
+    /// The deadlines of an acquisition, counted from `called_ms`. It is renewed first if the response is late, or may be a replay,
     /// for which released controllers promise the time of the first response again.
     async fn confirm(
         &self,
         request: &AcquireLock,
-        reply: &Reply,
+        mut lease: LockLease,
+        attempts: &Attempts,
         called_ms: u64,
     ) -> Result<LockLease, ClientError> {
-        let (mut lease, mut asked_ms): (LockLease, _) = (reply.json()?, reply.sent_ms);
+        let mut asked_ms = attempts.last_sent_ms;
         let held =
             HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: lease.token };
         for renewals in 0..CONFIRMATIONS_MAX {
-            let may_be_replay = renewals == 0 && (reply.replayed || self.options().idempotency_key.is_some());
+            let may_be_replay =
+                renewals == 0 && (attempts.any_unknown || self.options().idempotency_key.is_some());
             if !may_be_replay && boot_ms().saturating_sub(asked_ms) < lease.renew_in_ms {
                 break;
             }
@@ -167,10 +186,6 @@ impl Client {
             lease = self.renew_lock(&held).await?;
         }
         if boot_ms().saturating_sub(asked_ms) >= lease.soft_in_ms {
-            // Released controllers know no withdrawal. Under the caller's own key, an earlier call may be at work.
-            if self.options().idempotency_key.is_none() {
-                let _ = self.release_lock(&held).await;
-            }
             let detail = "the key was acquired, but the responses took longer than its lease".to_owned();
             return Err(ClientError::OutcomeUnknown { detail });
         }

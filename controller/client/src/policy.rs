@@ -87,7 +87,7 @@ pub(crate) struct Plan {
     /// Whether the request changes anything: if not, a lost attempt has no outcome that could be unknown.
     changes_state: bool,
     /// Whether an attempt may have taken effect.
-    maybe_applied: bool,
+    pub(crate) maybe_applied: bool,
     /// How often all controllers were asked.
     round: u32,
     /// The controllers that were asked in this round.

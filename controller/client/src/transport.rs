@@ -7,8 +7,8 @@ use crate::targets::{HEALTHY_MS, Targets};
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
 use holdfast_api::http::{
-    CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REPLAYED_HEADER,
-    REQUEST_ID_HEADER, WAITED_HEADER,
+    CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REQUEST_ID_HEADER,
+    WAITED_HEADER,
 };
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl};
@@ -17,6 +17,7 @@ use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
 use reqwest::{Method, RequestBuilder, Response, Url};
 use serde::de::{DeserializeOwned, IgnoredAny};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -46,6 +47,8 @@ const EXCERPT_BYTES_MAX: usize = 200;
 /// Timeout of an attempt beyond its wait, in milliseconds: a controller may need 5 s for a read and another 5 s for an entry in
 /// the log.
 const AFTER_WAIT_MS: u64 = 12_000;
+/// Time for retries after the end of a wait, so that an attempt that is lost just then does not leave the outcome unknown.
+const LAST_RETRY_MS: u64 = 2_000;
 /// How long a request or stream may be silent before its controller is probed, and how long that may take to name a leader.
 const PROBE: Duration = Duration::from_millis(HEALTHY_MS);
 /// Pause between later probes.
@@ -72,6 +75,15 @@ impl Wait {
     pub(crate) fn left_ms(self) -> u64 {
         self.whole_ms.saturating_sub(self.waited_ms())
     }
+}
+
+/// What the attempts of a call have shown besides its result.
+#[derive(Debug, Default)]
+pub(crate) struct Attempts {
+    /// When the last one was sent, on `CLOCK_BOOTTIME`.
+    pub(crate) last_sent_ms: u64,
+    /// Whether one may have taken effect without a response that says so.
+    pub(crate) any_unknown: bool,
 }
 
 /// One request, without the controller that it goes to.
@@ -102,10 +114,6 @@ pub(crate) struct Reply {
     /// The controller that gave it.
     pub(crate) url: String,
     pub(crate) body: Body,
-    /// When the attempt that got it was sent, on `CLOCK_BOOTTIME`.
-    pub(crate) sent_ms: u64,
-    /// Whether it repeats the response to an earlier attempt.
-    pub(crate) replayed: bool,
 }
 
 #[derive(Debug)]
@@ -170,6 +178,8 @@ pub(crate) struct Transport {
     http: reqwest::Client,
     targets: Arc<Mutex<Targets>>,
     epoch: Instant,
+    /// One call at a time probes a controller. The others wait for what it finds.
+    probing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Each withdrawal that runs in the background holds a receiver.
     pub(crate) withdrawals: watch::Sender<()>,
 }
@@ -195,24 +205,52 @@ impl Transport {
             http,
             targets: Arc::new(Mutex::new(targets)),
             epoch: Instant::now(),
+            probing: Mutex::default(),
             withdrawals: watch::Sender::new(()),
         })
     }
 
     /// Sends `call` until the outcome is definite or `options` allow no further attempt.
     pub(crate) async fn run(&self, call: &Call, options: &RequestOptions) -> Result<Reply, ClientError> {
+        self.run_noting(call, options, &mut Attempts::default()).await
+    }
+
+    /// One round of a call that may wait. It retries for the usual deadline, counted from the start of the wait, or for as long
+    /// again while the wait lasts.
+    pub(crate) async fn run_waiting(
+        &self,
+        call: &Call,
+        wait: Wait,
+        options: &RequestOptions,
+        attempts: &mut Attempts,
+    ) -> Result<Reply, ClientError> {
+        let usual = Wait { whole_ms: options.deadline_ms, ..wait };
+        let deadline_ms =
+            usual.left_ms().max(wait.left_ms().saturating_add(LAST_RETRY_MS).min(usual.whole_ms));
+        let call = Call { wait: Some(wait), ..call.clone() };
+        self.run_noting(&call, &RequestOptions { deadline_ms, ..options.clone() }, attempts).await
+    }
+
+    async fn run_noting(
+        &self,
+        call: &Call,
+        options: &RequestOptions,
+        attempts: &mut Attempts,
+    ) -> Result<Reply, ClientError> {
         let mut plan = Plan::new(options, call.changes_state, self.now_ms());
         let first = self.targets.lock().order(self.now_ms()).into_iter().next();
         let Some(mut url) = first else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });
         };
         loop {
+            attempts.last_sent_ms = boot_ms();
             let (attempt, leader) = tokio::select! {
                 biased;
                 ended = self.attempt(call, &url) => ended,
                 () = self.until_replaced(&url) => (Attempt::Lost("it is not responding, or has no leader".to_owned()), None),
             };
             let decision = self.decide(&mut plan, &url, &attempt, leader.as_deref());
+            attempts.any_unknown |= plan.maybe_applied;
             match (decision, attempt) {
                 (Decision::Retry { url: next, delay_ms }, attempt) => {
                     tracing::debug!(
@@ -275,7 +313,9 @@ impl Transport {
 
     /// Returns `url` if that controller names a leader in time. It needs no quorum for that, so a slow cluster passes.
     async fn probe<'a>(&self, url: &'a str) -> Result<&'a str, Elapsed> {
+        let turn = self.probing.lock().entry(url.to_owned()).or_default().clone();
         let poll = async {
+            let _turn = turn.lock().await;
             while !self.targets.lock().is_healthy(url, self.now_ms()) {
                 match self.http.get(format!("{url}/pub/health")).send().await {
                     Ok(response) if response.headers().contains_key(LEADER_HEADER) => {
@@ -312,7 +352,6 @@ impl Transport {
         };
         let limit_ms =
             call.wait.map_or(call.attempt_ms, |wait| wait.left_ms().min(WAIT_MS_MAX) + AFTER_WAIT_MS);
-        let sent_ms = boot_ms();
         let mut leader = None;
         let exchange = async {
             let response = match self.http.execute(request).await {
@@ -327,9 +366,8 @@ impl Transport {
             if leader.is_some() {
                 self.targets.lock().found_healthy(url, self.now_ms());
             }
-            let replayed = response.headers().contains_key(REPLAYED_HEADER);
             match read(response, call.stream).await {
-                Ok(body) => Attempt::Answered(Reply { url: url.to_owned(), body, sent_ms, replayed }),
+                Ok(body) => Attempt::Answered(Reply { url: url.to_owned(), body }),
                 Err(attempt) => attempt,
             }
         };

@@ -164,8 +164,9 @@ async fn a_wait_continues_through_slices_and_outages_with_the_same_request() {
         client.acquire_lock(&AcquireLock { wait_ms: Some(u64::MAX), ..job() }).await.unwrap().token,
         7
     );
-    let asked = controller.asked();
-    assert_eq!(asked.len(), 4);
+    let mut asked = controller.asked();
+    // The attempt with the unknown outcome may have acquired the key, whose deadlines then began earlier.
+    assert_eq!((asked.pop().unwrap().line.as_str(), asked.len()), ("POST /ctrl/key/renew", 4));
     assert!(
         asked
             .iter()

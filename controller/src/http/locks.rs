@@ -18,6 +18,7 @@ use axum::http::HeaderMap;
 use holdfast_api::http::{CLAIM_HEADER, DrainResult};
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
+use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
 use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
 use holdfast_core::outcome::{Outcome, Refusal};
 use std::time::Duration;
@@ -32,7 +33,7 @@ pub async fn acquire(
     headers: HeaderMap,
     write: Write,
 ) -> Result<Replayable<Json<LockLease>>, Failure> {
-    let _in_progress = app.connects.begin(clients)?;
+    let places = app.connects.begin(clients)?;
     let request: AcquireLock = write.json()?;
     let key = request.key()?;
     caller.check_namespace(&key.namespace)?;
@@ -41,7 +42,7 @@ pub async fn acquire(
     let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster.lease)).transpose()?;
     let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
     let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
-    let attempt = Attempt::new(&app, lock, claim.as_deref(), write.idempotency)?;
+    let attempt = Attempt::new(&app, places, lock, claim.as_deref(), write.idempotency)?;
     tokio::select! {
         lock = wait_for_lock(&app, &key, attempt, wait, waited) => lock,
         () = caller.withdrawn(&app) => Err(Failure::withdrawn()),
@@ -177,6 +178,11 @@ pub async fn withdraw(
     let WithdrawClaim { name, namespace, claim } = write.json()?;
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;
+    // A released leader could not read the command, and would leave its outcome unknown.
+    app.cluster().await?;
+    if app.store.local().view.format_level()? < FORMAT_LEVEL_CLAIMS {
+        return Err(Refusal::LevelTooLow.into());
+    }
     let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
     update(&app, Command::Withdraw { namespace, name, what }, Write { idempotency: None, ..write }).await
 }

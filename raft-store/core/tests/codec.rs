@@ -37,6 +37,10 @@ fn certificate(request: CertificateRequest) -> Proposal {
     plain(Command::Certificate { cluster: "c".to_owned(), proxy: "px-a".to_owned(), request })
 }
 
+fn withdraw(what: Withdrawal) -> Proposal {
+    plain(Command::Withdraw { namespace: "n".to_owned(), name: "k".to_owned(), what })
+}
+
 fn drone_grant() -> AccessGrant {
     AccessGrant { role: AccessRole::Drone, drone: Some("dr-a".to_owned()), namespace: None }
 }
@@ -484,7 +488,6 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     member_ids.set_members([3, 9, 4]);
     line(&mut out, "record", "member-ids", &member_ids);
     line(&mut out, "record", "proxies", &ProxiesRecord { at_ms: 1000, proxies: vec![proxy("px-a")] });
-    let withdraw = |what| plain(Command::Withdraw { namespace: text("n"), name: text("k"), what });
     let certificate = CertificateRecord {
         proxy: "px-a".to_owned(),
         lease_id: "l1".to_owned(),

@@ -2,6 +2,7 @@
 
 use crate::app::App;
 use crate::error::Failure;
+use crate::limits::client_limits::ClientPlace;
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use holdfast_api::ApiErrorKind;
@@ -11,14 +12,12 @@ use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::Answer;
 use sha2::{Digest, Sha256};
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// How often a queued request polls whether another attempt of it has acquired the key. Changes of the key don't wake it, so that
 /// they don't wake the whole queue.
 const POLL_EVERY: Duration = Duration::from_millis(500);
-/// How long a withdrawal looks for a leader. If it finds none, the key expires.
-const WITHDRAW_WITHIN: Duration = Duration::from_secs(60);
-/// How long it continues after this controller has begun to stop.
+/// How long a withdrawal continues after this controller has begun to stop.
 const WITHDRAW_AFTER_STOP: Duration = Duration::from_secs(1);
 
 /// The claim that a caller's id stands for. It is bound to the key, so that no caller can touch a claim in another namespace.
@@ -34,11 +33,14 @@ pub struct Attempt {
     /// Kept here, so that it survives the request and the withdrawal cannot overtake it.
     in_flight: Option<BoxFuture<'static, Result<Answer, Failure>>>,
     may_hold: bool,
+    /// The attempt counts against its client until it is withdrawn.
+    places: Vec<ClientPlace>,
 }
 
 impl Attempt {
     pub fn new(
         app: &App,
+        places: Vec<ClientPlace>,
         lock: Lock,
         claim: Option<&str>,
         mut idempotency: Option<Idempotency>,
@@ -57,7 +59,7 @@ impl Attempt {
             };
             Command::Claim { lock, claim, attempt: rand::random() }
         };
-        Ok(Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false })
+        Ok(Self { app: app.clone(), command, idempotency, in_flight: None, may_hold: false, places })
     }
 
     pub async fn propose(&mut self) -> Result<Answer, Failure> {
@@ -113,7 +115,9 @@ impl Drop for Attempt {
         let what = Withdrawal::Attempt { attempt: *attempt, recorded_as };
         let command = Command::Withdraw { namespace: key.namespace.clone(), name: key.name.clone(), what };
         let (proposer, stopping) = (self.app.proposals.proposer.clone(), self.app.stopping.clone());
+        let places = std::mem::take(&mut self.places);
         let withdrawal = async move {
+            let _places = places;
             if let Some(proposal) = in_flight {
                 may_hold |= may_have_acquired(&proposal.await);
             }
@@ -123,7 +127,7 @@ impl Drop for Attempt {
         };
         self.app.tasks.spawn(async move {
             tokio::select! {
-                _ = timeout(WITHDRAW_WITHIN, withdrawal) => {}
+                () = withdrawal => {}
                 () = stopping.cancelled().then(|()| sleep(WITHDRAW_AFTER_STOP)) => {}
             }
         });
