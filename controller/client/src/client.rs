@@ -10,6 +10,7 @@ use crate::watch::KeyWatch;
 use bytes::Bytes;
 use futures::Stream;
 use holdfast_api::access_tokens::{AccessTokenInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
+use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
 use holdfast_api::http::{
     BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClusterInfo, ClusterState, ClusterView,
     ConnectRequest, ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel,
@@ -316,6 +317,7 @@ impl Client {
     pub async fn logs(&self, backend: &str, tail: usize, follow: bool) -> Result<OutputStream, ClientError> {
         let mut call = self.get(["ctrl", "b", backend, "logs"]);
         call.query = vec![("tail", tail.to_string()), ("follow", follow.to_string())];
+        call.accept = Some(OUTPUT_WITH_KEEP_ALIVES);
         call.stream = true;
         let reply = self.run(&call).await?;
         match reply.body {
@@ -454,6 +456,7 @@ impl Client {
             query: Vec::new(),
             body: None,
             last_event_id: None,
+            accept: None,
             changes_state: false,
             idempotency_key: None,
             claim: None,
@@ -526,6 +529,12 @@ impl OutputStream {
             url: self.url.clone(),
             detail: format!("the output broke off: {}", with_causes(&error)),
         };
-        self.response.chunk().await.map_err(broken)
+        while let Some(chunk) = self.response.chunk().await.map_err(broken)? {
+            let output: Bytes = chunk.into_iter().filter(|byte| *byte != OUTPUT_KEEP_ALIVE).collect();
+            if !output.is_empty() {
+                return Ok(Some(output));
+            }
+        }
+        Ok(None)
     }
 }

@@ -96,6 +96,7 @@ pub(crate) struct Call {
     /// JSON.
     pub(crate) body: Option<Bytes>,
     pub(crate) last_event_id: Option<String>,
+    pub(crate) accept: Option<&'static str>,
     /// Whether the request changes anything.
     pub(crate) changes_state: bool,
     pub(crate) idempotency_key: Option<String>,
@@ -440,6 +441,9 @@ impl Transport {
         }
         if let Some(id) = &call.request_id {
             request = request.header(REQUEST_ID_HEADER, id);
+        }
+        if let Some(media_type) = call.accept {
+            request = request.header("accept", media_type);
         }
         if let Some(id) = &call.last_event_id {
             request = request.header("last-event-id", id);

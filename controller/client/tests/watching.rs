@@ -73,3 +73,15 @@ async fn a_watch_from_now_on_continues_from_its_first_moment() {
             .map(|query| format!("{path}{query}"))
     );
 }
+
+#[tokio::test]
+async fn keep_alives_are_no_part_of_a_backends_output() {
+    let controller =
+        Fake::start(|_, _| axum::response::Response::new(b"\xffone\n\xff\xfftwo\n".to_vec().into())).await;
+    let mut stream = client(&controller).logs("ba-1", 10, true).await.unwrap();
+    let mut output = Vec::new();
+    while let Some(bytes) = stream.next().await.unwrap() {
+        output.extend(bytes);
+    }
+    assert_eq!(output, b"one\ntwo\n");
+}

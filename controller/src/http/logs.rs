@@ -6,21 +6,23 @@
 use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use super::caller::Caller;
 use super::passed_on::{pass_on, was_passed_on};
+use super::sse::{KEEP_ALIVE, UNBUFFERED};
 use crate::app::{App, Consistency};
 use crate::drones::live_sessions::LogsWanted;
 use crate::error::Failure;
 use crate::limits::client_limits::Client;
 use axum::body::Body;
 use axum::extract::State;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::drone::LogLines;
+use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
 use holdfast_core::records::DroneRecord;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::mpsc;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 /// Lines if the request names no number.
 pub const TAIL_DEFAULT: usize = 100;
@@ -61,7 +63,7 @@ pub async fn logs(
         .ok_or_else(|| Failure::not_found(format!("{id} ran on {}, which is gone", backend.drone.name)))?;
     if drone.session.controller != app.store.id() && !was_passed_on(&headers) {
         let answer = pass_on(&app, drone.session.controller, &uri, &headers, 2 * ANSWER_TIMEOUT).await;
-        return answer.ok_or_else(|| no_answer(&drone));
+        return answer.map(|answer| (UNBUFFERED, answer).into_response()).ok_or_else(|| no_answer(&drone));
     }
     // The address of a request that was passed on is that of a controller.
     let client = clients.into_iter().next().filter(|_| caller.token().is_some() || !was_passed_on(&headers));
@@ -77,6 +79,7 @@ pub async fn logs(
     if let Some(problem) = first.problem.as_ref().filter(|_| first.lines.is_empty()) {
         return Err(Failure::not_found(format!("{} has no output of {id}: {problem}", drone.name)));
     }
+    let keeps_alive = headers.get(header::ACCEPT).is_some_and(|accept| accept == OUTPUT_WITH_KEEP_ALIVES);
     let stream = futures::stream::unfold((Some(first), lines, place), move |(next, mut lines, place)| {
         let (app, caller) = (app.clone(), caller.clone());
         async move {
@@ -84,15 +87,18 @@ pub async fn logs(
                 Some(next) => Some(next),
                 None => tokio::select! {
                     next = lines.recv() => next,
+                    () = sleep(KEEP_ALIVE), if keeps_alive => {
+                        return Some((Ok(vec![OUTPUT_KEEP_ALIVE]), (None, lines, place)));
+                    }
                     () = app.stopping.cancelled() => None,
                     () = caller.withdrawn(&app) => None,
                 },
             }?;
-            Some((Ok::<_, Infallible>(text(&next)), (None, lines, place)))
+            Some((Ok::<_, Infallible>(text(&next).into_bytes()), (None, lines, place)))
         }
     });
-    let content_type = (header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    Ok(([content_type], Body::from_stream(stream)).into_response())
+    let content_type = if keeps_alive { OUTPUT_WITH_KEEP_ALIVES } else { "text/plain; charset=utf-8" };
+    Ok((UNBUFFERED, [(header::CONTENT_TYPE, content_type)], Body::from_stream(stream)).into_response())
 }
 
 fn text(logs: &LogLines) -> String {

@@ -23,7 +23,9 @@ use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
 /// How often a silent stream sends a comment, so that proxies keep it open.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
+/// Tells nginx to forward a response as it arrives. By default it waits until a buffer is full.
+pub const UNBUFFERED: [(&str, &str); 1] = [("x-accel-buffering", "no")];
 
 /// The status that `Last-Event-ID` names. If it names none, the stream starts at the beginning.
 fn last_event(headers: &HeaderMap) -> Option<BackendStatus> {
@@ -113,7 +115,7 @@ pub async fn status_stream(
         };
         Some((Ok::<_, Infallible>(event), follow))
     });
-    Ok(Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE)).into_response())
+    Ok((UNBUFFERED, Sse::new(stream).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))).into_response())
 }
 
 #[cfg(test)]
