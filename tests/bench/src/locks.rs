@@ -26,7 +26,8 @@ pub struct Options {
     released_percent: u32,
 }
 
-async fn post<'a>(http: &'a mut HttpClient, path: &str, headers: &str, body: &str) -> Result<&'a [u8]> {
+/// Returns the body of a successful response.
+pub async fn post<'a>(http: &'a mut HttpClient, path: &str, headers: &str, body: &str) -> Result<&'a [u8]> {
     match http.post_with(path, headers, body).await? {
         (200, response) => Ok(response),
         (status, response) => problem(format!("{path}: {status}: {}", String::from_utf8_lossy(response))),

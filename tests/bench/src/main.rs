@@ -26,6 +26,7 @@ mod report;
 mod rolling;
 mod summary;
 mod usage;
+mod watches;
 mod zookeeper;
 
 use clap::Parser;
@@ -50,6 +51,8 @@ enum Command {
     Elections(elections::Options),
     /// Acquire and release locks at a steady rate for an hour.
     Locks(locks::Options),
+    /// Measure what many watches cost the controllers.
+    Watches(watches::Options),
     /// Kill the leader and time the next connect of two clients.
     ClientFailover(client_failover::Options),
     /// Lose the leader in five ways and time the pause of writes, also of etcd.
@@ -79,6 +82,7 @@ fn run(command: Command) -> Result<()> {
             Command::Overload(options) => overload::run(&options).await,
             Command::Elections(options) => elections::run(&options).await,
             Command::Locks(options) => locks::run(&options).await,
+            Command::Watches(options) => watches::run(&options).await,
             Command::ClientFailover(options) => client_failover::run(&options).await,
             Command::Failover(options) => failover::run(&options).await,
             Command::Rolling(options) => rolling::run(&options).await,
