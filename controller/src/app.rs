@@ -8,6 +8,7 @@ use crate::drones::drone_clocks::DroneClocks;
 use crate::drones::live_sessions::LiveSessions;
 use crate::drones::schedule::DroneCache;
 use crate::error::Failure;
+use crate::key_feed::KeyFeed;
 use crate::limits::client_limits::ClientLimit;
 use crate::limits::open_requests::OpenRequests;
 use crate::limits::turns::Turns;
@@ -36,6 +37,8 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 const LIST_COMPARISONS_MAX: usize = 2;
 /// Most readers of output that a client may have on one drone, which has 16 for all.
 const LOG_READERS_MAX: usize = 4;
+/// Most watches with renewals that a client may have. Each can cost tens of thousands of events a second.
+const RENEWAL_WATCHES_MAX: usize = 32;
 /// How long a linearizable read may take before it is answered with `NoLeader`.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
 
@@ -47,6 +50,7 @@ pub struct Shared {
     pub store: Store,
     pub settings: Settings,
     pub wakeups: Wakeups,
+    pub key_feed: KeyFeed,
     pub closed_sessions: ClosedSessions,
     pub proposals: Proposals,
     /// Drones that may take a backend.
@@ -68,6 +72,10 @@ pub struct Shared {
     pub connects: ClientLimit,
     /// Status streams of each client.
     pub status_streams: ClientLimit,
+    /// Watches of each client.
+    pub key_watches: ClientLimit,
+    /// Those of them that show renewals.
+    pub renewal_watches: ClientLimit,
     /// Readers of output of each client on each drone.
     pub log_readers: ClientLimit,
     /// Programs that wait for keys.
@@ -129,10 +137,15 @@ impl App {
         let cut_off = CutOff::default();
         let (checking, until) = (cut_off.clone().check(store.clone(), READ_DEADLINE), stopping.clone());
         tasks.spawn(async move { until.run_until_cancelled(checking).await });
+        let key_feed = KeyFeed::new(store.clone());
+        let (feeding, until) = (key_feed.clone().run(wakeups.clone()), stopping.clone());
+        tasks.spawn(async move { until.run_until_cancelled(feeding).await });
         Self(Arc::new(Shared {
             http: http_client(&settings),
             connects: ClientLimit::new(per_client, ("connects in progress", "--connects-per-client")),
             status_streams: ClientLimit::new(per_client, ("status streams", "--connects-per-client")),
+            key_watches: ClientLimit::new(per_client, ("watches", "--connects-per-client")),
+            renewal_watches: ClientLimit::new(RENEWAL_WATCHES_MAX, ("watches with renewals", "fixed")),
             log_readers: ClientLimit::new(
                 LOG_READERS_MAX,
                 ("readers of output", "a quarter of what the drone has"),
@@ -140,6 +153,7 @@ impl App {
             store,
             settings,
             wakeups,
+            key_feed,
             closed_sessions,
             proposals,
             drones: Arc::default(),

@@ -12,8 +12,8 @@
 //! Every controller serves every path. Writes reach the leader as proposals. A few reads that only another controller can
 //! answer are forwarded to it over HTTP (`http/passed_on.rs`). No type of openraft or RocksDB appears here.
 //!
-//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`; `app`, which every request
-//! shares; `socket`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks that imports form no circle.
+//! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
+//! request shares; `socket`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
 //!
@@ -32,6 +32,7 @@ mod cut_off;
 mod drones;
 mod error;
 mod http;
+mod key_feed;
 mod lifecycle;
 mod limits;
 mod proposals;

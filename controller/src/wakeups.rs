@@ -16,8 +16,8 @@ use tokio::sync::{broadcast, watch};
 
 /// Changed backends that can wait for each session that follows them all.
 const CHANGED_BACKENDS_MAX: usize = 16_384;
-/// Renewals of keys that can wait for each watch that shows them.
-const RENEWALS_MAX: usize = 16_384;
+/// Renewals of keys that can wait for the feed of the watches: more than one group of proposals holds.
+const RENEWALS_MAX: usize = 65_536;
 
 /// Something that can change.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]

@@ -42,6 +42,20 @@ async fn acquisitions_and_status_streams_are_counted_for_each_client() {
     server.stop().await;
 }
 
+#[tokio::test]
+async fn one_client_does_not_take_all_watches() {
+    let server = Server::start_with(Access::Open, |settings| settings.connects_per_client = 33).await;
+    let mut open = Vec::new();
+    for _ in 0..32 {
+        open.push(server.answer("GET", "/ctrl/keys/watch?renewals=true", &[], None).await);
+    }
+    assert_overloaded(server.get("/ctrl/keys/watch?renewals=true").await, "has 32 watches with renewals");
+    open.push(server.answer("GET", "/ctrl/keys/watch", &[], None).await);
+    assert!(open.iter().all(|watch| watch.status() == StatusCode::OK));
+    assert_overloaded(server.get("/ctrl/keys/watch").await, "the address 127.0.0.1 has 33 watches");
+    server.stop().await;
+}
+
 /// A drone has 16 readers of output for all clients.
 #[tokio::test]
 async fn one_client_does_not_take_all_readers_of_a_drone() {

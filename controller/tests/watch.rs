@@ -24,6 +24,7 @@ impl Watch {
         let path = format!("/ctrl/keys/watch?{query}");
         let answer = server.answer("GET", &path, &[("authorization", &bearer)], None).await;
         assert_eq!(answer.status(), StatusCode::OK, "{query}");
+        assert_eq!(answer.headers()["x-accel-buffering"], "no");
         Self { answer, text: String::new() }
     }
 
@@ -42,6 +43,16 @@ impl Watch {
             let more = tokio::time::timeout(PATIENCE, self.answer.chunk()).await.expect("no event");
             self.text.push_str(std::str::from_utf8(&more.unwrap()?).unwrap());
         }
+    }
+
+    /// The next id without data.
+    async fn position(&mut self) -> String {
+        while !self.text.contains("\n\n") {
+            let more = tokio::time::timeout(PATIENCE, self.answer.chunk()).await.expect("no position");
+            self.text.push_str(std::str::from_utf8(&more.unwrap().unwrap()).unwrap());
+        }
+        let block: String = self.text.drain(..self.text.find("\n\n").unwrap() + 2).collect();
+        block.trim_end().strip_prefix("id: ").expect(&block).to_owned()
     }
 
     /// Kind, key and token of the next events.
@@ -200,6 +211,77 @@ async fn renewals_are_shown_only_if_asked_for_and_have_no_id() {
     release(&server, "a", token).await;
     assert_eq!(plain.take(2).await, [event("acquired", "a", token), event("released", "a", token)]);
     server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn all_renewals_of_the_watched_keys_arrive_among_many_others() {
+    const KEYS: usize = 50;
+    const ROUNDS: usize = 40;
+    let server = Server::start().await;
+    let mut held = Vec::new();
+    for name in (0..KEYS).map(|number| format!("k{number:02}")) {
+        held.push(json!({"token": acquire(&server, "", "", &name).await, "name": name}));
+    }
+    let mut watch = Watch::open(&server, "", "prefix=k07&renewals=true").await;
+    for _ in 0..ROUNDS {
+        let renewed = join_all(held.iter().map(|held| server.post("/ctrl/key/renew", held))).await;
+        assert!(renewed.iter().all(|(status, _)| *status == StatusCode::OK));
+    }
+    let token = held[7]["token"].as_u64().unwrap();
+    let arrived = tokio::time::timeout(PATIENCE, watch.take(ROUNDS)).await.expect("the watch lags");
+    assert_eq!(arrived, vec![event("renewed", "k07", token); ROUNDS]);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_quiet_watch_gets_positions_while_other_keys_change() {
+    let server = Server::start().await;
+    let mut quiet = Watch::open(&server, "", "namespace=quiet").await;
+    let first = quiet.position().await;
+    let busy = async {
+        loop {
+            let token = acquire(&server, "", "", "a").await;
+            release(&server, "a", token).await;
+        }
+    };
+    let second = tokio::select! {
+        position = quiet.position() => position,
+        () = busy => unreachable!(),
+    };
+    assert_ne!(first, second);
+    let token = acquire(&server, "", "quiet", "b").await;
+    assert_eq!(quiet.take(1).await, [event("acquired", "b", token)]);
+    let mut resumed = Watch::open(&server, "", &format!("namespace=quiet&from={second}")).await;
+    assert_eq!(resumed.take(1).await, [event("acquired", "b", token)]);
+    server.stop().await;
+}
+
+/// The feed begins with the newer half of the kept events, so the older ones come from the state.
+#[tokio::test]
+async fn a_watch_catches_up_from_the_state_and_continues_in_the_feed() {
+    let server = Server::start().await;
+    let mut changes = Vec::new();
+    for _ in 0..KEY_EVENTS_KEPT {
+        let token = acquire(&server, "", "", "a").await;
+        release(&server, "a", token).await;
+        changes.extend([event("acquired", "a", token), event("released", "a", token)]);
+    }
+    let rest = &changes[changes.len() - KEY_EVENTS_KEPT as usize * 4 / 5..];
+    let mut watch = Watch::open(&server, "", &format!("from={}", rest[0].2 - 1)).await;
+    assert_eq!(watch.take(rest.len()).await, rest);
+    let token = acquire(&server, "", "", "b").await;
+    assert_eq!(watch.take(1).await, [event("acquired", "b", token)]);
+    server.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_watch_ends_when_its_controller_loses_the_majority() {
+    let servers = Server::start_cluster(3).await;
+    let watch = Watch::open(&servers[0], "", "").await;
+    join_all(servers[1..].iter().map(Server::stop)).await;
+    let ended = tokio::time::timeout(2 * PATIENCE, watch.answer.text()).await.expect("it stays silent");
+    assert!(ended.unwrap().contains("this controller has no leader"));
+    servers[0].stop().await;
 }
 
 #[tokio::test]

@@ -6,10 +6,8 @@ use holdfast_core::limits::PROXIES_PER_CONTROLLER_MAX;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Most drone sockets, status streams and waiting connects, each.
+/// Most drone sockets, status streams, watches and waiting connects, each.
 const OPEN_REQUESTS_MAX: usize = 10_000;
-/// Most watches of keys. Each reads the state up to a hundred times a second.
-const KEY_WATCHES_MAX: usize = 1_000;
 /// Most sockets of DNS servers.
 const DNS_SOCKETS_MAX: usize = 100;
 
@@ -27,7 +25,7 @@ impl Default for OpenRequests {
         Self {
             waiting_connects: Places::new(OPEN_REQUESTS_MAX, "requests that wait for a key or a drone"),
             status_streams: Places::new(OPEN_REQUESTS_MAX, "status streams"),
-            key_watches: Places::new(KEY_WATCHES_MAX, "watches of keys"),
+            key_watches: Places::new(OPEN_REQUESTS_MAX, "watches of keys"),
             drone_sockets: Places::new(OPEN_REQUESTS_MAX, "drone sockets"),
             proxy_sockets: Places::new(PROXIES_PER_CONTROLLER_MAX, "proxy sockets"),
             dns_sockets: Places::new(DNS_SOCKETS_MAX, "sockets of DNS servers"),

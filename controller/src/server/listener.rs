@@ -50,8 +50,8 @@ const EVICTION_TIMEOUT: Duration = Duration::from_millis(100);
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Shortest time between two log lines about refused connections.
 const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
-/// Most connections, however many files may be open. All drones, streams and waiting connects fit.
-const CONNECTIONS_MAX: u64 = 32_768;
+/// Most connections, however many files may be open. All drones, streams, watches and waiting connects fit.
+const CONNECTIONS_MAX: u64 = 49_152;
 /// Fewest connections, however few files may be open.
 const CONNECTIONS_MIN: u64 = 16;
 /// Time after which data that the other side does not take, or a silent connection whose other side is gone, ends it.

@@ -108,7 +108,7 @@ pub struct Flags {
     /// Append a line of JSON to this file for each administrative action; by default they go to the regular log
     #[arg(long, value_name = "FILE")]
     audit_log: Option<PathBuf>,
-    /// Maximum number of concurrent connects, and of status streams, per access token or client address at this controller
+    /// Maximum number of concurrent connects, of status streams and of watches, each per access token or client address at this controller
     #[arg(
         long,
         value_name = "NUMBER",
@@ -299,7 +299,7 @@ pub struct Settings {
     pub protects_metrics: bool,
     /// Where administrative acts are recorded, if not in the log.
     pub audit_log: Option<PathBuf>,
-    /// Most connects, and most status streams, that one access token, or one address, may have in progress.
+    /// Most connects, most status streams and most watches that one access token, or one address, may have in progress.
     pub connects_per_client: usize,
 }
 

@@ -1,0 +1,291 @@
+//! One ring of numbered events that many readers share.
+//!
+//! A reader is only a cursor, so memory does not depend on how slow it is. It is woken by the events that match its filter, and
+//! skips all others without looking at them: the reader of a quiet namespace never falls behind.
+
+use holdfast_api::watch::{KeyEvent, KeyPosition};
+use parking_lot::Mutex;
+use std::collections::{HashMap, VecDeque};
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// Most events that a reader takes at a time, and holds until they are sent: 32 kB with the longest names.
+pub const TAKEN_MAX: usize = 16;
+/// Most events that a reader scans while it holds the lock.
+const SCANNED_MAX: usize = 1_024;
+
+/// The keys that a reader wants.
+#[derive(Debug, Clone)]
+pub struct KeyFilter {
+    pub namespace: Option<String>,
+    pub prefix: String,
+}
+
+impl KeyFilter {
+    pub fn matches(&self, event: &KeyEvent) -> bool {
+        self.namespace.as_ref().is_none_or(|own| *own == event.namespace)
+            && event.name.starts_with(&self.prefix)
+    }
+}
+
+struct Cursor {
+    prefix: String,
+    /// Number of the next event to scan.
+    next: u64,
+    /// If false, no event from `next` to the end of the ring matches.
+    is_due: bool,
+    wake: Arc<Notify>,
+}
+
+impl Cursor {
+    /// The event with this number may match.
+    fn make_due(&mut self, number: u64) {
+        if !self.is_due {
+            self.next = self.next.max(number);
+            self.is_due = true;
+            self.wake.notify_one();
+        }
+    }
+}
+
+#[derive(Default)]
+struct Ring {
+    /// Number of the first of `events`.
+    first: u64,
+    events: VecDeque<Arc<KeyEvent>>,
+    /// By the namespace of the filter, then by the id of the reader.
+    cursors: HashMap<Option<String>, HashMap<u64, Cursor>>,
+    last_id: u64,
+}
+
+impl Ring {
+    fn end(&self) -> u64 {
+        self.first + self.events.len() as u64
+    }
+}
+
+/// The writer's side. Clones share the ring.
+#[derive(Clone, Default)]
+pub struct Fanout(Arc<Mutex<Ring>>);
+
+impl Fanout {
+    /// Number of the next event to be pushed.
+    pub fn end(&self) -> u64 {
+        self.0.lock().end()
+    }
+
+    pub fn has_readers(&self) -> bool {
+        !self.0.lock().cursors.is_empty()
+    }
+
+    /// Appends an event, keeps the last `capacity`, and wakes the readers that it matches.
+    pub fn push(&self, event: KeyEvent, capacity: usize) {
+        let mut ring = self.0.lock();
+        let number = ring.end();
+        for namespace in [None, Some(event.namespace.clone())] {
+            let cursors = ring.cursors.get_mut(&namespace).into_iter().flat_map(HashMap::values_mut);
+            cursors.filter(|cursor| event.name.starts_with(&cursor.prefix)).for_each(|c| c.make_due(number));
+        }
+        if ring.events.len() >= capacity && ring.events.pop_front().is_some() {
+            ring.first += 1;
+        }
+        ring.events.push_back(Arc::new(event));
+    }
+
+    /// Leaves out the events before `number`. Readers that need them get [`Taken::Behind`].
+    pub fn skip_to(&self, number: u64) {
+        let mut ring = self.0.lock();
+        let end = ring.end();
+        ring.cursors.values_mut().flat_map(HashMap::values_mut).for_each(|cursor| cursor.make_due(end));
+        ring.events.clear();
+        ring.first = number;
+    }
+
+    /// All present readers get [`Taken::Closed`].
+    pub fn close_readers(&self) {
+        let cursors = std::mem::take(&mut self.0.lock().cursors);
+        cursors.values().flat_map(HashMap::values).for_each(|cursor| cursor.wake.notify_one());
+    }
+
+    /// Adds a reader that begins with event `next`. `wake` is notified whenever it should call [`FanoutReader::take`].
+    pub fn reader(&self, filter: KeyFilter, next: u64, wake: Arc<Notify>) -> FanoutReader {
+        let mut ring = self.0.lock();
+        ring.last_id += 1;
+        let id = ring.last_id;
+        wake.notify_one();
+        let cursor = Cursor { prefix: filter.prefix.clone(), next, is_due: true, wake };
+        ring.cursors.entry(filter.namespace.clone()).or_default().insert(id, cursor);
+        FanoutReader { fanout: self.clone(), filter, id }
+    }
+}
+
+#[derive(Debug, PartialEq, Eq)]
+pub enum Taken {
+    Events {
+        matching: Vec<Arc<KeyEvent>>,
+        /// Id of the last event that the reader has passed, whether it matched or not.
+        passed: Option<KeyPosition>,
+        is_at_end: bool,
+    },
+    /// The reader needs event `next`, but the ring begins at `first`.
+    Behind {
+        next: u64,
+        first: u64,
+    },
+    Closed,
+}
+
+pub struct FanoutReader {
+    fanout: Fanout,
+    pub filter: KeyFilter,
+    id: u64,
+}
+
+impl FanoutReader {
+    /// Takes the next few matching events.
+    pub fn take(&self) -> Taken {
+        let mut ring = self.fanout.0.lock();
+        let end = ring.end();
+        let Ring { first, events, cursors, .. } = &mut *ring;
+        let Some(cursor) = cursors.get_mut(&self.filter.namespace).and_then(|all| all.get_mut(&self.id))
+        else {
+            return Taken::Closed;
+        };
+        if !cursor.is_due {
+            cursor.next = cursor.next.max(end);
+        }
+        if cursor.next < *first {
+            return Taken::Behind { next: cursor.next, first: *first };
+        }
+        // A reader can begin ahead of the writer.
+        let mut offset = (cursor.next.min(end) - *first) as usize;
+        let mut matching = Vec::new();
+        for event in events.range(offset..).take(SCANNED_MAX) {
+            offset += 1;
+            cursor.next += 1;
+            if self.filter.matches(event) {
+                matching.push(Arc::clone(event));
+                if matching.len() == TAKEN_MAX {
+                    break;
+                }
+            }
+        }
+        cursor.is_due = cursor.next < end;
+        if cursor.is_due {
+            cursor.wake.notify_one();
+        }
+        let passed = offset.checked_sub(1).and_then(|last| events.get(last)?.id);
+        Taken::Events { matching, passed, is_at_end: !cursor.is_due }
+    }
+
+    /// Continues with event `next`, after [`Taken::Behind`].
+    pub fn seek(&self, next: u64) {
+        let mut ring = self.fanout.0.lock();
+        if let Some(cursor) =
+            ring.cursors.get_mut(&self.filter.namespace).and_then(|all| all.get_mut(&self.id))
+        {
+            cursor.next = next;
+            cursor.wake.notify_one();
+        }
+    }
+}
+
+impl Drop for FanoutReader {
+    fn drop(&mut self) {
+        let mut ring = self.fanout.0.lock();
+        if let Some(all) = ring.cursors.get_mut(&self.filter.namespace) {
+            all.remove(&self.id);
+            if all.is_empty() {
+                ring.cursors.remove(&self.filter.namespace);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::key_feed::events::key_event;
+    use futures::FutureExt;
+    use holdfast_core::records::{KeyChange, KeyEventRecord};
+
+    const CAPACITY: usize = 100;
+
+    /// Pushes events whose log index and token are their number.
+    fn push(fanout: &Fanout, namespace: &str, count: usize) {
+        for _ in 0..count {
+            let (token, namespace, name) = (fanout.end(), namespace.to_owned(), "key".to_owned());
+            let change = KeyChange::Released;
+            let record = KeyEventRecord { at: (token, 0), time_ms: 0, namespace, name, token, change };
+            fanout.push(key_event(record), CAPACITY);
+        }
+    }
+
+    struct Probe(FanoutReader, Arc<Notify>);
+
+    impl Probe {
+        fn new(fanout: &Fanout, namespace: Option<&str>, prefix: &str, next: u64) -> Self {
+            let filter = KeyFilter { namespace: namespace.map(str::to_owned), prefix: prefix.to_owned() };
+            let wake = Arc::new(Notify::new());
+            Self(fanout.reader(filter, next, Arc::clone(&wake)), wake)
+        }
+
+        fn is_woken(&self) -> bool {
+            self.1.notified().now_or_never().is_some()
+        }
+
+        /// The numbers of the events that it gets by taking whenever it is woken.
+        fn drain(&self) -> Vec<u64> {
+            let mut numbers = Vec::new();
+            while self.is_woken() {
+                let Taken::Events { matching, .. } = self.0.take() else { panic!("no events") };
+                numbers.extend(matching.iter().map(|event| event.token));
+            }
+            numbers
+        }
+    }
+
+    #[test]
+    fn a_quiet_reader_is_not_woken_and_does_not_fall_behind() {
+        let fanout = Fanout::default();
+        let quiet = [Probe::new(&fanout, Some("quiet"), "", 0), Probe::new(&fanout, None, "other", 0)];
+        assert!(quiet.iter().all(|probe| probe.drain().is_empty()));
+        push(&fanout, "busy", 1_000);
+        assert!(!quiet.iter().any(Probe::is_woken));
+        let passed = Some(KeyPosition { index: 999, sub: 0 });
+        assert_eq!(quiet[1].0.take(), Taken::Events { matching: Vec::new(), passed, is_at_end: true });
+        push(&fanout, "quiet", 1);
+        assert_eq!(quiet[0].drain(), [1_000]);
+        drop(quiet);
+        assert!(!fanout.has_readers());
+    }
+
+    #[test]
+    fn a_slow_reader_learns_which_events_it_lacks() {
+        let fanout = Fanout::default();
+        let slow = Probe::new(&fanout, None, "", 0);
+        push(&fanout, "", 50);
+        assert_eq!(slow.drain(), Vec::from_iter(0..50));
+        push(&fanout, "", 150);
+        assert!(slow.is_woken());
+        assert_eq!(slow.0.take(), Taken::Behind { next: 50, first: 100 });
+        slow.0.seek(110);
+        assert_eq!(slow.drain(), Vec::from_iter(110..200));
+    }
+
+    #[test]
+    fn skipped_events_are_reported_unless_the_reader_began_after_them() {
+        let fanout = Fanout::default();
+        let (early, ahead) = (Probe::new(&fanout, Some("quiet"), "", 0), Probe::new(&fanout, None, "", 25));
+        push(&fanout, "", 10);
+        assert!(early.drain().is_empty() && ahead.drain().is_empty());
+        fanout.skip_to(20);
+        assert!(early.is_woken());
+        assert_eq!(early.0.take(), Taken::Behind { next: 10, first: 20 });
+        push(&fanout, "", 7);
+        assert_eq!(ahead.drain(), [25, 26]);
+        fanout.close_readers();
+        assert!(ahead.is_woken());
+        assert_eq!(ahead.0.take(), Taken::Closed);
+    }
+}

@@ -1,0 +1,204 @@
+//! Reads the events and renewals of keys once, for all watches of this controller.
+//!
+//! ```text
+//!   rows of the state ──▶ KeyFeed::run ──▶ ring of events ───┬─▶ FeedReader, one for each watch
+//!   renewals of apply ──▶      "       ──▶ ring of renewals ─┘        ▲
+//!   rows of the state ────────────────────────────────────────────────┘ only while it is behind the ring
+//! ```
+//!
+//! The ring of events is a cache: its numbers are those of the rows, so a reader moves between the two without a gap or a
+//! repetition. Renewals are not stored, so a reader that falls behind their ring misses some.
+
+mod events;
+mod fanout;
+
+pub use fanout::KeyFilter;
+
+use crate::wakeups::{Topic, Wakeups};
+use events::{key_event, renewal_event};
+use fanout::{Fanout, FanoutReader, TAKEN_MAX, Taken};
+use holdfast_api::watch::{KeyEvent, KeyPosition};
+use holdfast_core::kv::StateError;
+use holdfast_core::outcome::{Renewal, RenewedKey};
+use holdfast_raft_store::{RenewalsWanted, Store};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::task::yield_now;
+use tokio::time::sleep;
+
+/// Most events in each ring: 10 MiB with ordinary names, 64 MiB with the longest.
+const RING_MAX: u32 = 32_768;
+/// Rows that are read before other tasks get a turn.
+const ROWS_PER_TURN: usize = 128;
+/// Pause after each round, so that a busy cluster's events are read and sent in batches.
+const PAUSE: Duration = Duration::from_millis(10);
+
+/// Clones share the rings.
+#[derive(Clone)]
+pub struct KeyFeed {
+    store: Store,
+    events: Fanout,
+    renewals: Fanout,
+    /// Notified by a new reader. The ring of events is not kept up to date while it has none.
+    joined: Arc<Notify>,
+}
+
+impl KeyFeed {
+    pub fn new(store: Store) -> Self {
+        Self { store, events: Fanout::default(), renewals: Fanout::default(), joined: Arc::default() }
+    }
+
+    /// Fills the rings, forever.
+    pub async fn run(self, wakeups: Wakeups) {
+        let (mut changes, mut renewals) = (wakeups.subscribe(Topic::KeyEvents), wakeups.renewals());
+        loop {
+            let mut renewed = Vec::new();
+            tokio::select! {
+                biased;
+                renewal = renewals.recv() => match renewal {
+                    Ok(renewal) => renewed.push(renewal),
+                    Err(error) => tracing::warn!(%error, "watches have missed renewals: this controller is too busy"),
+                },
+                () = changes.changed() => {}
+                () = self.joined.notified() => {}
+            }
+            renewed.extend((0..renewals.len()).map_while(|_| renewals.try_recv().ok()));
+            if self.events.has_readers()
+                && let Err(error) = self.round(&renewed).await
+            {
+                tracing::error!(%error, "reading the state failed; all watches of keys have ended");
+                self.events.close_readers();
+            }
+            sleep(PAUSE).await;
+        }
+    }
+
+    /// Events come first, so that no renewal precedes the acquisition of its key.
+    async fn round(&self, renewed: &[Arc<Renewal>]) -> Result<(), StateError> {
+        self.push_events().await?;
+        for renewals in renewed.chunks(ROWS_PER_TURN) {
+            self.push_renewals(renewals)?;
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    /// Brings the ring up to the events that the state has now.
+    async fn push_events(&self) -> Result<(), StateError> {
+        let view = self.store.local().view;
+        let capacity = view.cluster()?.map_or(RING_MAX, |cluster| cluster.key_events_kept.min(RING_MAX));
+        let end = view.progress()?.key_events;
+        while self.events.end() < end {
+            let next = self.events.end();
+            let is_near = end - next <= u64::from(capacity);
+            let records = if is_near { view.key_events(next, ROWS_PER_TURN)? } else { None };
+            match records {
+                Some(records) if records.is_empty() => break,
+                Some(records) => {
+                    records
+                        .into_iter()
+                        .for_each(|record| self.events.push(key_event(record), capacity as usize));
+                }
+                // After a snapshot, or a time without readers. Half a ring serves the watches that resume here after a
+                // failover, and is far from the rows that are overwritten next.
+                None => {
+                    let recent = view.progress()?.key_events.saturating_sub(u64::from(capacity / 2));
+                    self.events.skip_to(recent.max(next + 1));
+                }
+            }
+            yield_now().await;
+        }
+        Ok(())
+    }
+
+    fn push_renewals(&self, renewals: &[Arc<Renewal>]) -> Result<(), StateError> {
+        let view = self.store.local().view;
+        for renewal in renewals {
+            let (namespace, name) = match &renewal.key {
+                RenewedKey::Named { namespace, name } => (namespace.clone(), name.clone()),
+                RenewedKey::OfBackend(id) => match view.backend(id)? {
+                    Some(backend) => (backend.key.namespace, backend.key.name),
+                    None => continue,
+                },
+            };
+            self.renewals.push(renewal_event(renewal, namespace, name), RING_MAX as usize);
+        }
+        Ok(())
+    }
+
+    /// A reader of the events after `position`, of which the first has the number `next`.
+    pub fn reader(
+        &self,
+        filter: KeyFilter,
+        position: KeyPosition,
+        next: u64,
+        with_renewals: bool,
+    ) -> FeedReader {
+        let wake = Arc::new(Notify::new());
+        let events = self.events.reader(filter.clone(), next, Arc::clone(&wake));
+        let renewals = with_renewals.then(|| {
+            (self.renewals.reader(filter, self.renewals.end(), Arc::clone(&wake)), self.store.want_renewals())
+        });
+        self.joined.notify_one();
+        FeedReader { store: self.store.clone(), events, renewals, wake, position }
+    }
+}
+
+/// Why a reader cannot continue.
+pub enum FeedError {
+    /// Newer events have replaced those that it needs.
+    Overtaken,
+    /// Reading the state failed. The cause is in the log.
+    Unreadable,
+}
+
+/// The events of one watch.
+pub struct FeedReader {
+    store: Store,
+    events: FanoutReader,
+    renewals: Option<(FanoutReader, RenewalsWanted)>,
+    wake: Arc<Notify>,
+    position: KeyPosition,
+}
+
+impl FeedReader {
+    /// Resolves when there may be something to take.
+    pub async fn ready(&self) {
+        self.wake.notified().await;
+    }
+
+    /// Every event up to here was taken, or does not match the filter.
+    pub fn position(&self) -> KeyPosition {
+        self.position
+    }
+
+    /// Takes the next few events, if any, and advances the position.
+    pub fn take(&mut self) -> Result<Vec<Arc<KeyEvent>>, FeedError> {
+        let (mut taken, passed, is_at_end) = match self.events.take() {
+            Taken::Events { matching, passed, is_at_end } => (matching, passed, is_at_end),
+            Taken::Behind { next, .. } => return self.take_stored(next),
+            Taken::Closed => return Err(FeedError::Unreadable),
+        };
+        self.position = passed.map_or(self.position, |passed| passed.max(self.position));
+        if is_at_end && let Some((renewals, _)) = &self.renewals {
+            match renewals.take() {
+                Taken::Events { matching, .. } => taken.extend(matching),
+                Taken::Behind { first, .. } => renewals.seek(first),
+                Taken::Closed => return Err(FeedError::Unreadable),
+            }
+        }
+        Ok(taken)
+    }
+
+    fn take_stored(&mut self, next: u64) -> Result<Vec<Arc<KeyEvent>>, FeedError> {
+        let records = self.store.local().view.key_events(next, TAKEN_MAX).map_err(|error| {
+            tracing::error!(%error, "reading the state failed; a watch of keys has ended");
+            FeedError::Unreadable
+        })?;
+        let events: Vec<_> = records.ok_or(FeedError::Overtaken)?.into_iter().map(key_event).collect();
+        self.events.seek(next + events.len() as u64);
+        self.position = events.last().and_then(|last| last.id).unwrap_or(self.position);
+        Ok(events.into_iter().filter(|event| self.events.filter.matches(event)).map(Arc::new).collect())
+    }
+}
