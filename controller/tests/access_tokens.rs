@@ -136,6 +136,7 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
             "/ctrl/connect" => ("", connect("other")),
             "/ctrl/keys" | "/ctrl/keys/watch" => ("?namespace=other", Value::Null),
             "/ctrl/key" => ("?name=k&namespace=other", Value::Null),
+            "/ctrl/key/withdraw" => ("", json!({"name": "k", "namespace": "other", "claim": "c"})),
             _ => ("", lock.clone()),
         };
         let path = filled(&path, &backend(&foreign)) + query;

@@ -199,7 +199,7 @@ mod tests {
         }
         readers.read(&request(99, true), || panic!("there is no room"), &session);
         let Some(MessageFromDrone::Logs(refused)) = queue.recv().await else { panic!("an answer") };
-        assert!(refused.last && refused.problem.is_some_and(|problem| problem.contains("16 readers")));
+        assert!(refused.last && refused.problem.is_some_and(|problem| problem.contains("16 output readers")));
         readers.read(&ReadLogs::end(3), || panic!("nothing is read"), &session);
         let output = pending.pop().unwrap();
         while readers.tasks.len() >= READERS_MAX {

@@ -1,9 +1,15 @@
 //! A flood of acquisitions fills its own lane and no other.
 
+use futures::StreamExt;
 use futures::future::join_all;
-use holdfast_tests::harness::Cluster;
+use holdfast_api::watch::{KeyEventKind, KeyPosition};
+use holdfast_client::KeyWatch;
+use holdfast_tests::harness::{Cluster, LONG};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
+use std::collections::BTreeSet;
+use std::pin::pin;
+use tokio::time::timeout;
 
 /// Acquisitions that fit into the window of their lane.
 const WINDOW: usize = 256;
@@ -23,6 +29,7 @@ async fn only_so_many_acquisitions_are_proposed_at_once() {
         (0..3).filter(|at| *at != leader).for_each(|at| cluster.controllers[at].signal(signal));
     };
     let token = acquire("held".to_owned()).await["token"].clone();
+    let from = KeyPosition::end_of(token.as_u64().unwrap());
 
     signal_followers(Signal::SIGSTOP);
     let flood = join_all((0..WINDOW + 20).map(|number| acquire(format!("flood-{number}")))).await;
@@ -36,8 +43,16 @@ async fn only_so_many_acquisitions_are_proposed_at_once() {
 
     signal_followers(Signal::SIGCONT);
     assert!(acquire("late".to_owned()).await["token"].is_u64(), "the window is free again");
-    assert!(cluster.key(&format!("flood-{}", appended[0])).await.is_some());
-    for number in refused {
-        assert!(cluster.key(&format!("flood-{number}")).await.is_none(), "`Overloaded` means not done");
+    // The flood's entries have committed, and are withdrawn because no client got their tokens.
+    let client = cluster.client();
+    let mut changes = pin!(client.watch_keys(KeyWatch { from: Some(from), ..KeyWatch::default() }));
+    let (mut acquired, mut released) = (BTreeSet::new(), BTreeSet::new());
+    while released.len() < WINDOW {
+        let event = timeout(LONG, changes.next()).await.unwrap().unwrap().unwrap();
+        let Some(number) = event.name.strip_prefix("flood-") else { continue };
+        let numbers = if event.kind == KeyEventKind::Acquired { &mut acquired } else { &mut released };
+        numbers.insert(number.parse::<usize>().unwrap());
     }
+    assert_eq!(Vec::from_iter(acquired), appended, "`Overloaded` means not done");
+    assert_eq!(Vec::from_iter(released), appended);
 }
