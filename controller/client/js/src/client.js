@@ -3,21 +3,16 @@
 import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
 
+import { Acquisition } from "./acquisition.js";
 import { Controllers } from "./controllers.js";
-import { BackendEnded, BadAnswer, HistoryGone, LeaseLost, Refused } from "./errors.js";
-import { Lease, bootMs, readLease } from "./lease.js";
+import { BackendEnded, BadAnswer, HistoryGone, Refused } from "./errors.js";
 import { backoffMs } from "./retries.js";
 import { Parser } from "./sse.js";
 import { Transport, parse, pause } from "./transport.js";
+import { SLICE_MS, WAIT_MS_MAX, Wait, bootMs } from "./wait.js";
 
 /** How long a request is repeated by default. */
 const DEADLINE_MS_DEFAULT = 30_000;
-/** Longest time that a controller lets a request wait for a key. A longer wait takes several requests. */
-const WAIT_MS_MAX = 120_000;
-/** What a controller may need for an answer beyond the wait. */
-const ANSWER_MS = 12_000;
-/** Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead. */
-const CONFIRMATIONS_MAX = 3;
 /** In the order in which a backend goes through them. */
 const STATUSES = ["scheduled", "loading", "starting", "waiting", "ready", "terminating", "hard-terminating", "terminated"];
 
@@ -32,20 +27,28 @@ export class Client {
   }
 
   async connect(key, spawnConfig, { namespace = "", tag = "", user, auth = {}, waitMs = 30_000, requestId, signal } = {}) {
-    const turnMs = Math.min(waitMs, WAIT_MS_MAX);
+    const wait = new Wait(Math.min(waitMs, WAIT_MS_MAX));
     const hasKey = key !== undefined;
     const body = {
       key: hasKey ? { name: key, namespace, tag } : undefined,
       spawn_config: spawnConfig,
       user,
       auth,
-      wait_ms: turnMs,
+      wait_ms: wait.wholeMs,
     };
     // Without a key, a repetition would start another backend.
     const headers = hasKey ? {} : { "idempotency-key": randomUUID() };
     if (requestId !== undefined) headers["x-request-id"] = requestId;
-    const call = { method: "POST", path: ["ctrl", "connect"], body, headers, attemptMs: turnMs + ANSWER_MS };
-    return parse(await this.#run(call, signal, turnMs), { backend_id: "string", key: "object" }, "a controller");
+    const call = { method: "POST", path: ["ctrl", "connect"], body, headers, wait };
+    for (;;) {
+      try {
+        return parse(await this.#run(call, signal, wait.leftMs), { backend_id: "string", key: "object" }, "a controller");
+      } catch (error) {
+        // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
+        const hasWaited = ["KeyHeld", "NoDroneAvailable"].includes(error?.code) && bootMs() - wait.lastSentAtMs >= SLICE_MS / 2;
+        if (!hasWaited || wait.leftMs === 0) throw error;
+      }
+    }
   }
 
   async connectReady(key, spawnConfig, options = {}) {
@@ -123,11 +126,8 @@ export class Client {
   }
 
   async hold(name, work, { namespace = "", tag = "", holder, ttlMs, waitMs = 0, signal } = {}) {
-    const lease = await this.#acquire(
-      { name, namespace, tag, holder: holder ?? `${hostname()} ${process.pid}`, ttl_ms: ttlMs },
-      waitMs,
-      signal,
-    );
+    const request = { name, namespace, tag, holder: holder ?? `${hostname()} ${process.pid}`, ttl_ms: ttlMs };
+    const lease = await new Acquisition(this.#transport, request, { waitMs, deadlineMs: this.#deadlineMs, signal }).run();
     try {
       signal?.throwIfAborted();
       const result = await work(lease);
@@ -135,42 +135,6 @@ export class Client {
       return result;
     } finally {
       await lease.close();
-    }
-  }
-
-  async #acquire(request, waitMs, signal) {
-    const key = { name: request.name, namespace: request.namespace };
-    const giveUpAtMs = bootMs() + waitMs;
-    for (;;) {
-      // The deadlines count from here, however often this request is repeated.
-      const askedAtMs = bootMs();
-      const turnMs = Math.ceil(Math.min(WAIT_MS_MAX, Math.max(0, giveUpAtMs - askedAtMs)));
-      const call = {
-        method: "POST",
-        path: ["ctrl", "key", "acquire"],
-        body: { ...request, wait_ms: turnMs },
-        headers: { "idempotency-key": randomUUID() },
-        attemptMs: turnMs + ANSWER_MS,
-      };
-      try {
-        let { token, deadlines } = readLease(askedAtMs, await this.#run(call, signal, turnMs));
-        for (let renewals = 0; renewals < CONFIRMATIONS_MAX && bootMs() >= deadlines.renewAtMs; renewals += 1) {
-          // The answer took long. The controllers know whether the key is still held.
-          const renewedAtMs = bootMs();
-          const renewal = { method: "POST", path: ["ctrl", "key", "renew"], body: { ...key, token } };
-          ({ deadlines } = readLease(renewedAtMs, await this.#run(renewal, signal)));
-        }
-        const lease = new Lease(this.#transport, key, token, deadlines);
-        if (lease.held) return lease;
-        // If this fails, the key expires.
-        await this.#run({ method: "POST", path: ["ctrl", "key", "release"], body: { ...key, token } }, signal).catch(() => {});
-        throw lease.signal.reason;
-      } catch (error) {
-        // Except for KeyHeld, the key was acquired, and its lease was over when the answer came.
-        const mayWait = error instanceof LeaseLost || ["KeyHeld", "NotHolder"].includes(error?.code);
-        if (!mayWait || bootMs() >= giveUpAtMs) throw error;
-      }
-      await pause(backoffMs(5, Math.random()), signal);
     }
   }
 
@@ -183,14 +147,16 @@ export class Client {
   async *#events(resume, lastId, signal) {
     for (let quietRounds = 0; ; quietRounds += 1) {
       if (quietRounds > 0) await pause(backoffMs(quietRounds, Math.random()), signal);
-      const response = await this.#run({ method: "GET", isStream: true, ...resume(lastId) }, signal);
+      const { url, response } = await this.#run({ method: "GET", isStream: true, ...resume(lastId) }, signal);
       if (response.statusCode === 204) return;
       const parser = new Parser();
       const chunks = response[Symbol.asyncIterator]();
       try {
         for (;;) {
+          const unwatch = this.#transport.health.watch(url, () => response.destroy());
           // A broken connection ends the stream like a closed one, and the next one continues it.
           const { value: chunk } = await chunks.next().catch(() => ({}));
+          unwatch();
           signal?.throwIfAborted();
           if (chunk === undefined) break;
           for (const event of parser.push(chunk)) {

@@ -76,6 +76,13 @@ export class Controllers {
     this.leaderless(url);
   }
 
+  /** Records that `url` has failed a probe, and that `better` has passed one and is to be asked first. */
+  replace(url, better, nowMs) {
+    this.failed(url, nowMs);
+    this.#avoidedUntilMs.delete(better);
+    this.#leader = better;
+  }
+
   /** Records that `url` knows no leader. */
   leaderless(url) {
     if (this.#leader === url) this.#leader = undefined;

@@ -28,7 +28,7 @@ export interface ConnectOptions extends Cancellable {
   user?: string;
   /** Passed along with the connection. */
   auth?: Record<string, unknown>;
-  /** How long to wait for a key whose backend is ending (30,000). */
+  /** How long to wait for a key whose backend is ending (30,000; at most 120,000). */
   waitMs?: number;
 }
 
@@ -51,13 +51,13 @@ export interface HoldOptions extends Cancellable {
   holder?: string;
   /** After how long without a renewal others get the key; by default and at most the expiry of the cluster. */
   ttlMs?: number;
-  /** How long to wait while another holds the key (0); `Infinity` is allowed. */
+  /** How long to wait while another holds the key (0), also through outages; `Infinity` is allowed. */
   waitMs?: number;
 }
 
 /**
  * A client of a Holdfast cluster. It asks the leader, which it finds by any controller, and continues with another one when that
- * fails. A request that does not succeed throws `Refused`, `Unreachable`, `OutcomeUnknown` or `BadAnswer`.
+ * fails or freezes. A request that does not succeed throws `Refused`, `Unreachable`, `OutcomeUnknown` or `BadAnswer`.
  */
 export class Client {
   /** `urls` are those of any controllers; by default those of the variable `HOLDFAST_CONTROLLER`, separated by commas. */
@@ -93,6 +93,9 @@ export class Client {
   /**
    * Holds a key for this program itself while `work` runs, and releases it then. Returns what `work` returns. Throws `LeaseLost` if
    * the key was lost by then, and `Refused` with the code `KeyHeld` if it was not free within `waitMs`.
+   *
+   * If `signal` is aborted or the outcome is unknown before `work` begins, a key that may have been acquired is freed before the
+   * promise rejects. That is tried for 2 s at most; if it fails, the key expires.
    *
    * The key is renewed in the background. That needs the event loop: work that blocks it for long loses the key.
    */

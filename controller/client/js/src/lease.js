@@ -1,11 +1,10 @@
 /** A key that this program holds itself, without a drone. */
 
-import { uptime } from "node:os";
-
 import { LeaseLost, Refused } from "./errors.js";
 import { parse, pause } from "./transport.js";
+import { bootMs } from "./wait.js";
 
-/** Step of the clock below. Deadlines are taken to be earlier by that. */
+/** Step of `bootMs`. Deadlines are taken to be earlier by that. */
 const CLOCK_STEP_MS = process.platform === "linux" ? 10 : 1_000;
 /** Longest sleep without a look at the clock: timers stand still while the machine is suspended, and leases do not. */
 const SLEEP_MS_MAX = 1_000;
@@ -18,12 +17,7 @@ const RETRY_PART = 0.1;
 /** Longest time to wait until the key is released. */
 const RELEASE_MS_MAX = 5_000;
 
-/** A clock that also counts while the machine is suspended. */
-export function bootMs() {
-  return uptime() * 1_000;
-}
-
-/** Reads an answer to a request that was *first* sent at `askedAtMs`, repetitions included. */
+/** Reads an answer to a request that was sent at `askedAtMs` or later. */
 export function readLease(askedAtMs, text) {
   const fields = { token: "number", renew_in_ms: "number", soft_in_ms: "number", hard_in_ms: "number" };
   const answer = parse(text, fields, "a controller");

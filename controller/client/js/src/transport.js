@@ -5,12 +5,16 @@ import https from "node:https";
 import { setTimeout as sleep } from "node:timers/promises";
 
 import { BadAnswer, OutcomeUnknown, Refused, Unreachable } from "./errors.js";
+import { Health } from "./health.js";
 import { Outcome, Retries, Verdict } from "./retries.js";
+import { WAIT_MS_MAX, bootMs } from "./wait.js";
 
 /** Time-out of a connect, TLS included. */
 const CONNECT_TIMEOUT_MS = 2_000;
 /** How long one attempt may be silent. A controller answers within 5 s, if only that it knows no leader. */
 const ATTEMPT_MS = 6_000;
+/** Timeout of an attempt beyond its wait: a controller may need 5 s for a read and another 5 s for an entry in the log. */
+const AFTER_WAIT_MS = 12_000;
 /** How long a stream may be silent. The service sends something every 15 s. */
 const SILENCE_MS = 30_000;
 /** A connection is probed after this much silence, so that the loss of a machine is noticed. */
@@ -40,7 +44,7 @@ export function parse(text, fields, source) {
   }
   if (typeof json !== "object" || json === null || Object.entries(fields).some(([name, type]) => typeof json[name] !== type)) {
     const excerpt = JSON.stringify(text.slice(0, EXCERPT_LENGTH_MAX));
-    throw new BadAnswer(`${source} does not answer like a Holdfast controller: ${excerpt}`);
+    throw new BadAnswer(`${source} does not respond like a Holdfast controller: ${excerpt}`);
   }
   return json;
 }
@@ -55,7 +59,8 @@ class Failure {
 /**
  * Sends requests to whichever controller can answer.
  *
- * A call is `{ method, path, query?, body?, headers?, attemptMs?, isStream? }`, where `path` holds the segments, not escaped.
+ * A call is `{ method, path, query?, body?, headers?, attemptMs?, wait?, isStream? }`, where `path` holds the segments, not
+ * escaped. Each attempt is recorded in `wait`.
  */
 export class Transport {
   #controllers;
@@ -64,11 +69,12 @@ export class Transport {
   constructor(controllers, ca) {
     this.#controllers = controllers;
     this.#ca = ca;
+    this.health = new Health(controllers, (url, signal) => this.#namesLeader(url, signal));
   }
 
   /**
    * Sends a request until its outcome is definite, but begins no attempt later than `deadlineMs` from now. Returns the text of
-   * the answer, or the response if it is a stream.
+   * the answer, or `{ url, response }` if it is a stream.
    */
   async run(call, deadlineMs, signal) {
     const retries = new Retries(performance.now() + deadlineMs, call.method !== "GET");
@@ -77,6 +83,7 @@ export class Transport {
       signal?.throwIfAborted();
       const answer = await this.#attempt(call, url, signal);
       if (!(answer instanceof Failure)) return answer;
+      if (call.wait && answer.outcome === Outcome.UNKNOWN) call.wait.anyUnknown = true;
       signal?.throwIfAborted();
       const next = this.#decide(retries, url, answer);
       const { message } = answer.error;
@@ -98,20 +105,38 @@ export class Transport {
   }
 
   async #attempt(call, url, signal) {
-    const response = await this.#send(call, url, signal);
+    if (call.wait) call.wait.lastSentAtMs = bootMs();
+    const { request, head } = this.#send(call, url, signal);
+    const unwatch = this.health.watch(url, () => request.destroy(new Error("it is not responding, or has no leader")));
+    try {
+      return await this.#read(call, url, await head);
+    } finally {
+      unwatch();
+    }
+  }
+
+  async #read(call, url, response) {
     if (response instanceof Failure) return response;
     this.#controllers.answered(url, response.headers["x-holdfast-leader"]);
     const isSuccess = response.statusCode >= 200 && response.statusCode < 300;
-    if (isSuccess && call.isStream) return response;
+    if (isSuccess && call.isStream) return { url, response };
     try {
       const text = await readAll(response);
+      if (isCutShort(response, text)) return new Failure(Outcome.UNKNOWN, new Unreachable("the response was cut short"));
       return isSuccess ? text : refusal(response, text, url);
     } catch (error) {
       return new Failure(error instanceof BadAnswer ? Outcome.GARBLED : Outcome.UNKNOWN, error);
     }
   }
 
-  /** Returns the response as soon as its head is there. */
+  async #namesLeader(url, signal) {
+    const { request, head } = this.#send({ method: "GET", path: ["pub", "health"] }, url, signal);
+    const response = await head;
+    request.destroy();
+    return !(response instanceof Failure) && "x-holdfast-leader" in response.headers;
+  }
+
+  /** Returns the request, and as `head` a promise of the response as soon as its head is there. */
   #send(call, url, signal) {
     const target = new URL(url + call.path.map((segment) => `/${encodeURIComponent(segment)}`).join(""));
     target.search = new URLSearchParams(call.query).toString();
@@ -120,12 +145,14 @@ export class Transport {
     const token = this.#controllers.token(url);
     const headers = {
       ...call.headers,
+      ...(call.wait && { "x-holdfast-waited-ms": call.wait.waitedMs }),
       ...(body && { "content-type": "application/json", "content-length": Buffer.byteLength(body) }),
       ...(token && { authorization: `Bearer ${token}` }),
     };
-    return new Promise((resolve) => {
-      const options = { method: call.method, headers, signal, ca: this.#ca, agent: false };
-      const request = (isEncrypted ? https : http).request(target, options);
+    const attemptMs = call.wait ? Math.min(call.wait.leftMs, WAIT_MS_MAX) + AFTER_WAIT_MS : (call.attemptMs ?? ATTEMPT_MS);
+    const options = { method: call.method, headers, signal, ca: this.#ca, agent: false };
+    const request = (isEncrypted ? https : http).request(target, options);
+    const head = new Promise((resolve) => {
       let failed = Outcome.NOT_CONNECTED;
       const connecting = setTimeout(() => request.destroy(new Error("connecting took too long")), CONNECT_TIMEOUT_MS);
       request.on("socket", (socket) => {
@@ -135,7 +162,7 @@ export class Transport {
           failed = Outcome.UNKNOWN;
         });
       });
-      request.setTimeout(call.attemptMs ?? ATTEMPT_MS, () => request.destroy(new Error("the controller is silent")));
+      request.setTimeout(attemptMs, () => request.destroy(new Error("the controller is silent")));
       request.on("response", (response) => {
         if (call.isStream) request.setTimeout(SILENCE_MS);
         resolve(response);
@@ -146,6 +173,7 @@ export class Transport {
       });
       request.end(body);
     });
+    return { request, head };
   }
 }
 
@@ -160,6 +188,17 @@ async function readAll(response) {
   return Buffer.concat(chunks).toString();
 }
 
+/** Without a length, as from an HTTP/1.0 proxy, only the JSON shows that a body was cut short. */
+function isCutShort({ statusCode, headers }, text) {
+  if (statusCode === 204 || "content-length" in headers || !/^\s*([[{]|$)/.test(text)) return false;
+  try {
+    JSON.parse(text);
+    return false;
+  } catch {
+    return true;
+  }
+}
+
 /** What an answer other than a success means. */
 function refusal({ statusCode, headers }, text, url) {
   let error;
@@ -168,7 +207,7 @@ function refusal({ statusCode, headers }, text, url) {
     error = parse(text, { id: "string", message: "string" }, url);
   } catch (garbled) {
     // With these codes a proxy in between has lost the controller.
-    return new Failure([502, 503, 504].includes(statusCode) ? Outcome.UNKNOWN : Outcome.GARBLED, garbled);
+    return new Failure([429, 502, 503, 504].includes(statusCode) ? Outcome.UNKNOWN : Outcome.GARBLED, garbled);
   }
   const code = error.code ?? error.kind;
   const outcome = { NoLeader: Outcome.NO_LEADER, OutcomeUnknown: Outcome.UNKNOWN }[code] ?? Outcome.FINAL;

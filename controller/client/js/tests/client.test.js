@@ -145,7 +145,7 @@ test("a wait is continued until its end", async (t) => {
   const replies = [refused(409, "KeyHeld"), lease(9, 60_000), [200, { updated: true }]];
   const { url, requests } = await fakeController(t, () => replies.shift());
   await new Client(url).hold("k", () => {}, { waitMs: Infinity });
-  assert.notEqual(requests[0].headers["idempotency-key"], requests[1].headers["idempotency-key"]);
+  assert.equal(requests[0].headers["idempotency-key"], requests[1].headers["idempotency-key"]);
   const busy = await fakeController(t, () => refused(409, "KeyHeld"));
   await assert.rejects(
     new Client(busy.url).hold("k", () => {}),

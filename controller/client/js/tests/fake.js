@@ -5,14 +5,22 @@ import { createServer } from "node:http";
 
 /**
  * Listens until the test ends. `answer` gets each request and returns `[status, json]`, the text of a stream after which the
- * connection breaks, or nothing, and then there is no answer.
+ * connection breaks, or nothing, and then there is no answer unless it writes one to its second argument. `health` is how probes
+ * end: "healthy", "leaderless" or "frozen".
  */
-export async function fakeController(test, answer) {
+export async function fakeController(test, answer, health = "healthy") {
   const requests = [];
+  const probes = [];
   const server = createServer(async (incoming, response) => {
     let text = "";
     for await (const chunk of incoming) text += chunk;
     const { pathname: path, searchParams } = new URL(incoming.url, "http://fake");
+    if (path === "/pub/health") {
+      probes.push(incoming);
+      const headers = health === "healthy" ? { "x-holdfast-leader": `http://${incoming.headers.host}` } : {};
+      if (health !== "frozen") response.writeHead(200, headers).end("{}");
+      return;
+    }
     const request = {
       path,
       query: Object.fromEntries(searchParams),
@@ -20,7 +28,7 @@ export async function fakeController(test, answer) {
       body: JSON.parse(text || "null"),
     };
     requests.push(request);
-    const reply = await answer(request);
+    const reply = await answer(request, response);
     if (typeof reply === "string") response.write(reply, () => response.destroy());
     else if (reply) response.writeHead(reply[0]).end(JSON.stringify(reply[1]));
   });
@@ -30,7 +38,7 @@ export async function fakeController(test, answer) {
     server.close();
     server.closeAllConnections?.();
   });
-  return { url: `http://127.0.0.1:${server.address().port}`, requests };
+  return { url: `http://127.0.0.1:${server.address().port}`, requests, probes };
 }
 
 /** The answer to a refused request. */

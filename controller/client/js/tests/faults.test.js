@@ -1,0 +1,126 @@
+/** Waits, cancellation and failover, against controllers that fail as each test says. */
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { test } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
+
+import { Client, OutcomeUnknown } from "holdfast-client";
+
+import { fakeController, refused } from "./fake.js";
+
+const LEASE = [200, { token: 9, renew_in_ms: 30_000, soft_in_ms: 60_000, hard_in_ms: 90_000 }];
+const DONE = [200, { updated: true }];
+/** Tells a second from the timeout of an attempt. */
+const SOON_MS = 5_000;
+
+const verbs = ({ requests }) => requests.map(({ path }) => path.split("/").pop());
+const tokenOf = ({ token }) => token;
+const noWork = () => assert.fail("the key is not held");
+const silence = () => {};
+
+test("an endless wait outlasts an outage, with one claim and one body", async (t) => {
+  t.mock.method(process, "emitWarning", silence);
+  let backAtMs;
+  const fake = await fakeController(t, () => {
+    backAtMs ??= performance.now() + 300;
+    return performance.now() < backAtMs ? [502, "Bad Gateway"] : LEASE;
+  });
+  assert.equal(await new Client(fake.url, { deadlineMs: 0 }).hold("k", tokenOf, { waitMs: Infinity }), 9);
+  assert.deepEqual(verbs(fake), ["acquire", "acquire", "renew", "release"]);
+  const [first, second] = fake.requests;
+  assert.deepEqual([first.body.wait_ms, second.body], [Number.MAX_SAFE_INTEGER, first.body]);
+  assert.equal(second.headers["x-holdfast-claim"], first.headers["idempotency-key"]);
+  assert.ok(Number(second.headers["x-holdfast-waited-ms"]) >= 300);
+  assert.equal(process.emitWarning.mock.callCount(), 1);
+});
+
+test("a connect says how long it has waited, and a refusal that comes at once is final", async (t) => {
+  const fake = await fakeController(t, () => refused(409, "KeyHeld"));
+  await assert.rejects(new Client(fake.url).connect("k"), { code: "KeyHeld" });
+  assert.deepEqual(verbs(fake), ["connect"]);
+  assert.match(fake.requests[0].headers["x-holdfast-waited-ms"], /^\d+$/);
+});
+
+test("a cancelled waiter withdraws its claim, and gives up if that gets no response", async (t) => {
+  const abort = new AbortController();
+  const fake = await fakeController(t, () => void abort.abort(new Error("enough")));
+  const beganMs = performance.now();
+  await assert.rejects(new Client(fake.url).hold("k", noWork, { waitMs: Infinity, signal: abort.signal }), /enough/);
+  assert.ok(performance.now() - beganMs < SOON_MS);
+  assert.deepEqual(verbs(fake), ["acquire", "withdraw"]);
+  assert.deepEqual(fake.requests[1].body, { name: "k", namespace: "", claim: fake.requests[0].headers["x-holdfast-claim"] });
+});
+
+test("a caller that goes during the confirmation releases by the token", async (t) => {
+  const abort = new AbortController();
+  const replies = [() => refused(504, "OutcomeUnknown"), () => LEASE, () => void abort.abort(new Error("enough")), () => DONE];
+  const fake = await fakeController(t, () => replies.shift()());
+  await assert.rejects(new Client(fake.url).hold("k", noWork, { signal: abort.signal }), /enough/);
+  assert.deepEqual(verbs(fake), ["acquire", "acquire", "renew", "release"]);
+  assert.equal(fake.requests[3].body.token, 9);
+});
+
+test("an unknown outcome is withdrawn, and a plain refusal is not", async (t) => {
+  for (const [reply, error, sent] of [
+    [refused(504, "OutcomeUnknown"), OutcomeUnknown, ["acquire", "withdraw"]],
+    [refused(409, "KeyHeld"), { code: "KeyHeld" }, ["acquire"]],
+  ]) {
+    const fake = await fakeController(t, ({ path }) => (path.endsWith("acquire") ? reply : DONE));
+    await assert.rejects(new Client(fake.url, { deadlineMs: 0 }).hold("k", noWork), error);
+    assert.deepEqual(verbs(fake), sent);
+  }
+});
+
+test("a controller that is frozen or has no leader is left for a healthy one", async (t) => {
+  const cases = ["frozen", "leaderless"].map(async (health) => {
+    const [bad, good] = [await fakeController(t, silence, health), await fakeController(t, () => LEASE)];
+    const signal = AbortSignal.timeout(SOON_MS);
+    assert.equal(await new Client([bad.url, good.url]).hold("k", tokenOf, { waitMs: 60_000, signal }), 9);
+  });
+  await Promise.all(cases);
+});
+
+test("a slow controller is kept if it is healthy or no other is, and its requests share probes", async (t) => {
+  const cases = [
+    ["healthy", "healthy"],
+    ["frozen", "leaderless"],
+  ].map(async ([own, others]) => {
+    const slow = await fakeController(t, () => sleep(1_700, [200, { status: "ready" }]), own);
+    const other = await fakeController(t, silence, others);
+    const client = new Client([slow.url, other.url]);
+    await Promise.all(Array.from({ length: 20 }, () => client.status("b")));
+    assert.deepEqual([slow.requests.length, other.requests.length], [20, 0]);
+    assert.ok(slow.probes.length > 0 && slow.probes.length < 20, `${slow.probes.length} probes`);
+  });
+  await Promise.all(cases);
+});
+
+test("a stream leaves a controller that freezes", async (t) => {
+  const frozen = await fakeController(t, (_, response) => void response.write("id: 8\n\n"), "frozen");
+  const good = await fakeController(t, () => 'id: 9.0\ndata: {"kind": "acquired", "name": "k"}\n\n');
+  const watch = new Client([frozen.url, good.url]).watchKeys({ start: 7, signal: AbortSignal.timeout(SOON_MS) });
+  assert.equal((await watch.next()).value.position, "9.0");
+  await watch.return();
+  assert.equal(good.requests[0].query.from, "8");
+});
+
+test("a response that breaks off is a lost attempt, with or without a length", async (t) => {
+  const good = await fakeController(t, () => [200, { status: "ready" }]);
+  for (const length of ["content-length: 99\r\n", ""]) {
+    const cut = await fakeController(t, (_, { socket }) => void socket.end(`HTTP/1.0 200 OK\r\n${length}\r\n{"status": "rea`));
+    assert.equal((await new Client([cut.url, good.url]).status("b")).status, "ready");
+  }
+});
+
+test("a program exits when its call ends during a probe", async (t) => {
+  const urls = [(await fakeController(t, silence, "frozen")).url, (await fakeController(t, silence, "frozen")).url];
+  const program = `
+    import { Client } from ${JSON.stringify(new URL("../src/index.js", import.meta.url))};
+    await new Client(${JSON.stringify(urls)}).status("b", { signal: AbortSignal.timeout(700) }).catch(() => {});
+    await new Promise(setImmediate);
+    console.log(process.getActiveResourcesInfo().filter((kind) => kind === "Timeout").length);`;
+  const { stdout } = await promisify(execFile)(process.execPath, ["--input-type=module", "-e", program], { timeout: 20_000 });
+  assert.equal(stdout.trim(), "0");
+});
