@@ -10,8 +10,8 @@ from types import TracebackType
 from typing import Any, Self
 from urllib.parse import parse_qsl, urlsplit
 
-#: Status and JSON, or events of a stream, after which the connection breaks.
-Reply = tuple[int, Any] | list[str]
+#: Status and JSON, or events of a stream, or raw bytes, after which the connection breaks.
+Reply = tuple[int, Any] | list[str] | bytes
 
 
 class Request:
@@ -44,6 +44,9 @@ class FakeController:
                 request = Request(self)
                 fake.requests.append(request)
                 reply = answer(request)
+                if isinstance(reply, bytes):
+                    self.wfile.write(reply)
+                    return
                 if isinstance(reply, list):
                     self.send_response(200)
                     self.end_headers()

@@ -147,7 +147,7 @@ class LeaseTest(unittest.TestCase):
             with holdfast.Client(fake.url).hold("k", wait_s=None):
                 pass
             sent = [request.headers.get("idempotency-key") for request in fake.requests]
-            self.assertNotEqual(sent[0], sent[1])
+            self.assertEqual(sent[0], sent[1])
         with FakeController(lambda _: refused(409, "KeyHeld")) as fake:
             with self.assertRaisesRegex(holdfast.Refused, "KeyHeld"):
                 holdfast.Client(fake.url).hold("k")
@@ -219,7 +219,7 @@ class AsyncTest(unittest.IsolatedAsyncioTestCase):
             acquired.set()
             return made
 
-        with FakeController(answer) as fake, mock.patch("holdfast.client.Lease", lease):
+        with FakeController(answer) as fake, mock.patch("holdfast._acquire.Lease", lease):
             context = holdfast.aio.Client(fake.url).hold("k")
             task = asyncio.ensure_future(context.__aenter__())
             await asyncio.sleep(0)

@@ -77,6 +77,11 @@ class Controllers:
         self._avoided_until_s[url] = now_s + AVOID_S
         self.leaderless(url)
 
+    def prefer(self, url: str) -> None:
+        """Records that `url` has passed a probe that another has failed, and is to be asked first."""
+        self._avoided_until_s.pop(url, None)
+        self._leader = url
+
     def leaderless(self, url: str) -> None:
         """Records that `url` knows no leader."""
         if self._leader == url:

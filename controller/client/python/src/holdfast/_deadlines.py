@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from dataclasses import dataclass
 from enum import Enum
 from typing import Any
+
+#: A wait without end, in milliseconds: the largest integer that every parser of JSON keeps exactly.
+WAIT_MS_FOREVER = 2**53 - 1
 
 
 class Lost(Enum):
@@ -26,6 +30,25 @@ def boot_s() -> float:
     return time.clock_gettime(time.CLOCK_MONOTONIC)
 
 
+class Wait:
+    """A span of `boot_s` that begins now, such as a request's wait over all its attempts. None is forever."""
+
+    def __init__(self, whole_s: float | None) -> None:
+        if whole_s is not None and math.isnan(whole_s):
+            raise ValueError("wait_s must be a number of seconds, got nan")
+        #: The length as a request states it.
+        self.whole_ms = round(min(WAIT_MS_FOREVER, math.inf if whole_s is None else max(0.0, whole_s) * 1000))
+        self._began_s = boot_s()
+
+    def waited_s(self) -> float:
+        """How long ago it began."""
+        return boot_s() - self._began_s
+
+    def left_s(self) -> float:
+        """How long it still lasts."""
+        return max(0.0, self.whole_ms / 1000 - self.waited_s())
+
+
 @dataclass(frozen=True)
 class Deadlines:
     """The deadlines of a lease, in seconds of `boot_s`."""
@@ -36,7 +59,7 @@ class Deadlines:
 
     @classmethod
     def of(cls, asked_at_s: float, answer: dict[str, Any]) -> Deadlines:
-        """Those of an answer to a request that was *first* sent at `asked_at_s`, repetitions included."""
+        """Those of an answer to a request that was sent at `asked_at_s`, or later."""
         renew, soft, hard = (float(answer[f"{name}_in_ms"]) / 1000 for name in ("renew", "soft", "hard"))
         return cls(asked_at_s + renew, asked_at_s + soft, asked_at_s + hard)
 

@@ -10,6 +10,7 @@ from types import TracebackType
 from typing import Any, Self
 
 from ._deadlines import Deadlines, Holding, Lost, boot_s
+from ._process import reset_after_fork
 from ._transport import Call, Cancellation, Transport
 from .errors import Cancelled, HoldfastError, LeaseLost, Refused
 
@@ -32,6 +33,8 @@ class Lease:
     So hand `token` to whatever the work writes to, and let that refuse tokens smaller than the largest it has seen.
 
     A `with` block releases the key at its end. If the key was lost by then, the block raises `LeaseLost`.
+
+    The key belongs to the process that acquired it. In a forked child the lease is not `held`, and releases nothing.
     """
 
     def __init__(self, transport: Transport, key: dict[str, str], token: int, deadlines: Deadlines) -> None:
@@ -45,6 +48,8 @@ class Lease:
         self._changed = threading.Condition()
         self._released = Cancellation()
         self._on_lost: Callable[[], None] = lambda: None
+        self._is_inherited = False
+        reset_after_fork(self)
         for work in (partial(self._renew, is_second=False), partial(self._renew, is_second=True), self._watch):
             threading.Thread(target=work, name=f"holdfast {key['name']}", daemon=True).start()
 
@@ -73,6 +78,8 @@ class Lease:
     def loss(self) -> LeaseLost:
         """The error that says why the key is lost."""
         why = self.why_lost
+        if self._is_inherited:
+            return LeaseLost(f"the key {self._body['name']!r} belongs to the process from which this one was forked")
         return LeaseLost(f"the key {self._body['name']!r} is lost: {why.value if why else 'it was released'}")
 
     def call_when_lost(self, callback: Callable[[], None]) -> None:
@@ -86,7 +93,9 @@ class Lease:
     def release(self) -> bool:
         """Frees the key. Returns whether it was held until now."""
         self._stop()
-        return self._send_release(30.0)
+        if self._is_inherited:
+            return False
+        return self._transport.run(self._release_call(), Cancellation(), 30.0).read(lambda done: bool(done["updated"]))
 
     def __enter__(self) -> Self:
         return self
@@ -96,14 +105,14 @@ class Lease:
         if self.why_lost is not None and kind is None:
             raise self.loss()
 
-    def close(self) -> None:
-        """Frees the key if that succeeds within some seconds. If not, it is free when it expires."""
+    def close(self, within_s: float = RELEASE_S_MAX) -> None:
+        """Frees the key if that succeeds within `within_s`. If not, it is free when it expires."""
         was_held = self.held
         self._stop()
         if not was_held:
             return
         try:
-            self._send_release(RELEASE_S_MAX)
+            self._transport.run_within(self._release_call(), within_s)
         except HoldfastError as error:
             _log.warning("the key %r was not released and is held until it expires: %s", self._body["name"], error)
 
@@ -114,10 +123,16 @@ class Lease:
             self.lost.set()
             self._changed.notify_all()
 
-    def _send_release(self, deadline_s: float) -> bool:
-        call = Call("POST", ("ctrl", "key", "release"), body=self._body)
-        answer = self._transport.run(call, Cancellation(), deadline_s)
-        return answer.read(lambda done: bool(done["updated"]))
+    def _after_fork(self) -> None:
+        self._is_inherited = True
+        self._holding.is_released = True
+        self._changed = threading.Condition()
+        # In place: the program may have a reference to the event.
+        threading.Event.__init__(self.lost)
+        self.lost.set()
+
+    def _release_call(self) -> Call:
+        return Call("POST", ("ctrl", "key", "release"), body=self._body)
 
     def _watch(self) -> None:
         """Signals the loss at the deadline, whatever the renewal is waiting for."""

@@ -60,7 +60,7 @@ class Retries:
     give_up_at_s: float
     #: Whether the request changes anything. If not, no outcome is unknown.
     changes_state: bool
-    _maybe_applied: bool = False
+    maybe_applied: bool = False
     _rounds: int = 0
     _tried: set[str] = field(default_factory=set)
     _not_before_s: dict[str, float] = field(default_factory=dict)
@@ -78,8 +78,8 @@ class Retries:
         if outcome is Outcome.FINAL:
             return Verdict.DONE
         if outcome is Outcome.GARBLED:
-            return Verdict.OUTCOME_UNKNOWN if self._maybe_applied else Verdict.DONE
-        self._maybe_applied |= outcome is Outcome.UNKNOWN and self.changes_state
+            return Verdict.OUTCOME_UNKNOWN if self.maybe_applied else Verdict.DONE
+        self.maybe_applied |= outcome is Outcome.UNKNOWN and self.changes_state
         self._tried.add(url)
         if retry_after_s > 0:
             self._not_before_s[url] = now_s + min(retry_after_s, RETRY_AFTER_S_MAX)
@@ -91,7 +91,7 @@ class Retries:
         next_url = min(controllers.order(now_s), key=at_s)
         next_at_s = at_s(next_url)
         if next_at_s > self.give_up_at_s:
-            if self._maybe_applied:
+            if self.maybe_applied:
                 return Verdict.OUTCOME_UNKNOWN
             return Verdict.DONE if outcome is Outcome.NO_LEADER else Verdict.UNREACHABLE
         if next_url in self._tried:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import http.client
 import json
 import random
@@ -10,16 +11,33 @@ import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 from urllib.parse import quote, urlencode, urlsplit
 
 from ._controllers import Controllers
+from ._deadlines import Wait, boot_s
+from ._process import disown, reset_after_fork, start_optional
 from ._retries import Again, Outcome, Retries, Verdict
 from .errors import BadAnswer, Cancelled, HoldfastError, OutcomeUnknown, Refused, Unreachable
 
-#: Time-out of a connect, TLS included, in seconds.
-CONNECT_TIMEOUT_S = 2.0
+#: Time-out of a TCP connect, in seconds. A step of the TLS handshake may take twice as long.
+CONNECT_TIMEOUT_S = 1.0
+#: How long a stream may be silent, in seconds. The service sends something every 15 s.
+SILENCE_S = 30.0
+#: Longest time that a controller lets one attempt wait for a key, in seconds.
+WAIT_S_MAX = 120.0
+#: What a controller may need for an answer beyond the wait, in seconds.
+ANSWER_S = 12.0
+#: How long a request or stream may be silent before its controller is probed, how long that may take to name a leader, and how
+#: long it counts as healthy then, in seconds.
+PROBE_S = 0.5
+#: Pause between later probes, in seconds.
+PROBE_EVERY_S = 1.0
+#: Pause within a probe while the controller names no leader, in seconds.
+PROBE_POLL_S = 0.1
+LEADER_HEADER = "x-holdfast-leader"
 #: Longest answer that is read, in bytes: a full page of the longest keys is about 5 MiB.
 ANSWER_BYTES_MAX = 16 * 1024 * 1024
 #: How much of an unexpected answer an error shows, in bytes.
@@ -37,6 +55,18 @@ class Cancellation:
         self._cancelled = threading.Event()
         self._lock = threading.Lock()
         self._socket: socket.socket | None = None
+        reset_after_fork(self)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return Cancellation, ()
+
+    def _after_fork(self) -> None:
+        if self._socket is not None:
+            disown(self._socket)
+        was_cancelled = self._cancelled.is_set()
+        self._cancelled, self._lock, self._socket = threading.Event(), threading.Lock(), None
+        if was_cancelled:
+            self._cancelled.set()
 
     def cancel(self) -> None:
         """Ends what is in flight, and refuses what follows."""
@@ -62,6 +92,15 @@ class Cancellation:
         self.check()
 
 
+class _Line(Cancellation):
+    """The connection of one attempt. It is cancelled when the attempt is over, or its controller is replaced."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.heard_at_s = time.monotonic()
+        self.is_replaced = False
+
+
 def _shut_down(connection: socket.socket) -> None:
     try:
         # Not the method of an encrypted socket, which must not be called while another thread reads.
@@ -84,11 +123,23 @@ class Call:
     attempt_s: float = 6.0
     #: Whether the body is read while it arrives.
     stream: bool = False
+    #: The wait for a key that all attempts share. It replaces `attempt_s`.
+    wait: Wait | None = None
 
     def target(self, prefix: str) -> str:
         """Path and query below the path of a controller's URL."""
         path = prefix + "".join("/" + quote(segment, safe="") for segment in self.path)
         return f"{path}?{urlencode(self.query)}" if self.query else path
+
+
+@dataclass
+class Attempts:
+    """What the attempts of a call have shown besides its result."""
+
+    #: When the last one was sent, in seconds of `boot_s`.
+    last_sent_s: float = 0.0
+    #: Whether one may have taken effect without an answer that says so.
+    any_unknown: bool = False
 
 
 def converted(text: str | bytes, convert: Callable[[Any], T], source: str) -> T:
@@ -97,35 +148,35 @@ def converted(text: str | bytes, convert: Callable[[Any], T], source: str) -> T:
         return convert(json.loads(text))
     except (AttributeError, LookupError, TypeError, ValueError) as error:
         detail = f"{type(error).__name__}: {error} in {text[:EXCERPT_BYTES_MAX]!r}"
-        raise BadAnswer(f"{source} does not answer like a Holdfast controller: {detail}") from None
+        raise BadAnswer(f"{source} does not respond like a Holdfast controller: {detail}") from None
 
 
 class Answer:
     """A successful answer."""
 
-    def __init__(self, url: str, response: http.client.HTTPResponse, connection: socket.socket, body: bytes) -> None:
+    def __init__(self, url: str, response: http.client.HTTPResponse, line: _Line, body: bytes) -> None:
         self.status = response.status
         self._url = url
         self._response = response
-        self._connection = connection
+        self._line = line
         self._body = body
 
     def read(self, convert: Callable[[Any], T]) -> T:
         """What `convert` makes of the JSON in the body, which is not a stream."""
         return converted(self._body or b"null", convert, self._url)
 
-    def chunks(self, silence_s: float) -> Iterator[bytes]:
+    def chunks(self) -> Iterator[bytes]:
         """The body of a stream as it arrives, until the connection breaks or is silent for too long."""
-        self._connection.settimeout(silence_s)
         try:
             while chunk := self._response.read1(64 * 1024):
+                self._line.heard_at_s = time.monotonic()
                 yield chunk
         except (OSError, http.client.HTTPException):
             pass  # The caller connects again.
 
     def close(self) -> None:
         """Ends the connection."""
-        _shut_down(self._connection)
+        self._line.cancel()
         self._response.close()
 
 
@@ -140,24 +191,49 @@ class _Attempt(Exception):
 class Transport:
     """Sends requests to whichever controller can answer. Threads may share it."""
 
-    def __init__(self, controllers: Controllers, tls: ssl.SSLContext) -> None:
+    def __init__(self, controllers: Controllers, ca_file: str | None) -> None:
         self._controllers = controllers
         self._lock = threading.Lock()
-        self._tls = tls
+        self._ca_file = ca_file
+        self._tls = ssl.create_default_context(cafile=ca_file)
+        self._healthy_until_s: dict[str, float] = {}
+        reset_after_fork(self)
 
-    def run(self, call: Call, cancel: Cancellation, deadline_s: float) -> Answer:
+    def __reduce__(self) -> tuple[object, ...]:
+        with self._lock:
+            return Transport, (copy.deepcopy(self._controllers), self._ca_file)
+
+    def _after_fork(self) -> None:
+        self._lock = threading.Lock()
+
+    def run_within(self, call: Call, limit_s: float) -> Answer:
+        """As `run`, but also ends an attempt that is in flight after `limit_s`."""
+        cancel = Cancellation()
+        timer = threading.Timer(limit_s, cancel.cancel)
+        start_optional(timer)
+        try:
+            return self.run(call, cancel, limit_s)
+        except Cancelled:
+            raise OutcomeUnknown(f"no controller responded within {limit_s:g} s") from None
+        finally:
+            timer.cancel()
+
+    def run(self, call: Call, cancel: Cancellation, deadline_s: float, attempts: Attempts | None = None) -> Answer:
         """Sends a request until its outcome is definite, but begins no attempt later than `deadline_s` from now."""
+        attempts = attempts or Attempts()
         now_s = time.monotonic()
         retries = Retries(now_s + deadline_s, changes_state=call.method != "GET")
         with self._lock:
             url = self._controllers.order(now_s)[0]
         while True:
             cancel.check()
+            attempts.last_sent_s = boot_s()
             try:
                 return self._attempt(call, url, cancel)
             except _Attempt as attempt:
                 cancel.check()
                 decision = self._decide(retries, url, attempt)
+                attempts.any_unknown |= retries.maybe_applied
                 if decision is Verdict.DONE:
                     raise attempt.error from None
                 if decision is Verdict.UNREACHABLE:
@@ -179,49 +255,117 @@ class Transport:
             return retries.decide(url, attempt.outcome, self._controllers, now_s, jitter, after_s)
 
     def _attempt(self, call: Call, url: str, cancel: Cancellation) -> Answer:
+        line, response, is_streaming = _Line(), None, False
+        limit_s = call.attempt_s if call.wait is None else min(call.wait.left_s(), WAIT_S_MAX) + ANSWER_S
+        outcome = Outcome.NOT_CONNECTED
+        try:
+            start_optional(threading.Thread(target=self._supervise, args=(url, line), name="holdfast probe"))
+            connection = self._connect(url, CONNECT_TIMEOUT_S, line, cancel)
+            raw: socket.socket = connection.sock
+            try:
+                raw.settimeout(limit_s)
+                outcome = Outcome.UNKNOWN
+                connection.request(call.method, call.target(urlsplit(url).path), *self._body_and_headers(call, url))
+                response = connection.getresponse()
+                with self._lock:
+                    self._controllers.answered(url, response.headers.get(LEADER_HEADER))
+                is_success = 200 <= response.status < 300
+                if is_success and call.stream:
+                    if not response.isclosed():
+                        raw.settimeout(SILENCE_S)
+                    is_streaming = True
+                    return Answer(url, response, line, b"")
+                body = _read_all(response)
+            finally:
+                if not is_streaming:
+                    line.cancel()
+                    connection.close()
+        except (OSError, http.client.HTTPException, Cancelled) as error:
+            detail = "it is not responding, or has no leader" if line.is_replaced else f"{type(error).__name__}: {error}"
+            raise _Attempt(outcome, Unreachable(detail)) from None
+        finally:
+            if not is_streaming:
+                line.cancel()
+                if response is not None:
+                    response.close()
+        if is_success:
+            return Answer(url, response, line, body)
+        raise _refusal(response, body, url)
+
+    def _connect(self, url: str, timeout_s: float, *cancels: Cancellation) -> http.client.HTTPConnection:
+        """Returns a connection that each of `cancels` can end, already during the handshake: a frozen process accepts TCP."""
         parts = urlsplit(url)
-        connection: http.client.HTTPConnection
-        if parts.scheme == "https":
-            connection = http.client.HTTPSConnection(
-                parts.hostname or "", parts.port, timeout=CONNECT_TIMEOUT_S, context=self._tls
-            )
-        else:
-            connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=CONNECT_TIMEOUT_S)
+        host, is_tls = parts.hostname or "", parts.scheme == "https"
+        connection = http.client.HTTPConnection(host, parts.port or (443 if is_tls else 80), timeout=timeout_s)
+        connection.default_port = 443 if is_tls else 80
         try:
             connection.connect()
-        except OSError as error:
-            connection.close()
-            raise _Attempt(Outcome.NOT_CONNECTED, Unreachable(str(error))) from None
-        raw: socket.socket = connection.sock
-        raw.settimeout(call.attempt_s)
-        raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in KEEPALIVE:
-            if hasattr(socket, name):
-                raw.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
-        try:
-            cancel.use(raw)
-            connection.request(call.method, call.target(parts.path), *self._body_and_headers(call, url))
-            response = connection.getresponse()
-            with self._lock:
-                self._controllers.answered(url, response.headers.get("x-holdfast-leader"))
-            is_success = 200 <= response.status < 300
-            if is_success and call.stream:
-                return Answer(url, response, raw, b"")
-            body = _read_all(response)
-        except (OSError, http.client.HTTPException) as error:
-            connection.close()
-            detail = f"{type(error).__name__}: {error}"
-            raise _Attempt(Outcome.UNKNOWN, Unreachable(detail)) from None
+            connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+            for name, value in KEEPALIVE:
+                if hasattr(socket, name):
+                    connection.sock.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
+            if is_tls:
+                connection.sock = self._tls.wrap_socket(connection.sock, server_hostname=host, do_handshake_on_connect=False)
+            for cancel in cancels:
+                cancel.use(connection.sock)
+            if is_tls:
+                connection.sock.settimeout(2 * timeout_s)
+                connection.sock.do_handshake()
         except BaseException:
             connection.close()
             raise
-        connection.close()
-        if is_success:
-            return Answer(url, response, raw, body)
-        raise _refusal(response, body, url)
+        return connection
+
+    def _supervise(self, url: str, line: _Line) -> None:
+        """Ends `line` when its controller is frozen or cut off and another is not, which is then asked first.
+
+        Without a better one a request stays where it is: the whole cluster may be slow, or have no majority.
+        """
+        with suppress(Cancelled):
+            while True:
+                while (pause_s := line.heard_at_s + PROBE_S - time.monotonic()) > 0:
+                    line.sleep(pause_s)
+                with self._lock:
+                    others = [other for other in self._controllers.order(time.monotonic()) if other != url]
+                if others and not self._probe(url, line) and (better := next(filter(self._names_leader, others), None)):
+                    line.check()
+                    with self._lock:
+                        self._controllers.failed(url, time.monotonic())
+                        self._controllers.prefer(better)
+                    line.is_replaced = True
+                    line.cancel()
+                line.sleep(PROBE_EVERY_S)
+
+    def _probe(self, url: str, line: _Line) -> bool:
+        """Whether the controller names a leader in time. It needs no quorum for that, so a slow cluster passes."""
+        probe = Wait(PROBE_S)
+        while not self._names_leader(url):
+            if probe.left_s() < PROBE_POLL_S:
+                return False
+            line.sleep(PROBE_POLL_S)
+        return True
+
+    def _names_leader(self, url: str) -> bool:
+        if time.monotonic() < self._healthy_until_s.get(url, 0.0):
+            return True
+        line = _Line()
+        try:
+            with closing(self._connect(url, PROBE_S, line)) as connection:
+                connection.request("GET", f"{urlsplit(url).path}/pub/health", headers={"connection": "close"})
+                with connection.getresponse() as response:
+                    if LEADER_HEADER not in response.headers:
+                        return False
+        except (OSError, http.client.HTTPException):
+            return False
+        with self._lock:
+            now_s = time.monotonic()
+            self._healthy_until_s = {u: s for u, s in self._healthy_until_s.items() if now_s < s} | {url: now_s + PROBE_S}
+        return True
 
     def _body_and_headers(self, call: Call, url: str) -> tuple[bytes | None, dict[str, str]]:
         headers = {**call.headers, "connection": "close"}
+        if call.wait is not None:
+            headers["x-holdfast-waited-ms"] = str(int(call.wait.waited_s() * 1000))
         with self._lock:
             token = self._controllers.token(url)
         if token:
@@ -232,11 +376,23 @@ class Transport:
 
 
 def _read_all(response: http.client.HTTPResponse) -> bytes:
+    has_length = response.length is not None or response.chunked
     body = response.read(ANSWER_BYTES_MAX + 1)
     response.close()
     if len(body) > ANSWER_BYTES_MAX:
         raise BadAnswer(f"the answer is longer than {ANSWER_BYTES_MAX} bytes")
+    if response.length or (not has_length and _is_cut_json(body)):
+        raise http.client.IncompleteRead(body, response.length)
     return body
+
+
+def _is_cut_json(body: bytes) -> bool:
+    """Without a length, as from an HTTP/1.0 proxy, only the JSON shows that a body was cut short."""
+    try:
+        json.loads(body)
+    except ValueError:
+        return body[:1] in (b"", b"{", b"[")
+    return False
 
 
 def _refusal(response: http.client.HTTPResponse, body: bytes, url: str) -> _Attempt:
@@ -247,8 +403,8 @@ def _refusal(response: http.client.HTTPResponse, body: bytes, url: str) -> _Atte
     except (ValueError, KeyError, AttributeError, TypeError):
         detail = f"status {response.status}: {body[:EXCERPT_BYTES_MAX]!r}"
         # A proxy in between has lost the controller.
-        outcome = Outcome.UNKNOWN if response.status in (502, 503, 504) else Outcome.GARBLED
-        return _Attempt(outcome, BadAnswer(f"{url} does not answer like a Holdfast controller: {detail}"))
+        outcome = Outcome.UNKNOWN if response.status in (429, 502, 503, 504) else Outcome.GARBLED
+        return _Attempt(outcome, BadAnswer(f"{url} does not respond like a Holdfast controller: {detail}"))
     after = response.headers.get("retry-after", "")
     after_s = float(after) if after.isdecimal() else 0.0
     outcomes = {"NoLeader": Outcome.NO_LEADER, "OutcomeUnknown": Outcome.UNKNOWN}

@@ -13,7 +13,9 @@ from contextlib import asynccontextmanager
 from typing import Any, TypeVar
 
 from . import client as threaded
+from ._acquire import WITHDRAW_S
 from ._deadlines import Lost
+from ._lease import RELEASE_S_MAX
 from ._lease import Lease as ThreadedLease
 from ._transport import Cancellation
 from .types import Connection, KeyEvent, KeyList, SpawnConfig, Status
@@ -24,21 +26,27 @@ T = TypeVar("T")
 async def _in_thread(work: Callable[[], T], cancel: Cancellation, undo: Callable[[T], None] = lambda _: None) -> T:
     """Runs `work` in a thread of its own: the threads of the default executor are few, and some requests wait for long.
 
-    If the task is cancelled, `cancel` ends the work. If it had succeeded by then, `undo` gets the result.
+    If the task is cancelled, `cancel` ends the work. If it had succeeded by then, `undo` gets the result. The interpreter
+    waits for both before it exits.
     """
     loop = asyncio.get_running_loop()
     future: asyncio.Future[T] = loop.create_future()
+    results: list[T] = []
 
     def settle(result: T | None, error: BaseException | None) -> None:
         if not future.done():
             future.set_exception(error) if error else future.set_result(result)  # type: ignore[arg-type]
-        elif error is None:
-            threading.Thread(target=undo, args=(result,), daemon=True).start()
+
+    def clean_up() -> None:
+        worker.join(RELEASE_S_MAX)
+        if results:
+            undo(results[0])
 
     def run() -> None:
         result, error = None, None
         try:
             result = work()
+            results.append(result)
         except BaseException as raised:
             error = raised
         try:
@@ -47,14 +55,17 @@ async def _in_thread(work: Callable[[], T], cancel: Cancellation, undo: Callable
             if error is None:
                 undo(result)  # type: ignore[arg-type]
 
-    threading.Thread(target=run, name="holdfast request", daemon=True).start()
+    worker = threading.Thread(target=run, name="holdfast request", daemon=True)
+    worker.start()
     try:
         return await future
     except asyncio.CancelledError:
         cancel.cancel()
-        if not future.cancelled() and future.exception() is None:
-            # The task was cancelled between the result and its own wake-up.
-            settle(future.result(), None)
+        # Not `atexit`, which the children of `multiprocessing` skip.
+        try:
+            threading.Thread(target=clean_up, name="holdfast clean-up", daemon=False).start()
+        except RuntimeError:  # The interpreter is exiting already.
+            clean_up()
         raise
 
 
@@ -175,7 +186,7 @@ class Client:
         lease = await _in_thread(
             lambda: client.hold(name, namespace=namespace, tag=tag, holder=holder, ttl_s=ttl_s, wait_s=wait_s),
             cancel,
-            undo=ThreadedLease.close,
+            undo=lambda unwanted: unwanted.close(WITHDRAW_S),
         )
         loop = asyncio.get_running_loop()
         is_open = True

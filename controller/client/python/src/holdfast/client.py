@@ -6,35 +6,27 @@ import copy
 import os
 import random
 import socket
-import ssl
 import uuid
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import suppress
 from typing import Any, Self
 
 from . import _sse
+from ._acquire import acquire
 from ._controllers import Controllers
-from ._deadlines import Deadlines, boot_s
+from ._deadlines import Wait
 from ._lease import Lease
 from ._retries import backoff_s
-from ._transport import Answer, Call, Cancellation, Transport, converted
-from .errors import BackendEnded, BadAnswer, HistoryGone, HoldfastError, LeaseLost, Refused
+from ._transport import WAIT_S_MAX, Answer, Attempts, Call, Cancellation, Transport, converted
+from ._waiting import run_waiting
+from .errors import BackendEnded, BadAnswer, HistoryGone, Refused
 from .types import STATUSES, Connection, HeldKey, KeyEvent, KeyList, SpawnConfig, Status
 
 #: How long a request is repeated by default, in seconds.
 DEADLINE_S_DEFAULT = 30.0
-#: Longest time that a controller lets a request wait for a key, in seconds. A longer wait takes several requests.
-WAIT_S_MAX = 120.0
-#: What a controller may need for an answer beyond the wait, in seconds.
-ANSWER_S = 12.0
-#: Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead.
-CONFIRMATIONS_MAX = 3
-#: How long a stream may be silent, in seconds. The service sends something every 15 s.
-SILENCE_S = 30.0
 
 
 class Client:
-    """A client of a Holdfast cluster. Threads may share it.
+    """A client of a Holdfast cluster. Threads may share it, a forked child may use it, and it can be pickled.
 
     It asks the leader, which it finds by any controller, and continues with another one when that fails. `urls` are like
     `http://10.0.0.1:7101`, or `https://TOKEN@10.0.0.1:7101` with an access token; by default those of the environment variable
@@ -54,7 +46,7 @@ class Client:
     ) -> None:
         given = urls or os.environ.get("HOLDFAST_CONTROLLER") or "http://127.0.0.1:7101"
         controllers = Controllers(given.split(",") if isinstance(given, str) else given, token)
-        self._transport = Transport(controllers, ssl.create_default_context(cafile=ca_file))
+        self._transport = Transport(controllers, os.path.abspath(ca_file) if ca_file else None)
         self._deadline_s = deadline_s
         self._cancel = Cancellation()
 
@@ -73,8 +65,10 @@ class Client:
         """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says.
 
         Without a key a new one with a random name is made. `wait_s` is how long to wait for a key whose backend is ending.
+        Controllers allow two minutes at most.
         """
-        body: dict[str, Any] = {"auth": auth or {}, "wait_ms": round(wait_s * 1000)}
+        wait = Wait(min(wait_s, WAIT_S_MAX))
+        body: dict[str, Any] = {"auth": auth or {}, "wait_ms": wait.whole_ms}
         headers = {} if request_id is None else {"x-request-id": request_id}
         if key is None:
             # A repetition would start another backend.
@@ -83,9 +77,8 @@ class Client:
             body["key"] = {"name": key, "namespace": namespace, "tag": tag}
         body |= {} if spawn_config is None else {"spawn_config": spawn_config}
         body |= {} if user is None else {"user": user}
-        wait_s = min(wait_s, WAIT_S_MAX)
-        call = Call("POST", ("ctrl", "connect"), {}, body, headers, wait_s + ANSWER_S)
-        return self._run(call, wait_s).read(Connection.of)
+        call = Call("POST", ("ctrl", "connect"), {}, body, headers)
+        return run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
 
     def connect_ready(self, key: str | None = None, spawn_config: SpawnConfig | None = None, **options: Any) -> Connection:
         """As `connect`, but returns only when the backend is ready, so that `address` is set.
@@ -191,47 +184,16 @@ class Client:
     ) -> Lease:
         """Acquires a key for this program itself, without a backend, and renews it in the background.
 
-        `wait_s` is how long to wait while another holds it, forever if None; then `Refused` with the code `KeyHeld` is raised.
+        `wait_s` is how long to wait while another holds it, also through outages; then `Refused` with the code `KeyHeld` is
+        raised. `math.inf` or None is forever. If the call fails or is interrupted, a key that was acquired meanwhile is freed.
         `holder` is shown to people. `ttl_s` is after how long without a renewal others get the key, by default and at most the
         expiry of the cluster.
         """
         key = {"name": name, "namespace": namespace, "tag": tag}
         body: dict[str, Any] = {**key, "holder": holder or f"{socket.gethostname()} {os.getpid()}"}
         body |= {} if ttl_s is None else {"ttl_ms": round(ttl_s * 1000)}
-        give_up_at_s = None if wait_s is None else boot_s() + wait_s
-        while True:
-            left_s = WAIT_S_MAX if give_up_at_s is None else max(0.0, give_up_at_s - boot_s())
-            turn_s = min(left_s, WAIT_S_MAX)
-            try:
-                return self._acquire(body, turn_s)
-            except (LeaseLost, Refused) as error:
-                # Except for KeyHeld, the key was acquired, and its lease was over when the answer came.
-                may_wait = isinstance(error, LeaseLost) or error.code in ("KeyHeld", "NotHolder")
-                if not may_wait or (give_up_at_s is not None and boot_s() >= give_up_at_s):
-                    raise
-                self._cancel.sleep(backoff_s(5, random.random()))
-
-    def _acquire(self, request: dict[str, Any], wait_s: float) -> Lease:
-        # The deadlines count from here, however often this request is repeated.
-        asked_at_s = boot_s()
-        body, headers = {**request, "wait_ms": round(wait_s * 1000)}, {"idempotency-key": uuid.uuid4().hex}
-        call = Call("POST", ("ctrl", "key", "acquire"), {}, body, headers, wait_s + ANSWER_S)
-        token, deadlines = self._run(call, wait_s).read(lambda answer: (int(answer["token"]), Deadlines.of(asked_at_s, answer)))
-        held = {"name": request["name"], "namespace": request["namespace"]}
-        for _ in range(CONFIRMATIONS_MAX):
-            if boot_s() < deadlines.renew_at_s:
-                break
-            # The answer took long. The controllers know whether the key is still held.
-            asked_at_s = boot_s()
-            call = Call("POST", ("ctrl", "key", "renew"), body={**held, "token": token})
-            deadlines = self._run(call).read(lambda answer: Deadlines.of(asked_at_s, answer))
-        lease = Lease(self._transport, held, token, deadlines)
-        if not lease.held:
-            # If this fails, the key expires.
-            with suppress(HoldfastError):
-                lease.release()
-            raise lease.loss()
-        return lease
+        wait = Wait(wait_s)
+        return acquire(self._transport, self._cancel, self._deadline_s, {**body, "wait_ms": wait.whole_ms}, wait)
 
     def cancelled_by(self, cancel: Cancellation) -> Self:
         """Returns a client whose requests and streams end when `cancel` says so."""
@@ -239,9 +201,8 @@ class Client:
         clone._cancel = cancel
         return clone
 
-    def _run(self, call: Call, wait_s: float = 0.0) -> Answer:
-        # A controller that fails while a request waits there leaves the whole time to ask others.
-        return self._transport.run(call, self._cancel, wait_s + self._deadline_s)
+    def _run(self, call: Call) -> Answer:
+        return self._transport.run(call, self._cancel, self._deadline_s)
 
     def _events(self, resume: Callable[[str | None], Call], last_id: str | None) -> Iterator[_sse.Event]:
         """Yields the events of a stream, and continues after the last one when the connection breaks."""
@@ -255,7 +216,7 @@ class Client:
                 if answer.status == 204:
                     return
                 parser = _sse.Parser()
-                for chunk in answer.chunks(SILENCE_S):
+                for chunk in answer.chunks():
                     for event in _parsed(parser, chunk):
                         quiet_rounds = 0
                         last_id = event.id or last_id

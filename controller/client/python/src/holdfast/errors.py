@@ -17,6 +17,9 @@ class Refused(HoldfastError):
         #: Reason for programs, such as `KeyHeld`.
         self.code = code
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return type(self), (self.status, self.code, str(self)), self.__dict__
+
 
 class OutcomeUnknown(HoldfastError):
     """The request may or may not have taken effect. Look at the state before repeating it."""

@@ -1,0 +1,62 @@
+"""Acquires a key: through a wait of any length, and without leaving the key held if the caller gives up."""
+
+from __future__ import annotations
+
+import uuid
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from ._deadlines import Deadlines, Wait, boot_s
+from ._lease import Lease
+from ._transport import Attempts, Call, Cancellation, Transport
+from ._waiting import ROUND_S_MIN, is_transient, run_waiting
+from .errors import HoldfastError, LeaseLost, Refused, Unreachable
+
+#: Most renewals by which an acquisition whose answer came late tries to get deadlines that lie ahead.
+CONFIRMATIONS_MAX = 3
+#: How long a withdrawal is tried, in seconds. If it fails, the key expires.
+WITHDRAW_S = 2.0
+
+
+def acquire(transport: Transport, cancel: Cancellation, deadline_s: float, body: dict[str, Any], wait: Wait) -> Lease:
+    """Returns the lease of a key. Whatever it raises, a key that was acquired meanwhile is freed first."""
+    key = {"name": body["name"], "namespace": body["namespace"]}
+    while True:
+        claim, attempts, token = uuid.uuid4().hex, Attempts(), None
+        # Released controllers, and format level 1, know only the Idempotency-Key.
+        headers = {"x-holdfast-claim": claim, "idempotency-key": claim}
+        call = Call("POST", ("ctrl", "key", "acquire"), body=body, headers=headers)
+        try:
+            answer = run_waiting(transport, call, cancel, deadline_s, wait, attempts)
+            token = answer.read(lambda lease: int(lease["token"]))
+            deadlines = answer.read(partial(Deadlines.of, attempts.last_sent_s))
+            for renewals in range(CONFIRMATIONS_MAX):
+                # For a replay, released controllers promise the time of the first answer again.
+                may_be_replay = renewals == 0 and attempts.any_unknown
+                if not may_be_replay and boot_s() < deadlines.renew_at_s:
+                    break
+                renewed = partial(Deadlines.of, boot_s())
+                renew = Call("POST", ("ctrl", "key", "renew"), body={**key, "token": token})
+                deadlines = transport.run(renew, cancel, deadline_s).read(renewed)
+            if boot_s() >= deadlines.soft_at_s:
+                raise LeaseLost(f"the key {key['name']!r} was acquired, but the responses took longer than its lease")
+            return Lease(transport, key, token, deadlines)
+        except BaseException as error:
+            is_lost = isinstance(error, Refused) and error.code == "NotHolder"
+            had_no_effect = isinstance(error, Refused | Unreachable) and token is None and not attempts.any_unknown
+            if not is_lost and not had_no_effect:
+                _withdraw(transport, key, claim, token)
+            if wait.left_s() == 0 or not (is_lost or isinstance(error, LeaseLost) or is_transient(error)):
+                raise
+        cancel.sleep(min(ROUND_S_MIN, wait.left_s()))
+
+
+def _withdraw(transport: Transport, key: dict[str, str], claim: str, token: int | None) -> None:
+    """Frees the key by its token if that is known, which released controllers can do too."""
+    if token is None:
+        call = Call("POST", ("ctrl", "key", "withdraw"), body={**key, "claim": claim})
+    else:
+        call = Call("POST", ("ctrl", "key", "release"), body={**key, "token": token})
+    with suppress(HoldfastError):
+        transport.run_within(call, WITHDRAW_S)

@@ -1,0 +1,50 @@
+"""What a fork and the end of the interpreter mean for the objects and threads of this package."""
+
+from __future__ import annotations
+
+import os
+import socket
+import threading
+import weakref
+from contextlib import suppress
+from typing import Protocol
+
+
+class ForkAware(Protocol):
+    """An object with locks, threads or connections."""
+
+    def _after_fork(self) -> None:
+        """Drops what belongs to the parent. It runs in the child, before any other thread exists there."""
+
+
+_objects: weakref.WeakSet[ForkAware] = weakref.WeakSet()
+
+
+def reset_after_fork(instance: ForkAware) -> None:
+    """Has `instance` reset in every child that is forked while it exists."""
+    _objects.add(instance)
+
+
+def _reset_all() -> None:
+    for instance in list(_objects):
+        instance._after_fork()
+
+
+os.register_at_fork(after_in_child=_reset_all)
+
+
+def disown(connection: socket.socket) -> None:
+    """Drops a child's reference to a connection, so that it neither ends the connection nor keeps it open after the parent.
+
+    The descriptor stays in use, because the socket object will close it.
+    """
+    if connection.fileno() >= 0:
+        with suppress(OSError), open(os.devnull, "rb") as nothing:
+            os.dup2(nothing.fileno(), connection.fileno(), inheritable=False)
+
+
+def start_optional(thread: threading.Thread) -> None:
+    """Starts a thread that a request can do without. From Python 3.12 on, none can be started in an `atexit` handler."""
+    thread.daemon = True
+    with suppress(RuntimeError):
+        thread.start()

@@ -1,0 +1,56 @@
+"""Repeats a request that waits for a key until its wait is over, also through outages."""
+
+from __future__ import annotations
+
+import logging
+from dataclasses import replace
+
+from ._deadlines import Wait, boot_s
+from ._transport import Answer, Attempts, Call, Cancellation, Transport
+from .errors import HoldfastError, OutcomeUnknown, Refused, Unreachable
+
+#: Shortest time between the starts of two rounds of attempts, in seconds: the `Retry-After` of a controller's refusals.
+ROUND_S_MIN = 1.0
+#: Time for retries after the end of a wait, in seconds, so that an attempt that is lost just then has a known outcome.
+LAST_RETRY_S = 2.0
+#: Shortest time between two warnings that a wait gets no response, in seconds.
+WARN_EVERY_S = 60.0
+#: Longest time for which a controller lets one attempt wait, in seconds. Then it refuses, and the client asks again.
+SLICE_S = 20.0
+
+_log = logging.getLogger("holdfast")
+
+
+def is_transient(error: BaseException) -> bool:
+    """Whether the error says nothing about the key, and may pass."""
+    if isinstance(error, Refused):
+        return error.status in (429, 502, 503, 504)
+    return isinstance(error, Unreachable | OutcomeUnknown)
+
+
+def run_waiting(
+    transport: Transport, call: Call, cancel: Cancellation, deadline_s: float, wait: Wait, attempts: Attempts
+) -> Answer:
+    """Sends `call` until it succeeds, is refused for good, or both the wait and `deadline_s` are over."""
+    call = replace(call, wait=wait)
+    warn_at_s = 0.0
+    while True:
+        this_round = Wait(ROUND_S_MIN)
+        round_s = max(deadline_s - wait.waited_s(), min(deadline_s, wait.left_s() + LAST_RETRY_S))
+        try:
+            return transport.run(call, cancel, round_s, attempts)
+        except HoldfastError as error:
+            code = error.code if isinstance(error, Refused) else None
+            may_pass, is_held = is_transient(error), code == "KeyHeld"
+            if call.path[-1] == "connect" and code not in (None, "NoLeader"):
+                # A refusal that waiting cannot change comes at once, and not at the end of a slice.
+                may_pass = False
+                is_held = code in ("KeyHeld", "NoDroneAvailable") and boot_s() - attempts.last_sent_s >= SLICE_S / 2
+            if wait.left_s() == 0 or not (may_pass or is_held):
+                if may_pass and attempts.any_unknown and not isinstance(error, OutcomeUnknown):
+                    raise OutcomeUnknown(f"the request may or may not have taken effect: {error}") from None
+                raise
+            if may_pass and boot_s() >= warn_at_s:
+                _log.warning("still waiting for the key: %s", error)
+                warn_at_s = boot_s() + WARN_EVERY_S
+        cancel.sleep(min(this_round.left_s(), wait.left_s()))
