@@ -130,7 +130,10 @@ export class Acquisition {
   async #withdraw(claim, token) {
     const [verb, proof] = token === undefined ? ["withdraw", { claim }] : ["release", { token }];
     const call = { method: "POST", path: ["ctrl", "key", verb], body: { ...this.#key, ...proof } };
-    await this.#transport.run(call, WITHDRAW_MS, AbortSignal.timeout(WITHDRAW_MS)).catch(() => {});
+    const overdue = new AbortController();
+    const timer = setTimeout(() => overdue.abort(), WITHDRAW_MS);
+    await this.#transport.run(call, WITHDRAW_MS, overdue.signal).catch(() => {});
+    clearTimeout(timer);
   }
 }
 
