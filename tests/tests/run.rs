@@ -287,7 +287,7 @@ async fn a_command_has_the_streams_the_key_and_the_exit_code_of_its_own() {
     assert_eq!(holder.wait().unwrap().code(), Some(1), "`read` fails at the end of its input");
 
     let missing = holdfast(&cluster).args(["run", "--key", "k", "--", "/no/such/program"]).output().unwrap();
-    assert_eq!(missing.status.code(), Some(1), "{missing:?}");
+    assert_eq!(missing.status.code(), Some(127), "{missing:?}");
     let said = String::from_utf8_lossy(&missing.stderr);
     assert!(said.contains("not started: /no/such/program: No such file or directory"), "{said}");
 

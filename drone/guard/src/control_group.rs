@@ -1,4 +1,4 @@
-//! A control group of its own for a command whose guard may make no PID namespace. The kernel kills all of a group at once, with
+//! A control group of its own for the command of `holdfast run`. The kernel kills all of a group at once, with
 //! what is just being forked.
 //!
 //! ```text
@@ -38,12 +38,10 @@ impl ControlGroup {
         let parent = Path::new(mount).join(own);
         // What enters a group below it needs this right too.
         File::options().write(true).open(parent.join("cgroup.procs"))?;
-        let group = Self { dir: parent.join(format!("holdfast-{}", std::process::id())) };
-        match fs::create_dir(&group.dir) {
-            // An earlier process of this number may have left it.
-            Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(e),
-            _ => {}
-        }
+        // Guards in different PID namespaces may have the same number, and must never share a group.
+        let group =
+            Self { dir: parent.join(format!("holdfast-{}-{}", std::process::id(), crate::boot_ms())) };
+        fs::create_dir(&group.dir)?;
         // Linux has it since 5.14.
         if let Err(e) = File::options().write(true).open(group.dir.join("cgroup.kill")) {
             group.remove();
@@ -69,7 +67,7 @@ impl ControlGroup {
 
     /// Forks a process that kills the group at the deadline, and as soon as this process has ended.
     pub(crate) fn watch(&self, deadline: &SharedDeadline) -> io::Result<Pid> {
-        watchdog::start(c"holdfast-watch", deadline, || Hunt::run(|| Ok(!self.kill()?)))
+        watchdog::start(watchdog::DISGUISED_NAME, deadline, || Hunt::run(|| Ok(!self.kill()?)))
     }
 
     /// Kills all of it. Answers whether nothing was left, and removes the group then; called again until that is so.

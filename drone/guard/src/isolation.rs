@@ -138,6 +138,14 @@ pub(super) fn show_own_processes() {
     let _ = own_mounts().and_then(|()| mount_proc());
 }
 
+/// Shows the command of `holdfast run` its own processes, where that is possible. Its other mounts still propagate.
+pub(super) fn replace_proc() {
+    // SAFETY: a flag alone.
+    let _ = check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())
+        .and_then(|_| mount(None, c"/proc", None, libc::MS_REC | libc::MS_PRIVATE, None))
+        .and_then(|()| mount_proc());
+}
+
 /// Changes the working directory. Async-signal-safe.
 pub(super) fn change_dir(path: &CStr) -> io::Result<()> {
     // SAFETY: a valid C string.

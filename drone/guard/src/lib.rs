@@ -1,7 +1,7 @@
 //! The guard: a small process of its own above each backend, which ends the backend at its deadline even if the drone
 //! is dead, stopped or cut off. It is `holdfast-drone` itself, started as `holdfast-drone guard`.
 //! The command of `holdfast run` is guarded in the same way, by `holdfast guard`; what is said of drones here is true of
-//! `holdfast run` too, unless [`Streams`] or [`Containment`] say otherwise.
+//! `holdfast run` too, unless [`Job`] says otherwise.
 //!
 //! ```text
 //!   drone ──stdin: Arm, then Update…──▶ guard ──fork──▶ init (PID 1 of a PID namespace; reaps, ends at the deadline)
@@ -43,6 +43,7 @@ mod engine;
 mod forked;
 pub mod hunt;
 mod isolation;
+mod job;
 mod log;
 pub mod open_files;
 pub mod output;
@@ -52,6 +53,7 @@ pub mod processes;
 mod resource_limits;
 mod start_error;
 mod timeline;
+mod tracer;
 mod user;
 mod watchdog;
 
@@ -62,6 +64,7 @@ pub use drone_link::{OUTCOME, SOCKET, socket_path};
 pub use engine::parse as parse_engine_answer;
 pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Update};
 pub use isolation::probe;
+pub use job::{Job, Method};
 pub use process::main;
 pub use resource_limits::{ResourceLimits, lift_cpu_limit, remove_groups};
 pub use timeline::{Step as TimelineStep, Timeline};
@@ -71,7 +74,6 @@ use open_files::OpenFiles;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::RawFd;
 use std::path::PathBuf;
 
 /// Name of a backend's own directory, beside the control files.
@@ -86,13 +88,10 @@ pub const LINE_BYTES_MAX: usize = 8 * 1024 * 1024;
 pub enum Streams {
     /// Input is empty, and output goes to [`Arm::log`].
     Logged,
-    /// They are those of the program that has started the guard. It passes them as [`PASSED_STREAMS`]; standard error is the
+    /// They are those of the program that has started the guard. It names them in a [`Job`]; standard error is the
     /// guard's own, so the guard does not log there what it also reports. The environment of the guard is passed on, too.
     Passed,
 }
-
-/// Descriptors on which a guard with [`Streams::Passed`] gets the standard input and output of the command.
-pub const PASSED_STREAMS: [RawFd; 2] = [3, 4];
 
 /// What keeps the processes of a command together, so that none of them survives the guard.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -104,10 +103,9 @@ pub enum Containment {
     OfDrone,
     /// A PID namespace, or the command is not started.
     Namespace,
-    /// A PID namespace, for other users within a user namespace; where that is not allowed a control group. Without either
-    /// the command is not started.
+    /// One of [`Job::methods`], or the command is not started.
     Required,
-    /// As [`Self::Required`], but without either the guard hunts its descendants.
+    /// As [`Self::Required`], but if none works the guard hunts its descendants.
     Wanted,
 }
 

@@ -2,7 +2,6 @@
 //! deadline beside the guard, which may be stopped, or blocked while it starts the backend: the namespace's init, or a
 //! watchdog where there is no namespace.
 
-use crate::Containment;
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
 use crate::control_group::ControlGroup;
@@ -23,7 +22,7 @@ use std::os::fd::AsRawFd;
 use std::{fs, io};
 
 /// Asks the namespace's init to send SIGTERM to everything in its namespace.
-const TERM_ALL: Signal = Signal::SIGTERM;
+const TERM_ALL: Signal = Signal::SIGPWR;
 /// Tells the namespace's init that the main process has ended, so that it is to end as soon as nothing else is left.
 const END_IF_ALONE: Signal = Signal::SIGUSR1;
 /// What [`contain`] has achieved.
@@ -48,26 +47,15 @@ pub enum Container {
 
 /// Makes a PID namespace for later children, with an init that dies with this process and at the deadline, or says why
 /// it cannot. This process must have a single thread. It keeps the machine's mounts; the backend gets its own later.
-pub fn contain(containment: Containment, deadline: &SharedDeadline) -> Container {
+pub fn contain(deadline: &SharedDeadline) -> Container {
     // Orphans of the tree become ours in any case. Inside a namespace they become its init's.
     if let Err(e) = prctl::set_child_subreaper(true) {
         log_line(&format!("cannot become a subreaper: {e}"));
     }
-    let unshared = match (unshare(CloneFlags::CLONE_NEWPID), containment) {
-        (Err(Errno::EPERM), Containment::Required | Containment::Wanted) => unshare_as_user(),
-        (unshared, _) => unshared.map_err(Into::into),
-    };
-    if let Err(e) = unshared {
-        let problem = format!("no PID namespace: {e}");
-        return match containment {
-            Containment::OfDrone | Containment::Namespace => tree(problem, deadline),
-            Containment::Required | Containment::Wanted => match own_group(deadline) {
-                Ok(container) => container,
-                Err(e) => tree(format!("{problem}; no control group: {e}"), deadline),
-            },
-        };
+    if let Err(e) = unshare(CloneFlags::CLONE_NEWPID) {
+        return tree(format!("no PID namespace: {}", io::Error::from(e)), deadline);
     }
-    match start_init(deadline) {
+    match start_init(deadline, false) {
         Ok(init) => Container::Namespace(init),
         // Children of this process would go to a namespace without an init: without a namespace for children again, the
         // backend could not be started at all. The caller reports that.
@@ -77,7 +65,7 @@ pub fn contain(containment: Containment, deadline: &SharedDeadline) -> Container
 
 /// Makes a PID namespace for later children without being root: within a user namespace, in which this process keeps its user
 /// and group.
-fn unshare_as_user() -> io::Result<()> {
+pub(crate) fn unshare_as_user() -> io::Result<()> {
     // Some systems let anyone make a user namespace and allow nothing in it. There is no way back out of it, so a child
     // tries first.
     // SAFETY: a guard has one thread, so the child may do everything the parent may.
@@ -106,8 +94,7 @@ fn enter_user_namespace() -> io::Result<()> {
     Ok(unshare(CloneFlags::CLONE_NEWPID)?)
 }
 
-/// The backend was started: later children of the guard, if any, and its threads are not meant for the namespace. A guard
-/// within a user namespace may not leave. It then gets no thread that writes its log, and what matters is reported.
+/// The backend was started: later children of the guard, if any, and its threads are not meant for the namespace.
 pub fn leave_namespace(container: &Container) {
     if !matches!(container, Container::Namespace(_)) {
         return;
@@ -119,13 +106,13 @@ pub fn leave_namespace(container: &Container) {
     }
 }
 
-fn own_group(deadline: &SharedDeadline) -> io::Result<Container> {
+pub(crate) fn own_group(deadline: &SharedDeadline) -> io::Result<Container> {
     let group = ControlGroup::make()?;
     let watchdog = group.watch(deadline)?;
     Ok(Container::Group { group, watchdog })
 }
 
-fn tree(problem: String, deadline: &SharedDeadline) -> Container {
+pub(crate) fn tree(problem: String, deadline: &SharedDeadline) -> Container {
     let guard = Pid::this();
     // A dead guard has no descendants, and its number may mean another process.
     let look = || Ok(Pid::parent() == guard && kill_descendants(guard, Some(Pid::this()))?);
@@ -149,7 +136,7 @@ fn kill_descendants(root: Pid, except: Option<Pid>) -> io::Result<bool> {
 /// those. All signals are blocked, as the guard had them.
 fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo]) -> bool) -> io::Result<()> {
     let mut awaited = SigSet::empty();
-    for signal in [Signal::SIGCHLD, TERM_ALL, END_IF_ALONE] {
+    for signal in [Signal::SIGCHLD, Signal::SIGTERM, TERM_ALL, END_IF_ALONE] {
         awaited.add(signal);
     }
     let signals = SignalFd::with_flags(&awaited, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
@@ -175,7 +162,8 @@ fn until_deadline(deadline: &SharedDeadline, mut is_done: impl FnMut(&[siginfo])
 }
 
 /// Forks the namespace's init and waits until it is bound to this process.
-fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
+pub(crate) fn start_init(deadline: &SharedDeadline, is_for_job: bool) -> nix::Result<Pid> {
+    let guard = Pid::this().as_raw();
     let (bound_read, bound_write) = pipe()?;
     // SAFETY: a guard has one thread, so the child may do everything the parent may.
     match unsafe { fork() }? {
@@ -195,6 +183,10 @@ fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
                 exit_now(1);
             }
             detach();
+            if is_for_job {
+                // The command gets the guard's number, so that `/tmp/file.$$` differs between commands that run at once.
+                let _ = fs::write("/proc/sys/kernel/ns_last_pid", (guard - 1).to_string());
+            }
             // If the guard died before PDEATHSIG was set, no one reads this and init ends here. (In the namespace
             // getppid() is 0 whether or not the parent lives.)
             if write(&bound_write, &[1]).is_err() {
@@ -207,7 +199,9 @@ fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
                 // A sender outside of the namespace has no number in it: the guard. Others have no say here.
                 let is_guards = |signal: &&siginfo| signal.ssi_pid == 0 && signal.ssi_code == libc::SI_USER;
                 for signal in signals.iter().filter(is_guards) {
-                    if signal.ssi_signo == TERM_ALL as u32 {
+                    // Who sends SIGTERM to every process of a job reaches its command anyway.
+                    let is_stop = signal.ssi_signo == Signal::SIGTERM as u32 && !is_for_job;
+                    if is_stop || signal.ssi_signo == TERM_ALL as u32 {
                         let _ = kill(Pid::from_raw(-1), Signal::SIGTERM);
                     } else if signal.ssi_signo == END_IF_ALONE as u32 {
                         main_has_ended = true;
@@ -229,7 +223,10 @@ fn start_init(deadline: &SharedDeadline) -> nix::Result<Pid> {
 }
 
 /// Asks every process of the backend to end, once.
-pub fn term_all(container: &Container, backend: Pid) {
+pub fn term_all(container: &Container, backend: Option<Pid>) {
+    // The command of `holdfast run` leads no group, unless it has made one.
+    let term_main =
+        || backend.map(|main| killpg(main, Signal::SIGTERM).or_else(|_| kill(main, Signal::SIGTERM)));
     match container {
         Container::Namespace(init) => {
             let _ = kill(*init, TERM_ALL);
@@ -237,13 +234,13 @@ pub fn term_all(container: &Container, backend: Pid) {
         Container::Group { group, .. } => {
             if let Err(e) = group.term() {
                 log_line(&format!("cannot look for the command's processes; asking its group to end: {e}"));
-                let _ = killpg(backend, Signal::SIGTERM);
+                let _ = term_main();
             }
         }
         Container::Tree { watchdog, .. } => {
             if let Err(e) = term_descendants(*watchdog) {
                 log_line(&format!("cannot look for the backend's processes; asking its group to end: {e}"));
-                let _ = killpg(backend, Signal::SIGTERM);
+                let _ = term_main();
             }
         }
     }

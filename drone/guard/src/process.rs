@@ -15,10 +15,9 @@ use crate::resource_limits::{lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::timeline::{Step, Timeline};
 use crate::user::Credentials;
-use crate::{Arm, Containment, PASSED_STREAMS, Report, Streams};
+use crate::{Arm, Containment, Job, Method, Report, Streams, tracer};
 use holdfast_types::lease::KILL_MS_MAX;
 use nix::errno::Errno;
-use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -26,7 +25,7 @@ use nix::unistd::{Pid, setsid};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Command, ExitCode, Stdio};
@@ -34,6 +33,8 @@ use std::process::{Command, ExitCode, Stdio};
 /// While everything is being killed, the kill is repeated this often, in milliseconds: a process tree may grow while it
 /// is walked.
 const KILL_REPEAT_MS: i32 = 20;
+/// Most children and tracees that are handled before the deadline is checked again.
+const REAPS_MAX: usize = 64;
 /// Exit code of a guard that could not do its work at all.
 const EXIT_BROKEN: u8 = 70;
 
@@ -51,31 +52,25 @@ pub fn main(streams: Streams) -> ExitCode {
     }
 }
 
-/// Takes the streams that were passed to this guard for its command: standard input and output.
-fn take_passed() -> io::Result<[OwnedFd; 2]> {
-    for fd in PASSED_STREAMS {
-        // SAFETY: it is only borrowed, and an error if it is not open.
-        let passed = unsafe { std::os::fd::BorrowedFd::borrow_raw(fd) };
-        fcntl(passed, FcntlArg::F_SETFD(FdFlag::FD_CLOEXEC))?;
-    }
-    // SAFETY: they are open, and no one else in this process owns them.
-    Ok(PASSED_STREAMS.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) }))
-}
-
 fn run(streams: Streams) -> io::Result<()> {
-    let (passed, unknown) = match streams {
-        Streams::Logged => (None, FIRST_OTHER),
-        Streams::Passed => (Some(take_passed()?), FIRST_OTHER + PASSED_STREAMS.len() as RawFd),
-    };
-    // Nothing of the drone's parent's may be held open from here on, least of all other backends' pipes.
-    // SAFETY: no Rust object owns a descriptor from there on yet.
-    unsafe { libc::syscall(libc::SYS_close_range, unknown, u32::MAX, 0u32) };
+    if streams == Streams::Logged {
+        // Nothing of the drone's parent's may be held open from here on, least of all other backends' pipes.
+        // SAFETY: no Rust object owns a descriptor from there on yet.
+        unsafe { libc::syscall(libc::SYS_close_range, FIRST_OTHER, u32::MAX, 0u32) };
+    }
     let _ = prctl::set_name(c"holdfast-guard");
     // The guard outlives Ctrl-C, hang-ups and a drone's stop; its children unblock all signals again.
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None)?;
     let mut input = Input::new()?;
     let Some(first) = input.first_line() else { return Ok(()) };
     let mut arm: Arm = serde_json::from_slice(&first).map_err(io::Error::other)?;
+    let job: Option<Job> = match streams {
+        Streams::Logged => None,
+        Streams::Passed => {
+            let Some(second) = input.first_line() else { return Ok(()) };
+            Some(serde_json::from_slice(&second).map_err(io::Error::other)?)
+        }
+    };
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
     input.listen(&backend, &arm);
@@ -88,10 +83,16 @@ fn run(streams: Streams) -> io::Result<()> {
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);
     let deadline = SharedDeadline::new(timeline.hard_at())?;
-    let container = contain(arm.containment, &deadline);
+    let (container, method) = match &job {
+        Some(job) => job.contain(&deadline).inspect_err(|e| {
+            report(&Report::NotStarted { late: false, problem: format!("it cannot be contained: {e}") });
+        })?,
+        None => (contain(&deadline), None),
+    };
     match &container {
         Container::Namespace(init) => report(&Report::Contained { init_pid: init.as_raw() }),
         Container::Group { group, .. } => report(&Report::Grouped { dir: group.dir().to_owned() }),
+        Container::Tree { .. } if method.is_some() => {}
         Container::Tree { problem, .. } => {
             if streams == Streams::Logged {
                 log_line(problem);
@@ -100,14 +101,18 @@ fn run(streams: Streams) -> io::Result<()> {
         }
     }
     // A mere tree would not die with this process, and its watchdog would lose track of it.
-    let signal = if matches!(container, Container::Tree { .. }) { Signal::SIGCONT } else { Signal::SIGKILL };
+    let is_mere_tree = matches!(container, Container::Tree { .. }) && method.is_none();
+    let signal = if is_mere_tree { Signal::SIGCONT } else { Signal::SIGKILL };
     let alarm = Alarm::new(signal).inspect_err(|e| {
         report(&Report::NotStarted { late: false, problem: format!("no timer for its deadline: {e}") });
         report(&Report::Gone);
     })?;
     let guard = Guard {
         arm,
-        passed,
+        job,
+        method,
+        grace_until: None,
+        has_more_to_reap: false,
         timeline,
         deadline,
         alarm,
@@ -121,8 +126,14 @@ fn run(streams: Streams) -> io::Result<()> {
 
 struct Guard {
     arm: Arm,
-    /// Standard input and output for the command, until it is started.
-    passed: Option<[OwnedFd; 2]>,
+    /// Only the guard of `holdfast run` has one.
+    job: Option<Job>,
+    /// What contains the job.
+    method: Option<Method>,
+    /// When to kill what the job's main process has left behind.
+    grace_until: Option<i64>,
+    /// [`REAPS_MAX`] was reached, so the next wait must not block.
+    has_more_to_reap: bool,
     timeline: Timeline,
     /// The timeline's hard deadline, for the one who holds it should this process be stopped or blocked.
     deadline: SharedDeadline,
@@ -147,7 +158,10 @@ impl Guard {
             }
             Err(e) => (Err(NotStarted::from_io(e)), None),
         };
-        leave_namespace(&self.container);
+        // A guard within a user namespace may not leave. It then gets no thread that writes its log.
+        if self.method != Some(Method::UserNamespace) {
+            leave_namespace(&self.container);
+        }
         // Everything is forked.
         holdfast_logging::allow_thread();
         if let (Some(output), Some(log)) = (&output, &self.arm.log) {
@@ -176,8 +190,8 @@ impl Guard {
                     if by_deadline && self.backend.is_some() {
                         report(&Report::SoftDeadline);
                     }
-                    if let Some(backend) = self.backend {
-                        term_all(&self.container, backend);
+                    if self.backend.is_some() || self.grace_until.is_some() {
+                        term_all(&self.container, self.backend);
                     }
                 }
                 Step::Kill => {
@@ -188,6 +202,9 @@ impl Guard {
                         report(&Report::Killing);
                     }
                 }
+            }
+            if self.grace_until.is_some_and(|until| now >= until) {
+                self.kill();
             }
             if self.reap() {
                 if let Some(output) = output {
@@ -206,7 +223,7 @@ impl Guard {
                     .inspect_err(|e| log_line(&format!("cannot look for what is left: {e}")))
                     .is_err();
             }
-            timer.arm(self.timeline.next_wake())?;
+            timer.arm(self.timeline.next_wake().into_iter().chain(self.grace_until).min())?;
             self.wait(input, signals, timer, output.as_mut())?;
         }
     }
@@ -218,7 +235,11 @@ impl Guard {
         if !self.timeline.may_start(boot_ms()) {
             return Err(late());
         }
-        if let (Containment::Required | Containment::Namespace, Container::Tree { problem, .. }) =
+        if let Some(job) = &self.job {
+            let started = job.start(&self.arm, &self.container, self.method, self.timeline.start_before());
+            return started.map_err(NotStarted::from_io);
+        }
+        if let (Containment::Namespace, Container::Tree { problem, .. }) =
             (self.arm.containment, &self.container)
         {
             return Err(NotStarted { late: false, problem: problem.clone() });
@@ -295,25 +316,15 @@ impl Guard {
 
     /// The control groups that the backend enters before its exec.
     fn groups(&self) -> io::Result<Vec<File>> {
-        match (&self.container, &self.arm.limits) {
-            // A process is in one group of version 2, so it would leave the one that holds it.
-            (Container::Group { .. }, Some(_)) => Err(io::Error::other("limits need a PID namespace here")),
-            (Container::Group { group, .. }, None) => Ok(vec![group.entrance()?]),
-            (_, Some(limits)) => limits.make_groups(),
-            (_, None) => Ok(Vec::new()),
-        }
+        self.arm.limits.as_ref().map_or(Ok(Vec::new()), |limits| limits.make_groups())
     }
 
-    fn command(&mut self, output: Option<io::PipeWriter>) -> io::Result<Command> {
+    fn command(&self, output: Option<io::PipeWriter>) -> io::Result<Command> {
         let Some((program, arguments)) = self.arm.command.split_first() else {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "the command is empty"));
         };
         let mut command = Command::new(program);
-        command.args(arguments);
-        match self.passed.take() {
-            Some([input, output]) => command.stdin(input).stdout(output),
-            None => command.env_clear().stdin(Stdio::null()).stdout(Stdio::null()),
-        };
+        command.args(arguments).env_clear().stdin(Stdio::null()).stdout(Stdio::null());
         if let Some(output) = output {
             let (stdout, stderr) = both(output)?;
             command.stdout(stdout).stderr(stderr);
@@ -325,8 +336,12 @@ impl Guard {
     fn kill(&mut self) {
         self.killing = true;
         kill_all(&self.container, self.backend);
-        // This process is still needed to say how the backend has ended.
-        let _ = self.alarm.set(None);
+        self.grace_until = None;
+        // This process is still needed to say how the backend has ended. A tracer has no watchdog, and one pass over a growing
+        // tree may miss a process, so its alarm stays.
+        if self.method != Some(Method::Ptrace) {
+            let _ = self.alarm.set(None);
+        }
         if let Some(limits) = &self.arm.limits {
             lift_cpu_limit(&limits.group);
         }
@@ -334,8 +349,13 @@ impl Guard {
 
     /// Reaps what has ended; true when nothing is left.
     fn reap(&mut self) -> bool {
-        loop {
+        self.has_more_to_reap = false;
+        for _ in 0..REAPS_MAX {
             let (pid, code, signal) = match processes::reap(None) {
+                Ok(Some((pid, status))) if status.stopped_signal().is_some() => {
+                    tracer::resume(Pid::from_raw(pid), status.into_raw());
+                    continue;
+                }
                 Ok(Some((pid, status))) => (Pid::from_raw(pid), status.code(), status.signal()),
                 Ok(None) => return false,
                 Err(e) => return e.raw_os_error() == Some(libc::ECHILD),
@@ -358,7 +378,10 @@ impl Guard {
                 report(&Report::Exited { code, signal });
                 // What it has started does not outlive it, unless it was asked to end: then all of it has the grace.
                 if !self.timeline.is_ending_softly() {
-                    self.kill();
+                    match self.job.as_ref().filter(|_| !self.killing) {
+                        Some(job) => self.grace_until = Some(boot_ms().saturating_add_unsigned(job.grace_ms)),
+                        None => self.kill(),
+                    }
                 }
             } else if is_init && !self.killing && self.backend.is_some() {
                 // The init was killed: the kernel kills the rest.
@@ -366,6 +389,8 @@ impl Guard {
                 self.killing = true;
             }
         }
+        self.has_more_to_reap = true;
+        false
     }
 
     /// Waits for the drone, a child's end, output or the timer.
@@ -378,6 +403,7 @@ impl Guard {
     ) -> io::Result<()> {
         let output_fd = output.as_ref().map_or(-1, |output| output.poll_fd());
         let timeout_ms = if self.killing || self.looks_fail { KILL_REPEAT_MS } else { -1 };
+        let timeout_ms = if self.has_more_to_reap { 0 } else { timeout_ms };
         timer.wait(
             [signals.as_raw_fd(), input.poll_fd(), output_fd].map(|fd| (fd, libc::POLLIN)),
             timeout_ms,

@@ -5,6 +5,7 @@
 //! shows its command line and environment: a look at those fails too.
 
 use crate::clock::boot_ms;
+use nix::sys::signal::{SigSet, Signal};
 use std::collections::{BTreeMap, HashSet};
 use std::fs;
 use std::io;
@@ -159,7 +160,28 @@ pub fn may_signal_all() -> io::Result<bool> {
     Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & CAP_KILL != 0)
 }
 
-/// One of the capability sets in `/proc/PID/status`.
+/// The signals that were sent to a process and that it blocks.
+pub fn pending_signals(pid: i32) -> io::Result<SigSet> {
+    let mask = capabilities(&fs::read(format!("/proc/{pid}/status"))?, "ShdPnd:")?;
+    Ok(Signal::iterator().filter(|signal| mask & (1 << (*signal as i32 - 1)) != 0).collect())
+}
+
+/// Replaces the command line that `/proc` shows for this process, which must not read its arguments again.
+pub(crate) fn retitle(title: &[u8]) -> io::Result<()> {
+    let stat = fs::read("/proc/self/stat")?;
+    let [Some(start), Some(end)] = [48, 49].map(|field| stat_field(&stat, field)?.parse::<usize>().ok())
+    else {
+        return Err(io::Error::other("/proc/self/stat does not show the arguments"));
+    };
+    for (at, address) in (start..end).enumerate() {
+        let byte = title.get(at).filter(|_| address + 1 < end).copied().unwrap_or(0);
+        // SAFETY: the kernel has put the arguments there, on the stack, and no Rust object borrows them.
+        unsafe { std::ptr::with_exposed_provenance_mut::<u8>(address).write_volatile(byte) };
+    }
+    Ok(())
+}
+
+/// One of the capability or signal sets in `/proc/PID/status`.
 fn capabilities(status: &[u8], set: &str) -> io::Result<u64> {
     u64::from_str_radix(status_line(status, set)?.trim(), 16).map_err(io::Error::other)
 }

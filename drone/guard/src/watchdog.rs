@@ -25,6 +25,10 @@ const REMOVE_INTERVAL: Duration = Duration::from_millis(500);
 /// What a container's watchdog is called in the list of processes.
 pub const WATCHDOG_NAME: &CStr = c"holdfast-deputy";
 
+/// The name of a watchdog of `holdfast run` that is the last to hold the deadline. Whoever kills or stops every "holdfast" by name,
+/// command line or session must miss it.
+pub(crate) const DISGUISED_NAME: &CStr = c"lease-watchdog";
+
 /// Forks a watchdog that calls `end` when its time has come. This process must have a single thread.
 pub(crate) fn start(name: &CStr, deadline: &SharedDeadline, end: impl FnOnce()) -> io::Result<Pid> {
     let guard = processes::handle(Pid::this().as_raw())?;
@@ -35,6 +39,10 @@ pub(crate) fn start(name: &CStr, deadline: &SharedDeadline, end: impl FnOnce()) 
         ForkResult::Child => {
             holdfast_logging::forked();
             let _ = prctl::set_name(name);
+            if name == DISGUISED_NAME {
+                // Without either it still holds the deadline.
+                let _ = (nix::unistd::setsid(), processes::retitle(name.to_bytes()));
+            }
             detach();
             // If it cannot wait it kills now: a backend without a watchdog must not run.
             if let Err(e) = wait(&guard, deadline) {

@@ -4,6 +4,7 @@
 use holdfast_client::api::lease::KILL_MS_MAX;
 use holdfast_client::{Deadlines, LeaseState, Lost};
 use holdfast_guard::{EndNow, Report, Update};
+use nix::libc::{SIGINT, SIGTERM};
 
 /// How long a guard may need to report an end that has happened or is due, in milliseconds.
 const GUARD_PATIENCE_MS: i64 = 1_000;
@@ -14,6 +15,11 @@ const EXIT_LOST: u8 = 1;
 /// The exit code that shells give a command that was ended by a signal.
 pub(super) fn code_of(signal: i32) -> u8 {
     u8::try_from(signal).map_or(u8::MAX, |signal| signal.saturating_add(128))
+}
+
+/// Whether a signal asks this program to stop waiting for anything but the command itself.
+pub(super) fn is_stop(signal: i32) -> bool {
+    matches!(signal, SIGINT | SIGTERM)
 }
 
 /// What has happened.
@@ -34,8 +40,8 @@ pub(super) enum Event {
 pub(super) enum Step {
     /// Tell the guard.
     Tell(Update),
-    /// Send a signal to the process group of that number.
-    Forward { group: i32, signal: i32 },
+    /// Send a signal to the command, unless it has received it too.
+    Forward(i32),
     /// Kill the guard, which ends the command too.
     KillGuard,
 }
@@ -50,7 +56,9 @@ pub(super) struct Decisions {
     /// When this process noticed that it has passed. After a pause of its own, an acknowledgement may still be unread.
     unguarded_since: Option<i64>,
     /// The main process, while it runs.
-    main: Option<i32>,
+    pub(super) main: Option<i32>,
+    /// The signals that this program has received.
+    received: Vec<i32>,
     /// A signal that came before the command was started.
     early_signal: Option<i32>,
     /// Since when the guard should have finished.
@@ -60,6 +68,8 @@ pub(super) struct Decisions {
     pub(super) lost: Option<Lost>,
     /// Exit code of the command: see [`Self::exit_code`].
     pub(super) code: Option<u8>,
+    /// The signal that has ended the command or its grace period.
+    died_of: Option<i32>,
     /// Why the command was not started.
     pub(super) not_started: Option<String>,
     /// Why nothing could hold all processes of the command together.
@@ -88,6 +98,8 @@ impl Decisions {
             guarded_until: update(deadlines).hard_boot_ms,
             unguarded_since: None,
             main: None,
+            received: Vec::new(),
+            died_of: None,
             early_signal: None,
             overdue_since: None,
             guard_killed: false,
@@ -125,7 +137,7 @@ impl Decisions {
     pub(super) fn on(&mut self, event: Event, now_ms: i64) -> Option<Step> {
         match event {
             Event::Lease(LeaseState::Held(deadlines)) => {
-                self.told = update(deadlines);
+                self.told = Update { end: self.told.end, ..update(deadlines) };
                 Some(Step::Tell(self.told))
             }
             Event::Lease(LeaseState::Lost(why, _)) => {
@@ -141,10 +153,19 @@ impl Decisions {
                 None
             }
             Event::Signal(signal) => {
+                if !self.received.contains(&signal) {
+                    self.received.push(signal);
+                }
+                if self.code.is_some() && is_stop(signal) {
+                    self.died_of = Some(signal);
+                    self.told.end = Some(EndNow::Hard);
+                    self.overdue_since.get_or_insert(now_ms);
+                    return Some(Step::Tell(self.told));
+                }
                 if self.main.is_none() && self.code.is_none() {
                     self.early_signal = Some(signal);
                 }
-                self.main.map(|group| Step::Forward { group, signal })
+                self.main.map(|_| Step::Forward(signal))
             }
             Event::Guard(report) => self.reported(report),
         }
@@ -154,11 +175,12 @@ impl Decisions {
         match report {
             Report::Started { pid } => {
                 self.main = Some(pid);
-                return self.early_signal.take().map(|signal| Step::Forward { group: pid, signal });
+                return self.early_signal.take().map(Step::Forward);
             }
             Report::Exited { code, signal } => {
                 let code = code.map(|code| u8::try_from(code).unwrap_or(u8::MAX));
                 self.code = code.or_else(|| signal.map(code_of));
+                self.died_of = signal;
                 self.main = None;
                 // What the command has started may have a grace period.
                 if self.told.end.is_none() {
@@ -168,6 +190,7 @@ impl Decisions {
             Report::NotStarted { problem, .. } => self.not_started = Some(problem),
             Report::Uncontained { problem } => self.uncontained = Some(problem),
             // If this process was stopped, it may hear of it from the guard first.
+            Report::Killing if self.told.end.is_some() => {}
             Report::SoftDeadline | Report::Killing => drop(self.lost.get_or_insert(Lost::Deadline)),
             Report::Gone => self.gone = true,
             Report::Holds { hard_boot_ms } if hard_boot_ms > self.guarded_until => {
@@ -190,6 +213,16 @@ impl Decisions {
             Some(code) => code,
             None => u8::MAX,
         }
+    }
+
+    /// Whether this program was asked to stop.
+    pub(super) fn is_stopped(&self) -> bool {
+        self.received.iter().copied().any(is_stop)
+    }
+
+    /// The signal that this program is to die of instead of exiting.
+    pub(super) fn fatal_signal(&self) -> Option<i32> {
+        self.died_of.filter(|signal| self.received.contains(signal))
     }
 
     /// When [`Self::due`] has something to say; none if it never has.
@@ -317,10 +350,22 @@ mod tests {
         let mut decisions = Decisions::new(held(4_000, 5_000));
         assert_eq!(decisions.on(Event::Signal(2), 0), None);
         let started = decisions.on(Event::Guard(Report::Started { pid: 7 }), 0);
-        assert_eq!(started, Some(Step::Forward { group: 7, signal: 2 }));
-        assert_eq!(decisions.on(Event::Signal(15), 0), Some(Step::Forward { group: 7, signal: 15 }));
+        assert_eq!(started, Some(Step::Forward(2)));
+        assert_eq!(decisions.on(Event::Signal(15), 0), Some(Step::Forward(15)));
         decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 0);
-        assert_eq!(decisions.on(Event::Signal(15), 0), None, "the number may mean another process by now");
+        assert_eq!(decisions.on(Event::Signal(1), 0), None, "the number may mean another process by now");
+    }
+
+    #[test]
+    fn a_stop_ends_the_grace_period_and_loses_no_key() {
+        let mut decisions = started();
+        decisions.on(Event::Guard(Report::Exited { code: Some(0), signal: None }), 0);
+        let Some(Step::Tell(told)) = decisions.on(Event::Signal(SIGINT), 0) else { panic!() };
+        decisions.on(Event::Guard(Report::Killing), 0);
+        assert_eq!(
+            (told.end, decisions.lost, decisions.fatal_signal()),
+            (Some(EndNow::Hard), None, Some(SIGINT))
+        );
     }
 
     #[test]

@@ -2,16 +2,14 @@
 
 use super::decisions::Event;
 use holdfast_guard::hunt::Hunt;
-use holdfast_guard::{Arm, ControlGroup, GUARD_ARGUMENT, PASSED_STREAMS, Report, Update, line, processes};
-use nix::errno::Errno;
+use holdfast_guard::{Arm, ControlGroup, GUARD_ARGUMENT, Job, Report, Update, line, processes};
 use nix::fcntl::{FcntlArg, fcntl};
-use nix::libc;
 use nix::sys::prctl;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::{Pid, getpgid};
 use std::collections::HashSet;
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::process::{ExitStatus, Stdio};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest, Lines};
@@ -20,8 +18,8 @@ use tokio::sync::watch;
 
 /// This program, also after its file was replaced.
 const OWN_PROGRAM: &str = "/proc/self/exe";
-/// Descriptors that are kept for the guard have at least this number, so that they are not among [`PASSED_STREAMS`].
-const KEPT_MIN: RawFd = 10;
+/// Lowest descriptor for a stream that is passed to the guard: above the standard ones.
+const KEPT_MIN: RawFd = 3;
 
 /// A guard that was started by this program.
 pub(super) struct Guarded {
@@ -42,9 +40,9 @@ fn own_children() -> io::Result<Vec<processes::Process>> {
     Ok(processes::all()?.into_iter().filter(|process| process.parent == own).collect())
 }
 
-/// Another descriptor for a stream, which this program keeps for itself until it starts the guard.
-fn kept(stream: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-    let fd = fcntl(stream, FcntlArg::F_DUPFD_CLOEXEC(KEPT_MIN))?;
+/// Another descriptor for a stream, which the guard will inherit.
+pub(super) fn inheritable(stream: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+    let fd = fcntl(stream, FcntlArg::F_DUPFD(KEPT_MIN))?;
     // SAFETY: the descriptor is new, and no one else owns it.
     Ok(unsafe { OwnedFd::from_raw_fd(fd) })
 }
@@ -62,30 +60,16 @@ async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<
 impl Guarded {
     /// Starts a guard, which starts the command with the standard streams of this program. `name` is shown in the list of
     /// processes.
-    pub(super) fn start(name: &str, arm: &Arm) -> io::Result<Self> {
+    pub(super) fn start(name: &str, arm: &Arm, job: &Job) -> io::Result<Self> {
         let earlier = own_children()?.into_iter().map(|process| process.pid).collect();
         // What a dead guard leaves becomes a child of this process, which ends it.
         prctl::set_child_subreaper(true)?;
-        let arm_line = line(arm)?;
-        let streams = [kept(io::stdin().as_fd())?, kept(io::stdout().as_fd())?];
+        let arm_line = [line(arm)?, line(job)?].concat();
         let mut command = Command::new(OWN_PROGRAM);
-        command
-            .arg0("holdfast")
-            .args([GUARD_ARGUMENT, name])
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            // Ctrl-C is for this program, which passes it on.
-            .process_group(0);
-        // SAFETY: only system calls between fork and exec.
-        unsafe {
-            command.pre_exec(move || {
-                for (stream, passed) in streams.iter().zip(PASSED_STREAMS) {
-                    // Numbers this low have been taken by the runtime, so nothing that the start needs is closed.
-                    Errno::result(libc::dup2(stream.as_raw_fd(), passed))?;
-                }
-                Ok(())
-            });
-        }
+        command.arg0("holdfast").args([GUARD_ARGUMENT, name]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        // The guard is in this process group until it has started the command, and must survive signals to it.
+        // SAFETY: only a system call between fork and exec.
+        unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
         let mut guard = command.spawn()?;
         let (Some(input), Some(output)) = (guard.stdin.take(), guard.stdout.take()) else {
             return Err(io::Error::other("the guard has no pipes"));
@@ -129,6 +113,18 @@ impl Guarded {
     /// Tells the guard what is wanted from now on.
     pub(super) fn tell(&self, update: Update) {
         self.updates.send_replace(update);
+    }
+
+    /// Sends a signal to the command and to what it has started in its process group, as a terminal does.
+    pub(super) fn forward(&self, main: i32, signal: Signal) {
+        let group_of = |pid| getpgid(Some(Pid::from_raw(pid))).ok();
+        let (group, all) = (group_of(main), processes::all().unwrap_or_default());
+        let below = self.guard.id().map(|guard| processes::descendants(&all, guard.cast_signed()));
+        let others = below.into_iter().flatten().map(|process| process.pid);
+        for pid in [main].into_iter().chain(others.filter(|pid| *pid != main && group_of(*pid) == group)) {
+            // It fails only if the process has ended, or runs as another user by now.
+            let _ = kill(Pid::from_raw(pid), signal);
+        }
     }
 
     /// Kills the guard, which ends the command too.

@@ -10,26 +10,30 @@
 mod decisions;
 mod guarded;
 mod signals;
+mod witness;
 
 use crate::error::CliError;
 use crate::format::key;
 use crate::output::Out;
-use clap::Args;
-use decisions::{Decisions, Event, Step, code_of};
-use guarded::Guarded;
+use clap::{Args, ValueEnum};
+use decisions::{Decisions, Event, Step, code_of, is_stop};
+use guarded::{Guarded, inheritable};
 use holdfast_client::api::ApiErrorKind;
-use holdfast_client::api::limits::WAIT_MS_MAX;
 use holdfast_client::api::lock::AcquireLock;
-use holdfast_client::{Client, ClientError, Lease, Lost, RequestOptions};
-use holdfast_guard::{Arm, Containment, Update, boot_ms};
+use holdfast_client::{Client, ClientError, Lease, Lost};
+use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
+use holdfast_program::settings::duration_ms;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
-use signals::Signals;
+use signals::{Signals, die_of};
+use std::io;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::process::ExitStatusExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
+use witness::Witness;
 
 /// Longest sleep without a look at the clock, in milliseconds: timers stand still while the machine is suspended, and the lease
 /// does not.
@@ -45,7 +49,8 @@ The command finds the key's name in SESSION_BACKEND_KEY and its fencing token in
 the key cannot be renewed: by SIGTERM, and by SIGKILL at the lease's hard deadline, even if `holdfast run` was killed.
 
 Exit codes: that of the command, or 128 + the signal that ended it; never 0 if the command was ended because the key was lost.
-If the command was not started: 1 if another holds the key or something has failed, 2 wrong use, 3 no controller reachable.
+If the command was not started: 1 if another holds the key or something has failed, 2 wrong use, 3 no controller reachable,
+126 it cannot be executed, 127 it was not found.
 
 Examples:
   holdfast run --key nightly -- ./backup.sh          # fails if the key is held
@@ -63,8 +68,23 @@ pub(crate) struct RunArgs {
     /// Wait while another holds the key, however long
     #[arg(long)]
     wait: bool,
-    /// Also start the command where neither a PID namespace nor a control group can hold all of its processes: some of them may
-    /// then outlive the key if the guard is killed
+    /// Wait at most this long while another holds the key; implies --wait
+    #[arg(long = "wait-timeout", value_name = "DURATION", value_parser = duration_ms("wait-timeout", 0..=u64::MAX))]
+    wait_timeout_ms: Option<u64>,
+    /// If another holds the key, print nothing and exit with this code instead of 1
+    #[arg(long, value_name = "CODE")]
+    conflict_exit_code: Option<u8>,
+    /// Hold the key for at least this long, so that a short job does not run again on a machine that starts it a little later
+    #[arg(long = "min-hold", value_name = "DURATION", default_value = "0s", value_parser = duration_ms("min-hold", 0..=u64::MAX))]
+    min_hold_ms: u64,
+    /// How long processes that the command leaves behind may run, under the key, before they are killed
+    #[arg(long = "grace", value_name = "DURATION", default_value = "2s", value_parser = duration_ms("grace", 0..=u64::MAX))]
+    grace_ms: u64,
+    /// How to make sure that no process of the command outlives the key; by default the first of these that works
+    #[arg(long, value_name = "METHOD", conflicts_with = "unguarded")]
+    containment: Option<Contain>,
+    /// Never use ptrace, and start the command even if nothing else can contain it: some of its processes may then outlive the
+    /// key if the guard is killed
     #[arg(long)]
     unguarded: bool,
     /// Command to run while the key is held
@@ -72,7 +92,44 @@ pub(crate) struct RunArgs {
     command: Vec<String>,
 }
 
+/// The values of `--containment`, in the order in which they are tried.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Contain {
+    Init,
+    Cgroup,
+    PidNamespace,
+    Ptrace,
+    UserNamespace,
+}
+
+fn is_init() -> bool {
+    std::process::id() == 1
+}
+
 impl RunArgs {
+    fn methods(&self) -> Vec<Method> {
+        let wanted =
+            Contain::value_variants().iter().filter(|one| self.containment.is_none_or(|only| only == **one));
+        let method = |one: &Contain| match one {
+            Contain::Init => is_init().then_some(Method::Init),
+            Contain::Cgroup => Some(Method::Cgroup),
+            Contain::PidNamespace => Some(Method::PidNamespace),
+            Contain::Ptrace => (!self.unguarded).then_some(Method::Ptrace),
+            Contain::UserNamespace => Some(Method::UserNamespace),
+        };
+        wanted.filter_map(method).collect()
+    }
+
+    fn start_guard(&self, arm: &Arm, witness: Option<i32>) -> io::Result<Guarded> {
+        let passed = [inheritable(io::stdin().as_fd())?, inheritable(io::stdout().as_fd())?];
+        let streams = passed.each_ref().map(AsRawFd::as_raw_fd);
+        Guarded::start(
+            &self.name,
+            arm,
+            &Job { methods: self.methods(), grace_ms: self.grace_ms, streams, witness },
+        )
+    }
+
     fn arm(&self, token: u64, decisions: &Decisions) -> Arm {
         let env = [
             ("SESSION_BACKEND_KEY", self.name.clone()),
@@ -95,11 +152,27 @@ impl RunArgs {
 }
 
 pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<ExitCode, CliError> {
+    if args.containment == Some(Contain::Init) && !is_init() {
+        return Err(CliError::Usage(
+            "--containment init needs `holdfast run` to be PID 1 of a container".to_owned(),
+        ));
+    }
     let mut signals = Signals::new().map_err(|error| CliError::io("listening for signals", error))?;
-    let lease = tokio::select! {
-        lease = acquire(client, &args) => lease?,
-        signal = signals.next() => return Ok(ExitCode::from(code_of(signal))),
+    // A signal drops the acquisition, which then frees the key if it was acquired meanwhile.
+    let acquired = tokio::select! {
+        biased;
+        signal = signals.next() => Err(signal),
+        lease = acquire(client, &args) => Ok(lease),
     };
+    let lease = match (acquired, args.conflict_exit_code) {
+        (Err(signal), _) => {
+            client.finish_withdrawals().await;
+            return Ok(die_of(signal));
+        }
+        (Ok(Err(error)), Some(code)) if error.kind() == Some(ApiErrorKind::KeyHeld) => return Ok(code.into()),
+        (Ok(lease), _) => lease?,
+    };
+    let hold_until = boot_ms().saturating_add_unsigned(args.min_hold_ms);
     let mut decisions = Decisions::new(*lease.states().borrow());
     let held = hold(&args, &lease, &mut decisions, &mut signals).await;
     let shown = key(&args.namespace, &args.name);
@@ -116,6 +189,10 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         return Err(CliError::Failed(format!(
             "a process of the command does not end after SIGKILL, so {shown} is not released; it is renewed no more and expires"
         )));
+    }
+    let mut fatal_signal = decisions.fatal_signal();
+    if held.is_ok() && decisions.not_started.is_none() && fatal_signal.is_none() && !decisions.is_stopped() {
+        fatal_signal = keep(&lease, hold_until, &mut signals).await;
     }
     if decisions.lost != Some(Lost::NotHolder) {
         let problem = match timeout(RELEASE_MAX, lease.release()).await {
@@ -134,10 +211,10 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
     match (decisions.not_started, decisions.uncontained) {
         (Some(_), Some(problem)) if !args.unguarded => Err(CliError::Failed(format!(
             "not started, because nothing here can hold all processes of the command together: {problem}. Run it as root, allow \
-             user namespaces, let the service manager hand over a control group (systemd: Delegate=yes), or give --unguarded"
+             ptrace or user namespaces, let the service manager hand over a control group (systemd: Delegate=yes), or give --unguarded"
         ))),
         (Some(problem), _) => Err(CliError::Failed(format!("not started: {problem}"))),
-        (None, _) => Ok(ExitCode::from(exit_code)),
+        (None, _) => Ok(fatal_signal.map_or(ExitCode::from(exit_code), die_of)),
     }
 }
 
@@ -149,24 +226,21 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
         tag: args.tag.clone(),
         holder: crate::lock::holder(Pid::this()),
         ttl_ms: None,
-        wait_ms: args.wait.then_some(WAIT_MS_MAX),
+        wait_ms: args.wait_timeout_ms.or(args.wait.then_some(u64::MAX)),
     };
-    if !args.wait {
-        return Lease::acquire(client, &request).await;
-    }
-    // One who waits for hours should survive a restart of all controllers.
-    let all_unreachable_ms = client.options().deadline_ms;
-    let client = client.with_options(RequestOptions { all_unreachable_ms, ..client.options().clone() });
-    loop {
-        match Lease::acquire(&client, &request).await {
-            Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {}
-            // It was acquired, and had expired when the answer came.
-            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => {}
-            // If it was acquired all the same, it expires.
-            Err(ClientError::OutcomeUnknown { .. }) => {}
-            acquired => return acquired,
+    Lease::acquire(client, &request).await
+}
+
+/// Keeps the key until a moment of `CLOCK_BOOTTIME`, unless it is lost. Returns the signal that has cut this short.
+async fn keep(lease: &Lease, until_boot_ms: i64, signals: &mut Signals) -> Option<i32> {
+    while boot_ms() < until_boot_ms {
+        tokio::select! {
+            () = sleep_until(Some(until_boot_ms)) => {}
+            _ = lease.lost() => break,
+            signal = signals.next() => if is_stop(signal) { return Some(signal) },
         }
     }
+    None
 }
 
 /// What is left of the command.
@@ -184,13 +258,18 @@ async fn hold(
 ) -> Result<Left, CliError> {
     let mut states = lease.states();
     let mut is_renewed = true;
-    let mut guarded = Guarded::start(&args.name, &args.arm(lease.token(), decisions))
+    let mut witness = Witness::start();
+    let mut guarded = args
+        .start_guard(&args.arm(lease.token(), decisions), witness.pid())
         .map_err(|error| CliError::io("starting the guard of the command", error))?;
     while !decisions.gone {
         let step = match decisions.due(boot_ms()) {
             Some(step) => Some(step),
             None => {
                 let event = tokio::select! {
+                    // A signal to the whole group is seen before the exit that it causes, so it does not end the grace period.
+                    biased;
+                    signal = signals.next() => Event::Signal(signal),
                     event = guarded.next() => match event {
                         Some(event) => event,
                         None => break,
@@ -199,7 +278,12 @@ async fn hold(
                         is_renewed = changed.is_ok();
                         Event::Lease(*states.borrow_and_update())
                     }
-                    signal = signals.next() => Event::Signal(signal),
+                    signal = witness.missed() => {
+                        if let Some(main) = decisions.main {
+                            guarded.forward(main, signal);
+                        }
+                        continue;
+                    }
                     () = sleep_until(decisions.next_wake()) => continue,
                 };
                 decisions.on(event, boot_ms())
@@ -207,7 +291,7 @@ async fn hold(
         };
         match step {
             Some(Step::Tell(update)) => guarded.tell(update),
-            Some(Step::Forward { group, signal }) => forward(group, signal),
+            Some(Step::Forward(signal)) => witness.check(signal),
             Some(Step::KillGuard) => {
                 guarded.kill();
                 let last_reports = async {
@@ -234,14 +318,6 @@ async fn hold(
     };
     decisions.code.get_or_insert(code);
     Ok(Left::Nothing)
-}
-
-/// Sends a signal to the command and to what it has started in its process group, as a terminal does.
-fn forward(group: i32, signal: i32) {
-    if let Ok(signal) = Signal::try_from(signal) {
-        // It fails only if the command has ended, or runs as another user by now.
-        let _ = nix::sys::signal::killpg(Pid::from_raw(group), signal);
-    }
 }
 
 /// Sleeps until a moment of `CLOCK_BOOTTIME`, or less; forever without one.

@@ -1,8 +1,10 @@
 //! Signals to `holdfast run` that are meant for its command.
 
+use super::decisions::code_of;
 use nix::libc;
 use std::future::poll_fn;
 use std::io;
+use std::process::ExitCode;
 use std::ptr::null;
 use std::task::Poll;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -27,6 +29,19 @@ fn is_ignored(number: i32) -> bool {
     // SAFETY: nothing is changed, and `now` is valid to write to.
     let rc = unsafe { libc::sigaction(number, null(), &raw mut now) };
     rc == 0 && now.sa_sigaction == libc::SIG_IGN
+}
+
+/// Ends this program by a signal that it has caught. A shell stops its script after Ctrl-C only if the child died of it.
+pub(super) fn die_of(signal: i32) -> ExitCode {
+    // SIGQUIT must not overwrite the command's core file.
+    let _ = nix::sys::prctl::set_dumpable(false);
+    // SAFETY: integers alone, and the default action runs no code of this program.
+    unsafe {
+        libc::signal(signal, libc::SIG_DFL);
+        libc::raise(signal);
+    }
+    // The first process of a PID namespace cannot signal itself.
+    ExitCode::from(code_of(signal))
 }
 
 impl Signals {

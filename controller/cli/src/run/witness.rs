@@ -1,0 +1,74 @@
+//! Tells a signal to `holdfast run` alone from one that its command has received too, through their process group or from a
+//! service manager that signals every process.
+//!
+//! The kernel does not say to whom else a signal went. So an idle `cat` with all signals blocked stands beside the command, and
+//! `/proc` shows what it has received. It is another program so that signals to every `holdfast` miss it, as they miss the command.
+
+use holdfast_guard::processes::pending_signals;
+use nix::sys::signal::{SigSet, Signal};
+use std::collections::VecDeque;
+use std::process::Stdio;
+use std::time::Duration;
+use tokio::process::{Child, Command};
+use tokio::time::{Instant, sleep_until};
+
+/// How long a sender may take from this process to the witness.
+const SENDER_PATIENCE: Duration = Duration::from_millis(100);
+
+/// See the module.
+pub(super) struct Witness {
+    /// It ends when its input is closed. Without it every signal is forwarded.
+    process: Option<Child>,
+    /// What it and its predecessors have received, and no signal to this process has been matched with.
+    received: SigSet,
+    /// Signals to this process, each at most once, and when to decide about them.
+    undecided: VecDeque<(Signal, Instant)>,
+}
+
+fn spawn() -> Option<Child> {
+    ["/bin/cat", "cat"].into_iter().find_map(|program| {
+        let mut cat = Command::new(program);
+        cat.env_clear().stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        // SAFETY: only a system call between fork and exec.
+        unsafe { cat.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
+        cat.spawn().ok()
+    })
+}
+
+impl Witness {
+    pub(super) fn start() -> Self {
+        Self { process: spawn(), received: SigSet::empty(), undecided: VecDeque::new() }
+    }
+
+    pub(super) fn pid(&self) -> Option<i32> {
+        self.process.as_ref()?.id().map(u32::cast_signed)
+    }
+
+    /// Takes a signal that this process has received.
+    pub(super) fn check(&mut self, signal: i32) {
+        if let Ok(signal) = Signal::try_from(signal)
+            && self.undecided.iter().all(|(other, _)| *other != signal)
+        {
+            self.undecided.push_back((signal, Instant::now() + SENDER_PATIENCE));
+        }
+    }
+
+    /// Waits for a checked signal that the command has not received. Cancel-safe.
+    pub(super) async fn missed(&mut self) -> Signal {
+        while let Some(&(signal, at)) = self.undecided.front() {
+            sleep_until(at).await;
+            self.undecided.pop_front();
+            // Pending signals cannot be cleared from outside, so a new witness takes over.
+            let next = spawn();
+            if let Some(pending) = self.pid().and_then(|pid| pending_signals(pid).ok()) {
+                self.received.extend(&pending);
+            }
+            self.process = next;
+            if !self.received.contains(signal) {
+                return signal;
+            }
+            self.received.remove(signal);
+        }
+        std::future::pending().await
+    }
+}

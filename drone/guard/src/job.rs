@@ -1,0 +1,163 @@
+//! How the command of `holdfast run` is contained and started. Unlike a backend it keeps its caller's terminal, process group,
+//! descriptors and ignored signals.
+
+use crate::clock::boot_ms;
+use crate::deadline::SharedDeadline;
+use crate::forked::exit_now;
+use crate::pid_namespace::{Container, own_group, start_init, tree, unshare_as_user};
+use crate::{Arm, Containment, control_group, isolation, processes, start_error, tracer, watchdog};
+use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl;
+use nix::sys::signal::{SigSet, Signal, kill};
+use nix::unistd::{ForkResult, Pid, fork, setpgid};
+use serde::{Deserialize, Serialize};
+use std::fs::File;
+use std::io::{self, Read, Write};
+use std::os::fd::{FromRawFd, OwnedFd, RawFd};
+use std::os::unix::process::CommandExt;
+use std::process::Command;
+
+/// Exit codes of a command that cannot be executed, or was not found, as shells have them.
+const EXIT_NOT_EXECUTABLE: i32 = 126;
+const EXIT_NOT_FOUND: i32 = 127;
+
+/// A way to make sure that no process of the command outlives its guard.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Method {
+    /// `holdfast run` is the first process of a PID namespace, which ends with it. It asks for this only if that is so.
+    Init,
+    /// A cgroup, which a watchdog kills.
+    Cgroup,
+    /// A new PID namespace. Needs `CAP_SYS_ADMIN`.
+    PidNamespace,
+    /// The guard traces every process, and the kernel kills them when it dies.
+    Ptrace,
+    /// A new PID namespace within a new user namespace.
+    UserNamespace,
+}
+
+/// The line after [`Arm`] to the guard of `holdfast run`. Both are the same program, so it has no version.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Job {
+    /// The first of these that works is used.
+    pub methods: Vec<Method>,
+    /// How long other processes may run after the main one has exited, in milliseconds.
+    pub grace_ms: u64,
+    /// Descriptors that the guard has inherited, for the command's standard input and output.
+    pub streams: [RawFd; 2],
+    /// A process in the caller's process group that blocks all signals. The command gets those that it missed from there.
+    pub witness: Option<i32>,
+}
+
+impl Job {
+    /// Contains later children of this process, which must have a single thread. The method is `None` if none works.
+    pub(crate) fn contain(&self, deadline: &SharedDeadline) -> io::Result<(Container, Option<Method>)> {
+        prctl::set_child_subreaper(true)?;
+        let mut problems = Vec::new();
+        for &method in &self.methods {
+            // After a successful `unshare` there is no way back, so a failure to start init is final.
+            let namespace = || start_init(deadline, true).map(Container::Namespace);
+            let watched = |watchdog| Container::Tree { problem: String::new(), watchdog };
+            let (name, made) = match method {
+                Method::Init => ("no watchdog", watch_own_namespace(deadline).map(Some).map(watched)),
+                Method::Cgroup => ("no cgroup", own_group(deadline)),
+                Method::Ptrace => ("no ptrace", tracer::probe().map(|()| watched(None))),
+                Method::PidNamespace => match unshare(CloneFlags::CLONE_NEWPID) {
+                    Ok(()) => return Ok((namespace()?, Some(method))),
+                    Err(e) => ("no PID namespace", Err(e.into())),
+                },
+                Method::UserNamespace => match unshare_as_user() {
+                    Ok(()) => return Ok((namespace()?, Some(method))),
+                    Err(e) => ("no user namespace", Err(e)),
+                },
+            };
+            match made {
+                Ok(container) => return Ok((container, Some(method))),
+                Err(e) => problems.push(format!("{name}: {e}")),
+            }
+        }
+        Ok((tree(problems.join("; "), deadline), None))
+    }
+
+    /// Forks the command. It does not wait for the exec, which a traced child may not reach without the guard's help: a child
+    /// that fails says why on standard error, and exits.
+    pub(crate) fn start(
+        &self,
+        arm: &Arm,
+        container: &Container,
+        method: Option<Method>,
+        start_before: i64,
+    ) -> io::Result<Pid> {
+        // SAFETY: `holdfast run` has left them open for this, and a guard starts one command.
+        let streams = self.streams.map(|fd| unsafe { OwnedFd::from_raw_fd(fd) });
+        let entrance = match (container, method, arm.containment) {
+            (Container::Tree { problem, .. }, None, Containment::Required) => {
+                return Err(io::Error::other(problem.clone()));
+            }
+            (Container::Group { group, .. }, ..) => Some(group.entrance()?),
+            _ => None,
+        };
+        let (mut wait, mut go) = io::pipe()?;
+        // SAFETY: a guard has one thread, so the child may do everything the parent may.
+        let ForkResult::Parent { child } = unsafe { fork() }? else {
+            holdfast_logging::forked();
+            drop(go);
+            // If the guard dies before it has contained this process, the read fails.
+            let bound = prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
+            let prepared = bound
+                .and_then(|()| wait.read_exact(&mut [0]))
+                .and_then(|()| self.prepare(entrance.as_ref(), matches!(container, Container::Namespace(_))));
+            let (code, problem) = match prepared {
+                Ok(()) => exec(arm, streams, start_before),
+                Err(e) => (1, e.to_string()),
+            };
+            let _ = writeln!(io::stderr(), "holdfast: not started: {problem}");
+            exit_now(code)
+        };
+        // The command stays in the caller's process group. What stops or kills that group must not reach the guard.
+        setpgid(Pid::from_raw(0), Pid::from_raw(0))?;
+        if method == Some(Method::Ptrace) {
+            tracer::seize(child)?;
+        }
+        go.write_all(&[1])?;
+        Ok(child)
+    }
+
+    /// The child's steps before its exec. All signals are blocked until the last one.
+    fn prepare(&self, entrance: Option<&File>, is_in_namespace: bool) -> io::Result<()> {
+        entrance.map_or(Ok(()), control_group::enter)?;
+        // One that this process has received as well is still pending, so it is delivered once.
+        let missed = self.witness.and_then(|witness| processes::pending_signals(witness).ok());
+        for signal in &missed.unwrap_or_else(SigSet::empty) {
+            kill(Pid::this(), signal)?;
+        }
+        if is_in_namespace {
+            isolation::replace_proc();
+        }
+        Ok(SigSet::empty().thread_set_mask()?)
+    }
+}
+
+/// Replaces this process with the command. Returns the exit code and the reason if that fails.
+fn exec(arm: &Arm, [input, output]: [OwnedFd; 2], start_before: i64) -> (i32, String) {
+    let Some((program, arguments)) = arm.command.split_first() else {
+        return (EXIT_NOT_FOUND, "the command is empty".to_owned());
+    };
+    if let Err(e) = nix::unistd::dup2_stdin(input).and_then(|()| nix::unistd::dup2_stdout(output)) {
+        return (1, format!("its streams cannot be passed: {e}"));
+    }
+    if boot_ms() >= start_before {
+        return (1, "its deadline has passed".to_owned());
+    }
+    let error = Command::new(program).args(arguments).envs(&arm.env).exec();
+    let code = if error.kind() == io::ErrorKind::NotFound { EXIT_NOT_FOUND } else { EXIT_NOT_EXECUTABLE };
+    (code, start_error::describe(arm, &error))
+}
+
+/// Starts a watchdog that empties the namespace of which `holdfast run` is the first process, in case that one is stopped.
+fn watch_own_namespace(deadline: &SharedDeadline) -> io::Result<Pid> {
+    watchdog::start(watchdog::DISGUISED_NAME, deadline, || {
+        // It fails only if nothing is left.
+        let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
+    })
+}

@@ -1,0 +1,52 @@
+//! Containment by ptrace: the kernel attaches the guard to every process and thread that the command starts, and kills them all
+//! when the guard dies. The guard inspects nothing, and resumes each stop at once.
+
+use crate::forked::exit_now;
+use nix::errno::Errno;
+use nix::sys::wait::waitpid;
+use nix::unistd::{ForkResult, Pid, fork};
+use std::io::{self, Read};
+
+const OPTIONS: i32 = libc::PTRACE_O_EXITKILL
+    | libc::PTRACE_O_TRACEFORK
+    | libc::PTRACE_O_TRACEVFORK
+    | libc::PTRACE_O_TRACECLONE;
+
+fn request(request: libc::c_long, pid: Pid, data: i32) -> io::Result<()> {
+    let (pid, data) = (libc::c_long::from(pid.as_raw()), libc::c_long::from(data));
+    // SAFETY: the requests of this module take integers alone.
+    Errno::result(unsafe { libc::syscall(libc::SYS_ptrace, request, pid, 0usize, data) })?;
+    Ok(())
+}
+
+/// Traces a child of this process, and all that it starts.
+pub(crate) fn seize(child: Pid) -> io::Result<()> {
+    request(libc::PTRACE_SEIZE.into(), child, OPTIONS)
+}
+
+/// Tries whether this process, which must have a single thread, may trace its children.
+pub(crate) fn probe() -> io::Result<()> {
+    let (mut wait, go) = io::pipe()?;
+    // SAFETY: a guard has one thread, so the child may do everything the parent may.
+    let ForkResult::Parent { child } = unsafe { fork() }? else {
+        drop(go);
+        let _ = wait.read(&mut [0]);
+        exit_now(0)
+    };
+    let seized = seize(child);
+    nix::sys::signal::kill(child, nix::sys::signal::Signal::SIGKILL)?;
+    waitpid(child, None)?;
+    seized
+}
+
+/// Lets a stopped tracee do what it would do without a tracer. `status` is that of `waitpid`.
+pub(crate) fn resume(tracee: Pid, status: i32) {
+    let signal = libc::WSTOPSIG(status);
+    // It fails only if the tracee was killed meanwhile.
+    let _ = match status >> 16 {
+        0 => request(libc::PTRACE_CONT.into(), tracee, signal),
+        // Job control: it stays stopped until SIGCONT.
+        libc::PTRACE_EVENT_STOP if signal != libc::SIGTRAP => request(libc::PTRACE_LISTEN.into(), tracee, 0),
+        _ => request(libc::PTRACE_CONT.into(), tracee, 0),
+    };
+}
