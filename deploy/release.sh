@@ -34,6 +34,7 @@ target/release/holdfast completions fish >"$dir/completions/holdfast.fish"
 target/release/holdfast completions zsh >"$dir/completions/_holdfast"
 target/release/holdfast man-pages "$dir/man/man1"
 cp deploy/systemd/* "$dir/systemd/"
+cp -r deploy/apparmor "$dir/"
 cp LICENSE README.md CHANGELOG.md "$dir/"
 (cd "$dir" && find . -type f ! -name SHA256SUMS -printf '%P\n' | sort | xargs sha256sum >SHA256SUMS)
 

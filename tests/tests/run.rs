@@ -2,6 +2,7 @@
 //! starts.
 
 mod containment;
+mod like_flock;
 
 use holdfast_tests::checker::{Checker, guard_of};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, binary, boot_ms, command, wait_until};
@@ -42,6 +43,17 @@ impl Drop for Run {
 
 impl Run {
     fn start(cluster: &Cluster, checker: &Checker, urls: &[String], key: &str, name: &str) -> Self {
+        Self::with(cluster, checker, urls, key, name, &[])
+    }
+
+    fn with(
+        cluster: &Cluster,
+        checker: &Checker,
+        urls: &[String],
+        key: &str,
+        name: &str,
+        flags: &[&str],
+    ) -> Self {
         let id = format!("{key}-{name}");
         // The cluster ends whatever writes below its directory.
         let log = File::create(cluster.dir().join(format!("run-{id}.log"))).unwrap();
@@ -53,7 +65,9 @@ impl Run {
             .envs(env)
             .env("PORT", "0")
             .env("SESSION_BACKEND_ID", &id)
-            .args(["run", "--key", key, "--wait", "--"])
+            .args(["run", "--key", key, "--wait", "--grace", "100ms"])
+            .args(flags)
+            .arg("--")
             .args(backend["command"].as_array().unwrap().iter().filter_map(Value::as_str))
             .stdout(log.try_clone().unwrap())
             .stderr(log)
@@ -99,22 +113,25 @@ enum Fault {
     RunStopped,
     GuardKilled,
     GuardStopped,
+    /// `holdfast run` is stopped, so it cannot clean up after its killed guard.
+    BothFail,
     /// Its connections are reset.
     CutOff,
     /// What it sends is lost without a sign.
     Silenced,
 }
 
-const FAULTS: [Fault; 6] = [
+const FAULTS: [Fault; 7] = [
     Fault::RunKilled,
     Fault::RunStopped,
     Fault::GuardKilled,
     Fault::GuardStopped,
+    Fault::BothFail,
     Fault::CutOff,
     Fault::Silenced,
 ];
 
-/// Each fault has a key of its own, with one who holds it and one who waits. Every command has a child that ignores SIGTERM and
+/// Each fault has a key of its own for each containment, with one who holds it and one who waits. Every command has a child that ignores SIGTERM and
 /// has left its session.
 #[tokio::test]
 async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
@@ -123,18 +140,20 @@ async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
     let (links, silent_links) = (cluster.proxies().await, cluster.proxies().await);
     let direct = cluster.urls();
     let mut pairs = Vec::new();
-    for fault in FAULTS {
-        let key = format!("{fault:?}").to_lowercase();
+    let cases =
+        containment::containments().into_iter().flat_map(|method| FAULTS.map(|fault| (method, fault)));
+    for (method, fault) in cases {
+        let key = format!("{method}-{fault:?}").to_lowercase();
         let urls = match fault {
             Fault::CutOff => links.urls(),
             Fault::Silenced => silent_links.urls(),
             _ => direct.clone(),
         };
-        let first = Run::start(&cluster, &checker, &urls, &key, "first");
+        let first = Run::with(&cluster, &checker, &urls, &key, "first", &["--containment", method]);
         first.started(&cluster).await;
         pairs.push((fault, first, Run::start(&cluster, &checker, &direct, &key, "second")));
     }
-    waiting(&cluster, 0, FAULTS.len()).await;
+    waiting(&cluster, 0, pairs.len()).await;
 
     let mut began = Vec::new();
     for (fault, first, _) in &pairs {
@@ -144,6 +163,10 @@ async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
             Fault::RunStopped => kill(first.pid(), Signal::SIGSTOP).unwrap(),
             Fault::GuardKilled => kill(first.guard(), Signal::SIGKILL).unwrap(),
             Fault::GuardStopped => kill(first.guard(), Signal::SIGSTOP).unwrap(),
+            Fault::BothFail => {
+                kill(first.pid(), Signal::SIGSTOP).unwrap();
+                kill(first.guard(), Signal::SIGKILL).unwrap();
+            }
             Fault::CutOff => links.cut(),
             Fault::Silenced => silent_links.silence(),
         }
@@ -157,7 +180,7 @@ async fn whatever_fails_no_two_commands_of_a_key_run_and_the_next_starts() {
     }
 
     for (fault, first, second) in &mut pairs {
-        if *fault == Fault::RunStopped {
+        if matches!(fault, Fault::RunStopped | Fault::BothFail) {
             kill(first.pid(), Signal::SIGCONT).unwrap();
         }
         let status = first.ended().await;

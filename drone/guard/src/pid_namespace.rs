@@ -294,7 +294,12 @@ pub fn kill_all(container: &Container, backend: Option<Pid>) {
         }
         Container::Group { group, watchdog } => match group.kill() {
             // The watchdog last: until then it is there should we be stopped.
-            Ok(true) => drop(kill(*watchdog, Signal::SIGKILL)),
+            // A process that has moved to another cgroup, as `su -` does, is still below the guard.
+            Ok(true) => {
+                if !kill_descendants(Pid::this(), Some(*watchdog)).unwrap_or(true) {
+                    let _ = kill(*watchdog, Signal::SIGKILL);
+                }
+            }
             Ok(false) => {}
             Err(e) => log_line(&format!("cannot kill the control group: {e}")),
         },

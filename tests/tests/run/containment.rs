@@ -16,8 +16,14 @@ use std::process::{Command, Output, Stdio};
 /// A user without any rights.
 const UNPRIVILEGED: u32 = 65_534;
 
-/// Makes unshare(2) fail for a process and all that it starts, as container engines do.
-fn forbid_namespaces() -> std::io::Result<()> {
+/// The values of `--containment` that this user can count on.
+pub(super) fn containments() -> Vec<&'static str> {
+    let of_root = ["cgroup", "pid-namespace"].into_iter().filter(|_| geteuid().is_root());
+    of_root.chain(["ptrace", "user-namespace"]).collect()
+}
+
+/// Makes a system call fail for a process and all that it starts, as container engines do.
+fn forbid(call: libc::c_long) -> std::io::Result<()> {
     let step = |code: u32, jump: (u8, u8), k: u32| libc::sock_filter {
         code: code as u16,
         jt: jump.0,
@@ -27,7 +33,7 @@ fn forbid_namespaces() -> std::io::Result<()> {
     let mut filter = [
         // The number of the system call is the first field of what the filter sees.
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, (0, 0), 0),
-        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, (0, 1), libc::SYS_unshare as u32),
+        step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, (0, 1), call as u32),
         step(libc::BPF_RET | libc::BPF_K, (0, 0), libc::SECCOMP_RET_ERRNO | libc::EPERM as u32),
         step(libc::BPF_RET | libc::BPF_K, (0, 0), libc::SECCOMP_RET_ALLOW),
     ];
@@ -77,14 +83,14 @@ fn is_executable_by_others(program: &Path) -> bool {
     program.ancestors().all(may_pass)
 }
 
-fn run(cluster: &Cluster, flags: &[&str]) -> Command {
+pub(super) fn run(cluster: &Cluster, flags: &[&str]) -> Command {
     let mut run = holdfast(cluster);
     run.args(["run", "--key", "k"]).args(flags).arg("--");
     run
 }
 
 #[tokio::test]
-async fn an_ordinary_user_gets_a_pid_namespace_and_keeps_its_user() {
+async fn an_ordinary_user_is_contained_and_sees_the_true_owners_of_files() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let user = if geteuid().is_root() { UNPRIVILEGED } else { geteuid().as_raw() };
     if geteuid().is_root() && !is_executable_by_others(&binary("holdfast")) {
@@ -97,9 +103,9 @@ async fn an_ordinary_user_gets_a_pid_namespace_and_keeps_its_user() {
         }
         run
     };
-    let script = "id -u; test $$ -lt 10 && echo contained";
+    let script = "id -u; stat -c %u /";
     let output = as_user(run(&cluster, &[])).args(["sh", "-c", script]).output().unwrap();
-    assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{user}\ncontained\n"), "{output:?}");
+    assert_eq!(String::from_utf8_lossy(&output.stdout), format!("{user}\n0\n"), "{output:?}");
     let output = kill_the_guard(&cluster, "user", as_user(run(&cluster, &[]))).await;
     assert_eq!(output.status.code(), Some(137), "{output:?}");
 }
@@ -114,7 +120,7 @@ async fn where_nothing_holds_its_processes_a_command_needs_unguarded() {
                 if geteuid().is_root() {
                     hide_control_groups()?;
                 }
-                forbid_namespaces()
+                forbid(libc::SYS_unshare).and_then(|()| forbid(libc::SYS_ptrace))
             });
         }
         run
@@ -141,7 +147,7 @@ async fn without_namespaces_a_control_group_holds_the_command() {
     let grouped = |mut run: Command| {
         // SAFETY: system calls alone, in a process that has a single thread.
         unsafe {
-            run.pre_exec(forbid_namespaces);
+            run.pre_exec(|| forbid(libc::SYS_unshare));
         }
         run
     };
@@ -151,5 +157,28 @@ async fn without_namespaces_a_control_group_holds_the_command() {
     let groups = String::from_utf8_lossy(&output.stdout).into_owned();
     assert!(groups.lines().any(|line| line.starts_with("0::") && line.contains("/holdfast-")), "{groups}");
     let output = kill_the_guard(&cluster, "grouped", grouped(run(&cluster, &[]))).await;
+    assert_eq!(output.status.code(), Some(137), "{output:?}");
+}
+
+/// The container has no capabilities, no cgroups and no ptrace.
+#[tokio::test]
+async fn the_first_process_of_a_container_needs_nothing_else() {
+    if !geteuid().is_root() {
+        eprintln!("skipped: needs root");
+        return;
+    }
+    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
+    let contained = |flags: &[&str]| {
+        let mut run = Command::new("unshare");
+        run.args(["--pid", "--fork", "--mount-proc", "setpriv", "--bounding-set=-all", "--inh-caps=-all"]);
+        run.arg(binary("holdfast")).args(["run", "--key", "k"]).args(flags).arg("--");
+        run.env("HOLDFAST_CONTROLLER", cluster.urls().join(","));
+        // SAFETY: system calls alone, in a process that has a single thread.
+        unsafe { run.pre_exec(|| hide_control_groups().and_then(|()| forbid(libc::SYS_ptrace))) };
+        run
+    };
+    let output = contained(&[]).args(["sh", "-c", "exit 5"]).output().unwrap();
+    assert_eq!(output.status.code(), Some(5), "{output:?}");
+    let output = kill_the_guard(&cluster, "init", contained(&["--containment", "init"])).await;
     assert_eq!(output.status.code(), Some(137), "{output:?}");
 }
