@@ -3,7 +3,8 @@
 # without output if nothing is.
 #
 #   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
-#   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus and a browser
+#   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, a browser,
+#                                 nginx, HAProxy and PostgreSQL
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
@@ -58,8 +59,14 @@ if [ "$mode" = test ]; then
     command -v python3 >/dev/null || missing+=(python3)
     command -v node >/dev/null || missing+=(nodejs)
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }
+    has_admin_program haproxy || { missing+=(haproxy) && services+=(haproxy.service); }
     # Ubuntu has it only as a snap, which containers can't run. Without it, the test of the console says that it was left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
+fi
+if [ "$mode" = test ] || [ "$mode" = bench ]; then
+    compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \
+        || { missing+=(postgresql) && services+=(postgresql.service); }
+    has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }
 fi
 if [ "$mode" = lint ]; then
     command -v shellcheck >/dev/null || missing+=(shellcheck)
@@ -77,11 +84,8 @@ if [ "$mode" = bench ] || [ "$mode" = failover ]; then
     command -v etcd >/dev/null || { missing+=(etcd-server) && services+=(etcd.service); }
 fi
 if [ "$mode" = bench ]; then
-    compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \
-        || { missing+=(postgresql) && services+=(postgresql.service); }
     # This package has no service: that is in zookeeperd.
     [ -e /usr/share/zookeeper/bin/zkServer.sh ] || missing+=(zookeeper)
-    has_admin_program nginx || { missing+=(nginx-light) && services+=(nginx.service); }
     command -v wrk >/dev/null || missing+=(wrk)
     command -v python3 >/dev/null || missing+=(python3)
 fi
