@@ -237,7 +237,8 @@ fn links_and_paths_in_documents_exist() {
 /// Pages whose commands build, test or measure Holdfast itself.
 const FOR_DEVELOPERS: &[&str] = &["CONTRIBUTING.md", "docs/internals/testing.md"];
 /// Languages of the blocks that hold no commands.
-const NOT_SHELL: &[&str] = &["js", "json", "python", "rust", "text", "toml", "yaml"];
+const NOT_SHELL: &[&str] =
+    &["haproxy", "js", "json", "nginx", "python", "rust", "sql", "text", "toml", "yaml"];
 
 /// Whether a script names a block of a page, by the arguments of `block` in `tests/deploy/documents.sh`.
 fn names_block(script: &str, path: &str, heading: &str, number: usize) -> bool {
