@@ -13,7 +13,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
 from dataclasses import dataclass, field
-from typing import Any, TypeVar
+from typing import Any, TypeVar, cast
 from urllib.parse import quote, urlencode, urlsplit
 
 from ._controllers import Controllers
@@ -310,7 +310,7 @@ class Transport:
                 cancel.use(connection.sock)
             if is_tls:
                 connection.sock.settimeout(2 * timeout_s)
-                connection.sock.do_handshake()
+                cast(ssl.SSLSocket, connection.sock).do_handshake()
         except BaseException:
             connection.close()
             raise
