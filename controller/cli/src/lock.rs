@@ -3,6 +3,7 @@
 use crate::error::CliError;
 use crate::format::{duration, key};
 use crate::output::Out;
+use crate::run::signals::{Signals, die_of};
 use clap::{Args, Subcommand};
 use holdfast_client::Client;
 use holdfast_client::api::lock::{AcquireLock, HeldLock, LockLease};
@@ -10,6 +11,7 @@ use holdfast_program::settings::duration_ms;
 use nix::unistd::{Pid, getppid};
 use serde_json::json;
 use std::ops::RangeInclusive;
+use std::process::ExitCode;
 
 const TTL_MS: RangeInclusive<u64> = 1..=u64::MAX;
 const WAIT_MS: RangeInclusive<u64> = 0..=u64::MAX;
@@ -72,13 +74,37 @@ pub(crate) fn holder(process: Pid) -> String {
     format!("{}:{process}", host.as_deref().unwrap_or("unknown"))
 }
 
-pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Result<(), CliError> {
+/// Acquires a key and prints its token. The key is freed again if the token does not reach the caller.
+async fn acquire(client: &Client, request: AcquireLock, out: &Out) -> Result<ExitCode, CliError> {
+    let mut signals = Signals::new().map_err(|error| CliError::io("listening for signals", error))?;
+    let acquired = tokio::select! {
+        biased;
+        signal = signals.next() => Err(signal),
+        lease = client.acquire_lock(&request) => Ok(lease?),
+    };
+    let lease = match acquired {
+        Ok(lease) => lease,
+        Err(signal) => {
+            client.finish_withdrawals().await;
+            return Ok(die_of(signal));
+        }
+    };
+    if let Err(error) = out.result(&lease, &lease.token.to_string()) {
+        let AcquireLock { name, namespace, .. } = request;
+        client.release_lock(&HeldLock { name, namespace, token: lease.token }).await?;
+        return Err(CliError::Failed(format!(
+            "the key was released, because its token could not be printed: {error}"
+        )));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Result<ExitCode, CliError> {
     match command {
         LockCommand::Acquire(AcquireArgs { name, namespace, tag, holder, ttl_ms, wait_ms }) => {
             let holder = holder.unwrap_or_else(|| self::holder(getppid()));
             let request = AcquireLock { name, namespace, tag, holder, ttl_ms, wait_ms: Some(wait_ms) };
-            let lease = client.acquire_lock(&request).await?;
-            out.result(&lease, &lease.token.to_string())
+            return acquire(client, request, out).await;
         }
         LockCommand::Renew(HeldArgs { name, namespace, token }) => {
             let text = |lease: &LockLease| {
@@ -95,5 +121,6 @@ pub(crate) async fn run(client: &Client, command: LockCommand, out: &Out) -> Res
                 false => Err(CliError::Failed(format!("{text} is no longer held with this token"))),
             }
         }
-    }
+    }?;
+    Ok(ExitCode::SUCCESS)
 }

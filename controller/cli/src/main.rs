@@ -95,7 +95,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
         Command::Run(args) => return run::run(&client()?, args, &out).await,
-        Command::Lock(command) => lock::run(&client()?, command, &out).await,
+        Command::Lock(command) => return lock::run(&client()?, command, &out).await,
         Command::Backends(command) => backends::run(&client()?, command, &out).await,
         Command::Drones(command) => drones::run(&client()?, command, &out).await,
         Command::Cluster(command) => cluster::run(&client()?, &cli.controller, command, &out).await,

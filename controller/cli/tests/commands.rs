@@ -555,6 +555,21 @@ async fn a_full_stdout_is_a_failure_and_a_closed_one_is_not() {
 }
 
 #[tokio::test]
+async fn a_lock_whose_token_cannot_be_printed_is_released() {
+    for (stdout, _) in useless_stdouts() {
+        let controller = Fake::start(|number, _| match number {
+            0 => json(r#"{"token":7,"renew_in_ms":30000,"soft_in_ms":40000,"hard_in_ms":50000}"#),
+            _ => json(r#"{"updated":true}"#),
+        })
+        .await;
+        let mut acquire = command(&controller.url, &["lock", "acquire", "job"]);
+        let output = finished(acquire.stdout(stdout).stderr(Stdio::piped())).await;
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert_eq!(controller.lines(), ["POST /ctrl/key/acquire", "POST /ctrl/key/release"]);
+    }
+}
+
+#[tokio::test]
 async fn a_useless_stderr_changes_neither_result_nor_exit_code() {
     let controller = Fake::start(|_, _| json(&format!(r#"{{"keys":[{KEY}]}}"#))).await;
     for (args, code) in [(&["keys", "list", "--limit", "0"][..], 0), (&["keys", "show"], 2)] {

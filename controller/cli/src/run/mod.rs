@@ -9,7 +9,7 @@
 
 mod decisions;
 mod guarded;
-mod signals;
+pub(crate) mod signals;
 mod witness;
 
 use crate::error::CliError;

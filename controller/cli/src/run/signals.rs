@@ -20,7 +20,7 @@ const FORWARDED: [SignalKind; 6] = [
 ];
 
 /// Receives what is [`FORWARDED`].
-pub(super) struct Signals(Vec<(i32, Signal)>);
+pub(crate) struct Signals(Vec<(i32, Signal)>);
 
 /// Whether this program was started with this signal ignored, as `nohup` does.
 fn is_ignored(number: i32) -> bool {
@@ -32,7 +32,7 @@ fn is_ignored(number: i32) -> bool {
 }
 
 /// Ends this program by a signal that it has caught. A shell stops its script after Ctrl-C only if the child died of it.
-pub(super) fn die_of(signal: i32) -> ExitCode {
+pub(crate) fn die_of(signal: i32) -> ExitCode {
     // SIGQUIT must not overwrite the command's core file.
     let _ = nix::sys::prctl::set_dumpable(false);
     // SAFETY: integers alone, and the default action runs no code of this program.
@@ -46,13 +46,13 @@ pub(super) fn die_of(signal: i32) -> ExitCode {
 
 impl Signals {
     /// Receives signals from now on, except those that this program ignores.
-    pub(super) fn new() -> io::Result<Self> {
+    pub(crate) fn new() -> io::Result<Self> {
         let wanted = FORWARDED.into_iter().filter(|kind| !is_ignored(kind.as_raw_value()));
         wanted.map(|kind| Ok((kind.as_raw_value(), signal(kind)?))).collect::<io::Result<_>>().map(Self)
     }
 
     /// Waits for the next signal, and returns its number.
-    pub(super) async fn next(&mut self) -> i32 {
+    pub(crate) async fn next(&mut self) -> i32 {
         poll_fn(|context| {
             for (number, signal) in &mut self.0 {
                 if signal.poll_recv(context).is_ready() {
