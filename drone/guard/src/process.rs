@@ -387,6 +387,11 @@ impl Guard {
                 // The init was killed: the kernel kills the rest.
                 log_line("the namespace's init has ended");
                 self.killing = true;
+            } else if !self.killing
+                && matches!(self.container, Container::Group { watchdog, .. } if watchdog == pid)
+            {
+                // Without its watchdog, nothing would kill the cgroup if this process died.
+                self.kill();
             }
         }
         self.has_more_to_reap = true;

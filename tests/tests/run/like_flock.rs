@@ -183,6 +183,7 @@ async fn a_short_job_keeps_its_key_and_others_give_up_as_they_are_told() {
         "neither has kept the key"
     );
     assert_eq!(code(&["--conflict-exit-code", "75"], "/etc/passwd"), Some(126));
+    assert_eq!(code(&["--min-hold", "1h"], "/no/such/program"), Some(127), "it holds nothing for that");
 }
 
 #[tokio::test]
@@ -212,4 +213,24 @@ async fn in_a_pid_namespace_mounts_propagate_and_pids_differ() {
     if std::path::Path::new("/proc/sys/kernel/ns_last_pid").exists() {
         assert_ne!(pid(), pid());
     }
+}
+
+#[tokio::test]
+async fn a_command_in_a_cgroup_dies_with_its_watchdog() {
+    if !containments().contains(&"cgroup") {
+        eprintln!("skipped: needs a cgroup");
+        return;
+    }
+    let cluster = cluster().await;
+    let text = "echo up; sleep 20; echo survived";
+    let job = Started::new(run(&cluster, &["--containment", "cgroup"]).args(["sh", "-c", text]));
+    let is_watchdog = |pid: &Pid| {
+        std::fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "lease-watchdog\n")
+    };
+    let watchdog =
+        wait_until("it has a name", LONG, async || job.tree().into_iter().find(is_watchdog).ok_or("not yet"))
+            .await;
+    kill(watchdog, Signal::SIGKILL).unwrap();
+    let (rest, status) = job.finish();
+    assert_eq!((rest.as_str(), status.code()), ("", Some(137)));
 }

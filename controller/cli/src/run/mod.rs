@@ -191,7 +191,10 @@ pub(crate) async fn run(client: &Client, args: RunArgs, out: &Out) -> Result<Exi
         )));
     }
     let mut fatal_signal = decisions.fatal_signal();
-    if held.is_ok() && decisions.not_started.is_none() && fatal_signal.is_none() && !decisions.is_stopped() {
+    // A machine that cannot execute the command must not keep the others from running it.
+    let has_run =
+        held.is_ok() && decisions.not_started.is_none() && !matches!(decisions.exit_code(), 126 | 127);
+    if has_run && fatal_signal.is_none() && !decisions.is_stopped() {
         fatal_signal = keep(&lease, hold_until, &mut signals).await;
     }
     if decisions.lost != Some(Lost::NotHolder) {
