@@ -44,14 +44,15 @@ async fn change_keys(
     changes
 }
 
-/// Reads up to `count` events after `from` at one controller: fewer if it does not answer or dies.
+/// Reads up to `count` events after `from` at one controller: fewer if it does not answer or dies, or after the last event.
 async fn read(http: &Http, url: &str, from: KeyPosition, count: usize) -> Vec<KeyEvent> {
-    let mut events = Vec::new();
+    let mut events: Vec<KeyEvent> = Vec::new();
     let url = format!("{url}/ctrl/keys/watch?from={from}");
     let Ok(mut answer) = http.raw.get(url).send().await else { return events };
     assert_ne!(answer.status(), StatusCode::GONE, "events after {from} are missing");
     let mut text = String::new();
     while events.len() < count
+        && events.last().is_none_or(|last| last.name != LAST)
         && let Ok(Some(bytes)) = answer.chunk().await
     {
         text.push_str(std::str::from_utf8(&bytes).unwrap());
@@ -136,10 +137,21 @@ async fn watches_miss_and_repeat_nothing_through_failovers_and_snapshots() {
     cluster.client().acquire_lock(&lock(LAST)).await.unwrap();
     let events = hopping.await.unwrap();
     assert_eq!(following.await.unwrap(), events);
+    assert!(events.is_sorted_by(|a, b| a.id < b.id), "an event is repeated");
     for (number, changes) in changes.iter().enumerate() {
         let own = events.iter().filter(|event| event.name.starts_with(&format!("{number}-")));
         let own: Changes = own.map(|event| (event.kind, event.name.clone(), event.token)).collect();
-        assert_eq!(&own, changes);
+        // An attempt whose outcome a failover hid is withdrawn, and the retry gets a new token. The client never sees the first.
+        let mut received = Changes::new();
+        for pair in own.chunks(2) {
+            let (_, name, token) = &pair[0];
+            let kinds = [KeyEventKind::Acquired, KeyEventKind::Released];
+            assert_eq!(pair, kinds.map(|kind| (kind, name.clone(), *token)));
+            if changes.contains(&pair[0]) {
+                received.extend_from_slice(pair);
+            }
+        }
+        assert_eq!(&received, changes);
     }
     cluster.wait_controllers().await;
     for url in cluster.urls() {
