@@ -72,9 +72,33 @@ pub struct ControllerHandshake {
     /// Ours: a drone ends the backends of another cluster id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Ours: the replicated lease durations.
+    /// Ours: the timeline that the cluster was formed with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
+}
+
+/// A [`DroneHandshake`], and the fields that this released type lacks.
+#[doc(hidden)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct DroneHello {
+    /// The released fields.
+    #[serde(flatten)]
+    pub handshake: DroneHandshake,
+    /// The drone takes keys with timelines of their own ([`crate::http::RunOptions::lease_of`]).
+    #[serde(default)]
+    pub own_leases: bool,
+}
+
+/// A [`ControllerHandshake`], and the fields that this released type lacks.
+#[doc(hidden)]
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct ControllerHello {
+    /// The released fields.
+    #[serde(flatten)]
+    pub handshake: ControllerHandshake,
+    /// The longest ttl of any key, in milliseconds. If absent, the expiry of the handshake's lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_ttl_ms: Option<u64>,
 }
 
 /// From the drone.

@@ -37,6 +37,8 @@ named_schemas! {
     /// Milliseconds. One request waits at most 120000.
     WaitMs = integer(0, u64::MAX);
     /// Milliseconds of cluster time.
+    BackendTtlMs = integer(holdfast_types::lease::BACKEND_TTL_MS_MIN, u64::MAX);
+    /// Milliseconds of cluster time.
     DrainMs = integer(0, DRAIN_DEADLINE_MS_MAX);
     /// Seconds.
     GraceSeconds = integer(0, GRACE_SECONDS_MAX.into());

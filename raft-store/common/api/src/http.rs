@@ -1,6 +1,7 @@
 //! Bodies of the HTTP API.
 
 mod cluster;
+mod connect_options;
 
 pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable, ProcessLimits};
 use crate::limits::{DRAIN_DEADLINE_MS_MAX, USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
@@ -19,8 +20,9 @@ use utoipa::ToSchema;
 pub use cluster::{
     Checksum, ChecksumAgreement, ClusterInfo, ClusterView, FormatLevel, InitCluster, InitResult,
     LeaderChange, LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
-    RoundTrip, SetMember, TransferLeader,
+    RoundTrip, SetMember, TransferLeader, InitOptions,
 };
+pub use connect_options::{ConnectOptions, Connected, SpawnOptions};
 
 /// Response header that names the leader's URL.
 pub const LEADER_HEADER: &str = "x-holdfast-leader";
@@ -394,8 +396,8 @@ pub struct KeyInfo {
     pub expires_at: u64,
     /// Cluster time until `expires_at` in milliseconds, negative once it is past.
     pub expires_in_ms: i64,
-    /// For how long each renewal holds the key, in milliseconds of cluster time; absent for backends, whose keys have the
-    /// cluster's expiry.
+    /// For how long each renewal holds the key, in milliseconds of cluster time. Controllers of 1f9606c omit it for
+    /// backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
 }

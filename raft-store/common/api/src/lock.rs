@@ -28,8 +28,8 @@ pub struct AcquireLock {
     /// What the program calls itself. It is shown, and nothing is decided by it.
     #[schema(value_type = schemas::Holder)]
     pub holder: String,
-    /// How long the key is held after each renewal, in milliseconds of cluster time. By default, and at most, the cluster's
-    /// expiry.
+    /// How long the key is held after each renewal, in milliseconds of cluster time. By default the cluster's expiry, and at
+    /// most its ceiling.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
     /// How long to wait while another holds the key, in milliseconds; by default not at all. The client libraries

@@ -2,7 +2,7 @@
 
 use crate::limits::{GRACE_SECONDS_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX};
 use crate::schemas;
-use holdfast_types::FieldError;
+use holdfast_types::{FieldError, LeaseConfig};
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -80,6 +80,20 @@ impl RunOptions {
     /// The request id that came with an executable, without a look at the other options.
     pub fn request_id_of(executable: &Value) -> Option<&str> {
         executable.get(KEY)?.get("request_id")?.as_str()
+    }
+
+    /// The key's own timeline, if the executable of a spawn has one. Otherwise the key has that of the handshake.
+    pub fn lease_of(executable: &Value) -> Option<LeaseConfig> {
+        LeaseConfig::deserialize(executable.get(KEY)?.get("lease")?).ok()
+    }
+
+    /// Adds a key's own timeline to an executable that [`Self::with`] has made.
+    pub fn add_lease(executable: &mut Value, lease: LeaseConfig) {
+        if let Some(fields) = executable.as_object_mut()
+            && let Value::Object(options) = fields.entry(KEY).or_insert_with(|| serde_json::json!({}))
+        {
+            options.insert("lease".to_owned(), serde_json::json!(lease));
+        }
     }
 
     /// The executable with these options, for a drone.

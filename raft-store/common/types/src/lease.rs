@@ -9,14 +9,18 @@ use utoipa::ToSchema;
 
 /// By how much the rate of a clock may be off (ρ).
 pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
-/// How long a kill can take. For an expiry below 40 s, as in tests, a twentieth of the expiry is allowed instead.
+/// How long a kill can take. For an expiry below 40 s, a twentieth of the expiry is allowed instead.
 pub const KILL_MS_MAX: u64 = 2_000;
+/// What the timeline of a ttl leaves for a kill at least, from [`BACKEND_TTL_MS_MIN`] on.
+const KILL_MS_MIN: u64 = 1_000;
+/// Shortest ttl of a backend's key. It leaves 3 s for a renewal, which outlasts any change of leader (invariant 11).
+pub const BACKEND_TTL_MS_MIN: u64 = 6_000;
 /// A day.
 pub const EXPIRY_MS_MAX: u64 = 86_400_000;
 pub const RENEW_MS_MIN: u64 = 100;
 
-/// Lease durations, which are replicated configuration of a cluster. They count from the acquisition or the last renewal: the
-/// first three on the drone's clock, the last in cluster time.
+/// The timeline of a lease. Its durations count from the acquisition or the last renewal: the first three on the holder's
+/// clock, the last in cluster time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct LeaseConfig {
     /// When the drone should renew.
@@ -31,11 +35,44 @@ pub struct LeaseConfig {
 
 impl Default for LeaseConfig {
     fn default() -> Self {
-        Self { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 }
+        Self { renew_ms: 10_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 }
     }
 }
 
 impl LeaseConfig {
+    /// What the text form leaves out. Command lines are compared with the lease of their cluster, so this never changes.
+    pub const OMITTED: Self =
+        Self { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
+
+    /// The timeline of a key that chooses its ttl: renew, soft and hard at 1/6, 4/6 and 5/6 of it. Below 13 s the hard deadline
+    /// comes earlier, to leave time for the kill. Stored keys name only their ttl, so this rule is part of the format.
+    pub fn of_ttl(ttl_ms: u64) -> Self {
+        let (ttl_ms, rho) = (ttl_ms.min(EXPIRY_MS_MAX), CLOCK_RATE_TOLERANCE_PERCENT);
+        let kill_ms = KILL_MS_MIN.min(ttl_ms / 6);
+        let latest_hard_ms = (ttl_ms - (kill_ms * (100 + rho)).div_ceil(100)) * (100 - rho) / (100 + rho);
+        Self {
+            renew_ms: (ttl_ms / 6).max(RENEW_MS_MIN),
+            soft_terminate_ms: ttl_ms * 4 / 6,
+            hard_terminate_ms: (ttl_ms * 5 / 6).min(latest_hard_ms),
+            expiry_ms: ttl_ms,
+        }
+    }
+
+    /// The timeline of a key with this ttl of its own, in a cluster that was formed with `self`.
+    pub fn or_ttl(self, own_ttl_ms: Option<u64>) -> Self {
+        own_ttl_ms.map_or(self, Self::of_ttl)
+    }
+
+    /// Checks the ceiling of a cluster that is formed with this timeline.
+    pub fn check_max_ttl(&self, field: &'static str, max_ttl_ms: u64) -> Result<(), FieldError> {
+        if (self.expiry_ms..=EXPIRY_MS_MAX).contains(&max_ttl_ms) {
+            return Ok(());
+        }
+        let problem =
+            format!("must be from the lease's expiry ({}ms) to 24h, got {max_ttl_ms}ms", self.expiry_ms);
+        Err(FieldError::new(field, problem))
+    }
+
     /// How long a kill may take.
     pub fn kill_ms(&self) -> u64 {
         KILL_MS_MAX.min(self.expiry_ms / 20)
@@ -96,7 +133,7 @@ impl LeaseConfig {
     }
 }
 
-/// The text form: `renew=30s,soft=40s,hard=50s,expiry=60s`.
+/// The text form: `renew=10s,soft=40s,hard=50s,expiry=60s`.
 impl fmt::Display for LeaseConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let d = |ms: u64| if ms.is_multiple_of(1000) { format!("{}s", ms / 1000) } else { format!("{ms}ms") };
@@ -136,9 +173,9 @@ pub fn parse_duration_ms(field: &'static str, text: &str) -> Result<u64, FieldEr
 impl FromStr for LeaseConfig {
     type Err = FieldError;
 
-    /// Also checks the lease. Durations that are left out keep their defaults.
+    /// Also checks the lease. Durations that are left out are those of [`Self::OMITTED`].
     fn from_str(text: &str) -> Result<Self, FieldError> {
-        let mut lease = Self::default();
+        let mut lease = Self::OMITTED;
         for part in text.split(',').filter(|p| !p.trim().is_empty()) {
             let Some((name, value)) = part.split_once('=') else {
                 return Err(FieldError::new("lease", format!("has {part:?}, which is not NAME=DURATION")));

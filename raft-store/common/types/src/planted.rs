@@ -54,6 +54,10 @@ bugs! {
     LateSpawnHasAWholeLease,
     /// A renewed lease begins with the answer, not with the request.
     LeaseBeginsWithTheAnswer,
+    /// The deadlines of a renewal follow the cluster's timeline, although the key has its own.
+    RenewalHasTheClustersLease,
+    /// A restore waits for the expiry of the cluster's timeline, although a key may have had a longer one.
+    QuarantineIgnoresCeiling,
 
     // Drones.
     /// A spawn is sent again to a drone that has lost its disk.

@@ -23,11 +23,14 @@ pub struct ClusterView {
     /// Why this controller knows no usable leader. Without one, only `consistency=local` is served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_leader: Option<NoLeaderReason>,
+    /// The longest ttl of a key, in milliseconds; absent before the cluster is formed, and from controllers of 1f9606c.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_ttl_ms: Option<u64>,
 }
 
 impl From<ClusterInfo> for ClusterView {
     fn from(info: ClusterInfo) -> Self {
-        Self { info, answered_by: None, round_trips: Vec::new(), no_leader: None }
+        Self { info, answered_by: None, round_trips: Vec::new(), no_leader: None, max_ttl_ms: None }
     }
 }
 
@@ -139,6 +142,26 @@ pub struct InitCluster {
     /// Lease durations; the defaults if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
+}
+
+/// The body of an init: an [`InitCluster`], and the fields that this released type lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct InitOptions {
+    /// Members and lease.
+    #[serde(flatten)]
+    pub cluster: InitCluster,
+    /// The longest ttl that a key may choose, in milliseconds: from the lease's expiry, which is the default, to a day. It never
+    /// changes, and a restored cluster acquires no key for this long.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_ttl_ms: Option<u64>,
+}
+
+impl InitOptions {
+    /// An init with a ceiling, or without one.
+    pub fn new(cluster: InitCluster, max_ttl_ms: Option<u64>) -> Self {
+        Self { cluster, max_ttl_ms }
+    }
 }
 
 /// The cluster that an init formed.
