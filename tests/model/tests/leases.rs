@@ -59,6 +59,42 @@ fn no_key_has_two_backends_if_a_drone_name_moves_to_another_machine() {
 }
 
 #[test]
+fn no_key_has_two_backends_with_a_ttl_below_the_formed_expiry() {
+    holds("leases: shorter ttl");
+}
+
+#[test]
+fn no_key_has_two_backends_with_a_longer_ttl_if_its_drone_is_downgraded() {
+    holds("leases: longer ttl, downgrade");
+}
+
+#[test]
+fn no_key_has_two_backends_with_a_longer_ttl_over_two_restores() {
+    holds("leases: longer ttl, 2 restores");
+}
+
+#[test]
+fn a_renewal_with_the_sessions_lease_gives_two_backends() {
+    finds("leases: renewal with the formed lease", Violation::TwoRunning);
+}
+
+#[test]
+fn a_downgrade_that_is_ignored_sends_an_own_timeline_to_a_released_drone() {
+    finds("leases: downgrade ignored", Violation::WrongTimeline);
+}
+
+#[test]
+fn a_quarantine_of_the_formed_expiry_gives_two_backends() {
+    finds("leases: quarantine of the formed expiry", Violation::TwoRunning);
+}
+
+/// The first restore lowers the ceiling, and the second follows during its quarantine.
+#[test]
+fn a_restore_that_forgets_the_wait_in_its_backup_gives_two_backends() {
+    finds("leases: wait in the backup forgotten", Violation::TwoRunning);
+}
+
+#[test]
 fn expiry_by_the_new_leaders_wall_clock_gives_two_backends() {
     finds("leases: expiry by wall clock", Violation::TwoRunning);
     finds("leases: early expiry", Violation::EarlyExpiry);

@@ -1,6 +1,6 @@
 //! The commands that the modelled requests become, and the names that stand in them.
 
-use holdfast_core::codec::FORMAT_LEVEL_FIRST;
+use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
 use holdfast_core::command::{
     Acquire, Command, FormCluster, FromDrone, HeartbeatItem, Listed, RegisterDrone, Renew, RenewKey,
     ReportStates, Spawn, StateReport,
@@ -50,20 +50,25 @@ fn from_drone(command: FromDrone) -> Command {
     Command::Batch(vec![command])
 }
 
-pub(crate) fn form(lease: LeaseConfig) -> Command {
-    Command::FormCluster(FormCluster {
+/// Without a ceiling, a cluster of format level 1.
+pub(crate) fn form(lease: LeaseConfig, max_ttl_ms: Option<u64>) -> Command {
+    let form = FormCluster {
         cluster_id: "cluster".to_owned(),
         token_secret: [0; 32],
         lease,
         terminated_keep_ms: u64::from(u32::MAX),
         key_events_kept: 1,
-        format_level: FORMAT_LEVEL_FIRST,
+        format_level: if max_ttl_ms.is_some() { FORMAT_LEVEL_MAX } else { FORMAT_LEVEL_FIRST },
         admin_digest: None,
-    })
+    };
+    match max_ttl_ms {
+        Some(max_ttl_ms) => Command::FormWithCeiling { form, max_ttl_ms },
+        None => Command::FormCluster(form),
+    }
 }
 
-pub(crate) fn register(drone: Drone, disk: Session, incarnation: Session, session: Session) -> Command {
-    Command::RegisterDrone(RegisterDrone {
+pub(crate) fn register(drone: Drone, disk: Session, incarnation: Session, session: Session, own_leases: bool) -> Command {
+    let register = RegisterDrone {
         cluster: CLUSTER.to_owned(),
         name: format!("d{drone}"),
         pool: String::new(),
@@ -77,7 +82,8 @@ pub(crate) fn register(drone: Drone, disk: Session, incarnation: Session, sessio
         offer: Offer::default(),
         version: String::new(),
         git_hash: String::new(),
-    })
+    };
+    if own_leases { Command::RegisterWithLeases(register) } else { Command::RegisterDrone(register) }
 }
 
 pub(crate) fn heartbeat(drone: Drone, session: Session, local_time_ms: i64) -> Command {
@@ -89,7 +95,7 @@ pub(crate) fn heartbeat(drone: Drone, session: Session, local_time_ms: i64) -> C
     }])
 }
 
-pub(crate) fn acquire(drone: Drone, backend: BackendNumber) -> Command {
+pub(crate) fn acquire(drone: Drone, backend: BackendNumber, ttl_ms: Option<u64>) -> Command {
     let spawn = Spawn {
         backend_id: backend_id(backend),
         id_supplied: false,
@@ -105,7 +111,11 @@ pub(crate) fn acquire(drone: Drone, backend: BackendNumber) -> Command {
         subdomain: None,
     };
     let key = KeyConfig { name: KEY.to_owned(), ..KeyConfig::default() };
-    Command::Acquire(Box::new(Acquire { key, is_generated: false, spawn: Some(spawn) }))
+    let acquire = Box::new(Acquire { key, is_generated: false, spawn: Some(spawn) });
+    match ttl_ms {
+        Some(ttl_ms) => Command::AcquireFor { acquire, ttl_ms },
+        None => Command::Acquire(acquire),
+    }
 }
 
 pub(crate) fn renew(drone: Drone, backend_id: String, token: Option<u64>) -> Command {

@@ -2,7 +2,7 @@
 
 use holdfast_types::LeaseConfig;
 
-use super::state::{BackendNumber, Drone, HostNumber};
+use super::state::{BACKENDS, BackendNumber, Drone, HostNumber};
 
 /// A rule that is replaced by a worse one, to see that the checker notices.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -27,13 +27,29 @@ pub enum Variant {
     RegistersTwice,
     /// A leader applies and answers before a majority has the entry.
     AnswersUncommitted,
+    /// The deadlines of a renewal follow the lease that the session has cached, while the expiry follows the key.
+    RenewsWithFormedLease,
+    /// A drone that was downgraded is still taken for one that knows own timelines.
+    IgnoresDowngrade,
+    /// A restore waits for the expiry that the cluster was formed with, and not for its ceiling.
+    QuarantineOfFormedExpiry,
+    /// A restore forgets the wait that was left when the backup was made.
+    ForgetsWaitInBackup,
 }
+
+/// What every timeline of a ttl leaves for a kill.
+const OWN_KILL_MS_MIN: u64 = 1_000;
 
 /// The bounds of a run.
 #[derive(Clone, Debug)]
 pub struct Limits {
-    /// The lease durations.
+    /// Real time between two ticks.
+    pub tick_ms: u32,
+    /// The timeline that the cluster is formed with.
     pub lease: LeaseConfig,
+    /// The ttl that each acquisition chooses. The ceiling is the longest one. Without any, the cluster has format level 1 and
+    /// released drones.
+    pub ttls_ms: [Option<u64>; BACKENDS],
     /// The rate of each drone's clock, in thousandths of real time.
     pub drone_rates_permille: [u32; 2],
     /// The rates of the leaders' clocks, taken in turn, in thousandths of real time.
@@ -54,6 +70,37 @@ pub struct Limits {
     pub in_flight: usize,
     /// Whether a drone may refuse a spawn that is in time.
     pub refusals: bool,
+    /// Whether a restart may start a released drone, which knows no own timelines.
+    pub downgrades: bool,
+    /// How many times the cluster is restored from a backup after the first acquisition. The new cluster's ceiling is its
+    /// expiry, so later acquisitions must choose no longer ttl.
+    pub restores: u8,
+}
+
+impl Limits {
+    pub(crate) fn has_own_timelines(&self) -> bool {
+        self.ttls_ms.iter().any(Option::is_some)
+    }
+
+    pub(crate) fn ttl_ms(&self, backend: BackendNumber) -> Option<u64> {
+        self.ttls_ms[usize::from(backend)]
+    }
+
+    /// The timeline that the key has while this backend holds it.
+    pub(crate) fn lease_of(&self, backend: BackendNumber) -> LeaseConfig {
+        self.lease.or_ttl(self.ttl_ms(backend))
+    }
+
+    /// How long the kill of this backend takes, in real time.
+    pub(crate) fn kill_ms(&self, backend: BackendNumber) -> u64 {
+        self.lease_of(backend).kill_ms().max(self.ttl_ms(backend).map_or(0, |_| OWN_KILL_MS_MIN))
+    }
+
+    /// The timeline whose expiry is the ceiling.
+    pub(crate) fn longest(&self) -> LeaseConfig {
+        let own = self.ttls_ms.into_iter().flatten().filter(|ttl_ms| *ttl_ms > self.lease.expiry_ms);
+        self.lease.or_ttl(own.max())
+    }
 }
 
 /// How a request reaches the log, and its answer the drone.
@@ -72,7 +119,7 @@ pub enum Way {
 /// One step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Step {
-    /// A third of a lease passes, and what is overdue ends.
+    /// A tick passes, and what is overdue ends.
     Tick,
     /// A client connects, and the key is free or expired: a new backend is scheduled on the drone.
     Acquire { drone: Drone, way: Way },
@@ -88,6 +135,8 @@ pub enum Step {
     Exit { host: HostNumber, backend: BackendNumber, way: Way },
     /// The drone process dies and is started again. Its backends continue under their guards.
     Restart(HostNumber),
+    /// The same, as a released drone. It cannot read the journals of backends with their own timelines.
+    Downgrade(HostNumber),
     /// A drone of the same name is started on another machine. The first one does not notice.
     StartElsewhere(HostNumber),
     /// The drone process opens another session.
@@ -112,4 +161,6 @@ pub enum Step {
     LoseDisk,
     /// The controller whose disk was lost is replaced, and the new one has the whole log.
     Replace,
+    /// All controllers are stopped, and a new cluster is made from a backup of this moment. The backends run on.
+    Restore,
 }

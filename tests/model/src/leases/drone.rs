@@ -11,9 +11,12 @@ use holdfast_api::drone::{
     AcquiredKey, Action, ActionMessage, ControllerHandshake, MessageFromDrone, MessageToDrone,
     RenewKeysResponse, RenewedKey, VersionInfo,
 };
+use holdfast_api::http::RunOptions;
 use holdfast_types::{KeyConfig, LeaseConfig};
 
 use super::commands::{EXECUTABLE, KEY};
+use super::config::Limits;
+use super::state::BackendNumber;
 use super::store::CLOCK_MS;
 
 const CLUSTER: &str = "cluster";
@@ -25,18 +28,31 @@ const SESSION: u64 = 1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Spawned {
     /// It is started, and its guard holds the deadlines of a lease that began so long ago.
-    Runs { lease_age_ms: u32 },
+    Runs { lease_age_ms: i32 },
     /// It is reported as ended.
     Refused,
     /// Nothing is started or reported.
     Ignored,
 }
 
-/// Answers of the real agent.
+/// The deadlines in the answer to a renewal.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(crate) struct Grant {
+    /// They follow the timeline of this ttl, or the formed one.
+    pub ttl_ms: Option<u64>,
+    /// They count from so long ago.
+    pub age_ms: i32,
+}
+
+/// Answers of the real agent about one backend.
 pub(crate) struct Decisions {
+    formed: LeaseConfig,
+    max_ttl_ms: u64,
+    ttl_ms: Option<u64>,
+    /// The backend's timeline.
     lease: LeaseConfig,
-    spawns: Mutex<HashMap<u32, Spawned>>,
-    renewals: Mutex<HashMap<(u32, u32, u32), Option<u32>>>,
+    spawns: Mutex<HashMap<i32, Spawned>>,
+    renewals: Mutex<HashMap<(i32, i32, Grant), Option<i32>>>,
 }
 
 /// The answer to a question, which is looked for once.
@@ -50,12 +66,12 @@ fn once<K: Hash + Eq + Copy, V: Copy>(
 }
 
 impl Decisions {
-    pub fn new(lease: LeaseConfig) -> Decisions {
-        Decisions { lease, spawns: Mutex::default(), renewals: Mutex::default() }
+    pub fn new(limits: &Limits, backend: BackendNumber) -> Decisions {
+        Decisions { formed: limits.lease, max_ttl_ms: limits.longest().expiry_ms, ttl_ms: limits.ttl_ms(backend), lease: limits.lease_of(backend), spawns: Mutex::default(), renewals: Mutex::default() }
     }
 
     /// What becomes of a spawn whose lease began so long ago.
-    pub fn spawned(&self, lease_age_ms: u32) -> Spawned {
+    pub fn spawned(&self, lease_age_ms: i32) -> Spawned {
         once(&self.spawns, lease_age_ms, || {
             let mut agent = self.agent(CLOCK_MS);
             self.spawn(&mut agent, CLOCK_MS, CLOCK_MS - i64::from(lease_age_ms))
@@ -63,19 +79,18 @@ impl Decisions {
     }
 
     /// Whether a renewal is asked for under a lease that began so long ago.
-    pub fn asks(&self, lease_age_ms: u32) -> bool {
-        self.renewed(lease_age_ms, 0, 0).is_some()
+    pub fn asks(&self, lease_age_ms: i32) -> bool {
+        self.renewed(lease_age_ms, 0, Grant { ttl_ms: self.ttl_ms, age_ms: 0 }).is_some()
     }
 
-    /// The age of the lease that is in force after an answer arrived. The lease had the age `held_ms`, the renewal was asked
-    /// for `asked_ms` ago, and the deadlines in the answer count from `granted_ms` ago. None if nothing was asked for under
-    /// this lease.
-    pub fn renewed(&self, held_ms: u32, asked_ms: u32, granted_ms: u32) -> Option<u32> {
+    /// The age of the lease that is in force after an answer arrived. The lease had the age `held_ms`, and the renewal was
+    /// asked for `asked_ms` ago. None if nothing was asked for under this lease. Deadlines of a longer timeline give a negative age.
+    pub fn renewed(&self, held_ms: i32, asked_ms: i32, grant: Grant) -> Option<i32> {
         if asked_ms >= held_ms {
             return None;
         }
-        once(&self.renewals, (held_ms, asked_ms, granted_ms), || {
-            let ago = |ms: u32| CLOCK_MS - i64::from(ms);
+        once(&self.renewals, (held_ms, asked_ms, grant), || {
+            let ago = |ms: i32| CLOCK_MS - i64::from(ms);
             let mut agent = self.agent(ago(held_ms));
             self.spawn(&mut agent, ago(held_ms), ago(held_ms));
             let asked = agent.step(Input::Tick, ago(asked_ms)).into_iter().any(|effect| {
@@ -84,7 +99,7 @@ impl Decisions {
             if !asked {
                 return None;
             }
-            let deadlines = Some(self.lease.deadlines(ago(granted_ms)));
+            let deadlines = Some(self.formed.or_ttl(grant.ttl_ms).deadlines(ago(grant.age_ms)));
             let key = RenewedKey { backend: BACKEND.to_owned(), deadlines, refused: None };
             let answer = MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys: vec![key] });
             let effects = agent.step(message(answer), CLOCK_MS);
@@ -107,16 +122,20 @@ impl Decisions {
             version: VersionInfo::current(),
             name: "controller".to_owned(),
             cluster_id: Some(CLUSTER.to_owned()),
-            lease: Some(self.lease),
+            lease: Some(self.formed),
         };
-        agent.step(Input::Connected { session: SESSION, handshake }, now);
+        agent.step(Input::Connected { session: SESSION, handshake, max_ttl_ms: Some(self.max_ttl_ms) }, now);
         agent
     }
 
     /// Gives an agent a spawn whose lease began at `from`.
     fn spawn(&self, agent: &mut Agent, now: i64, from: i64) -> Spawned {
+        let mut executable = serde_json::from_str(EXECUTABLE).unwrap_or_default();
+        if self.ttl_ms.is_some() {
+            RunOptions::add_lease(&mut executable, self.lease);
+        }
         let action = Action::Spawn {
-            executable: serde_json::from_str(EXECUTABLE).unwrap_or_default(),
+            executable,
             key: AcquiredKey {
                 key: KeyConfig { name: KEY.to_owned(), ..KeyConfig::default() },
                 deadlines: self.lease.deadlines(from),
@@ -146,7 +165,7 @@ impl Decisions {
     }
 
     /// The age of the lease whose deadlines the guard is given.
-    fn in_force(&self, effects: &[Effect]) -> Option<u32> {
+    fn in_force(&self, effects: &[Effect]) -> Option<i32> {
         let hard_terminate_at = effects.iter().rev().find_map(|effect| match effect {
             Effect::Start { desired, .. } | Effect::SetDesired { desired, .. } => {
                 Some(desired.deadlines.hard_terminate_at)
@@ -154,7 +173,7 @@ impl Decisions {
             _ => None,
         })?;
         let from = hard_terminate_at.saturating_sub_unsigned(self.lease.hard_terminate_ms);
-        u32::try_from(CLOCK_MS - from).ok()
+        i32::try_from(CLOCK_MS - from).ok()
     }
 }
 

@@ -33,6 +33,9 @@
 //! margin, and both exist in one state. Renewals are due after one tick, and the soft deadline comes just after the second,
 //! so that what arrives at the last moment is in time.
 //!
+//! Runs with own timelines have ticks of 2 s and a ttl of 6.3 s, whose timeline is as tight: with a kill of one second, the
+//! backend is gone after three ticks, when its key expires. Their clusters are formed with a lease of two or four ticks.
+//!
 //! Whole ticks are enough. Every rule compares one duration with one limit, and the limits above are whole numbers of ticks on
 //! the clocks that matter. For such rules each schedule has one on whole ticks that takes the same steps (Henzinger, Manna,
 //! Pnueli: "What good are digital clocks?", 1992). Clocks between the two rates only move the deadline forward or the
@@ -56,6 +59,13 @@
 //! Orders to end a backend are never delivered here, since they only shorten that time. A drone process may be replaced on
 //! its machine, or a drone of the same name may be started on another one, while the first continues.
 //!
+//! # Own timelines, downgrades and restores
+//!
+//! Each acquisition has the timeline that [`Limits::ttls_ms`] gives it. A drone that is downgraded abandons the backends with
+//! their own timelines, whose journals it cannot read. A restore abandons all backends, as if no drone reached the new cluster
+//! in time, and that cluster has two new drones. Its backup is of the last moment: an earlier one of the same cluster has the
+//! same ceiling, and more of its wait left. The backup of an *earlier* cluster is safe only with `--quarantine`.
+//!
 //! # What is left out because it changes nothing
 //!
 //! - A backend ends by itself when its drone reports or lists that. If it ends earlier, no one can tell the difference.
@@ -71,7 +81,8 @@
 //! - Plane's drones, which have no incarnations: `the_invariants_hold_whatever_happens` in `raft-store/core` has them.
 //! - Ends that are asked for, limits and drains: they end backends earlier.
 //! - Guards that die. A backend without a guard is ended by the next look of its drone, which is outside of this model.
-//! - Format levels, which change no rule of a lease: see [`crate::levels`].
+//! - Raising the format level: see [`crate::levels`].
+//! - Other keys on the same drone, and locks: the simulation has them.
 
 mod commands;
 mod config;
@@ -93,10 +104,7 @@ use crate::Explored;
 
 pub use config::{Limits, Step, Variant, Way};
 pub use state::State;
-use state::{BACKENDS, Backend, DRONES, Drone, Host, HostNumber, Message, Request};
-
-/// Real time between two ticks.
-pub const TICK_MS: u32 = 10_000;
+use state::{BACKENDS, Backend, BackendNumber, DRONES, Drone, Host, HostNumber, Message, Request};
 
 /// What can go wrong in a step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -111,16 +119,19 @@ pub enum Violation {
     Resurrected,
     /// What was answered is gone after a leader change.
     AcknowledgedLost,
+    /// A spawn or a renewal has another timeline than the key, or an own timeline is sent to a released drone.
+    WrongTimeline,
 }
 
 impl Violation {
     /// All of them.
-    pub const ALL: [Violation; 5] = [
+    pub const ALL: [Violation; 6] = [
         Violation::TwoRunning,
         Violation::TokenShrinks,
         Violation::EarlyExpiry,
         Violation::Resurrected,
         Violation::AcknowledgedLost,
+        Violation::WrongTimeline,
     ];
 
     /// The property that is violated.
@@ -131,6 +142,7 @@ impl Violation {
             Violation::EarlyExpiry => "3: no key expires early",
             Violation::Resurrected => "4: only its holder renews a key",
             Violation::AcknowledgedLost => "5: what was answered is kept",
+            Violation::WrongTimeline => "a key keeps its timeline, on a drone that knows it",
         }
     }
 }
@@ -141,6 +153,10 @@ pub const TAKEN_OVER: &str = "reached: a backend runs after an earlier one's key
 pub const RUNS_AFTER_FAULTS: &str = "reached: a backend runs after all faults";
 /// Reached when a drone that was started again must be sent a spawn.
 pub const SENT_AGAIN: &str = "reached: a spawn is sent to a drone that was started again";
+/// Reached when a backend of the last restored cluster runs.
+pub const RUNS_AFTER_RESTORE: &str = "reached: a restored cluster starts a backend";
+/// Reached when a backend runs that its drone cannot adopt.
+pub const ABANDONED: &str = "reached: a backend runs without its drone";
 
 /// The model: the protocol with its variants, within bounds.
 #[derive(Clone)]
@@ -152,7 +168,8 @@ pub struct Leases {
     /// Only this violation is looked for.
     pub watch: Option<Violation>,
     machine: Arc<store::Machine>,
-    decisions: Arc<drone::Decisions>,
+    /// For each backend.
+    decisions: Arc<[drone::Decisions; BACKENDS]>,
 }
 
 impl fmt::Debug for Leases {
@@ -165,8 +182,8 @@ impl Leases {
     /// The protocol within these bounds, with these rules broken.
     pub fn new(limits: Limits, variants: &[Variant]) -> Leases {
         Leases {
-            machine: Arc::new(store::Machine::new(limits.lease, variants.to_vec())),
-            decisions: Arc::new(drone::Decisions::new(limits.lease)),
+            machine: Arc::new(store::Machine::new(limits.clone(), variants.to_vec())),
+            decisions: Arc::new(std::array::from_fn(|at| drone::Decisions::new(&limits, at as BackendNumber))),
             limits,
             variants: variants.to_vec(),
             watch: None,
@@ -195,9 +212,14 @@ impl Leases {
         }
     }
 
-    /// The shortest time that a lease may last until its key expires.
-    fn shortest_lease_ms(&self) -> u32 {
-        (self.limits.lease.expiry_ms * 100 / (100 + CLOCK_RATE_TOLERANCE_PERCENT)) as u32
+    /// The shortest real time in which a key with this timeline can expire.
+    fn lasts_ms(lease: LeaseConfig) -> u32 {
+        (lease.expiry_ms * 100 / (100 + CLOCK_RATE_TOLERANCE_PERCENT)) as u32
+    }
+
+    /// The same of the key as it was last acquired.
+    fn shortest_lease_ms(&self, state: &State) -> u32 {
+        Self::lasts_ms(self.limits.lease_of(state.acquired.saturating_sub(1)))
     }
 
     /// Every step that might be possible; [`Leases::step`] decides.
@@ -252,7 +274,7 @@ impl Leases {
                         steps.push(Step::Renew { host: number, backend, way: Way::AnswerLate });
                     }
                 }
-                if *known != Backend::Unknown {
+                if known.reported_as_over().is_some() {
                     steps.extend(ways().map(|way| Step::Report { host: number, backend, way }));
                 }
             }
@@ -279,6 +301,9 @@ impl Leases {
     fn steps_of(&self, state: &State, number: HostNumber, host: &Host, steps: &mut Vec<Step>) {
         if state.restarts < self.limits.restarts {
             steps.push(Step::Restart(number));
+            if self.limits.downgrades && host.own_leases {
+                steps.push(Step::Downgrade(number));
+            }
             if self.limits.other_machines {
                 steps.push(Step::StartElsewhere(number));
             }
@@ -290,6 +315,9 @@ impl Leases {
 
     /// What can happen to the controllers.
     fn steps_of_controllers(&self, state: &State, steps: &mut Vec<Step>) {
+        if state.restores < self.limits.restores && state.acquired > 0 {
+            steps.push(Step::Restore);
+        }
         let may_change = state.leader_changes < self.limits.leader_changes;
         if may_change && state.lost_disks < self.limits.lost_disks && !state.is_vacant {
             steps.push(Step::LoseDisk);
@@ -324,16 +352,8 @@ impl Model for Leases {
     type Action = Step;
 
     fn init_states(&self) -> Vec<State> {
-        let host = |drone: Drone| Host {
-            drone,
-            disk: drone,
-            incarnation: drone,
-            session: drone,
-            is_registered: true,
-            backends: Default::default(),
-        };
-        let first_attempt =
-            Message::ToLog(Request::Register { drone: 0, disk: 0, incarnation: 0, session: 0 });
+        let host = |drone| Host::first(drone, self.limits.has_own_timelines());
+        let first_attempt = Message::ToLog(host(0).registration());
         vec![State {
             store: self.machine.form(),
             cut: None,
@@ -342,6 +362,7 @@ impl Model for Leases {
             lost_disks: 0,
             restarts: 0,
             reconnects: 0,
+            restores: 0,
             sessions: DRONES as u8,
             acquired: 0,
             hosts: [Some(host(0)), Some(host(1)), None, None],
@@ -366,8 +387,8 @@ impl Model for Leases {
         fn absent<const N: usize>(_: &Leases, state: &State) -> bool {
             !state.violations.contains(&Violation::ALL[N])
         }
-        let conditions: [fn(&Leases, &State) -> bool; 5] =
-            [absent::<0>, absent::<1>, absent::<2>, absent::<3>, absent::<4>];
+        let conditions: [fn(&Leases, &State) -> bool; 6] =
+            [absent::<0>, absent::<1>, absent::<2>, absent::<3>, absent::<4>, absent::<5>];
         let always = Violation::ALL.iter().zip(conditions);
         let mut properties: Vec<_> =
             always.map(|(violation, condition)| Property::always(violation.property(), condition)).collect();
@@ -385,6 +406,17 @@ impl Model for Leases {
         if self.limits.restarts > 0 {
             properties.push(Property::sometimes(SENT_AGAIN, |_, state: &State| {
                 state.store.spawns.iter().any(|due| due.is_sent_again)
+            }));
+        }
+        if self.limits.restores > 0 {
+            properties.push(Property::sometimes(RUNS_AFTER_RESTORE, |model: &Leases, state: &State| {
+                state.restores == model.limits.restores && state.hosts().any(|(_, host)| host.running() != 0)
+            }));
+        }
+        if self.limits.restores > 0 || self.limits.downgrades {
+            properties.push(Property::sometimes(ABANDONED, |_, state: &State| {
+                let mut backends = state.hosts().flat_map(|(_, host)| host.backends);
+                backends.any(|backend| matches!(backend, Backend::Abandoned { .. }))
             }));
         }
         properties

@@ -9,13 +9,17 @@ use crate::scenarios::Scenario;
 const SLOW: u32 = 950;
 const FAST: u32 = 1050;
 
-/// The lease with the least margin that is allowed. In ticks: a renewal is due after one on a slow clock; the soft deadline
-/// comes just after the second, the hard one with the kill at the third; the key expires after three on a fast clock.
-pub fn lease() -> LeaseConfig {
-    let expiry_ms = 31_500;
+/// A ttl whose timeline has no margin, and is three ticks of 2 s long.
+const TTL_MS: u64 = 6_300;
+
+/// The lease of so many ticks with the least margin that is allowed. A renewal is due after one tick on a slow clock; the soft
+/// deadline comes just after the last tick but one, the hard one with the kill at the last; then the key expires on a fast clock.
+pub fn lease(tick_ms: u32, ticks: u32) -> LeaseConfig {
+    let counted_ms = |ticks: u32, rate: u32| u64::from(ticks * tick_ms * rate / 1000);
+    let expiry_ms = counted_ms(ticks, FAST);
     let with_hard = |hard_terminate_ms| LeaseConfig {
-        renew_ms: 9_500,
-        soft_terminate_ms: 19_001,
+        renew_ms: counted_ms(1, SLOW),
+        soft_terminate_ms: counted_ms(ticks - 1, SLOW) + 1,
         hard_terminate_ms,
         expiry_ms,
     };
@@ -27,7 +31,9 @@ impl Limits {
     /// Slow drones and fast leaders, two acquisitions, and no faults.
     pub fn calm() -> Limits {
         Limits {
-            lease: lease(),
+            tick_ms: 10_000,
+            lease: lease(10_000, 3),
+            ttls_ms: [None; 3],
             drone_rates_permille: [SLOW; 2],
             leader_rates_permille: [FAST; 2],
             acquires: 2,
@@ -38,7 +44,15 @@ impl Limits {
             reconnects: 0,
             in_flight: 1,
             refusals: false,
+            downgrades: false,
+            restores: 0,
         }
+    }
+
+    /// The same, and the first backend chooses a ttl of three ticks in a cluster whose lease has `formed_ticks`.
+    pub fn own_timeline(formed_ticks: u32) -> Limits {
+        let (tick_ms, ttls_ms) = (2_000, [Some(TTL_MS), None, None]);
+        Limits { tick_ms, lease: lease(tick_ms, formed_ticks), ttls_ms, ..Limits::calm() }
     }
 }
 
@@ -61,11 +75,17 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
     let late = Limits::calm();
     let calm = Limits { in_flight: 0, ..late.clone() };
     let machine = Limits { restarts: 1, other_machines: true, ..calm.clone() };
+    let (shorter, longer) = (Limits::own_timeline(4), Limits::own_timeline(2));
+    let downgrade = Limits { restarts: 1, downgrades: true, in_flight: 0, ..longer.clone() };
+    let restores = Limits { restores: 2, ..longer.clone() };
     let mut all = vec![
         holds("leases: leader change", Limits { leader_changes: 1, lost_disks: 1, ..calm.clone() }),
         holds("leases: restart", Limits { restarts: 1, refusals: true, ..late.clone() }),
         holds("leases: reconnect", Limits { reconnects: 1, refusals: true, ..late.clone() }),
         holds("leases: another machine", machine.clone()),
+        holds("leases: shorter ttl", shorter.clone()),
+        holds("leases: longer ttl, downgrade", downgrade.clone()),
+        holds("leases: longer ttl, 2 restores", restores.clone()),
     ];
     if long {
         let change = Limits { leader_changes: 1, ..calm.clone() };
@@ -85,6 +105,14 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
             holds("leases: leader change, restart", Limits { restarts: 1, ..change }),
             holds("leases: 2 lost disks", changes.clone()),
             holds("leases: 2 lost disks, restart", Limits { restarts: 1, ..changes }),
+            holds("leases: shorter ttl, leader change", Limits { leader_changes: 1, in_flight: 0, ..shorter.clone() }),
+            holds(
+                "leases: shorter ttl, downgrade, late message",
+                Limits { restarts: 1, downgrades: true, refusals: true, ..shorter },
+            ),
+            holds("leases: longer ttl, downgrade, late message", Limits { in_flight: 1, refusals: true, ..downgrade }),
+            holds("leases: longer ttl second", Limits { ttls_ms: [None, Some(TTL_MS), None], restarts: 1, ..longer }),
+            holds("leases: 2 restores, leader change", Limits { leader_changes: 1, in_flight: 0, ..restores }),
         ]);
     }
     all
@@ -99,7 +127,14 @@ pub fn variants() -> Vec<Scenario<Leases>> {
     let changes = Limits { leader_changes: 2, ..calm.clone() };
     let restart = Limits { restarts: 1, ..calm.clone() };
     let machine = Limits { other_machines: true, ..restart.clone() };
+    let (shorter, longer) = (Limits::own_timeline(4), Limits::own_timeline(2));
+    let downgrade = Limits { restarts: 1, downgrades: true, ..shorter.clone() };
+    let restores = |restores| Limits { restores, ..longer.clone() };
     vec![
+        breaks("leases: renewal with the formed lease", shorter, RenewsWithFormedLease, TwoRunning),
+        breaks("leases: downgrade ignored", downgrade, IgnoresDowngrade, WrongTimeline),
+        breaks("leases: quarantine of the formed expiry", restores(1), QuarantineOfFormedExpiry, TwoRunning),
+        breaks("leases: wait in the backup forgotten", restores(2), ForgetsWaitInBackup, TwoRunning),
         breaks("leases: expiry by wall clock", change.clone(), ExpiresByWallClock, TwoRunning),
         breaks("leases: early expiry", change.clone(), ExpiresByWallClock, EarlyExpiry),
         breaks("leases: clock jumps", changes, CountsFromTruncatedStamp, TwoRunning),

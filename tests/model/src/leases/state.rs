@@ -29,7 +29,9 @@ pub(crate) enum Backend {
     #[default]
     Unknown,
     /// It may run, and its guard holds the deadlines of a lease that began so long ago on the machine's clock.
-    Runs { lease_age_ms: u32 },
+    Runs { lease_age_ms: i32 },
+    /// The same, and no drone renews, lists or reports it: its drone was downgraded, or its cluster is gone.
+    Abandoned { lease_age_ms: i32 },
     /// The drone process has refused to start it. Nothing is on the disk.
     Refused,
     /// It has ended, as the disk says.
@@ -47,11 +49,45 @@ pub(crate) struct Host {
     pub session: Session,
     /// The controllers have answered its handshake.
     pub is_registered: bool,
+    /// The process takes keys with their own timelines.
+    pub own_leases: bool,
     pub backends: [Backend; BACKENDS],
 }
 
+impl Backend {
+    /// Whether a report says that it is over. None if the drone says nothing about it.
+    pub(crate) fn reported_as_over(self) -> Option<bool> {
+        match self {
+            Backend::Unknown | Backend::Abandoned { .. } => None,
+            Backend::Runs { .. } => Some(false),
+            Backend::Refused | Backend::Over => Some(true),
+        }
+    }
+
+    /// The drone forgets it. Its guard continues.
+    pub(crate) fn abandon(&mut self) {
+        *self = match *self {
+            Backend::Runs { lease_age_ms } | Backend::Abandoned { lease_age_ms } => {
+                Backend::Abandoned { lease_age_ms }
+            }
+            Backend::Unknown | Backend::Refused | Backend::Over => Backend::Unknown,
+        };
+    }
+}
+
 impl Host {
-    /// The set of the backends that may run.
+    /// The first process of a drone, with its first session.
+    pub(crate) fn first(drone: Drone, own_leases: bool) -> Host {
+        let backends = Default::default();
+        Host { drone, disk: drone, incarnation: drone, session: drone, is_registered: true, own_leases, backends }
+    }
+
+    pub(crate) fn registration(&self) -> Request {
+        let Host { drone, disk, incarnation, session, own_leases, .. } = *self;
+        Request::Register { drone, disk, incarnation, session, own_leases }
+    }
+
+    /// The set of the backends that may run, and that the drone knows.
     pub(crate) fn running(&self) -> u8 {
         let runs = |backend: &usize| matches!(self.backends[*backend], Backend::Runs { .. });
         (0..BACKENDS).filter(runs).fold(0, |set, backend| set | 1 << backend)
@@ -70,7 +106,7 @@ pub(crate) enum Request {
         session: Session,
         backend: BackendNumber,
         /// How long ago it was sent, on the drone's clock.
-        age_ms: u32,
+        age_ms: i32,
     },
     Report {
         drone: Drone,
@@ -83,6 +119,7 @@ pub(crate) enum Request {
         disk: Session,
         incarnation: Session,
         session: Session,
+        own_leases: bool,
     },
     /// What follows from a list, as sets of backends.
     Listed {
@@ -113,14 +150,14 @@ pub(crate) enum Message {
         drone: Drone,
         session: Session,
         backend: BackendNumber,
-        lease_age_ms: u32,
+        lease_age_ms: i32,
     },
     /// The key was renewed, under a lease that began when this was asked for.
     Renewed {
         drone: Drone,
         session: Session,
         backend: BackendNumber,
-        lease_age_ms: u32,
+        lease_age_ms: i32,
     },
 }
 
@@ -158,6 +195,7 @@ pub struct State {
     pub(crate) lost_disks: u8,
     pub(crate) restarts: u8,
     pub(crate) reconnects: u8,
+    pub(crate) restores: u8,
     /// The next session.
     pub(crate) sessions: Session,
     /// How many backends were acquired.
@@ -189,8 +227,9 @@ impl State {
     }
 
     /// How many backends may run.
-    pub(crate) fn running(&self) -> u32 {
-        self.hosts.iter().flatten().map(|host| host.running().count_ones()).sum()
+    pub(crate) fn running(&self) -> usize {
+        let backends = self.hosts.iter().flatten().flat_map(|host| host.backends);
+        backends.filter(|it| matches!(it, Backend::Runs { .. } | Backend::Abandoned { .. })).count()
     }
 
     /// The requests that may become entries later.

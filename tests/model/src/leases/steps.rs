@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use super::config::{Step, Variant, Way};
-use super::drone::Spawned;
+use super::drone::{Grant, Spawned};
 use super::state::{
     Appended, Backend, BackendNumber, Cut, DRONES, Drone, Host, HostNumber, Message, Request, State,
 };
 use super::store::{Change, Store};
-use super::{Leases, TICK_MS, Violation, commands};
+use super::{Leases, Violation, commands};
 
 impl Leases {
     /// The state after a step, or none if the step is not possible.
@@ -31,6 +31,7 @@ impl Leases {
                 self.report(&mut next, host, backend, way)?;
             }
             Step::Restart(host) => self.restart(&mut next, host)?,
+            Step::Downgrade(host) => self.downgrade(&mut next, host)?,
             Step::StartElsewhere(host) => self.start_elsewhere(&mut next, host)?,
             Step::Reconnect(host) => {
                 let session = next.sessions;
@@ -40,8 +41,8 @@ impl Leases {
                 next.reconnects += 1;
             }
             Step::Register { host, way } => {
-                let Host { drone, disk, incarnation, session, .. } = *next.host_mut(host)?;
-                self.send(&mut next, Request::Register { drone, disk, incarnation, session }, way)?;
+                let request = next.host_mut(host)?.registration();
+                self.send(&mut next, request, way)?;
             }
             Step::List { host, ended, way } => self.list(&mut next, host, ended, way)?,
             Step::Arrive { message, again } => self.arrive(&mut next, message, again)?,
@@ -61,6 +62,7 @@ impl Leases {
                 next.is_vacant = true;
             }
             Step::Replace => next.is_vacant = false,
+            Step::Restore => self.restore(&mut next),
         }
         self.settle(&mut next);
         Some(next)
@@ -70,6 +72,13 @@ impl Leases {
     fn settle(&self, next: &mut State) {
         let alone = next.running() <= 1;
         self.check(next, alone, Violation::TwoRunning);
+        let is_right = next.store.spawns.iter().all(|due| {
+            let session = next.store.drones[usize::from(due.drone)].session;
+            let is_released = next.hosts().any(|(_, host)| host.session == session && !host.own_leases);
+            due.lease == self.limits.lease_of(due.backend)
+                && !(is_released && self.limits.ttl_ms(due.backend).is_some())
+        });
+        self.check(next, is_right, Violation::WrongTimeline);
         let hosts = next.hosts;
         let backend = |session, backend: BackendNumber| {
             let host = hosts.iter().flatten().find(|host| host.session == session)?;
@@ -125,60 +134,67 @@ impl Leases {
     // Time.
 
     /// What a drone's clock counts in a tick.
-    fn drone_tick_ms(&self, drone: Drone) -> u32 {
-        TICK_MS * self.limits.drone_rates_permille[usize::from(drone)] / 1000
+    fn drone_tick_ms(&self, drone: Drone) -> i32 {
+        (self.limits.tick_ms * self.limits.drone_rates_permille[usize::from(drone)] / 1000) as i32
     }
 
     /// What the clock of the present leader counts in a tick.
     fn leader_tick_ms(&self, state: &State) -> u32 {
-        TICK_MS * self.limits.leader_rates_permille[usize::from(state.leader_changes % 2)] / 1000
+        self.limits.tick_ms * self.limits.leader_rates_permille[usize::from(state.leader_changes % 2)] / 1000
     }
 
     /// Whether nothing is left of a backend with such a lease. The kill that begins at the hard deadline takes as long as it
     /// may, in real time.
-    fn is_overdue(&self, drone: Drone, lease_age_ms: u32) -> bool {
-        let lease = &self.limits.lease;
+    fn is_overdue(&self, drone: Drone, backend: BackendNumber, lease_age_ms: i32) -> bool {
         let rate_permille = u64::from(self.limits.drone_rates_permille[usize::from(drone)]);
-        u64::from(lease_age_ms) * 1000 >= lease.hard_terminate_ms * 1000 + lease.kill_ms() * rate_permille
+        let hard_ms = self.limits.lease_of(backend).hard_terminate_ms;
+        i64::from(lease_age_ms) * 1000 >= (hard_ms * 1000 + self.limits.kill_ms(backend) * rate_permille) as i64
+    }
+
+    /// From the soft deadline on, nothing is granted and nothing started in the time of a lease.
+    fn oldest_ms(&self, backend: BackendNumber) -> i32 {
+        self.limits.lease_of(backend).soft_terminate_ms as i32
     }
 
     fn tick(&self, next: &mut State) {
-        let clocks: [u32; DRONES] = std::array::from_fn(|drone| self.drone_tick_ms(drone as Drone));
+        let clocks: [i32; DRONES] = std::array::from_fn(|drone| self.drone_tick_ms(drone as Drone));
         for host in next.hosts.iter_mut().flatten() {
-            for backend in &mut host.backends {
-                let Backend::Runs { lease_age_ms } = backend else { continue };
+            for (number, backend) in (0..).zip(&mut host.backends) {
+                let (lease_age_ms, afterwards) = match backend {
+                    Backend::Runs { lease_age_ms } => (lease_age_ms, Backend::Over),
+                    Backend::Abandoned { lease_age_ms } => (lease_age_ms, Backend::Unknown),
+                    _ => continue,
+                };
                 *lease_age_ms += clocks[usize::from(host.drone)];
-                if self.is_overdue(host.drone, *lease_age_ms) {
-                    *backend = Backend::Over;
+                if self.is_overdue(host.drone, number, *lease_age_ms) {
+                    *backend = afterwards;
                 }
             }
         }
-        // From the soft deadline on, nothing is granted and nothing started in the time of a lease.
-        let oldest_ms = self.limits.lease.soft_terminate_ms as u32;
+        let grow = |drone: Drone, backend, age_ms: &mut i32| {
+            *age_ms = (*age_ms + clocks[usize::from(drone)]).min(self.oldest_ms(backend));
+        };
         for message in &mut next.network {
-            let (drone, age_ms) = match message {
-                Message::ToLog(Request::Renew { drone, age_ms, .. }) => (*drone, age_ms),
-                Message::Spawn { drone, lease_age_ms, .. } | Message::Renewed { drone, lease_age_ms, .. } => {
-                    (*drone, lease_age_ms)
-                }
-                Message::ToLog(_) => continue,
-            };
-            *age_ms = (*age_ms + clocks[usize::from(drone)]).min(oldest_ms);
+            match message {
+                Message::ToLog(Request::Renew { drone, backend, age_ms, .. })
+                | Message::Spawn { drone, backend, lease_age_ms: age_ms, .. }
+                | Message::Renewed { drone, backend, lease_age_ms: age_ms, .. } => grow(*drone, *backend, age_ms),
+                Message::ToLog(_) => {}
+            }
         }
-        next.lease_lasted_ms = (next.lease_lasted_ms + TICK_MS).min(self.shortest_lease_ms());
-        let clocks = clocks.map(|ms| ms as i32);
+        next.lease_lasted_ms = (next.lease_lasted_ms + self.limits.tick_ms).min(self.shortest_lease_ms(next));
         self.change(next, Change::Clocks(clocks));
         let leader_ms = self.leader_tick_ms(next);
         let Some(cut) = &mut next.cut else {
             self.change(next, Change::Pass { ms: leader_ms });
             return self.heartbeats(next);
         };
-        let mut longest_ms = self.limits.lease.expiry_ms as u32;
+        let mut longest_ms = self.limits.longest().expiry_ms as u32;
         if let Some(appended) = &mut cut.appended {
             longest_ms += appended.stamp_ahead_ms;
-            appended.age_ms = (appended.age_ms + TICK_MS).min(self.shortest_lease_ms());
-            if let Request::Renew { drone, age_ms, .. } = &mut appended.request {
-                *age_ms = (*age_ms + clocks[usize::from(*drone)] as u32).min(oldest_ms);
+            appended.age_ms = (appended.age_ms + self.limits.tick_ms).min(Self::lasts_ms(self.limits.longest()));
+            if let Request::Renew { drone, backend, age_ms, .. } = &mut appended.request {
+                grow(*drone, *backend, age_ms);
             }
         }
         cut.ahead_ms = (cut.ahead_ms + leader_ms).min(longest_ms);
@@ -255,7 +271,7 @@ impl Leases {
         next.store = store;
         match entry.request {
             Request::Acquire { .. } if effect.acquired => {
-                let lasted = !effect.took_over || entry.lease_lasted_ms >= self.shortest_lease_ms();
+                let lasted = !effect.took_over || entry.lease_lasted_ms >= self.shortest_lease_ms(next);
                 self.check(next, effect.token_grows, Violation::TokenShrinks);
                 self.check(next, lasted, Violation::EarlyExpiry);
                 next.acquired += 1;
@@ -263,6 +279,7 @@ impl Leases {
             }
             Request::Renew { drone, session, backend, age_ms } if effect.renewed => {
                 self.check(next, effect.by_holder, Violation::Resurrected);
+                self.check(next, effect.ttl_ms == self.limits.ttl_ms(backend), Violation::WrongTimeline);
                 next.lease_lasted_ms = entry.age_ms;
                 let answer = Message::Renewed { drone, session, backend, lease_age_ms: age_ms };
                 if answer_late {
@@ -292,9 +309,8 @@ impl Leases {
     ) -> Option<(&'a mut Backend, Message)> {
         let due = next.store.spawns.iter().find(|due| (due.drone, due.backend) == (drone, backend))?;
         let session = next.store.drones[usize::from(drone)].session;
-        let oldest_ms = self.limits.lease.soft_terminate_ms as i64;
         // With old deadlines a lease may seem to begin in the future.
-        let lease_age_ms = due.lease_age_ms.clamp(0, oldest_ms) as u32;
+        let lease_age_ms = due.lease_age_ms.clamp(0, self.oldest_ms(backend).into()) as i32;
         let message = Message::Spawn { drone, session, backend, lease_age_ms };
         let at = &mut next.of_session(session)?.backends[usize::from(backend)];
         (*at == Backend::Unknown).then_some((at, message))
@@ -318,7 +334,7 @@ impl Leases {
                 if *at != Backend::Unknown {
                     return;
                 }
-                match self.decisions.spawned(lease_age_ms) {
+                match self.decisions[usize::from(backend)].spawned(lease_age_ms) {
                     Spawned::Runs { lease_age_ms } => *at = Backend::Runs { lease_age_ms },
                     Spawned::Refused => *at = Backend::Refused,
                     Spawned::Ignored => {}
@@ -326,10 +342,13 @@ impl Leases {
             }
             Message::Renewed { session, backend, lease_age_ms: asked_ms, .. } => {
                 let granted_ms = if self.is(Variant::CountsFromAnswer) { 0 } else { asked_ms };
+                let ttl_ms = self.limits.ttl_ms(backend).filter(|_| !self.is(Variant::RenewsWithFormedLease));
+                let grant = Grant { ttl_ms, age_ms: granted_ms };
                 let Some(host) = next.of_session(session) else { return };
                 let at = &mut host.backends[usize::from(backend)];
                 if let Backend::Runs { lease_age_ms } = at
-                    && let Some(renewed_ms) = self.decisions.renewed(*lease_age_ms, asked_ms, granted_ms)
+                    && let Some(renewed_ms) =
+                        self.decisions[usize::from(backend)].renewed(*lease_age_ms, asked_ms, grant)
                 {
                     *lease_age_ms = renewed_ms;
                 }
@@ -340,7 +359,7 @@ impl Leases {
     fn renew(&self, next: &mut State, host: HostNumber, backend: BackendNumber, way: Way) -> Option<()> {
         let Host { drone, session, backends, .. } = *next.host_mut(host)?;
         let Backend::Runs { lease_age_ms } = backends[usize::from(backend)] else { return None };
-        if !self.decisions.asks(lease_age_ms) {
+        if !self.decisions[usize::from(backend)].asks(lease_age_ms) {
             return None;
         }
         self.send(next, Request::Renew { drone, session, backend, age_ms: 0 }, way)
@@ -348,18 +367,14 @@ impl Leases {
 
     fn report(&self, next: &mut State, host: HostNumber, backend: BackendNumber, way: Way) -> Option<()> {
         let Host { drone, session, backends, .. } = *next.host_mut(host)?;
-        let is_over = match backends[usize::from(backend)] {
-            Backend::Unknown => return None,
-            Backend::Runs { .. } => false,
-            Backend::Refused | Backend::Over => true,
-        };
+        let is_over = backends[usize::from(backend)].reported_as_over()?;
         self.send(next, Request::Report { drone, session, backend, is_over }, way)
     }
 
     /// The new process's wall clock is far behind: that of the last one may have been ahead.
     fn set_back_clock(&self, next: &mut State, drone: Drone) {
         let mut clocks = [0; DRONES];
-        clocks[usize::from(drone)] = -(self.limits.lease.hard_terminate_ms as i32);
+        clocks[usize::from(drone)] = -(self.limits.longest().hard_terminate_ms as i32);
         self.change(next, Change::Clocks(clocks));
     }
 
@@ -382,9 +397,20 @@ impl Leases {
         Some(())
     }
 
+    fn downgrade(&self, next: &mut State, number: HostNumber) -> Option<()> {
+        let host = next.host_mut(number)?;
+        host.own_leases = false;
+        for (backend, ttl_ms) in host.backends.iter_mut().zip(self.limits.ttls_ms) {
+            if ttl_ms.is_some() {
+                backend.abandon();
+            }
+        }
+        self.restart(next, number)
+    }
+
     fn start_elsewhere(&self, next: &mut State, host: HostNumber) -> Option<()> {
         let session = next.sessions;
-        let drone = next.host_mut(host)?.drone;
+        let Host { drone, own_leases, .. } = *next.host_mut(host)?;
         let place = next.hosts.iter_mut().find(|host| host.is_none())?;
         *place = Some(Host {
             drone,
@@ -392,6 +418,7 @@ impl Leases {
             incarnation: session,
             session,
             is_registered: false,
+            own_leases,
             backends: Default::default(),
         });
         next.sessions += 1;
@@ -420,12 +447,7 @@ impl Leases {
     /// What follows from the list of a drone process: the backends that are absent, and those whose spawns it has.
     fn compare(&self, store: &Store, host: &Host) -> (u8, u8) {
         let items = host.backends.iter().enumerate().filter_map(|(number, backend)| {
-            let is_over = match backend {
-                Backend::Unknown => return None,
-                Backend::Runs { .. } => false,
-                Backend::Refused | Backend::Over => true,
-            };
-            Some(commands::item(number as BackendNumber, is_over))
+            Some(commands::item(number as BackendNumber, backend.reported_as_over()?))
         });
         self.machine.compare(store, host.drone, &items.collect::<Vec<_>>())
     }
@@ -466,7 +488,7 @@ impl Leases {
         let cut = next.cut.take().unwrap_or_default();
         let mut jump_ms = 0;
         if self.is(Variant::ExpiresByWallClock) {
-            jump_ms = self.limits.lease.expiry_ms as u32;
+            jump_ms = self.limits.longest().expiry_ms as u32;
         }
         if self.is(Variant::CountsFromTruncatedStamp) {
             jump_ms = std::mem::replace(&mut next.truncated_ahead_ms, cut.ahead_ms);
@@ -478,6 +500,20 @@ impl Leases {
             self.change(next, Change::Pass { ms: jump_ms });
         }
         next.leader_changes += 1;
+    }
+
+    /// The old drones' machines stand for the new drones too: abandoned backends are in no one's way.
+    fn restore(&self, next: &mut State) {
+        for host in next.hosts.iter_mut().flatten() {
+            host.backends.iter_mut().for_each(Backend::abandon);
+        }
+        for (drone, host) in (0..DRONES as Drone).zip(next.hosts.iter_mut().flatten()) {
+            *host = Host { backends: host.backends, ..Host::first(drone, self.limits.has_own_timelines()) };
+        }
+        next.network.clear();
+        (next.cut, next.is_vacant) = (None, false);
+        next.restores += 1;
+        self.change(next, Change::Restore);
     }
 
     /// What was answered before it was committed is gone.

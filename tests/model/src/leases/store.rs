@@ -22,13 +22,13 @@ use holdfast_core::listing::Listing;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_core::records::{
     ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, KeyHolder, KeyRecord, LeasePage,
-    PendingAction, ProgressRecord,
+    PendingAction, ProgressRecord, RestoredRecord,
 };
 use holdfast_core::view::View;
 use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};
 
 use super::commands::{self, backend_id, drone_id};
-use super::config::Variant;
+use super::config::{Limits, Variant};
 use super::state::{BACKENDS, BackendNumber, DRONES, Drone, Request, Session};
 
 #[cfg(test)]
@@ -52,6 +52,8 @@ pub(crate) enum Change {
     Clocks([i32; DRONES]),
     /// No entry: the key will not be acquired again, so a drone's heartbeats decide only about spawns that it must be sent.
     NoMoreAcquisitions,
+    /// No entry: a new cluster is made from a backup of this state.
+    Restore,
 }
 
 /// What an entry has done.
@@ -65,6 +67,8 @@ pub(crate) struct Effect {
     pub renewed: bool,
     /// The renewal came from the backend that holds the key, and in time.
     pub by_holder: bool,
+    /// The own ttl that the outcome of the renewal names.
+    pub ttl_ms: Option<u64>,
 }
 
 /// The present session of a drone.
@@ -82,6 +86,7 @@ pub(crate) struct DueSpawn {
     pub backend: BackendNumber,
     /// How long ago its lease began, on the drone's clock.
     pub lease_age_ms: i64,
+    pub lease: LeaseConfig,
     /// It was acquired before the drone was started again or connected again.
     pub is_sent_again: bool,
 }
@@ -141,14 +146,14 @@ struct Known {
 
 /// Applies entries, each to each state once.
 pub(crate) struct Machine {
-    lease: LeaseConfig,
+    limits: Limits,
     variants: Vec<Variant>,
     known: Mutex<Known>,
 }
 
 impl Machine {
-    pub fn new(lease: LeaseConfig, variants: Vec<Variant>) -> Machine {
-        Machine { lease, variants, known: Mutex::default() }
+    pub fn new(limits: Limits, variants: Vec<Variant>) -> Machine {
+        Machine { limits, variants, known: Mutex::default() }
     }
 
     fn is(&self, variant: Variant) -> bool {
@@ -157,16 +162,46 @@ impl Machine {
 
     /// The state of a new cluster with two drones, which have listed nothing.
     pub fn form(&self) -> Arc<Store> {
-        let mut rows = MemState::default();
-        execute(&mut rows, 1, NOW_MS, commands::form(self.lease));
+        let rows = self.formed(MemState::default());
+        let mut known = self.known.lock();
+        self.intern(&mut known, &rows)
+    }
+
+    fn formed(&self, mut rows: MemState) -> MemState {
+        let own_leases = self.limits.has_own_timelines();
+        let max_ttl_ms = own_leases.then(|| self.limits.longest().expiry_ms);
+        execute(&mut rows, 1, NOW_MS, commands::form(self.limits.lease, max_ttl_ms));
         for drone in 0..DRONES as Drone {
-            execute(&mut rows, 2 + u64::from(drone), NOW_MS, commands::register(drone, drone, drone, drone));
+            let register = commands::register(drone, drone, drone, drone, own_leases);
+            execute(&mut rows, 2 + u64::from(drone), NOW_MS, register);
             let list = commands::listed(&View(&rows), drone, drone, 0, 0);
             execute(&mut rows, 9, NOW_MS, list);
             execute(&mut rows, 9, NOW_MS, commands::heartbeat(drone, drone, CLOCK_MS));
         }
-        let mut known = self.known.lock();
-        self.intern(&mut known, &rows)
+        rows
+    }
+
+    /// The cluster that is made from a backup of this state. It chooses the lowest ceiling. The quarantine restates the rule of
+    /// `raft-store/src/data_dir/restore.rs`; the state machine enforces it.
+    fn restored(&self, backup: &Store) -> MemState {
+        let (view, lease) = (backup.view(), self.limits.lease);
+        let cluster = sound(view.cluster()).filter(|_| !self.is(Variant::QuarantineOfFormedExpiry));
+        let ceiling_ms = cluster.map_or(lease.expiry_ms, |cluster| cluster.ceiling_ms());
+        let left_ms = sound(view.quarantine_left_ms(NOW_MS)).filter(|_| !self.is(Variant::ForgetsWaitInBackup));
+        let record = RestoredRecord {
+            from_cluster_id: String::new(),
+            from_index: 0,
+            index: 0,
+            lease,
+            max_ttl_ms: None,
+            terminated_keep_ms: u64::from(u32::MAX),
+            key_events_kept: 1,
+            quarantine_ms: ceiling_ms.max(left_ms.unwrap_or(0)),
+            acquisitions_from_ms: None,
+        };
+        let mut rows = MemState::default();
+        rows.commit(Writes::from([((Table::Meta, keys::RESTORED.to_vec()), Some(encode(&record)))]));
+        self.formed(rows)
     }
 
     /// How many different states and changes there were.
@@ -224,6 +259,7 @@ impl Machine {
             }
             Change::Clocks(advance_ms) => self.advance_clocks(&mut rows, advance_ms),
             Change::NoMoreAcquisitions => forget_heartbeats(&mut rows),
+            Change::Restore => rows = self.restored(store),
         }
         (rows, effect)
     }
@@ -231,7 +267,7 @@ impl Machine {
     fn command(&self, store: &Store, request: Request) -> Command {
         let view = store.view();
         match request {
-            Request::Acquire { drone, backend } => commands::acquire(drone, backend),
+            Request::Acquire { drone, backend } => commands::acquire(drone, backend, self.limits.ttl_ms(backend)),
             Request::Renew { drone, backend, .. } => {
                 let holder =
                     sound(view.key("", commands::KEY)).and_then(|key| key.backend_id().map(str::to_owned));
@@ -245,8 +281,9 @@ impl Machine {
                 let session = if self.is(Variant::ReportsOfAnySession) { present } else { session };
                 commands::report(drone, session, backend, is_over, token(&view, backend))
             }
-            Request::Register { drone, disk, incarnation, session } => {
-                commands::register(drone, disk, incarnation, session)
+            Request::Register { drone, disk, incarnation, session, own_leases } => {
+                let own_leases = own_leases || self.is(Variant::IgnoresDowngrade);
+                commands::register(drone, disk, incarnation, session, own_leases)
             }
             Request::Listed { drone, session, absent, received } => {
                 commands::listed(&view, drone, session, absent, received)
@@ -272,7 +309,7 @@ impl Machine {
     /// The rows in the form of the module's head.
     fn canonical(&self, rows: &MemState) -> MemState {
         let now_ms = sound(View(rows).progress()).cluster_time_ms;
-        let oldest_ms = NOW_MS - 2 * self.lease.expiry_ms;
+        let oldest_ms = NOW_MS - 2 * self.limits.longest().expiry_ms;
         let shifted = |at_ms: u64| (at_ms + NOW_MS).saturating_sub(now_ms).max(oldest_ms);
         let indexes = indexes(rows);
         let rank = |index: u64| 1 + indexes.iter().take_while(|other| **other < index).count() as u64;
@@ -289,6 +326,11 @@ impl Machine {
                         key_events: 0,
                         ..record
                     })
+                }
+                Table::Meta if key == keys::RESTORED => {
+                    let record: RestoredRecord = sound(decode(value));
+                    let acquisitions_from_ms = record.acquisitions_from_ms.map(|at_ms| shifted(at_ms).max(NOW_MS));
+                    encode(&RestoredRecord { quarantine_ms: 0, acquisitions_from_ms, ..record })
                 }
                 Table::Meta | Table::DroneNames => value.clone(),
                 Table::Keys => {
@@ -376,7 +418,7 @@ impl Machine {
             drone.map_or(0, |drone| i64::from(advance_ms[usize::from(drone)]))
         };
         // Older than any lease, in whose time nothing is done any more.
-        let oldest_ms = CLOCK_MS - 2 * self.lease.expiry_ms as i64;
+        let oldest_ms = CLOCK_MS - 2 * self.limits.longest().expiry_ms as i64;
         rewrite(rows, Table::Drones, |key, value| {
             let mut record: DroneRecord = sound(decode(value));
             if let Some(heartbeat) = &mut record.heartbeat {
@@ -411,7 +453,7 @@ impl Machine {
             };
             let due = sound(view.due_actions(drone_id(drone), &record.session.id, None, NOW_MS, usize::MAX));
             for action in due {
-                let PendingAction::Spawn { local_time_ms, token, .. } = action.record.action else {
+                let PendingAction::Spawn { local_time_ms, token, lease, .. } = action.record.action else {
                     continue;
                 };
                 let is_sent_again = token < record.session.registered_index;
@@ -421,7 +463,7 @@ impl Machine {
                     None => continue,
                 };
                 let backend = commands::number(&action.record.backend_id);
-                spawns.push(DueSpawn { drone, backend, lease_age_ms: CLOCK_MS - from_ms, is_sent_again });
+                spawns.push(DueSpawn { drone, backend, lease_age_ms: CLOCK_MS - from_ms, lease, is_sent_again });
             }
         }
         let mut has_expired = false;
@@ -463,7 +505,7 @@ fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) ->
     let view = before.view();
     let held = sound(view.key("", commands::KEY));
     match (request, outcome) {
-        (Request::Acquire { .. }, Outcome::Acquired(holder)) => Effect {
+        (Request::Acquire { .. }, Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. }) => Effect {
             acquired: true,
             token_grows: (0..BACKENDS as BackendNumber)
                 .all(|other| token(&view, other).is_none_or(|other| other < holder.token)),
@@ -471,7 +513,11 @@ fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) ->
             ..Effect::default()
         },
         (Request::Renew { drone, backend, .. }, Outcome::Renewed(outcomes)) => Effect {
-            renewed: outcomes == &[RenewOutcome::Renewed],
+            renewed: matches!(outcomes[..], [RenewOutcome::Renewed | RenewOutcome::RenewedFor(_)]),
+            ttl_ms: match outcomes[..] {
+                [RenewOutcome::RenewedFor(ttl_ms)] => Some(ttl_ms),
+                _ => None,
+            },
             by_holder: held.is_some_and(|key| {
                 key.holder == KeyHolder::Backend { id: backend_id(backend), drone_id: drone_id(drone) }
                     && Some(key.token) == token(&view, backend)

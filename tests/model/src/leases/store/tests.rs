@@ -4,7 +4,6 @@
 use holdfast_core::outcome::Holder;
 
 use super::*;
-use crate::leases::scenarios;
 use crate::leases::tests::Random;
 
 /// The same state as the machine's, with its own times and log indexes.
@@ -35,11 +34,14 @@ fn without_token(outcome: Outcome) -> Outcome {
         Outcome::Acquired(holder) => Outcome::Acquired(Holder { token: 0, ..holder }),
         Outcome::Found(holder) => Outcome::Found(Holder { token: 0, ..holder }),
         Outcome::Leaving(holder) => Outcome::Leaving(Holder { token: 0, ..holder }),
+        Outcome::HeldFor { holder, is_new, ttl_ms } => {
+            Outcome::HeldFor { holder: Holder { token: 0, ..holder }, is_new, ttl_ms }
+        }
         outcome => outcome,
     }
 }
 
-fn request(random: &mut Random, acquired: &mut u8, sessions: &mut u8) -> Request {
+fn request(machine: &Machine, random: &mut Random, acquired: &mut u8, sessions: &mut u8) -> Request {
     let drone = random.below(2) as Drone;
     let backend = random.below(3) as BackendNumber;
     // Often the newest, or one of the two before.
@@ -54,7 +56,8 @@ fn request(random: &mut Random, acquired: &mut u8, sessions: &mut u8) -> Request
         6 => {
             *sessions += 1;
             let (disk, incarnation) = (random.below(2) as u8, random.below(3) as u8);
-            Request::Register { drone, disk, incarnation, session: *sessions - 1 }
+            let own_leases = machine.limits.has_own_timelines() && random.below(3) > 0;
+            Request::Register { drone, disk, incarnation, session: *sessions - 1, own_leases }
         }
         _ => {
             let (absent, received) = (random.below(8) as u8, random.below(8) as u8);
@@ -65,7 +68,16 @@ fn request(random: &mut Random, acquired: &mut u8, sessions: &mut u8) -> Request
 
 #[test]
 fn states_are_shifted_and_renumbered_without_a_difference() {
-    let machine = Machine::new(scenarios::lease(), Vec::new());
+    compare_with_plain_runs(Limits::calm());
+}
+
+#[test]
+fn so_are_states_with_own_timelines() {
+    compare_with_plain_runs(Limits { ttls_ms: [Some(21_000), None, Some(42_000)], ..Limits::calm() });
+}
+
+fn compare_with_plain_runs(limits: Limits) {
+    let machine = Machine::new(limits, Vec::new());
     let mut random = Random(88_172_645_463_325_252);
     let mut outcomes = HashMap::new();
     for _ in 0..1_000 {
@@ -79,7 +91,7 @@ fn states_are_shifted_and_renumbered_without_a_difference() {
                 1 => Change::Heartbeat(random.below(2) as Drone),
                 2 => Change::Clocks(std::array::from_fn(|_| random.below(20_000) as i32)),
                 _ => {
-                    let request = request(&mut random, &mut acquired, &mut sessions);
+                    let request = request(&machine, &mut random, &mut acquired, &mut sessions);
                     Change::Entry { request, ahead_ms: random.below(2) as u32 * 9_000 }
                 }
             };
@@ -101,7 +113,7 @@ fn states_are_shifted_and_renumbered_without_a_difference() {
                     let clock_ms = plain.clocks_ms[usize::from(drone)];
                     plain.execute(0, commands::heartbeat(drone, session, clock_ms));
                 }
-                Change::NoMoreAcquisitions => {}
+                Change::NoMoreAcquisitions | Change::Restore => {}
                 Change::Clocks(advance_ms) => {
                     for (clock_ms, advance_ms) in plain.clocks_ms.iter_mut().zip(advance_ms) {
                         *clock_ms += i64::from(advance_ms);
@@ -119,14 +131,14 @@ fn states_are_shifted_and_renumbered_without_a_difference() {
 /// What the form without heartbeats loses decides about acquisitions alone.
 #[test]
 fn heartbeats_decide_nothing_once_the_last_spawn_has_arrived() {
-    let machine = Machine::new(scenarios::lease(), Vec::new());
+    let machine = Machine::new(Limits::calm(), Vec::new());
     let mut random = Random(362_436_069_362_436_069);
     let mut forgotten = 0;
     for _ in 0..1_000 {
         let mut store = machine.form();
         let (mut acquired, mut sessions) = (0, DRONES as u8);
         for _ in 0..10 {
-            let request = request(&mut random, &mut acquired, &mut sessions);
+            let request = request(&machine, &mut random, &mut acquired, &mut sessions);
             store = machine.after(&store, Change::Entry { request, ahead_ms: 0 }).0;
         }
         let mut short = machine.after(&store, Change::NoMoreAcquisitions).0;
@@ -138,7 +150,7 @@ fn heartbeats_decide_nothing_once_the_last_spawn_has_arrived() {
                 1 => Change::Heartbeat(random.below(2) as Drone),
                 2 => Change::Clocks(std::array::from_fn(|_| random.below(20_000) as i32)),
                 _ => {
-                    let request = request(&mut random, &mut acquired, &mut sessions);
+                    let request = request(&machine, &mut random, &mut acquired, &mut sessions);
                     Change::Entry { request, ahead_ms: 0 }
                 }
             };
