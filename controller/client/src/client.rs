@@ -13,9 +13,9 @@ use holdfast_api::access_tokens::{AccessTokenInfo, AccessTokenPage, CreateAccess
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
 use holdfast_api::http::{
     BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClusterInfo, ClusterState, ClusterView,
-    ConnectRequest, ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel,
-    InitCluster, InitResult, KeyInfo, KeyName, KeyPage, LostRequest, MemberChangeResult, RevokeRequest,
-    SetMember, StatusResponse, TransferLeader,
+    ConnectOptions, ConnectRequest, ConnectResponse, Connected, DrainRequest, DrainResult, DroneInfo,
+    DronePage, FormatLevel, InitCluster, InitOptions, InitResult, KeyInfo, KeyName, KeyPage, LostRequest,
+    MemberChangeResult, RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
 use holdfast_api::lock::{HeldLock, LockLease};
@@ -69,22 +69,44 @@ impl Client {
     /// even if an earlier attempt started it. Without a key a repeated attempt would start a second backend; an
     /// `Idempotency-Key` prevents that and returns the first answer again. One attempt may take `wait_ms` and some seconds more.
     pub async fn connect(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
-        let mut call = self.post(["ctrl", "connect"], request)?;
+        Ok(self.connect_with(request, &ConnectOptions::default()).await?.backend)
+    }
+
+    /// As [`Self::connect`], with more fields, such as the ttl of a new backend's key.
+    ///
+    /// The ttl in the result may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
+    /// own. A controller that is too old to know ttls ignores the field, which is a [`ClientError::BadResponse`].
+    pub async fn connect_with(
+        &self,
+        request: &ConnectRequest,
+        options: &ConnectOptions,
+    ) -> Result<Connected, ClientError> {
+        let mut call = self.post(["ctrl", "connect"], &options.body(request).map_err(not_json)?)?;
         if request.key.is_none() && call.idempotency_key.is_none() {
             call.idempotency_key = Some(random_idempotency_key());
         }
         let wait = Wait::from_now(request.capped_wait_ms());
         let mut attempts = Attempts::default();
-        loop {
+        let reply = loop {
             match self.transport.run_waiting(&call, wait, &self.options, &mut attempts).await {
                 // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
                 Err(ClientError::Refused(error, _))
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
                         && wait.left_ms() > 0 => {}
-                reply => return reply?.json(),
+                reply => break reply?,
             }
+        };
+        let connected: Connected = reply.json()?;
+        if request.spawn_config.is_some() && options.ttl_ms().is_some() && connected.ttl_ms.is_none() {
+            let detail = format!(
+                "its version does not support spawn_config.ttl_ms, and the backend {} may have been started with the \
+                 cluster's lease. Upgrade the controllers, or connect without a ttl",
+                connected.backend.backend_id
+            );
+            return Err(ClientError::BadResponse { url: reply.url, detail });
         }
+        Ok(connected)
     }
 
     /// Gets a backend's latest status.
@@ -335,6 +357,11 @@ impl Client {
 
     /// Asks the waiting controller at `url` to form a cluster. Makes one attempt; it is safe to repeat at the same controller.
     pub async fn init_at(&self, url: &str, init: &InitCluster) -> Result<InitResult, ClientError> {
+        self.init_with_at(url, &InitOptions::new(init.clone(), None)).await
+    }
+
+    /// As [`Self::init_at`], with more fields, such as the ceiling for ttls.
+    pub async fn init_with_at(&self, url: &str, init: &InitOptions) -> Result<InitResult, ClientError> {
         let call = self.post(["ctrl", "cluster", "init"], init)?;
         self.transport.once(&call, &normal_url(url)?).await?.json()
     }
@@ -477,12 +504,14 @@ impl Client {
         path: impl IntoIterator<Item = &'a str>,
         body: &impl Serialize,
     ) -> Result<Call, ClientError> {
-        let body = serde_json::to_vec(body).map_err(|error| ClientError::BadResponse {
-            url: "this client".to_owned(),
-            detail: format!("the request cannot be written as JSON: {error}"),
-        })?;
+        let body = serde_json::to_vec(body).map_err(not_json)?;
         Ok(Call { body: Some(Bytes::from(body)), ..self.post_without_body(path) })
     }
+}
+
+fn not_json(error: serde_json::Error) -> ClientError {
+    let detail = format!("the request cannot be written as JSON: {error}");
+    ClientError::BadResponse { url: "this client".to_owned(), detail }
 }
 
 fn key_query(name: &str, namespace: &str) -> Vec<(&'static str, String)> {
