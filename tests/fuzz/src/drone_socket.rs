@@ -3,6 +3,7 @@
 use crate::Seeds;
 use crate::fixtures::lines;
 use holdfast_agent::{Agent, DroneClock, Effect, Input, Observation, Start};
+use holdfast_api::drone::ControllerHello;
 use holdfast_api::message::read;
 use holdfast_controller::fuzzed::{Frame, check_drone_handshake, read_frame, read_handshake};
 use holdfast_guard::Update;
@@ -73,9 +74,9 @@ pub fn of_drones() -> Seeds {
 /// A session: the controller's handshake, and then a message in each line. Time passes at an empty line.
 pub fn to_drone(input: &[u8]) -> bool {
     let mut lines = std::str::from_utf8(input).unwrap_or_default().lines();
-    let Some(Ok(handshake)) = lines.next().map(read) else { return false };
+    let Some(Ok(ControllerHello { handshake, max_ttl_ms })) = lines.next().map(read) else { return false };
     let mut drone = Drone::start("boot".into(), Vec::new());
-    drone.step(Input::Connected { session: 1, handshake });
+    drone.step(Input::Connected { session: 1, handshake, max_ttl_ms });
     for line in lines {
         match read(line) {
             Ok(message) => drone.step(Input::Message { session: 1, message }),

@@ -44,6 +44,17 @@ pub struct Counts {
     pub taken_over: u64,
     /// Keys that their drone released.
     pub released: u64,
+    /// Keys that were acquired with a ttl below the formed expiry, and above it.
+    pub shorter: u64,
+    pub longer: u64,
+    /// Journals that a released drone could not read.
+    pub unadopted: u64,
+    /// Sessions that a drone left because a renewal was overdue.
+    pub sessions_left: u64,
+    pub levels_raised: u64,
+    pub restores: u64,
+    /// Of these, from a backup that was made during a quarantine.
+    pub restores_in_quarantine: u64,
     pub entries: u64,
     pub terms: u64,
     pub leader_changes: u64,
@@ -78,6 +89,7 @@ impl Counts {
         self.expired = invariants.keys.expired;
         self.taken_over = invariants.keys.taken_over;
         self.released = invariants.keys.released;
+        (self.shorter, self.longer) = (invariants.keys.shorter, invariants.keys.longer);
         self.entries = invariants.replicas_agree.entries();
         self.terms = invariants.one_leader_per_term.terms();
         self.leader_changes = invariants.one_leader_per_term.changes();
@@ -101,7 +113,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 28] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 35] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -130,6 +142,13 @@ impl Counts {
             ("keys expired", &mut self.expired),
             ("keys taken over after their expiry", &mut self.taken_over),
             ("keys released", &mut self.released),
+            ("keys with a shorter ttl", &mut self.shorter),
+            ("keys with a longer ttl", &mut self.longer),
+            ("backends that a released drone could not adopt", &mut self.unadopted),
+            ("sessions left for an overdue renewal", &mut self.sessions_left),
+            ("format levels raised", &mut self.levels_raised),
+            ("restores", &mut self.restores),
+            ("restores during a quarantine", &mut self.restores_in_quarantine),
             ("times everything healed", &mut self.healed),
         ]
     }

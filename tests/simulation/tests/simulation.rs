@@ -21,9 +21,18 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
 fn all_invariants_hold_in_simulated_clusters() {
     let (passed, printed) = simulate(&["--seeds", "0..63"]);
     assert!(passed, "{printed}");
-    for event in
-        ["early elections", "snapshots installed", "members added", "keys taken over after their expiry"]
-    {
+    for event in [
+        "early elections",
+        "snapshots installed",
+        "members added",
+        "keys taken over after their expiry",
+        "keys with a shorter ttl",
+        "keys with a longer ttl",
+        "backends that a released drone could not adopt",
+        "sessions left for an overdue renewal",
+        "format levels raised",
+        "restores during a quarantine",
+    ] {
         let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
         assert_ne!(count.trim(), "0", "{event}");
     }
@@ -40,6 +49,14 @@ fn a_failover_that_takes_too_long_breaks_progress() {
     let violation = run(&options).result.unwrap_err().violation;
     assert_eq!(violation.invariant, "progress");
     assert!(violation.what.contains("no write through the core was acknowledged"), "{}", violation.what);
+}
+
+/// `progress` fails if a renewed key ends here, however short its ttl.
+#[test]
+fn short_keys_survive_a_leader_that_is_killed_frozen_or_cut_off() {
+    let kinds = "leader-crash,leader-pause,leader-cut-off";
+    let (passed, printed) = simulate(&["--seeds", "0..24", "--minutes", "1", "--lasting", kinds]);
+    assert!(passed, "{printed}");
 }
 
 /// A member whose disk was lost votes again under its old id. Random schedules of lost disks and cuts must break this

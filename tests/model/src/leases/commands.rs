@@ -67,7 +67,13 @@ pub(crate) fn form(lease: LeaseConfig, max_ttl_ms: Option<u64>) -> Command {
     }
 }
 
-pub(crate) fn register(drone: Drone, disk: Session, incarnation: Session, session: Session, own_leases: bool) -> Command {
+pub(crate) fn register(
+    drone: Drone,
+    disk: Session,
+    incarnation: Session,
+    session: Session,
+    own_leases: bool,
+) -> Command {
     let register = RegisterDrone {
         cluster: CLUSTER.to_owned(),
         name: format!("d{drone}"),

@@ -67,7 +67,14 @@ fn once<K: Hash + Eq + Copy, V: Copy>(
 
 impl Decisions {
     pub fn new(limits: &Limits, backend: BackendNumber) -> Decisions {
-        Decisions { formed: limits.lease, max_ttl_ms: limits.longest().expiry_ms, ttl_ms: limits.ttl_ms(backend), lease: limits.lease_of(backend), spawns: Mutex::default(), renewals: Mutex::default() }
+        Decisions {
+            formed: limits.lease,
+            max_ttl_ms: limits.longest().expiry_ms,
+            ttl_ms: limits.ttl_ms(backend),
+            lease: limits.lease_of(backend),
+            spawns: Mutex::default(),
+            renewals: Mutex::default(),
+        }
     }
 
     /// What becomes of a spawn whose lease began so long ago.

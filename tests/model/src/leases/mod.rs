@@ -183,7 +183,9 @@ impl Leases {
     pub fn new(limits: Limits, variants: &[Variant]) -> Leases {
         Leases {
             machine: Arc::new(store::Machine::new(limits.clone(), variants.to_vec())),
-            decisions: Arc::new(std::array::from_fn(|at| drone::Decisions::new(&limits, at as BackendNumber))),
+            decisions: Arc::new(std::array::from_fn(|at| {
+                drone::Decisions::new(&limits, at as BackendNumber)
+            })),
             limits,
             variants: variants.to_vec(),
             watch: None,

@@ -105,14 +105,26 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
             holds("leases: leader change, restart", Limits { restarts: 1, ..change }),
             holds("leases: 2 lost disks", changes.clone()),
             holds("leases: 2 lost disks, restart", Limits { restarts: 1, ..changes }),
-            holds("leases: shorter ttl, leader change", Limits { leader_changes: 1, in_flight: 0, ..shorter.clone() }),
+            holds(
+                "leases: shorter ttl, leader change",
+                Limits { leader_changes: 1, in_flight: 0, ..shorter.clone() },
+            ),
             holds(
                 "leases: shorter ttl, downgrade, late message",
                 Limits { restarts: 1, downgrades: true, refusals: true, ..shorter },
             ),
-            holds("leases: longer ttl, downgrade, late message", Limits { in_flight: 1, refusals: true, ..downgrade }),
-            holds("leases: longer ttl second", Limits { ttls_ms: [None, Some(TTL_MS), None], restarts: 1, ..longer }),
-            holds("leases: 2 restores, leader change", Limits { leader_changes: 1, in_flight: 0, ..restores }),
+            holds(
+                "leases: longer ttl, downgrade, late message",
+                Limits { in_flight: 1, refusals: true, ..downgrade },
+            ),
+            holds(
+                "leases: longer ttl second",
+                Limits { ttls_ms: [None, Some(TTL_MS), None], restarts: 1, ..longer },
+            ),
+            holds(
+                "leases: 2 restores, leader change",
+                Limits { leader_changes: 1, in_flight: 0, ..restores },
+            ),
         ]);
     }
     all

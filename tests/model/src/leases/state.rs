@@ -79,7 +79,15 @@ impl Host {
     /// The first process of a drone, with its first session.
     pub(crate) fn first(drone: Drone, own_leases: bool) -> Host {
         let backends = Default::default();
-        Host { drone, disk: drone, incarnation: drone, session: drone, is_registered: true, own_leases, backends }
+        Host {
+            drone,
+            disk: drone,
+            incarnation: drone,
+            session: drone,
+            is_registered: true,
+            own_leases,
+            backends,
+        }
     }
 
     pub(crate) fn registration(&self) -> Request {

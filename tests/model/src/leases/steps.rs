@@ -148,7 +148,8 @@ impl Leases {
     fn is_overdue(&self, drone: Drone, backend: BackendNumber, lease_age_ms: i32) -> bool {
         let rate_permille = u64::from(self.limits.drone_rates_permille[usize::from(drone)]);
         let hard_ms = self.limits.lease_of(backend).hard_terminate_ms;
-        i64::from(lease_age_ms) * 1000 >= (hard_ms * 1000 + self.limits.kill_ms(backend) * rate_permille) as i64
+        i64::from(lease_age_ms) * 1000
+            >= (hard_ms * 1000 + self.limits.kill_ms(backend) * rate_permille) as i64
     }
 
     /// From the soft deadline on, nothing is granted and nothing started in the time of a lease.
@@ -178,7 +179,9 @@ impl Leases {
             match message {
                 Message::ToLog(Request::Renew { drone, backend, age_ms, .. })
                 | Message::Spawn { drone, backend, lease_age_ms: age_ms, .. }
-                | Message::Renewed { drone, backend, lease_age_ms: age_ms, .. } => grow(*drone, *backend, age_ms),
+                | Message::Renewed { drone, backend, lease_age_ms: age_ms, .. } => {
+                    grow(*drone, *backend, age_ms)
+                }
                 Message::ToLog(_) => {}
             }
         }
@@ -192,7 +195,8 @@ impl Leases {
         let mut longest_ms = self.limits.longest().expiry_ms as u32;
         if let Some(appended) = &mut cut.appended {
             longest_ms += appended.stamp_ahead_ms;
-            appended.age_ms = (appended.age_ms + self.limits.tick_ms).min(Self::lasts_ms(self.limits.longest()));
+            appended.age_ms =
+                (appended.age_ms + self.limits.tick_ms).min(Self::lasts_ms(self.limits.longest()));
             if let Request::Renew { drone, backend, age_ms, .. } = &mut appended.request {
                 grow(*drone, *backend, age_ms);
             }

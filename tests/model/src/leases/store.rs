@@ -187,7 +187,8 @@ impl Machine {
         let (view, lease) = (backup.view(), self.limits.lease);
         let cluster = sound(view.cluster()).filter(|_| !self.is(Variant::QuarantineOfFormedExpiry));
         let ceiling_ms = cluster.map_or(lease.expiry_ms, |cluster| cluster.ceiling_ms());
-        let left_ms = sound(view.quarantine_left_ms(NOW_MS)).filter(|_| !self.is(Variant::ForgetsWaitInBackup));
+        let left_ms =
+            sound(view.quarantine_left_ms(NOW_MS)).filter(|_| !self.is(Variant::ForgetsWaitInBackup));
         let record = RestoredRecord {
             from_cluster_id: String::new(),
             from_index: 0,
@@ -267,7 +268,9 @@ impl Machine {
     fn command(&self, store: &Store, request: Request) -> Command {
         let view = store.view();
         match request {
-            Request::Acquire { drone, backend } => commands::acquire(drone, backend, self.limits.ttl_ms(backend)),
+            Request::Acquire { drone, backend } => {
+                commands::acquire(drone, backend, self.limits.ttl_ms(backend))
+            }
             Request::Renew { drone, backend, .. } => {
                 let holder =
                     sound(view.key("", commands::KEY)).and_then(|key| key.backend_id().map(str::to_owned));
@@ -329,7 +332,8 @@ impl Machine {
                 }
                 Table::Meta if key == keys::RESTORED => {
                     let record: RestoredRecord = sound(decode(value));
-                    let acquisitions_from_ms = record.acquisitions_from_ms.map(|at_ms| shifted(at_ms).max(NOW_MS));
+                    let acquisitions_from_ms =
+                        record.acquisitions_from_ms.map(|at_ms| shifted(at_ms).max(NOW_MS));
                     encode(&RestoredRecord { quarantine_ms: 0, acquisitions_from_ms, ..record })
                 }
                 Table::Meta | Table::DroneNames => value.clone(),
@@ -352,6 +356,7 @@ impl Machine {
                     if page.leases.is_empty() {
                         continue;
                     }
+                    page.filed_at_ms = page.filed_at_ms.map(|_| NOW_MS);
                     for lease in &mut page.leases {
                         lease.token = rank(lease.token);
                         lease.expires_at_ms = shifted(lease.expires_at_ms).max(NOW_MS);
@@ -463,7 +468,13 @@ impl Machine {
                     None => continue,
                 };
                 let backend = commands::number(&action.record.backend_id);
-                spawns.push(DueSpawn { drone, backend, lease_age_ms: CLOCK_MS - from_ms, lease, is_sent_again });
+                spawns.push(DueSpawn {
+                    drone,
+                    backend,
+                    lease_age_ms: CLOCK_MS - from_ms,
+                    lease,
+                    is_sent_again,
+                });
             }
         }
         let mut has_expired = false;
@@ -505,7 +516,10 @@ fn effect_of(before: &Store, request: Request, at_ms: u64, outcome: &Outcome) ->
     let view = before.view();
     let held = sound(view.key("", commands::KEY));
     match (request, outcome) {
-        (Request::Acquire { .. }, Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. }) => Effect {
+        (
+            Request::Acquire { .. },
+            Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. },
+        ) => Effect {
             acquired: true,
             token_grows: (0..BACKENDS as BackendNumber)
                 .all(|other| token(&view, other).is_none_or(|other| other < holder.token)),

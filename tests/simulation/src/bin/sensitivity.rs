@@ -11,8 +11,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice them.
-const FOUND_ELSEWHERE: [Bug; 3] =
-    [Bug::NoQuarantineAfterRestore, Bug::UnknownOutageIsShort, Bug::PlaneSpawnResentUnrecorded];
+const FOUND_ELSEWHERE: [Bug; 2] = [Bug::UnknownOutageIsShort, Bug::PlaneSpawnResentUnrecorded];
 
 /// Says which planted bugs the simulation finds.
 #[derive(Parser)]

@@ -31,6 +31,7 @@ pub struct Connect {
     pub wait: Duration,
     /// The new backend ends after this time, in cluster time.
     pub lifetime_limit_seconds: Option<u32>,
+    pub ttl_ms: Option<u64>,
 }
 
 /// The answer to it.
@@ -102,7 +103,9 @@ async fn look(controller: &Controller, request: &Connect) -> Result<(Option<Step
 
 fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u64>) -> Vec<i32> {
     let drones = controller.state.read(|view| DroneList::read(view, now_ms).expect("the state can be read"));
-    drones.pick(&request.cluster, "", term, &mut Dice::new(random()))
+    let cluster = controller.state.read(|view| view.cluster().expect("the state can be read"));
+    let own_ttl_ms = cluster.and_then(|cluster| cluster.own_ttl_ms(request.ttl_ms));
+    drones.having(&Labels::new(), own_ttl_ms).pick(&request.cluster, "", term, &mut Dice::new(random()))
 }
 
 async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Connected> {
@@ -123,14 +126,16 @@ async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Con
         let command = command(request, backend.clone(), candidates.clone());
         match propose(controller, command, DEADLINE).await {
             Ok(answer) => match answer.outcome {
-                Outcome::Acquired(holder) => {
+                Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. } => {
                     observe(|it| {
                         let done = it.unknown_is_unknown.answered(&holder.backend_id);
                         it.check("unknown_is_unknown", done);
                     });
                     return Ok(done(holder, true, answer.cluster_time_ms));
                 }
-                Outcome::Found(holder) => return Ok(done(holder, false, answer.cluster_time_ms)),
+                Outcome::Found(holder) | Outcome::HeldFor { holder, .. } => {
+                    return Ok(done(holder, false, answer.cluster_time_ms));
+                }
                 Outcome::Leaving(holder) => return Ok(Step::Leaving(Box::new(holder))),
                 Outcome::Refused(Refusal::NoDrone) if no_drone_tries < NO_DRONE_TRIES_MAX => {
                     no_drone_tries += 1;
@@ -151,12 +156,20 @@ async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Con
     }
 }
 
+/// Clients do not look at the ttl: `keeps_its_timeline` checks it in the outcome.
 fn done(holder: Holder, spawned: bool, now_ms: u64) -> Step {
-    Step::Done { holder: Box::new(holder), spawned, now_ms, index: NO_INDEX, replayed: false }
+    Step::Done {
+        holder: Box::new(holder),
+        spawned,
+        own_ttl_ms: None,
+        now_ms,
+        index: NO_INDEX,
+        replayed: false,
+    }
 }
 
 fn command(request: &Connect, backend_id: String, candidates: Vec<i32>) -> Command {
-    Command::Acquire(Box::new(Acquire {
+    let acquire = Box::new(Acquire {
         key: KeyConfig { name: request.key.clone(), namespace: String::new(), tag: request.tag.clone() },
         is_generated: false,
         spawn: Some(Spawn {
@@ -173,5 +186,9 @@ fn command(request: &Connect, backend_id: String, candidates: Vec<i32>) -> Comma
             secret_token: String::new(),
             subdomain: None,
         }),
-    }))
+    });
+    match request.ttl_ms {
+        Some(ttl_ms) => Command::AcquireFor { acquire, ttl_ms },
+        None => Command::Acquire(acquire),
+    }
 }

@@ -4,9 +4,9 @@
 
 use super::{Controller, index_of};
 use crate::runtime::{SimRuntime, boot_ms};
+use crate::world::Formation;
 use bytes::Bytes;
-use holdfast_api::LeaseConfig;
-use holdfast_core::codec::{FORMAT_LEVEL_MAX, encode};
+use holdfast_core::codec::encode;
 use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::StateError;
 use holdfast_raft_store::simulated::{
@@ -55,7 +55,7 @@ pub async fn watch(controller: Arc<Controller>) {
 }
 
 /// Does what the leader has to do, while this member is it.
-pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_ms: u64) {
+pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause_ms: u64) {
     let mut sweeps_at_ms = 0;
     let mut last_applied = (0, boot_ms());
     loop {
@@ -72,7 +72,7 @@ pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_m
             continue;
         }
         if !controller.state.is_formed() {
-            form(&controller, lease).await;
+            form(&controller, formation).await;
             continue;
         }
         let (now_ms, quiet_ms) = (controller.now_ms(), boot_ms() - last_applied.1);
@@ -92,16 +92,20 @@ pub async fn lead(controller: Arc<Controller>, lease: LeaseConfig, sweep_pause_m
     }
 }
 
-async fn form(controller: &Controller, lease: LeaseConfig) {
-    let command = Command::FormCluster(FormCluster {
+async fn form(controller: &Controller, Formation { lease, max_ttl_ms, format_level }: Formation) {
+    let form = FormCluster {
         cluster_id: controller.endpoint.me.cluster_id.clone(),
         token_secret: [7; 32],
         lease,
         terminated_keep_ms: TERMINATED_KEEP_MS,
         key_events_kept: KEY_EVENTS_KEPT,
-        format_level: FORMAT_LEVEL_MAX,
+        format_level,
         admin_digest: None,
-    });
+    };
+    let command = match max_ttl_ms {
+        Some(max_ttl_ms) => Command::FormWithCeiling { form, max_ttl_ms },
+        None => Command::FormCluster(form),
+    };
     write(controller, command, Some(ANCHOR_MS)).await;
 }
 

@@ -65,6 +65,11 @@ impl Controller {
         now.membership_config.membership().get_node(&member).cloned()
     }
 
+    /// The format level in force, as this member knows it.
+    pub fn format_level(&self) -> u32 {
+        self.state.read(|view| view.format_level().expect("the state can be read"))
+    }
+
     /// Cluster time, as this member knows it.
     pub fn now_ms(&self) -> u64 {
         let term = self.raft.metrics().borrow_watched().current_term;

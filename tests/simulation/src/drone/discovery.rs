@@ -47,6 +47,13 @@ impl World {
             .or(hosts.iter().copied().min_by_key(|host| self.avoids(machine, *host)))
     }
 
+    /// Another controller than `current` that knows of a leader; if possible that leader.
+    pub(super) fn alternative_to(&self, current: usize, machine: usize) -> Option<usize> {
+        let others = (0..self.hosts.len()).filter(|host| *host != current);
+        let named = others.filter_map(|host| Some((host, self.leader_named_by(host, machine)?)));
+        named.max_by_key(|(host, named)| (!self.avoids(machine, *host), host == named)).map(|(host, _)| host)
+    }
+
     /// Moves a session to the leader, if the drone reaches that.
     pub(super) fn follow_leader(&mut self, machine: usize, number: u64) {
         self.after(LEADER_CHECK_NS, move |world| {

@@ -1,7 +1,7 @@
 //! What the agent asks for, and what comes of it. It follows the loop and the runtime of `drone/src`.
 
-use super::Directory;
 use super::stalls::GREETING_POLL_NS;
+use super::{Directory, kill_ms};
 use crate::invariants::observe;
 use crate::world::{MS, Moment, World};
 use holdfast_agent::{
@@ -17,6 +17,10 @@ const DISK_MS_MAX: u64 = 8;
 const BUSY_DISK_MS_MAX: u64 = 2_000;
 /// Longest time that a busy machine takes to start a process, in milliseconds.
 const START_MS_MAX: u64 = 30_000;
+/// How the journals begin that a released drone reads.
+const RELEASED_JOURNAL: &[u8] = b"holdfast-journal 1 ";
+/// A journal that is as new to today's agent as any other is to a released one.
+const NEWER_JOURNAL: &[u8] = b"holdfast-journal 1000 00000000\n{}\n";
 
 impl World {
     pub fn carry_out(&mut self, machine: usize, start: u64, effect: Effect) {
@@ -66,7 +70,7 @@ impl World {
                 self.adopt(drone, &backend);
             }
             Effect::EndLeft { backend } => {
-                let takes_ns = self.dice.within(1..=self.lease.kill_ms()) * MS;
+                let takes_ns = self.dice.within(1..=kill_ms(&backend)) * MS;
                 self.after(takes_ns, move |world| {
                     if world.machines[machine].guards.get(&backend).is_some_and(|guard| guard.is_dead) {
                         return world.drone_learns(
@@ -109,11 +113,12 @@ impl World {
             MessageFromDrone::RenewKeys(request) => {
                 for key in &request.keys {
                     observe(|it| {
-                        let needed =
-                            it.held_for_something.renewal(&key.backend, self.now_ns(), self.lease.expiry_ms);
+                        let ttl_ms = it.keys.timeline(&key.backend).lease.expiry_ms;
+                        let needed = it.held_for_something.renewal(&key.backend, self.now_ns(), ttl_ms);
                         it.check("held_for_something", needed);
                     });
                 }
+                self.renewal_requested(machine);
                 self.has_come(Moment::Renewal, machine);
             }
             MessageFromDrone::Backends(_) => self.has_come(Moment::List, machine),
@@ -150,6 +155,7 @@ impl World {
                 hard_boot_ms: process.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
                 options: Default::default(),
                 contained: true,
+                lease: spawn.lease,
             };
             let journal = Some(record.encode().expect("it is JSON"));
             it.directories.insert(backend.clone(), Directory { journal, ..Directory::default() });
@@ -191,7 +197,13 @@ impl World {
 
     fn look(&mut self, (machine, start): (usize, u64), backend: String) {
         let it = &self.machines[machine];
-        let directory = it.directories.get(&backend).cloned().unwrap_or_default();
+        let mut directory = it.directories.get(&backend).cloned().unwrap_or_default();
+        if it.process.as_ref().is_some_and(|drone| drone.is_released)
+            && let Some(journal) = directory.journal.as_mut().filter(|it| !it.starts_with(RELEASED_JOURNAL))
+        {
+            *journal = NEWER_JOURNAL.to_vec();
+            self.counts.unadopted += u64::from(it.is_guarded(&backend));
+        }
         let content = |bytes: Option<Vec<u8>>| bytes.map_or(Content::None, Content::Bytes);
         let found = Found {
             journal: content(directory.journal),

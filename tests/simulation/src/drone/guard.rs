@@ -1,5 +1,6 @@
 //! Guards and the backends below them. A guard ends its backend by the real timeline, whatever becomes of its drone.
 
+use super::kill_ms;
 use super::stalls::Stall;
 use crate::invariants::{no_early_kill, observe, runs_under_its_key};
 use crate::world::{MS, Moment, World};
@@ -25,6 +26,8 @@ pub struct Guard {
     pub(super) stall: Option<Stall>,
     /// It has stalled at some time, so its backend may end for want of renewals.
     pub has_stalled: bool,
+    /// It was given later deadlines than its first ones.
+    pub was_renewed: bool,
     is_killing: bool,
     /// When it is woken next, in real time.
     wakes_ns: u64,
@@ -62,6 +65,7 @@ impl World {
             is_dead: false,
             stall: None,
             has_stalled: false,
+            was_renewed: false,
             is_killing: false,
             wakes_ns: u64::MAX,
         };
@@ -113,6 +117,7 @@ impl World {
         let id = backend.to_owned();
         self.as_guard(machine, backend, move |world| {
             let Some(guard) = world.machines[machine].guards.get_mut(&id) else { return };
+            guard.was_renewed |= update.soft_boot_ms > guard.told.soft_boot_ms;
             guard.told = update;
             guard.timeline.update(update);
             world.may_run(machine, &id, 0);
@@ -122,7 +127,7 @@ impl World {
         if update.end == Some(EndNow::Hard) {
             // The drone kills a guard that does not kill.
             let id = backend.to_owned();
-            self.after(self.lease.kill_ms() / 2 * MS, move |world| {
+            self.after(kill_ms(backend) / 2 * MS, move |world| {
                 world.as_drone((machine, start), move |world| {
                     if world.is_stalled(machine, &id) {
                         world.kill_guard(machine, &id);
@@ -142,7 +147,9 @@ impl World {
         let it = &self.machines[machine];
         let Some(guard) = it.guards.get(backend).filter(|guard| guard.runs) else { return };
         let kill_ns = it.clock.real_ns_of(guard.timeline.hard_at()).max(begins_ns);
-        observe(|it| it.may_run(&guard.key, backend, kill_ns.saturating_add(self.lease.kill_ms() * MS)));
+        let gone_ns = kill_ns.saturating_add(kill_ms(backend) * MS);
+        observe(|it| it.may_run(&guard.key, backend, gone_ns));
+        observe(|it| it.uses_timeline(backend, |timeline| timeline.guarded(backend, guard.told)));
     }
 
     /// The guard does what is due, and is woken when something else is.
@@ -207,7 +214,7 @@ impl World {
         }
         self.counts.kills += 1;
         self.guard_says(machine, backend, Report::Killing);
-        let (takes_ns, id) = (self.dice.within(0..=self.lease.kill_ms()) * MS, backend.to_owned());
+        let (takes_ns, id) = (self.dice.within(0..=kill_ms(backend)) * MS, backend.to_owned());
         self.after(takes_ns, move |world| world.backend_exits(machine, &id, None));
     }
 
@@ -220,7 +227,7 @@ impl World {
             self.as_guard(machine, backend, move |world| world.guard_says(machine, &id, exited));
             self.has_come(Moment::BackendEnds, machine);
         }
-        let others_ns = if code.is_some() { self.dice.within(0..=self.lease.kill_ms()) * MS } else { 0 };
+        let others_ns = if code.is_some() { self.dice.within(0..=kill_ms(backend)) * MS } else { 0 };
         let id = backend.to_owned();
         self.after(others_ns, move |world| world.backend_dies(machine, &id));
     }

@@ -4,11 +4,13 @@ mod discovery;
 mod effects;
 mod guard;
 mod process;
+mod renewal_wait;
 mod stalls;
 
 pub use guard::Guard;
 pub use process::DroneProcess;
 
+use crate::invariants::observe;
 use crate::runtime::Clock;
 use crate::world::{SECOND, World};
 use holdfast_api::TerminationKind;
@@ -27,6 +29,9 @@ pub struct Directory {
 /// A machine with a drone.
 pub struct Machine {
     pub name: String,
+    /// The next drone stands for one of the last release: it is today's agent, but announces no own timelines, learns no
+    /// ceiling, and reads only journals of the first version.
+    pub is_released: bool,
     pub clock: Clock,
     pub boot_id: String,
     /// Wall clock minus `CLOCK_BOOTTIME`, as the next drone reads it, in milliseconds.
@@ -58,12 +63,19 @@ impl Machine {
     }
 }
 
+/// How long the kill of a backend may take, in real time.
+fn kill_ms(backend: &str) -> u64 {
+    observe(|it| it.keys.timeline(backend)).kill_ms()
+}
+
 impl World {
     pub(crate) fn make_machines(&mut self) {
         let count = self.dice.within(2..=4) as usize;
         for machine in 0..count {
             let clock = self.random_clock();
+            let is_released = self.options.lasting.is_none() && self.dice.chance(200);
             self.machines.push(Machine {
+                is_released,
                 name: format!("dr-{machine}"),
                 clock,
                 boot_id: format!("boot-{machine}-0"),

@@ -2,17 +2,15 @@
 
 use super::Machine;
 use super::discovery::ASK_NS;
+use super::renewal_wait::RenewalWait;
 use crate::invariants::observe;
 use crate::runtime::EXACT_PPM;
 use crate::world::{Handshake, Job, MS, Moment, SECOND, World};
 use holdfast_agent::{Agent, Desired, DroneClock, Input, Start};
-use holdfast_api::drone::{Action, ControllerHandshake, Heartbeat, MessageFromDrone, MessageToDrone};
+use holdfast_api::drone::{Action, ControllerHello, Heartbeat, MessageFromDrone, MessageToDrone};
+use holdfast_api::lease::heartbeat_ms;
 use std::collections::BTreeMap;
 
-/// Longest time between two heartbeats, in milliseconds. Short leases shorten it.
-const HEARTBEAT_MS_MAX: u64 = 5_000;
-/// The same in production, and in runs with a lasting fault.
-const PRODUCTION_HEARTBEAT_MS_MAX: u64 = 1_500;
 /// Longest pause between two attempts to connect.
 const BACKOFF_MAX_NS: u64 = SECOND;
 /// How far a wall clock may be stepped between two starts, in milliseconds: by years, or so little that deadlines of the earlier
@@ -22,6 +20,8 @@ const WALL_STEPS_MS: [u64; 3] = [100_000_000_000, 30_000, 8_000];
 /// See the module.
 pub struct DroneProcess {
     pub start: u64,
+    /// See [`Machine::is_released`].
+    pub is_released: bool,
     pub agent: Agent,
     pub clock: DroneClock,
     pub incarnation: String,
@@ -34,6 +34,10 @@ pub struct DroneProcess {
     pub host: usize,
     /// Until when it tries other hosts before each of these, in real time.
     pub avoided: BTreeMap<usize, u64>,
+    /// `None` if it never leaves a controller for an overdue renewal.
+    pub(super) renewal_wait: Option<RenewalWait>,
+    /// The host that it has chosen for its next attempt.
+    pub(super) moves_to: Option<usize>,
     /// What is wanted of each backend by now.
     pub wanted: BTreeMap<String, Desired>,
     /// When the agent is woken next, in real time.
@@ -43,7 +47,7 @@ pub struct DroneProcess {
 }
 
 impl Machine {
-    fn drone(&mut self, start: u64) -> Option<&mut DroneProcess> {
+    pub(super) fn drone(&mut self, start: u64) -> Option<&mut DroneProcess> {
         self.process.as_mut().filter(|drone| drone.start == start)
     }
 }
@@ -58,6 +62,8 @@ impl World {
         let step_ms_max = WALL_STEPS_MS[self.dice.index(WALL_STEPS_MS.len())];
         let step_ms = self.dice.within(0..=2 * step_ms_max) as i64 - step_ms_max as i64;
         let (now_ns, seed) = (self.now_ns(), self.dice.roll());
+        // Drones that stay get late responses, which searches better for broken safety.
+        let leaves = self.options.lasting.is_some() || self.dice.chance(500);
         let it = &mut self.machines[machine];
         it.wall_ms += step_ms;
         let clock = DroneClock::with_offset(it.wall_ms);
@@ -73,6 +79,9 @@ impl World {
         let (agent, effects) = Agent::new(begin, clock.of_boot_ms(it.boot_ms(now_ns)));
         it.process = Some(DroneProcess {
             start,
+            is_released: it.is_released,
+            renewal_wait: leaves.then(RenewalWait::default),
+            moves_to: None,
             agent,
             clock,
             incarnation,
@@ -194,9 +203,13 @@ impl World {
             if drone.session.is_some() {
                 return;
             }
+            let host = drone.moves_to.take().unwrap_or(host);
             (drone.attempt, drone.host) = (Some(attempt), host);
-            let incarnation = drone.incarnation.clone();
-            world.drone_connects(host, Handshake { machine, start, attempt, name, incarnation, data_id });
+            let (incarnation, own_leases) = (drone.incarnation.clone(), !drone.is_released);
+            world.drone_connects(
+                host,
+                Handshake { machine, start, attempt, name, incarnation, data_id, own_leases },
+            );
         });
     }
 
@@ -221,6 +234,7 @@ impl World {
         self.avoid_controller(machine);
         let pause_ns = match self.options.lasting {
             _ if waits => BACKOFF_MAX_NS,
+            _ if self.machines[machine].drone(start).is_some_and(|drone| drone.moves_to.is_some()) => 0,
             Some(_) => ASK_NS,
             None => self.dice.within(20 * MS..=BACKOFF_MAX_NS),
         };
@@ -233,7 +247,7 @@ impl World {
         (machine, start): (usize, u64),
         attempt: u64,
         number: u64,
-        handshake: ControllerHandshake,
+        ControllerHello { handshake, max_ttl_ms }: ControllerHello,
     ) {
         self.as_drone((machine, start), move |world| {
             if !world.drone_awaits(machine, start, attempt) {
@@ -244,9 +258,11 @@ impl World {
             drone.sessions += 1;
             let session = drone.sessions;
             drone.session = Some((number, session));
+            drone.renewal_wait.iter_mut().for_each(RenewalWait::new_session);
+            let max_ttl_ms = max_ttl_ms.filter(|_| !drone.is_released);
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
-            world.drone_learns(machine, start, Input::Connected { session, handshake });
+            world.drone_learns(machine, start, Input::Connected { session, handshake, max_ttl_ms });
             if world.options.lasting.is_some() {
                 world.follow_leader(machine, number);
             }
@@ -264,9 +280,7 @@ impl World {
             }
             let local_time = drone.clock.of_boot_ms(boot_ms);
             world.drone_says(number, MessageFromDrone::Heartbeat(Heartbeat { local_time }));
-            let every_ms_max =
-                if world.options.lasting.is_some() { PRODUCTION_HEARTBEAT_MS_MAX } else { HEARTBEAT_MS_MAX };
-            let every_ms = (world.lease.renew_ms / 6).min(every_ms_max);
+            let every_ms = heartbeat_ms(world.formation.lease.renew_ms);
             world.after(every_ms * MS * EXACT_PPM / speed_ppm, move |world| {
                 world.beat(machine, start, number)
             });
@@ -276,8 +290,12 @@ impl World {
     /// A controller has sent something.
     pub fn drone_hears(&mut self, (machine, start): (usize, u64), number: u64, message: MessageToDrone) {
         self.as_drone((machine, start), move |world| {
+            let now_ns = world.now_ns();
             let Some(drone) = world.machines[machine].drone(start) else { return };
             let Some((_, session)) = drone.session.filter(|(session, _)| *session == number) else { return };
+            if let (MessageToDrone::RenewKeysResponse(_), Some(wait)) = (&message, &mut drone.renewal_wait) {
+                wait.finished(now_ns);
+            }
             if let MessageToDrone::Action(order) = &message {
                 if let Action::Terminate { kind, .. } = order.action {
                     observe(|it| {

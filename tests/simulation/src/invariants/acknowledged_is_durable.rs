@@ -42,6 +42,12 @@ impl AcknowledgedIsDurable {
         self.copies(entry.log_id, now_ns);
     }
 
+    /// A restored cluster begins after this entry, with one member.
+    pub fn restored(&mut self, at: LogId, member: u64) {
+        self.configs = vec![BTreeSet::from([member])];
+        self.in_force = (Some(at), self.configs.clone());
+    }
+
     /// A member has it on its disk.
     pub fn synced(&mut self, member: u64, at: LogId, now_ns: u64) {
         self.copies(at, now_ns).durable |= 1 << (member % 64);

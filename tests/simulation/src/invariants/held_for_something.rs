@@ -1,4 +1,4 @@
-//! No key is held for nothing: a drone asks for no renewal of a key whose backend has not run for a whole lease.
+//! No key is held for nothing: a drone asks for no renewal of a key whose backend has not run for the whole ttl.
 
 use std::collections::BTreeMap;
 

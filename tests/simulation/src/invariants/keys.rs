@@ -1,10 +1,10 @@
 //! Follows the keys through the committed entries: who holds each, since when and until when. It reads what was asked and
 //! what was answered, and not the state, which could be wrong.
 
-use super::Committed;
-use holdfast_api::BackendStatus;
+use super::{Committed, KeyTimeline};
+use holdfast_api::{BackendStatus, LeaseConfig};
 use holdfast_core::command::{Command, FromDrone, RenewKey};
-use holdfast_core::outcome::{Outcome, RenewOutcome, Wakeup};
+use holdfast_core::outcome::{Outcome, Wakeup};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A key that is held.
@@ -12,6 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct Held {
     pub backend: String,
     pub token: u64,
+    pub ttl_ms: u64,
     /// In cluster time.
     pub expires_at_ms: u64,
     /// When its leader appended the entry that acquired or renewed it last, in real time.
@@ -27,15 +28,36 @@ pub struct Renewer {
 }
 
 pub enum KeyEvent {
-    Acquired { key: String, is_held: bool },
-    Freed { key: String, held: Held, is_reported: bool },
-    Confirmed { held: Option<Held>, token: u64 },
-    Renewed { held: Option<Held>, by: Renewer },
+    Acquired {
+        key: String,
+        is_held: bool,
+    },
+    Freed {
+        key: String,
+        held: Held,
+        is_reported: bool,
+    },
+    Confirmed {
+        held: Option<Held>,
+        token: u64,
+    },
+    Renewed {
+        held: Option<Held>,
+        by: Renewer,
+    },
+    /// An outcome names the ttl of a key.
+    Answered {
+        holder: String,
+        expiry_ms: u64,
+    },
 }
 
 #[derive(Default)]
 pub struct Keys {
-    expiry_ms: u64,
+    formed: LeaseConfig,
+    ceiling_ms: u64,
+    /// Of every holder that there was. Of a program's only the expiry is certain.
+    timelines: BTreeMap<String, KeyTimeline>,
     held: BTreeMap<String, Held>,
     /// Keys that are free because they have expired.
     lapsed: BTreeSet<String>,
@@ -43,11 +65,30 @@ pub struct Keys {
     pub released: u64,
     /// Keys that were acquired after they had expired.
     pub taken_over: u64,
+    /// Keys that were acquired with a ttl below the formed expiry, and above it.
+    pub shorter: u64,
+    pub longer: u64,
 }
 
 impl Keys {
-    pub fn expiry_ms(&self) -> u64 {
-        self.expiry_ms
+    /// The timeline of the key that a backend holds, or has held.
+    pub fn timeline(&self, backend: &str) -> KeyTimeline {
+        *self.timelines.get(backend).expect("only an acquisition makes a backend")
+    }
+
+    /// The cluster is gone, and with it these keys.
+    pub fn take_all(&mut self) -> Vec<Held> {
+        std::mem::take(&mut self.held).into_values().collect()
+    }
+
+    /// The timeline that an acquisition must get.
+    fn timeline_for(&self, command: &Command) -> KeyTimeline {
+        let asked_ms = match command {
+            Command::AcquireFor { ttl_ms, .. } => Some(*ttl_ms),
+            _ => command.lock().and_then(|lock| lock.expiry_ms),
+        };
+        let own_ms = asked_ms.map(|ms| ms.min(self.ceiling_ms)).filter(|ms| *ms != self.formed.expiry_ms);
+        KeyTimeline { lease: self.formed.or_ttl(own_ms), is_own: own_ms.is_some() }
     }
 
     pub fn held(&self, key: &str) -> Option<&Held> {
@@ -68,7 +109,12 @@ impl Keys {
                 let item = RenewKey { backend_id: program_name(lock.token), token: Some(lock.token) };
                 events.push(self.renewed(&item, committed));
             }
-            (Command::FormCluster(form), Outcome::Formed(true)) => self.expiry_ms = form.lease.expiry_ms,
+            (Command::FormCluster(form), Outcome::Formed(true)) => {
+                (self.formed, self.ceiling_ms) = (form.lease, form.lease.expiry_ms);
+            }
+            (Command::FormWithCeiling { form, max_ttl_ms }, Outcome::Formed(true)) => {
+                (self.formed, self.ceiling_ms) = (form.lease, *max_ttl_ms);
+            }
             (Command::SetAllowRenew { name, allow, .. }, Outcome::Updated(_)) => {
                 if let Some(held) = self.held.get_mut(name) {
                     held.allow_renew = *allow;
@@ -78,7 +124,8 @@ impl Keys {
                 for pair in commands.iter().zip(outcomes) {
                     if let (FromDrone::Renew(renew), Outcome::Renewed(renewed)) = pair {
                         let renewals = renew.keys.iter().zip(renewed);
-                        for (item, _) in renewals.filter(|(_, outcome)| **outcome == RenewOutcome::Renewed) {
+                        let formed = self.formed;
+                        for (item, _) in renewals.filter(|(_, outcome)| outcome.granted(&formed).is_some()) {
                             events.push(self.renewed(item, committed));
                         }
                     }
@@ -101,17 +148,25 @@ impl Keys {
             }
         }
         let acquired = match (&proposal.command, outcome) {
-            (_, Outcome::Acquired(holder)) => Some((holder.key.name.clone(), holder.backend_id.clone())),
+            (_, Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. }) => {
+                Some((holder.key.name.clone(), holder.backend_id.clone()))
+            }
             (Command::Lock(lock) | Command::Claim { lock, .. }, Outcome::Locked { token, .. }) => {
                 Some((lock.key.name.clone(), program_name(*token)))
             }
             _ => None,
         };
         if let Some((key, backend)) = acquired {
+            let timeline = self.timeline_for(&proposal.command);
+            let ttl_ms = timeline.lease.expiry_ms;
+            self.timelines.insert(backend.clone(), timeline);
+            self.shorter += u64::from(ttl_ms < self.formed.expiry_ms);
+            self.longer += u64::from(ttl_ms > self.formed.expiry_ms);
             let held = Held {
                 backend,
+                ttl_ms,
                 token: committed.entry.log_id.index,
-                expires_at_ms: now_ms + self.expiry_ms,
+                expires_at_ms: now_ms + ttl_ms,
                 extended_ns: committed.appended_ns,
                 allow_renew: true,
             };
@@ -119,6 +174,15 @@ impl Keys {
             let is_held = self.held.insert(key.clone(), held).is_some();
             events.push(KeyEvent::Acquired { key, is_held });
         }
+        let answered = match outcome {
+            Outcome::Locked { token, lease } => Some((program_name(*token), lease.expiry_ms)),
+            Outcome::HeldFor { holder, ttl_ms, .. } => Some((holder.backend_id.clone(), *ttl_ms)),
+            Outcome::Acquired(holder) | Outcome::Found(holder) => {
+                Some((holder.backend_id.clone(), self.formed.expiry_ms))
+            }
+            _ => None,
+        };
+        events.extend(answered.map(|(holder, expiry_ms)| KeyEvent::Answered { holder, expiry_ms }));
         events
     }
 
@@ -126,7 +190,7 @@ impl Keys {
         let held = self.held.values_mut().find(|held| held.backend == item.backend_id);
         let before = held.as_deref().cloned();
         if let Some(held) = held {
-            held.expires_at_ms = held.expires_at_ms.max(committed.cluster_time_ms + self.expiry_ms);
+            held.expires_at_ms = held.expires_at_ms.max(committed.cluster_time_ms + held.ttl_ms);
             held.extended_ns = committed.appended_ns;
         }
         let by = Renewer { backend: item.backend_id.clone(), token: item.token };

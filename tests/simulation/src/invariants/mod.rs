@@ -10,6 +10,7 @@ mod answers_are_current;
 mod exclusion;
 mod held_for_something;
 mod intentions_survive;
+mod keeps_its_timeline;
 mod keys;
 mod newest_session_counts;
 mod no_early_expiry;
@@ -17,11 +18,13 @@ pub mod no_early_kill;
 mod no_resurrection;
 mod one_leader_per_term;
 pub mod progress;
+mod quarantine;
 mod replicas_agree;
 pub mod runs_under_its_key;
 mod tokens_grow;
 mod unknown_is_unknown;
 
+pub use keeps_its_timeline::KeyTimeline;
 pub use keys::program_name;
 
 use holdfast_core::command::Proposal;
@@ -72,6 +75,7 @@ pub struct Invariants {
     pub held_for_something: held_for_something::HeldForSomething,
     pub intentions_survive: intentions_survive::IntentionsSurvive,
     pub newest_session_counts: newest_session_counts::NewestSessionCounts,
+    quarantine: quarantine::Quarantine,
     /// While a fault lasts.
     pub progress: Option<progress::Progress>,
     /// See [`crate::Options::only_exclusion`].
@@ -127,8 +131,26 @@ impl Invariants {
 
     /// Something of a backend may run until then, in real time.
     pub fn may_run(&mut self, key: &str, backend: &str, until_ns: u64) {
-        let may_run = self.runs_under_its_key.may_run(backend, self.keys.held(key), until_ns);
-        self.check("runs_under_its_key", may_run);
+        let held = self.keys.held(key).filter(|held| held.backend == backend);
+        let held_until_ns = held.map(|held| self.runs_under_its_key.held_until_ns(held));
+        let held_until_ns = held_until_ns.or(self.quarantine.held_until_ns(backend));
+        self.check("runs_under_its_key", runs_under_its_key::may_run(backend, held_until_ns, until_ns));
+    }
+
+    /// The timeline of a backend's key is used.
+    pub fn uses_timeline(&mut self, backend: &str, check: impl FnOnce(&KeyTimeline) -> Check) {
+        self.check("keeps_its_timeline", check(&self.keys.timeline(backend)));
+    }
+
+    /// The cluster was stopped, and a new one begins after this entry, with one member.
+    pub fn restored(&mut self, at: LogId, member: u64) {
+        for held in self.keys.take_all() {
+            let held_until_ns = self.runs_under_its_key.held_until_ns(&held);
+            self.quarantine.abandoned(held.backend, held_until_ns);
+        }
+        // The new cluster has another time.
+        self.runs_under_its_key = Default::default();
+        self.acknowledged_is_durable.restored(at, member);
     }
 
     /// Nothing of a backend runs any more.
@@ -168,7 +190,6 @@ impl Invariants {
         let newest = self.newest_session_counts.committed(committed);
         self.check("newest_session_counts", newest);
         for event in self.keys.follow(committed) {
-            let expiry_ms = self.keys.expiry_ms();
             match event {
                 KeyEvent::Acquired { key, is_held } => {
                     let acquired = self.tokens_grow.acquired(&key, at.index);
@@ -176,9 +197,10 @@ impl Invariants {
                     let free =
                         if is_held { Err(format!("{key} was acquired while it was held")) } else { Ok(()) };
                     self.check("no_early_expiry", free);
+                    self.check("quarantine", self.quarantine.acquired(&key, committed.appended_ns));
                 }
                 KeyEvent::Freed { key, held, is_reported } => {
-                    let ended = no_early_expiry::freed(&key, &held, is_reported, committed, expiry_ms);
+                    let ended = no_early_expiry::freed(&key, &held, is_reported, committed);
                     self.check("no_early_expiry", ended);
                     let gone = runs_under_its_key::freed(&key, self.exclusion.running(&key));
                     self.check("runs_under_its_key", gone);
@@ -188,6 +210,12 @@ impl Invariants {
                         answers_are_current::confirmed(held.as_ref(), token, committed.cluster_time_ms);
                     self.check("answers_are_current", current);
                 }
+                KeyEvent::Answered { holder, expiry_ms } => self.uses_timeline(&holder, |timeline| {
+                    let is_right = timeline.lease.expiry_ms == expiry_ms;
+                    is_right
+                        .then_some(())
+                        .ok_or(format!("{holder} is told a ttl of {expiry_ms} ms: {timeline:?}"))
+                }),
                 KeyEvent::Renewed { held, by } => {
                     let renewed = no_resurrection::renewed(held.as_ref(), &by, committed.cluster_time_ms);
                     self.check("no_resurrection", renewed);

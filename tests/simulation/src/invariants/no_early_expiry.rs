@@ -4,13 +4,7 @@
 use super::keys::Held;
 use super::{Committed, ROUNDING_NS};
 
-pub fn freed(
-    key: &str,
-    held: &Held,
-    is_reported: bool,
-    committed: &Committed<'_>,
-    expiry_ms: u64,
-) -> Result<(), String> {
+pub fn freed(key: &str, held: &Held, is_reported: bool, committed: &Committed<'_>) -> Result<(), String> {
     if is_reported {
         return Ok(());
     }
@@ -18,7 +12,7 @@ pub fn freed(
         return Err(format!("key {key} ended at {} in cluster time: {held:?}", committed.cluster_time_ms));
     }
     let lasted_ns = committed.appended_ns.saturating_sub(held.extended_ns);
-    if (lasted_ns + ROUNDING_NS) * 105 / 100 < expiry_ms * 1_000_000 {
+    if (lasted_ns + ROUNDING_NS) * 105 / 100 < held.ttl_ms * 1_000_000 {
         return Err(format!(
             "key {key} ended {} ms of real time after it was extended: {held:?}",
             lasted_ns / 1_000_000

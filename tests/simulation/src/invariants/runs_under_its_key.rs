@@ -19,17 +19,19 @@ impl RunsUnderItsKey {
         }
     }
 
-    /// Something of a backend may run until then. Cluster time is at most 5 % faster than real time.
-    pub fn may_run(&self, backend: &str, held: Option<&Held>, until_ns: u64) -> Result<(), String> {
-        let Some(held) = held.filter(|held| held.backend == backend) else {
-            return Err(format!("{backend} runs, and its key is held by {held:?}"));
-        };
+    /// Until when a key is certainly held, in real time. Cluster time is at most 5 % faster than real time.
+    pub fn held_until_ns(&self, held: &Held) -> u64 {
         let (stamp_ms, stamped_ns) = self.stamped;
-        let left_ns = held.expires_at_ms.saturating_sub(stamp_ms) * 1_000_000 * 100 / 105;
-        match until_ns.saturating_sub(stamped_ns + left_ns + ROUNDING_NS).div_ceil(1_000_000) {
-            0 => Ok(()),
-            late_ms => Err(format!("{backend} may run {late_ms} ms longer than its key is certainly held")),
-        }
+        stamped_ns + held.expires_at_ms.saturating_sub(stamp_ms) * 1_000_000 * 100 / 105
+    }
+}
+
+/// Something of a backend may run until `until_ns`. `held_until_ns` is `None` if it does not hold its key.
+pub fn may_run(backend: &str, held_until_ns: Option<u64>, until_ns: u64) -> Result<(), String> {
+    let held_until_ns = held_until_ns.ok_or_else(|| format!("{backend} runs, and does not hold its key"))?;
+    match until_ns.saturating_sub(held_until_ns + ROUNDING_NS).div_ceil(1_000_000) {
+        0 => Ok(()),
+        late_ms => Err(format!("{backend} may run {late_ms} ms longer than its key is certainly held")),
     }
 }
 

@@ -9,7 +9,7 @@ mod state;
 pub use disk::{Disk, SharedDisk, shared};
 pub use link::{Answer, Ask, AskError, Links, REFUSED, Reply, ask};
 pub use log::LogStore;
-pub use state::{Owner, SharedState, Snapshot, StateMachine};
+pub use state::{Image, Owner, SharedState, Snapshot, StateMachine};
 
 use crate::runtime::SimRuntime;
 use holdfast_raft_store::simulated::{LeaderId, LogEntry, Member, Payload, Proposed, Response, Vote};

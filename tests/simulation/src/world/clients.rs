@@ -71,6 +71,7 @@ impl World {
             cluster: DRONE_CLUSTER.to_owned(),
             wait: Duration::from_millis(self.dice.within(0..=10_000)),
             lifetime_limit_seconds: self.dice.chance(100).then_some(45),
+            ttl_ms: self.formation.draw_ttl_ms(&mut self.dice),
         };
         let number = self.number();
         self.clients[client].waits_for = Some(number);

@@ -29,6 +29,7 @@ pub enum Fault {
     MemberReplaced,
     LeaderTransfer,
     ClockSpeed,
+    Restore,
     DroneCrash,
     DronePause,
     DroneUnheard,
@@ -41,6 +42,7 @@ pub enum Fault {
     DroneAndGuardsKilled,
     GuardStalls,
     DroneDiskHangs,
+    DroneVersionChanges,
 }
 
 impl Fault {
@@ -70,6 +72,7 @@ pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::MemberReplaced, 3),
     (Fault::LeaderTransfer, 3),
     (Fault::ClockSpeed, 3),
+    (Fault::Restore, 1),
     (Fault::DroneCrash, 8),
     (Fault::DronePause, 5),
     (Fault::DroneUnheard, 4),
@@ -82,6 +85,7 @@ pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::DroneAndGuardsKilled, 2),
     (Fault::GuardStalls, 6),
     (Fault::DroneDiskHangs, 3),
+    (Fault::DroneVersionChanges, 5),
 ];
 
 impl World {
@@ -184,6 +188,13 @@ impl World {
                 if let Some(running) = &it.running {
                     runtime::set_clock(running.process, it.clock);
                 }
+            }
+            Fault::Restore => return self.restore(host),
+            Fault::DroneVersionChanges => {
+                let lasts_ns = self.lasts(5_000);
+                self.kill_drone(machine);
+                self.machines[machine].is_released ^= true;
+                self.after(lasts_ns, move |world| world.start_drone(machine));
             }
             Fault::DroneCrash => {
                 let lasts_ns = self.lasts(60_000);

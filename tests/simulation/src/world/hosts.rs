@@ -141,8 +141,8 @@ impl World {
         self.note(|| format!("host {host} starts as member {}", owner.member));
         let me = Me { id: owner.member, cluster_id: naming.cluster_id, disk: me };
         let (config, sweep_pause_ms) = (self.raft_config(host), self.sweep_pause_ms);
-        let (timeout_ms, lease, checks) =
-            (self.election_timeout_ms, self.lease, self.options.checks_identity);
+        let (timeout_ms, formation, checks) =
+            (self.election_timeout_ms, self.formation, self.options.checks_identity);
         spawn_in(process, async move {
             let stamper = Arc::new(Stamper::with_clock(boot_ms));
             let members = tokio::sync::watch::Sender::default();
@@ -179,7 +179,7 @@ impl World {
             spawn_in(process, async move { elect(&*elector).await });
             spawn_in(process, async move { elect_early(&*follower).await });
             spawn_in(process, watch(controller.clone()));
-            spawn_in(process, lead(controller, lease, sweep_pause_ms));
+            spawn_in(process, lead(controller, formation, sweep_pause_ms));
             if let Some(members) = initialises {
                 raft.initialize(members).await.expect("the log is empty");
             }

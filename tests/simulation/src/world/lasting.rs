@@ -79,6 +79,11 @@ impl Lasting {
         matches!(self, Self::LeaderDelay | Self::AllDelay | Self::MixedDelay)
     }
 
+    /// Whether the leader is killed, frozen or cut off, and nothing else is wrong.
+    pub(super) fn removes_leader(self) -> bool {
+        matches!(self, Self::LeaderCrash | Self::LeaderPause | Self::LeaderCutOff)
+    }
+
     /// Whether the leader is a member of the core.
     pub(super) fn spares_leader(self, dice: &mut Dice) -> bool {
         match self {

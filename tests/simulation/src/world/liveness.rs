@@ -27,6 +27,8 @@ const STRIKES_NS: (u64, u64) = (25 * SECOND, 50 * SECOND);
 const FAR_FROM_NS: u64 = 5 * SECOND;
 /// No random fault begins this shortly before the core is healed, because some take effect late.
 const QUIET_NS: u64 = 3 * SECOND;
+/// A key with less time from its renewal to its soft deadline is *short*. It has to survive only a single fault of the leader.
+const SHORT_ROOM_MS: u64 = 10_000;
 /// How often the phase is polled, and writes are sent while one is awaited or the fault is new.
 const POLL_NS: u64 = 100 * MS;
 /// How long a fault is new.
@@ -50,6 +52,8 @@ pub struct Phase {
     /// The newest leader and its term, as last logged.
     leader: Option<(u64, u64)>,
     is_overdue: bool,
+    /// Only the leader is faulty, and the others are near each other.
+    is_leader_alone: bool,
 }
 
 impl World {
@@ -67,7 +71,7 @@ impl World {
         if is_far {
             self.at(FAR_FROM_NS, Self::delay_all);
         }
-        self.at(strikes_ns, move |world| world.strike_healthy(kind, name));
+        self.at(strikes_ns, move |world| world.strike_healthy(kind, name, is_far));
     }
 
     /// Whether a host is outside the core of a lasting fault, so that what is wrong with it stays so.
@@ -89,7 +93,7 @@ impl World {
         controller.raft.metrics().borrow_watched().membership_config.get_joint_config().clone()
     }
 
-    fn strike_healthy(&mut self, kind: Lasting, name: String) {
+    fn strike_healthy(&mut self, kind: Lasting, name: String, is_far: bool) {
         let newest = observe(|it| it.one_leader_per_term.newest());
         let leader = newest.and_then(|(_, member)| self.host_of(member)).unwrap_or(0);
         let mut core: Vec<usize> = (0..self.hosts.len()).filter(|host| *host != leader).collect();
@@ -103,6 +107,7 @@ impl World {
         let removed = removed.filter(|_| self.dice.chance(400));
         let strike = move |world: &mut World| {
             world.begin_phase(name, core.clone(), false);
+            world.phase.iter_mut().for_each(|phase| phase.is_leader_alone = kind.removes_leader() && !is_far);
             world.strike(kind, leader, &core, &outside);
         };
         let Some(removed) = removed else { return strike(self) };
@@ -161,8 +166,15 @@ impl World {
         self.note(|| format!("lasting fault: {name}; the core is hosts {core:?}, the voters are {voters:?}"));
         let leader = observe(|it| it.one_leader_per_term.newest());
         observe(|it| it.progress = Some(Progress::new(now_ns, leader.map(|(_, member)| member), catches_up)));
-        self.phase =
-            Some(Phase { name, core, began_ns: now_ns, written_ns: 0, leader: None, is_overdue: false });
+        self.phase = Some(Phase {
+            name,
+            core,
+            began_ns: now_ns,
+            written_ns: 0,
+            leader: None,
+            is_overdue: false,
+            is_leader_alone: false,
+        });
         self.after_in_phase(0, Self::poll_phase);
         self.after(self.options.minutes * LASTS_NS_PER_MINUTE, Self::end_phase);
     }
@@ -269,10 +281,14 @@ impl World {
         let is_renewable = observe(|it| {
             it.keys.held(&guard.key).is_some_and(|held| held.backend == backend && held.allow_renew)
         });
-        if is_renewable && guard.told.end.is_none() && !guard.has_stalled {
-            let (now_ns, window_ns) =
-                (self.now_ns(), (self.lease.soft_terminate_ms - self.lease.renew_ms) * MS);
-            with_progress(|it| it.not_renewed(backend, now_ns.saturating_sub(window_ns), now_ns));
+        let lease = observe(|it| it.keys.timeline(backend)).lease;
+        let room_ms = lease.soft_terminate_ms - lease.renew_ms;
+        // A slow start can use up the first lease of a short key.
+        let must_survive = room_ms >= SHORT_ROOM_MS
+            || guard.was_renewed && self.phase.as_ref().is_some_and(|phase| phase.is_leader_alone);
+        if is_renewable && must_survive && guard.told.end.is_none() && !guard.has_stalled {
+            let now_ns = self.now_ns();
+            with_progress(|it| it.not_renewed(backend, now_ns.saturating_sub(room_ms * MS), now_ns));
         }
     }
 

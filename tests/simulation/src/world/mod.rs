@@ -5,6 +5,7 @@ mod clients;
 mod describe;
 mod dials;
 mod faults;
+mod formation;
 mod heals;
 mod hosts;
 mod lasting;
@@ -16,10 +17,12 @@ mod plan;
 mod programs;
 mod proposals;
 mod registration;
+mod restores;
 mod sessions;
 
 pub use clients::{Client, Operation};
 pub use faults::Fault;
+pub use formation::Formation;
 pub use hosts::Host;
 pub use lasting::Lasting;
 pub use plan::Moment;
@@ -31,7 +34,7 @@ use crate::invariants::{self, Violation, observe};
 use crate::options::Options;
 use crate::report::Counts;
 use crate::runtime;
-use holdfast_api::LeaseConfig;
+use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
 use holdfast_raft_store::simulated::Incoming;
 use net::Net;
 use plan::Plan;
@@ -69,7 +72,10 @@ pub struct Failure {
 pub struct World {
     pub options: Options,
     pub dice: Dice,
-    pub lease: LeaseConfig,
+    /// Of the present cluster. Its format level may have been raised since.
+    pub formation: Formation,
+    /// The backup of the cluster before the present one.
+    backup: Option<restores::Backup>,
     pub election_timeout_ms: u64,
     pub snapshot_every: u64,
     /// Pause between two sweeps. With many keys the sweep lags, and other commands meet keys that have expired.
@@ -117,21 +123,6 @@ pub struct World {
     pub log: Option<Vec<String>>,
 }
 
-/// The default lease or a short one. Half of them have the least margin that the check of a lease accepts.
-fn random_lease(dice: &mut Dice) -> LeaseConfig {
-    let short = LeaseConfig {
-        renew_ms: 10_000,
-        soft_terminate_ms: 14_000,
-        hard_terminate_ms: 18_000,
-        expiry_ms: 22_000,
-    };
-    let lease = if dice.chance(600) { short } else { LeaseConfig::default() };
-    let latest_ms = if dice.chance(500) { lease.expiry_ms } else { lease.hard_terminate_ms };
-    let mut leases =
-        (0..=latest_ms).rev().map(|hard_terminate_ms| LeaseConfig { hard_terminate_ms, ..lease });
-    leases.find(|lease| lease.check().is_ok()).expect("both are safe as they are")
-}
-
 impl World {
     /// The world of a seed.
     pub fn new(options: Options) -> Self {
@@ -140,8 +131,10 @@ impl World {
         observe(|it| it.only_exclusion = options.only_exclusion);
         JOBS.with(|it| it.borrow_mut().clear());
         let mut dice = Dice::new(options.seed ^ 0x686f_6c64_6661_7374);
+        let format_level = if dice.chance(250) { FORMAT_LEVEL_FIRST } else { FORMAT_LEVEL_MAX };
         let mut world = Self {
-            lease: random_lease(&mut dice),
+            formation: Formation::draw(&mut dice, format_level),
+            backup: None,
             election_timeout_ms: dice.pick(&[1_000, 2_000, 3_000]).unwrap_or(2_000),
             snapshot_every: dice.within(50..=400),
             sweep_pause_ms: if dice.chance(500) { 0 } else { 30_000 },
@@ -173,7 +166,7 @@ impl World {
             options,
         };
         if world.options.lasting.is_some() {
-            world.lease = LeaseConfig::default();
+            world.formation = Formation::usual();
             world.election_timeout_ms = world.options.lasting_election_timeout_ms;
         }
         world.make_hosts();
@@ -182,6 +175,9 @@ impl World {
         world.make_program();
         world.net = Net::new(world.hosts.len() + world.machines.len() + world.clients.len());
         world.begin_operator();
+        if world.formation.format_level < FORMAT_LEVEL_MAX {
+            world.plan_raise();
+        }
         match world.options.lasting {
             Some(kind) => world.begin_liveness(kind),
             None => world.begin_faults(),

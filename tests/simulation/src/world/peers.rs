@@ -75,7 +75,9 @@ impl World {
 
     /// How much later a copy of a request arrives, if one does: it has waited in a connection or in a paused process.
     pub(super) fn straggles(&mut self) -> Option<u64> {
-        self.dice.chance(self.net.stragglers).then(|| self.dice.below(2 * self.lease.expiry_ms) * MS)
+        self.dice
+            .chance(self.net.stragglers)
+            .then(|| self.dice.below(2 * self.formation.lease.expiry_ms) * MS)
     }
 
     fn peer_asked(&mut self, (from, to): (Owner, usize), target: u64, node: &Member, ask: Ask, reply: Reply) {

@@ -1,12 +1,13 @@
 //! A program that holds keys without a drone, as `holdfast run` does. It competes with the backends for their keys.
 
 use super::clients::{KEYS, key_name};
-use super::{World, later};
+use super::{Formation, World, later};
 use crate::controller::submit;
 use crate::dice::Dice;
 use crate::invariants::{observe, program_name};
 use crate::runtime::{SimInstant, SimRuntime, new_process, spawn_in};
 use holdfast_api::KeyConfig;
+use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
 use holdfast_core::command::{Command, Idempotency, Lock, LockToken, Proposal, Withdrawal};
 use holdfast_core::outcome::Outcome;
 use openraft::async_runtime::{AsyncRuntime, Instant};
@@ -24,11 +25,11 @@ const WITHDRAW_MS_MAX: u64 = 5_000;
 
 impl World {
     pub(super) fn make_program(&mut self) {
-        let mut dice = Dice::new(self.dice.roll());
+        let (mut dice, formation) = (Dice::new(self.dice.roll()), self.formation);
         spawn_in(new_process(self.random_clock()), async move {
             loop {
                 SimRuntime::sleep(Duration::from_millis(dice.below(PAUSE_MS_MAX))).await;
-                hold(&mut dice).await;
+                hold(&mut dice, formation).await;
             }
         });
     }
@@ -46,6 +47,12 @@ async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outco
         let withdraw_after = (is_lost && world.dice.chance(700)).then(|| world.dice.below(WITHDRAW_MS_MAX));
         let Some(running) = &world.hosts[host].running else { return };
         let Some(controller) = running.controller.clone() else { return };
+        let command = match command {
+            Command::Claim { lock, .. } if controller.format_level() < FORMAT_LEVEL_CLAIMS => {
+                Command::Lock(lock)
+            }
+            command => command,
+        };
         spawn_in(running.process, async move {
             let propose = async |command, idempotency| {
                 submit(&controller, &Proposal { command, idempotency }, PATIENCE).await.ok()
@@ -73,12 +80,14 @@ fn withdraw(name: &str, what: Withdrawal) -> Command {
 }
 
 /// Acquires a key, works under it for a few renewals, and gives it back. Deadlines count from the attempt that was answered.
-async fn hold(dice: &mut Dice) {
+async fn hold(dice: &mut Dice, formation: Formation) {
     // One more than the clients use, so that one key is often free.
     let name = key_name(dice.index(2 * KEYS).min(KEYS));
     let key = KeyConfig { name: name.clone(), ..KeyConfig::default() };
-    let (lock, claim) =
-        (Lock { key, holder: "program".to_owned(), expiry_ms: None }, u128::from(dice.roll()));
+    // A lock may be shorter than a backend's key.
+    let expiry_ms =
+        if dice.chance(100) { Some(dice.within(1_000..=6_000)) } else { formation.draw_ttl_ms(dice) };
+    let (lock, claim) = (Lock { key, holder: "program".to_owned(), expiry_ms }, u128::from(dice.roll()));
     // Released clients send only an `Idempotency-Key`, and a controller that has not seen the level rise makes no claim of it.
     let idempotency = dice.chance(500).then(|| Idempotency { key: claim.to_string(), body_digest: [0; 16] });
     let attempt = |dice: &mut Dice| match idempotency.is_some() && dice.chance(300) {

@@ -6,7 +6,8 @@ use crate::controller::{Controller, propose};
 use crate::raft::Owner;
 use crate::runtime::{SimInstant, spawn_in};
 use holdfast_api::Offer;
-use holdfast_api::drone::{ControllerHandshake, VersionInfo};
+use holdfast_api::drone::{ControllerHandshake, ControllerHello, VersionInfo};
+use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
 use openraft::async_runtime::Instant;
@@ -31,6 +32,7 @@ pub struct Handshake {
     pub name: String,
     pub incarnation: String,
     pub data_id: String,
+    pub own_leases: bool,
 }
 
 enum Registered {
@@ -62,7 +64,8 @@ async fn register(
         git_hash: String::new(),
     };
     let left = || until - SimInstant::now();
-    let attempt = |register| propose(controller, Command::RegisterDrone(register), left());
+    let command = if handshake.own_leases { Command::RegisterWithLeases } else { Command::RegisterDrone };
+    let attempt = |register| propose(controller, command(register), left());
     let Ok(mut answer) = attempt(register.clone()).await else { return Registered::Failed };
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
         if !controller.state.reaches(answer.index, left()).await {
@@ -111,12 +114,19 @@ impl World {
         let Some(running) = &self.hosts[host].running else { return };
         let process = running.process;
         let owner = controller.owner;
+        let awaits_level = handshake.own_leases && controller.format_level() < FORMAT_LEVEL_OWN_LEASES;
+        let handshake = Handshake { own_leases: handshake.own_leases && !awaits_level, ..handshake };
         let live = self.live_sessions(host);
         let number = self.number();
         spawn_in(process, async move {
             let name = format!("se-{number}");
             let registered = register(&controller, &handshake, &name, live).await;
-            super::later(move |world| world.registered(owner, number, name, &handshake, registered));
+            super::later(move |world| {
+                world.registered(owner, number, name, &handshake, registered);
+                if let Some(session) = world.sessions.get_mut(&number) {
+                    session.awaits_level = awaits_level;
+                }
+            });
         });
     }
 
@@ -144,8 +154,10 @@ impl World {
             version: VersionInfo { version: String::new(), git_hash: String::new() },
             name: format!("co-{}", owner.member),
             cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
-            lease: cluster.map(|cluster| cluster.lease),
+            lease: cluster.as_ref().map(|cluster| cluster.lease),
         };
+        let answer =
+            ControllerHello { handshake: answer, max_ttl_ms: cluster.map(|cluster| cluster.ceiling_ms()) };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));
         let (now_ns, to) = (self.now_ns(), self.hosts.len() + machine);
         let trip_ns = self.net.trip(&mut self.dice, owner.host, to);

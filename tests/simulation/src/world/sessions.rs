@@ -2,13 +2,15 @@
 //! connects it: queues, proposals, and a connection that delays, breaks and keeps its order.
 
 use super::{SECOND, World};
+use crate::invariants::observe;
 use crate::raft::Owner;
 use crate::runtime::enter;
-use holdfast_api::drone::{BackendEvent, BackendsPage, MessageFromDrone, MessageToDrone};
+use holdfast_api::drone::{Action, BackendEvent, BackendsPage, MessageFromDrone, MessageToDrone};
 use holdfast_controller::simulated::{
     Answers, Request, Tracker, answer_renewals, answer_reports, end_unheld, give_up_at, is_recorded, keys,
     message, reports,
 };
+use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{FromDrone, HeartbeatItem, Listed, Renew, ReportStates};
 use holdfast_core::listing::Listing;
 use holdfast_core::outcome::{Outcome, Wakeup};
@@ -35,6 +37,8 @@ pub struct Session {
     /// Number of the drone's process.
     pub drone_start: u64,
     pub drone_id: i32,
+    /// The drone takes own timelines, which the format level did not allow to record.
+    pub awaits_level: bool,
     actions: Tracker,
     listing: Option<Listing>,
     pages: VecDeque<BackendsPage>,
@@ -64,6 +68,7 @@ impl Session {
             machine,
             drone_start,
             drone_id,
+            awaits_level: false,
             actions: Tracker::default(),
             listing: None,
             pages: VecDeque::new(),
@@ -147,6 +152,8 @@ impl World {
     fn tell(&mut self, number: u64, message: MessageToDrone) {
         let Some(session) = self.sessions.get(&number).filter(|session| !session.is_broken) else { return };
         let (host, machine, start) = (session.owner.host, session.machine, session.drone_start);
+        let drone = self.machines[machine].process.as_ref().filter(|drone| drone.start == start);
+        check_timelines(&message, drone.is_none_or(|drone| !drone.is_released));
         let to = self.hosts.len() + machine;
         let Some(trip_ns) = self.net.trip(&mut self.dice, host, to) else {
             return self.break_session(number);
@@ -234,12 +241,13 @@ impl World {
         let (host, drone_id) = (session.owner.host, session.drone_id);
         let now = self.instant(host);
         let requests = vec![request];
-        let left = give_up_at(&requests, &self.lease).map_or(0, |until| (until - now).as_nanos() as u64);
+        let left =
+            give_up_at(&requests, &self.formation.lease).map_or(0, |until| (until - now).as_nanos() as u64);
         let command = FromDrone::Renew(Renew { drone_id, keys: keys(&requests).cloned().collect() });
         let then = move |world: &mut World, answer: Result<Outcome, ProposeError>| {
             if let Ok(Outcome::Renewed(outcomes)) = answer {
                 let now = world.instant(host);
-                let answers = answer_renewals(&requests, &outcomes, &world.lease, now);
+                let answers = answer_renewals(&requests, &outcomes, &world.formation.lease, now);
                 world.answer(number, answers);
             }
         };
@@ -401,13 +409,37 @@ impl World {
         let now_ns = self.now_ns();
         let failing_since = self.hosts[owner.host].running.as_ref().and_then(|running| running.failing_since);
         let fails = failing_since.is_some_and(|since_ns| now_ns - since_ns > FAILING_MAX_NS);
-        if fails || controller.endpoint.standing.dismissed() || now_ns - heard_ns > SILENCE_MAX_NS {
+        let registers_again = session.awaits_level && controller.format_level() >= FORMAT_LEVEL_OWN_LEASES;
+        if fails
+            || registers_again
+            || controller.endpoint.standing.dismissed()
+            || now_ns - heard_ns > SILENCE_MAX_NS
+        {
             return self.end_session(number, false);
         }
         self.send_due(number, false);
         self.send_due(number, true);
         self.watch_session(number);
     }
+}
+
+/// Tells the invariants of the deadlines in a message.
+fn check_timelines(message: &MessageToDrone, own_leases: bool) {
+    observe(|it| match message {
+        MessageToDrone::Action(order) => {
+            let Action::Spawn { executable, key, .. } = &order.action else { return };
+            let backend = &order.backend_id;
+            it.uses_timeline(backend, |timeline| timeline.spawned(backend, executable, own_leases));
+            it.uses_timeline(backend, |timeline| timeline.granted(backend, key.deadlines));
+        }
+        MessageToDrone::RenewKeysResponse(response) => {
+            for key in &response.keys {
+                let Some(deadlines) = key.deadlines else { continue };
+                it.uses_timeline(&key.backend, |timeline| timeline.granted(&key.backend, deadlines));
+            }
+        }
+        _ => {}
+    });
 }
 
 #[cfg(test)]
