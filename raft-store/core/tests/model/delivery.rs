@@ -4,10 +4,12 @@ use super::drone::Spawned;
 use super::ops::Message;
 use super::sim::{LEASE, Sim};
 use crate::common::{from_drone, list, register_from, report, state_of};
+use holdfast_core::codec::decode;
 use holdfast_core::command::{Command, FromDrone, Renew, RenewKey};
+use holdfast_core::kv::{Table, keys::lease_page};
 use holdfast_core::listing::Differences;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome, ReportOutcome};
-use holdfast_core::records::{PendingAction, Presence};
+use holdfast_core::records::{LeasePage, PendingAction, Presence};
 use holdfast_core::view::DueAction;
 use holdfast_types::{BackendStatus, TerminationKind};
 
@@ -33,18 +35,24 @@ impl Sim {
                 let action_ids = vec![action_id];
                 self.propose(from_drone(FromDrone::AckActions { drone_id, session, action_ids }));
             }
-            Message::Register { drone, session, incarnation, data_id, address } => {
+            Message::Register { drone, session, incarnation, data_id, address, own_leases } => {
                 let name = self.drones[drone].name.clone();
                 let pending = self.spawns_sent_to(drone);
                 let session_name = self.session_name(drone, session);
-                let outcome = self.propose(register_from(
+                let register = register_from(
                     &name,
                     &incarnation,
                     &session_name,
                     true,
                     data_id.as_deref(),
                     &format!("10.0.0.{address}"),
-                ));
+                );
+                let outcome = self.propose(match register {
+                    Command::RegisterDrone(register) if own_leases && self.has_own_leases() => {
+                        Command::RegisterWithLeases(register)
+                    }
+                    register => register,
+                });
                 self.stats.refused_as_lost += u64::from(outcome == Outcome::Refused(Refusal::DeclaredLost));
                 self.stats.sent_again += u64::from(pending > 0 && self.spawns_sent_to(drone) > 0);
                 if let Some(machine) = self.machine(drone, session).filter(|machine| !machine.planes) {
@@ -77,10 +85,10 @@ impl Sim {
             Message::Action { drone, session, action } => {
                 return self.receive(drone, session, &action);
             }
-            Message::Renewed { drone, session, local_time_ms, backend_ids } => {
+            Message::Renewed { drone, session, local_time_ms, granted } => {
                 if let Some(machine) = self.machine(drone, session) {
-                    for id in backend_ids {
-                        machine.renewed(&id, LEASE, local_time_ms);
+                    for (id, lease) in granted {
+                        machine.renewed(&id, lease, local_time_ms);
                     }
                 }
             }
@@ -96,7 +104,16 @@ impl Sim {
         keys: Vec<RenewKey>,
     ) -> Result<(), String> {
         let drone_id = self.drones[drone].id;
+        let filed_at_ms = |sim: &Self| {
+            let place = lease_page(drone_id, &keys.first()?.backend_id);
+            let (_, bytes) =
+                sim.replica.state.rows().find(|(row, _)| row.0 == Table::LeasePages && row.1 == place)?;
+            decode::<LeasePage>(bytes).unwrap().filed_at_ms
+        };
+        let before_ms = filed_at_ms(self);
         let outcome = self.propose(from_drone(FromDrone::Renew(Renew { drone_id, keys: keys.clone() })));
+        // `tables_agree` checks that no page is filed too late.
+        self.stats.pages_filed_earlier += u64::from(filed_at_ms(self) < before_ms);
         let Outcome::Renewed(outcomes) = outcome else { return Err(format!("renewal: {outcome:?}")) };
         let now_ms = self.now_ms();
         let mut granted = Vec::new();
@@ -110,11 +127,14 @@ impl Sim {
             let presence = self.replica.view().backend(&item.backend_id).unwrap().map(|b| b.drone.presence);
             let held = held.filter(|_| presence != Some(Presence::Leaving));
             match (outcome, held) {
-                (RenewOutcome::Renewed, Some(held)) if held.allow_renew => {
+                (_, Some(held)) if held.allow_renew && outcome.granted(&LEASE) == Some(held.lease()) => {
+                    let lease = held.lease();
                     self.stats.renewed += 1;
-                    held.expires_at_ms = held.expires_at_ms.max(now_ms + LEASE.expiry_ms);
+                    self.stats.renewed_shorter += u64::from(lease.expiry_ms < LEASE.expiry_ms);
+                    self.stats.renewed_longer += u64::from(lease.expiry_ms > LEASE.expiry_ms);
+                    held.expires_at_ms = held.expires_at_ms.max(now_ms + lease.expiry_ms);
                     held.extended_real_ms = self.real_ms;
-                    granted.push(item.backend_id);
+                    granted.push((item.backend_id, lease));
                 }
                 (RenewOutcome::Prevented, Some(held)) if !held.allow_renew => {}
                 (RenewOutcome::NotHolder | RenewOutcome::Unknown, None) => self.stats.renewals_refused += 1,
@@ -123,7 +143,7 @@ impl Sim {
                 }
             }
         }
-        self.network.push(Message::Renewed { drone, session, local_time_ms, backend_ids: granted });
+        self.network.push(Message::Renewed { drone, session, local_time_ms, granted });
         Ok(())
     }
 
@@ -205,6 +225,9 @@ impl Sim {
         match &due.record.action {
             PendingAction::Spawn { lease, token, .. } => {
                 let from_ms = due.lease_from_ms.ok_or("a spawn without its time")?;
+                if *lease != LEASE && !machine.own_leases {
+                    return Err(format!("{id} has its own timeline and is sent to a drone that knows none"));
+                }
                 spawned = Some(machine.spawn(real_ms, id, key, *token, *lease, from_ms));
             }
             PendingAction::Terminate { kind, .. } => {

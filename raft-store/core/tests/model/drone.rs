@@ -13,6 +13,8 @@ pub struct SimBackend {
     pub token: u64,
     /// On the drone's `CLOCK_BOOTTIME`, ms.
     pub hard_boot_ms: i64,
+    /// How long its kill takes.
+    pub kill_ms: u64,
     /// The process exists.
     pub running: bool,
     /// Last status, as the drone's journal has it.
@@ -26,6 +28,8 @@ pub struct SimDrone {
     pub name: String,
     /// A Plane drone.
     pub planes: bool,
+    /// It takes keys with timelines of their own. Unlike a real drone, one that is downgraded still adopts their backends.
+    pub own_leases: bool,
     /// Of the data directory; `None` if the machine has it no more, and only guards are left.
     pub disk: Option<u64>,
     /// Where its sessions come from.
@@ -46,6 +50,7 @@ impl SimDrone {
             id,
             name: format!("d{id}"),
             planes,
+            own_leases: !planes,
             disk: Some(1),
             address: 1,
             alive: true,
@@ -131,6 +136,7 @@ impl SimDrone {
                 key,
                 token,
                 hard_boot_ms: deadlines.hard_terminate_at - self.wall_ms,
+                kill_ms: lease.kill_ms().max(1_000),
                 running: !late,
                 status: if late { BackendStatus::Terminated } else { BackendStatus::Loading },
             },
@@ -152,6 +158,7 @@ impl SimDrone {
             key,
             token,
             hard_boot_ms: boot_ms,
+            kill_ms: 0,
             running: false,
             status: BackendStatus::Terminated,
         });
@@ -176,10 +183,14 @@ impl SimDrone {
     }
 
     /// Backends whose time is over by now, with all the time that a kill may take, end; their number.
-    pub fn end_overdue(&mut self, real_ms: u64, kill_ms: u64) -> usize {
-        let killed_by = self.boot_ms(real_ms.saturating_sub(kill_ms));
+    pub fn end_overdue(&mut self, real_ms: u64) -> usize {
+        let rate_permille = self.rate_permille;
+        let killed_by =
+            |kill_ms| i64::try_from(real_ms.saturating_sub(kill_ms) * rate_permille / 1000).unwrap();
         let mut ended = 0;
-        for backend in self.backends.values_mut().filter(|b| b.running && b.hard_boot_ms <= killed_by) {
+        for backend in
+            self.backends.values_mut().filter(|b| b.running && b.hard_boot_ms <= killed_by(b.kill_ms))
+        {
             backend.running = false;
             backend.status = BackendStatus::Terminated;
             ended += 1;

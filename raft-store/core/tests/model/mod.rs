@@ -19,12 +19,17 @@ use ops::{Faults, Op, Stats};
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
-use sim::Sim;
+use sim::{CEILING_MS, LEASE, Sim};
+
+/// The shortest ttl, the formed expiry, and others below and above the ceiling.
+fn ttl_ms() -> impl Strategy<Value = u64> {
+    prop_oneof![2 => Just(6_000), 1 => Just(LEASE.expiry_ms), 5 => 6_000..CEILING_MS + 30_000]
+}
 
 fn ops(len: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Op>> {
     let op = prop_oneof![
-        6 => (0..KEYS, 0..2u8, 0..DRONES, 0..DRONES)
-            .prop_map(|(key, tag, first, second)| Op::Connect { key, tag, first, second }),
+        6 => (0..KEYS, 0..2u8, 0..DRONES, 0..DRONES, prop::option::weighted(0.4, ttl_ms()))
+            .prop_map(|(key, tag, first, second, ttl_ms)| Op::Connect { key, tag, first, second, ttl_ms }),
         4 => (0..DRONES).prop_map(Op::Heartbeat),
         4 => (0..DRONES).prop_map(Op::Renew),
         3 => (0..DRONES).prop_map(Op::ReadActions),
@@ -43,6 +48,8 @@ fn ops(len: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Op>> {
         2 => (0..DRONES).prop_map(Op::OldMachineSpeaks),
         1 => (0..KEYS).prop_map(|key| Op::SecondSending { key }),
         1 => (0..DRONES).prop_map(Op::Crash),
+        1 => (0..DRONES).prop_map(Op::ChangeVersion),
+        1 => Just(Op::RaiseLevel),
         1 => (0..DRONES).prop_map(Op::MachineDies),
         2 => (0..DRONES, any::<bool>()).prop_map(|(drone, moved)| Op::Reconnect { drone, moved }),
         1 => (0..DRONES).prop_map(Op::ReportAgain),
@@ -66,7 +73,8 @@ const KEYS: usize = 3;
 const DRONES: usize = 3;
 
 fn run(ops: &[Op], faults: Faults) -> Result<Stats, String> {
-    let mut sim = Sim::new(DRONES, faults);
+    // One run in three begins at format level 1.
+    let mut sim = Sim::new(DRONES, ops.len().is_multiple_of(3), faults);
     for (step, op) in ops.iter().enumerate() {
         sim.step(op)
             .and_then(|()| invariants::all(&mut sim))
@@ -135,6 +143,9 @@ fn the_runs_reach_what_matters() {
         ("asked to end by a limit or a drain", stats.ended_by_time),
         ("keys of lost drones that were freed", stats.freed_as_lost),
         ("registrations of lost incarnations that were refused", stats.refused_as_lost),
+        ("renewed with a shorter ttl", stats.renewed_shorter),
+        ("renewed with a longer ttl", stats.renewed_longer),
+        ("pages filed again for an earlier expiry", stats.pages_filed_earlier),
     ] {
         assert!(count >= 20, "only {count} times: {what} ({stats:?})");
     }

@@ -4,7 +4,7 @@ use holdfast_core::command::{HeartbeatItem, RenewKey, Sweep};
 use holdfast_core::listing::Differences;
 use holdfast_core::view::DueAction;
 use holdfast_types::BackendStatus;
-use holdfast_types::ListedBackend;
+use holdfast_types::{LeaseConfig, ListedBackend};
 
 /// One thing that happens.
 #[derive(Debug, Clone)]
@@ -14,6 +14,7 @@ pub enum Op {
         tag: u8,
         first: usize,
         second: usize,
+        ttl_ms: Option<u64>,
     },
     Heartbeat(usize),
     Renew(usize),
@@ -51,6 +52,10 @@ pub enum Op {
         key: usize,
     },
     Crash(usize),
+    /// The drone is restarted as a released one, or as today's again.
+    ChangeVersion(usize),
+    /// A cluster of format level 1 gets the newest level.
+    RaiseLevel,
     /// Every machine dies on which a drone of that name has run, and an operator says so. Later it is started again. What it has
     /// sent before is still in flight.
     MachineDies(usize),
@@ -112,6 +117,7 @@ pub enum Message {
         incarnation: String,
         data_id: Option<String>,
         address: u64,
+        own_leases: bool,
     },
     /// All pages of a list.
     List {
@@ -141,7 +147,7 @@ pub enum Message {
         drone: usize,
         session: u64,
         local_time_ms: i64,
-        backend_ids: Vec<String>,
+        granted: Vec<(String, LeaseConfig)>,
     },
 }
 
@@ -198,4 +204,7 @@ stats!(
     started_again,
     freed_as_lost,
     refused_as_lost,
+    renewed_shorter,
+    renewed_longer,
+    pages_filed_earlier,
 );

@@ -4,7 +4,9 @@ use super::drone::{SimBackend, SimDrone};
 use super::ops::{Faults, Message, Op, Stats};
 use crate::common::{Replica, acquire, form, key, plain, spawn};
 use holdfast_core::clock::ClusterClock;
-use holdfast_core::command::{Command, Proposal, RenewKey, Sweep};
+use holdfast_core::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
+use holdfast_core::command::{Command, FormCluster, Proposal, RenewKey, Sweep};
+use holdfast_core::kv::keys::page_number;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{KeyRecord, PendingAction};
 use holdfast_types::{BackendStatus, LeaseConfig, TerminationKind, TerminationReason};
@@ -13,6 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Nearly as tight as the rule of the timeline allows: (52 s / 0.95 + 2 s) · 1.05 = 59.6 s ≤ 60 s.
 pub const LEASE: LeaseConfig =
     LeaseConfig { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 52_000, expiry_ms: 60_000 };
+/// The ceiling of a cluster that is formed at the newest format level.
+pub const CEILING_MS: u64 = 120_000;
 const RECORDS_KEEP_MS: u64 = 3_600_000;
 
 /// A held key, as it must be.
@@ -22,10 +26,17 @@ pub struct ModelKey {
     pub drone: usize,
     pub tag: String,
     pub token: u64,
+    pub own_ttl_ms: Option<u64>,
     pub expires_at_ms: u64,
     pub allow_renew: bool,
     /// Real time of the acquisition or last renewal, ms.
     pub extended_real_ms: u64,
+}
+
+impl ModelKey {
+    pub fn lease(&self) -> LeaseConfig {
+        LEASE.or_ttl(self.own_ttl_ms)
+    }
 }
 
 /// See the module.
@@ -44,6 +55,7 @@ pub struct Sim {
     /// Tokens that held a key and no longer do.
     pub gone: BTreeMap<usize, BTreeSet<u64>>,
     pub stats: Stats,
+    ceiling_ms: u64,
     faults: Faults,
     clock: ClusterClock,
     term: u64,
@@ -58,8 +70,14 @@ pub fn key_name(key: usize) -> String {
     format!("k{key}")
 }
 
+/// All ids belong to one lease page, so that keys with different ttls share it.
+fn backend_id(number: u64) -> String {
+    let mut ids = (0..).map(|attempt| format!("b{number}-{attempt}"));
+    ids.find(|id| page_number(id) == page_number("b")).unwrap()
+}
+
 impl Sim {
-    pub fn new(drones: usize, faults: Faults) -> Self {
+    pub fn new(drones: usize, is_released: bool, faults: Faults) -> Self {
         let rate = |i: usize| faults.drone_rate_permille.unwrap_or([950, 1000, 1050][i % 3]);
         let mut sim = Self {
             replica: Replica::default(),
@@ -71,6 +89,7 @@ impl Sim {
             model: BTreeMap::new(),
             gone: BTreeMap::new(),
             stats: Stats::default(),
+            ceiling_ms: if is_released { LEASE.expiry_ms } else { CEILING_MS },
             faults,
             clock: ClusterClock::new(),
             term: 1,
@@ -80,7 +99,13 @@ impl Sim {
             network: Vec::new(),
             next_backend: 0,
         };
-        sim.propose(form(LEASE, RECORDS_KEEP_MS));
+        sim.propose(match form(LEASE, RECORDS_KEEP_MS) {
+            Command::FormCluster(form) if !is_released => {
+                let form = FormCluster { format_level: FORMAT_LEVEL_MAX, ..form };
+                Command::FormWithCeiling { form, max_ttl_ms: CEILING_MS }
+            }
+            form => form,
+        });
         for drone in 0..drones {
             sim.connect_drone(drone);
         }
@@ -98,6 +123,10 @@ impl Sim {
         let id = self.drones[drone].id;
         let mut all = self.drones.iter_mut().chain(&mut self.others);
         all.find(|machine| machine.id == id && machine.session == session && machine.alive)
+    }
+
+    pub fn has_own_leases(&self) -> bool {
+        self.replica.view().format_level().unwrap() >= FORMAT_LEVEL_OWN_LEASES
     }
 
     fn next_run(&mut self) -> u64 {
@@ -140,7 +169,7 @@ impl Sim {
         let drone = self.drones.len() - 1;
         let heartbeat = self.drones[drone].heartbeat(self.real_ms);
         self.propose(Command::Heartbeats(vec![heartbeat]));
-        self.connect(key, 0, [drone, drone])?;
+        self.connect(key, 0, [drone, drone], None)?;
         self.receive_actions(drone)?;
         let is_of_it = |message: &Message| match message {
             Message::Ack { drone: of, .. } | Message::Report { drone: of, .. } => *of == drone,
@@ -226,7 +255,9 @@ impl Sim {
 
     pub fn step(&mut self, op: &Op) -> Result<(), String> {
         match op {
-            Op::Connect { key, tag, first, second } => return self.connect(*key, *tag, [*first, *second]),
+            Op::Connect { key, tag, first, second, ttl_ms } => {
+                return self.connect(*key, *tag, [*first, *second], *ttl_ms);
+            }
             Op::Heartbeat(drone) => self.send_heartbeat(*drone),
             Op::Renew(drone) => self.send_renewals(*drone),
             Op::ReadActions(drone) => self.read_actions(*drone),
@@ -283,6 +314,14 @@ impl Sim {
             Op::SecondSending { key } => return self.second_sending(*key),
             Op::Crash(drone) if self.drones[*drone].planes => {}
             Op::Crash(drone) => self.drones[*drone].alive = false,
+            Op::ChangeVersion(drone) => {
+                let it = &mut self.drones[*drone];
+                it.own_leases = !it.own_leases && !it.planes;
+                return self.step(&Op::Restart { drone: *drone, wall_ms: 0 });
+            }
+            Op::RaiseLevel => {
+                self.propose(Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members: Vec::new() });
+            }
             Op::MachineDies(drone) => self.machine_dies(*drone),
             Op::Reconnect { drone, moved } if self.drones[*drone].alive => {
                 self.drones[*drone].session = self.next_run();
@@ -376,19 +415,36 @@ impl Sim {
             return;
         }
         for drone in self.drones.iter_mut().chain(&mut self.others) {
-            self.stats.killed_at_deadline += drone.end_overdue(self.real_ms, LEASE.kill_ms()) as u64;
+            self.stats.killed_at_deadline += drone.end_overdue(self.real_ms) as u64;
         }
     }
 
-    fn connect(&mut self, at: usize, tag: u8, candidates: [usize; 2]) -> Result<(), String> {
+    fn connect(
+        &mut self,
+        at: usize,
+        tag: u8,
+        candidates: [usize; 2],
+        ttl_ms: Option<u64>,
+    ) -> Result<(), String> {
         let tag = if tag == 0 { String::new() } else { "other".to_owned() };
-        let backend_id = format!("b{}", self.next_backend);
+        let backend_id = backend_id(self.next_backend);
         self.next_backend += 1;
         let ids = candidates.map(|drone| self.drones[drone].id);
         let mut spawn = spawn(&backend_id, &ids);
         // One of the keys.
         spawn.lifetime_limit_seconds = (at == 0).then_some(45);
-        let outcome = self.propose(acquire(key(&key_name(at), &tag), Some(spawn)));
+        let ttl_ms = ttl_ms.filter(|_| self.has_own_leases());
+        let own_ttl_ms = ttl_ms.map(|ms| ms.min(self.ceiling_ms)).filter(|ms| *ms != LEASE.expiry_ms);
+        let outcome = self.propose(match (acquire(key(&key_name(at), &tag), Some(spawn)), ttl_ms) {
+            (Command::Acquire(acquire), Some(ttl_ms)) => Command::AcquireFor { acquire, ttl_ms },
+            (command, _) => command,
+        });
+        let (outcome, answered_ms) = match outcome {
+            Outcome::HeldFor { holder, is_new, ttl_ms } => {
+                (Outcome::held(holder, is_new, None), Some(ttl_ms))
+            }
+            outcome => (outcome, None),
+        };
         let now_ms = self.now_ms();
         let held = self.model.get(&at).cloned();
         let live = held.as_ref().filter(|held| held.expires_at_ms > now_ms);
@@ -399,7 +455,9 @@ impl Sim {
                 self.stats.tag_mismatch += 1;
             }
             (Outcome::Found(holder), Some(live))
-                if live.tag == tag && live.backend_id == holder.backend_id =>
+                if live.tag == tag
+                    && live.backend_id == holder.backend_id
+                    && live.own_ttl_ms == answered_ms =>
             {
                 self.stats.found += 1;
             }
@@ -409,7 +467,7 @@ impl Sim {
                 self.stats.leaving += 1;
             }
             (Outcome::Refused(Refusal::NoDrone), None) => self.stats.no_drone += 1,
-            (Outcome::Acquired(holder), None) => {
+            (Outcome::Acquired(holder), None) if answered_ms == own_ttl_ms => {
                 self.stats.acquired += 1;
                 if let Some(expired) = held {
                     self.stats.taken_over += 1;
@@ -423,7 +481,8 @@ impl Sim {
                     drone,
                     tag,
                     token: self.replica.index,
-                    expires_at_ms: now_ms + LEASE.expiry_ms,
+                    own_ttl_ms,
+                    expires_at_ms: now_ms + LEASE.or_ttl(own_ttl_ms).expiry_ms,
                     allow_renew: true,
                     extended_real_ms: self.real_ms,
                 };
@@ -440,7 +499,7 @@ impl Sim {
     pub fn forget(&mut self, at: usize, held: &ModelKey) -> Result<(), String> {
         self.gone.entry(at).or_default().insert(held.token);
         let lasted_ms = self.real_ms - held.extended_real_ms;
-        if held.expires_at_ms > self.now_ms() || lasted_ms * 105 / 100 + 5 < LEASE.expiry_ms {
+        if held.expires_at_ms > self.now_ms() || lasted_ms * 105 / 100 + 5 < held.lease().expiry_ms {
             return Err(format!("invariant 3: {held:?} was ended after {lasted_ms} ms at {}", self.now_ms()));
         }
         Ok(())
@@ -449,8 +508,8 @@ impl Sim {
     fn connect_drone(&mut self, drone: usize) {
         let it = &self.drones[drone];
         let (incarnation, data_id) = (it.incarnation_name(), it.data_id());
-        let (session, address) = (it.session, it.address);
-        self.network.push(Message::Register { drone, session, incarnation, data_id, address });
+        let (session, address, own_leases) = (it.session, it.address, it.own_leases);
+        self.network.push(Message::Register { drone, session, incarnation, data_id, address, own_leases });
     }
 
     fn send_heartbeat(&mut self, drone: usize) {
