@@ -15,7 +15,8 @@
 //!   field, keep the struct as it was under another name, add the field to the type, and implement [`Format`] for it:
 //!   write the old struct below the new level, and read both. The compiler then shows each place that must know the level.
 //!   Below the new level the field must always have the value with which an old record is read, since other replicas do
-//!   not store it. A type that is only a part of others has no version: each type that holds it gets a new one.
+//!   not store it. A type that is only a part of others has no version: each type that holds it gets a new one. A last
+//!   field that is `None` or `false` below the new level needs only `appended_field!`.
 //! - **A variant** is appended to its enum, and needs no new version. [`crate::command::Command::level`] names the first
 //!   level at which a command (or one that holds the new variant) may be proposed. Proposers refuse it before, and so
 //!   does `apply`, also in programs that do not know it.
@@ -42,6 +43,8 @@ pub const PROGRAM: &str = env!("CARGO_PKG_VERSION");
 pub const FORMAT_LEVEL_FIRST: u32 = 1;
 /// From this level on, a lock's key stores the claim that acquired it, and a full table of idempotency records refuses nothing.
 pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
+/// From this level on, a key may have a timeline of its own, up to the cluster's ceiling.
+pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
 /// The newest format level that this program knows. At level 2 the first members of a cluster may also choose their ids.
 pub const FORMAT_LEVEL_MAX: u32 = 2;
 
@@ -88,6 +91,35 @@ impl<T: OneVersion> Format for T {
         if version == VERSION { read_body(body) } else { Err(newer(version)) }
     }
 }
+
+/// Implements [`Format`] for a struct whose second layout appends one field, an `Option` or a `bool`. A value in which that field
+/// is `None` or `false`, a single zero byte, is written in the first layout.
+macro_rules! appended_field {
+    ($record:ty, $field:ident: $type:ty) => {
+        impl $crate::codec::SameAtAllLevels for $record {}
+
+        impl $crate::codec::Format for $record {
+            fn write(&self, _level: u32, to: &mut Vec<u8>) {
+                let is_set = self.$field != <$type>::default();
+                $crate::codec::write_version(1 + u8::from(is_set), self, to);
+                to.truncate(to.len() - usize::from(!is_set));
+            }
+
+            fn read(version: u8, body: &[u8]) -> Result<(Self, usize), $crate::kv::StateError> {
+                let (record, left): (Self, usize) = match version {
+                    1 => $crate::codec::read_body(&[body, &[0]].concat())?,
+                    2 => $crate::codec::read_body(body)?,
+                    _ => return Err($crate::codec::newer(version)),
+                };
+                if (record.$field != <$type>::default()) != (version == 2) {
+                    return Err($crate::kv::damaged("a record does not have the fields of its version"));
+                }
+                Ok((record, left))
+            }
+        }
+    };
+}
+pub(crate) use appended_field;
 
 /// Appends a version byte and a layout.
 pub fn write_version(version: u8, layout: &impl Encode, to: &mut Vec<u8>) {

@@ -2,7 +2,7 @@
 //!
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
-use crate::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, OneVersion};
+use crate::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, OneVersion};
 use crate::records::ConnectedProxy;
 use bincode::{Decode, Encode};
 use holdfast_types::{
@@ -169,6 +169,18 @@ pub enum Command {
         name: String,
         what: Withdrawal,
     },
+    /// As [`Self::FormCluster`], with a ceiling above the lease's expiry.
+    FormWithCeiling {
+        form: FormCluster,
+        max_ttl_ms: u64,
+    },
+    /// As [`Self::Acquire`], and a new backend's key gets this ttl, or the ceiling if that is lower.
+    AcquireFor {
+        acquire: Box<Acquire>,
+        ttl_ms: u64,
+    },
+    /// As [`Self::RegisterDrone`], for a drone that takes keys with timelines of their own.
+    RegisterWithLeases(RegisterDrone),
 }
 
 impl Command {
@@ -176,6 +188,8 @@ impl Command {
     pub fn level(&self) -> u32 {
         match self {
             Self::FormCluster(_)
+            // It is the first command, so no level is in force yet. All founding members know it.
+            | Self::FormWithCeiling { .. }
             | Self::Acquire(_)
             | Self::SetAllowRenew { .. }
             | Self::RevokeKey { .. }
@@ -202,12 +216,29 @@ impl Command {
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
+            Self::AcquireFor { .. } | Self::RegisterWithLeases(_) => FORMAT_LEVEL_OWN_LEASES,
         }
     }
 
     /// Whether it can acquire a key.
     pub fn acquires(&self) -> bool {
-        matches!(self, Self::Acquire(_)) || self.lock().is_some()
+        self.acquire().is_some() || self.lock().is_some()
+    }
+
+    /// The key that it acquires for a backend.
+    pub fn acquire(&self) -> Option<&Acquire> {
+        match self {
+            Self::Acquire(acquire) | Self::AcquireFor { acquire, .. } => Some(acquire),
+            _ => None,
+        }
+    }
+
+    /// The cluster that it forms.
+    pub fn form(&self) -> Option<&FormCluster> {
+        match self {
+            Self::FormCluster(form) | Self::FormWithCeiling { form, .. } => Some(form),
+            _ => None,
+        }
     }
 
     /// The key that it acquires for a program.
@@ -328,7 +359,7 @@ pub struct Lock {
     pub key: KeyConfig,
     /// What the program calls itself.
     pub holder: String,
-    /// Expiry after the acquisition and each renewal, in cluster time; by default, and at most, the cluster's.
+    /// Expiry after the acquisition and each renewal, in cluster time; by default the cluster's, and at most its ceiling.
     pub expiry_ms: Option<u64>,
 }
 

@@ -13,7 +13,8 @@
 //!    key, the backend and the order to start it in one step. The log index of the entry is the *fencing token* of
 //!    this acquisition.
 //! 3. **Start.** The drone receives the order, starts the backend and reports its states, up to `ready`.
-//! 4. **Renew.** The key expires 60 s after its last renewal, so the drone renews it every 30 s.
+//! 4. **Renew.** The key expires 60 s after its last renewal, and the drone renews it every 10 s. A key may choose another
+//!    *ttl* when it is acquired, which scales these times.
 //! 5. **Release.** When no process of the backend is left, the drone reports `terminated`, and that entry frees the
 //!    key. If the drone is silent, the key expires instead, and the next acquisition or a sweep records the backend
 //!    as lost.
@@ -24,7 +25,7 @@
 //! compared with another machine's; each side counts by its own:
 //!
 //! ```text
-//!   clock of the drone    0 s ── renew 30 s ── SIGTERM 40 s ── SIGKILL 50 s
+//!   clock of the drone    0 s ── renew 10 s ── SIGTERM 40 s ── SIGKILL 50 s
 //!   cluster time           0 s ──────────────────────────────────────────── expired 60 s
 //! ```
 //!
@@ -41,7 +42,7 @@
 //!
 //! # An outage
 //!
-//! Drone `d1` runs backend `b1` for key `room`, with token 7. At 0 s a renewal is granted.
+//! Drone `d1` runs backend `b1` for key `room`, with token 7, in a cluster that renews every 30 s. At 0 s a renewal is granted.
 //!
 //! | real time | cluster time | |
 //! | --- | --- | --- |

@@ -43,6 +43,24 @@ pub enum Outcome {
         token: u64,
         lease: LeaseConfig,
     },
+    /// [`Self::Acquired`] or [`Self::Found`], of a key with a ttl of its own.
+    HeldFor {
+        holder: Holder,
+        /// Whether the key was free.
+        is_new: bool,
+        ttl_ms: u64,
+    },
+}
+
+impl Outcome {
+    /// A backend holds the key, with this ttl of its own or the cluster's timeline.
+    pub fn held(holder: Holder, is_new: bool, own_ttl_ms: Option<u64>) -> Self {
+        match own_ttl_ms {
+            Some(ttl_ms) => Self::HeldFor { holder, is_new, ttl_ms },
+            None if is_new => Self::Acquired(holder),
+            None => Self::Found(holder),
+        }
+    }
 }
 
 /// The backend that holds a key.
@@ -166,6 +184,7 @@ pub enum Refusal {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
 pub enum RenewOutcome {
+    /// With the cluster's timeline.
     Renewed,
     /// Renewal is not allowed. The deadlines stand.
     Prevented,
@@ -173,6 +192,19 @@ pub enum RenewOutcome {
     NotHolder,
     /// There is no such backend.
     Unknown,
+    /// Renewed with this ttl of the key's own.
+    RenewedFor(u64),
+}
+
+impl RenewOutcome {
+    /// The timeline that was granted, in a cluster that was formed with `formed`; `None` if the key was not renewed.
+    pub fn granted(self, formed: &LeaseConfig) -> Option<LeaseConfig> {
+        match self {
+            Self::Renewed => Some(*formed),
+            Self::RenewedFor(ttl_ms) => Some(LeaseConfig::of_ttl(ttl_ms)),
+            Self::Prevented | Self::NotHolder | Self::Unknown => None,
+        }
+    }
 }
 
 /// All reports are acknowledged to the drone, whatever became of them.

@@ -9,28 +9,28 @@ mod lease_page;
 
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
-pub use lease_page::{LeasePage, PagedId, PagedLease};
+pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
 
-use crate::codec::OneVersion;
+use crate::codec::{FORMAT_LEVEL_OWN_LEASES, OneVersion, appended_field};
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
 use crate::outcome::{Outcome, Refusal};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
 use holdfast_types::{
-    AccessGrant, BackendState, BackendStatus, KeyConfig, LeaseConfig, Offer, TerminationKind,
+    AccessGrant, BackendState, BackendStatus, FieldError, KeyConfig, LeaseConfig, Offer, TerminationKind,
     TerminationReason,
 };
 
-impl OneVersion for ClusterRecord {}
+appended_field!(ClusterRecord, max_ttl_ms: Option<u64>);
+appended_field!(BackendRecord, ttl_ms: Option<u64>);
+appended_field!(DroneRecord, own_leases: bool);
+appended_field!(RestoredRecord, max_ttl_ms: Option<u64>);
 impl OneVersion for ProgressRecord {}
 impl OneVersion for ChecksumsRecord {}
 impl OneVersion for ChecksumSplit {}
 impl OneVersion for MemberIdsRecord {}
-impl OneVersion for BackendRecord {}
-impl OneVersion for DroneRecord {}
 impl OneVersion for ActionRecord {}
 impl OneVersion for IdempotencyRecord {}
-impl OneVersion for RestoredRecord {}
 impl OneVersion for ProxiesRecord {}
 impl OneVersion for CertificateRecord {}
 impl OneVersion for LostDroneRecord {}
@@ -42,11 +42,35 @@ pub struct ClusterRecord {
     pub cluster_id: String,
     /// Key that encrypts the connection tokens.
     pub token_secret: [u8; 32],
+    /// The timeline of keys that have none of their own. It never changes.
     pub lease: LeaseConfig,
     /// How long terminated backends are kept.
     pub terminated_keep_ms: u64,
     /// How many changes of holders `key_events` keeps; at least 1.
     pub key_events_kept: u32,
+    /// See [`Self::ceiling_ms`].
+    pub max_ttl_ms: Option<u64>,
+}
+
+impl ClusterRecord {
+    /// The longest ttl of any key. It never changes, so every backup knows it.
+    pub fn ceiling_ms(&self) -> u64 {
+        self.max_ttl_ms.unwrap_or(self.lease.expiry_ms)
+    }
+
+    /// The ttl of its own that a key gets if it asks for this one; `None` if it gets the cluster's timeline.
+    pub fn own_ttl_ms(&self, asked_ms: Option<u64>) -> Option<u64> {
+        asked_ms.map(|ms| ms.min(self.ceiling_ms())).filter(|ms| *ms != self.lease.expiry_ms)
+    }
+
+    /// The timeline of a lock that asks for this ttl, at a format level.
+    pub fn lock_lease(&self, asked_ms: Option<u64>, level: u32) -> Result<LeaseConfig, FieldError> {
+        if level < FORMAT_LEVEL_OWN_LEASES {
+            return self.lease.with_expiry(asked_ms.unwrap_or(u64::MAX));
+        }
+        let lease = self.lease.or_ttl(self.own_ttl_ms(asked_ms));
+        lease.check().map(|()| lease)
+    }
 }
 
 /// `meta/progress`: changes with every entry.
@@ -205,6 +229,8 @@ pub struct BackendRecord {
     /// How many backends of the key have [failed to start](Self::failed_to_start) in a row, up to this one. It counts itself
     /// once it has ended.
     pub failed_starts: u32,
+    /// The ttl of its key, for life; `None` if the key has the cluster's timeline.
+    pub ttl_ms: Option<u64>,
 }
 
 /// The drone that a backend was given to.
@@ -373,6 +399,8 @@ pub struct DroneRecord {
     /// The time under which `drones_heard` has it: that of the registration, of a heartbeat less than
     /// [`crate::limits::HEARD_REFILE_MS`] before the last one, or of a sweep that found the drone silent.
     pub heard_filed_at_ms: Option<u64>,
+    /// Its latest session takes keys with timelines of their own.
+    pub own_leases: bool,
 }
 
 /// The connection of a drone to one controller.
@@ -542,9 +570,11 @@ pub struct RestoredRecord {
     pub terminated_keep_ms: u64,
     /// How many changes of holders are kept.
     pub key_events_kept: u32,
-    /// For how long no key is acquired after the cluster was formed. At least one full expiry, in which every backend of the
-    /// old cluster has ended.
+    /// For how long no key is acquired after the cluster was formed. At least the ceiling of the old cluster, in which each of
+    /// its backends has ended.
     pub quarantine_ms: u64,
     /// When that is over. Set when the cluster is formed.
     pub acquisitions_from_ms: Option<u64>,
+    /// See [`ClusterRecord::ceiling_ms`].
+    pub max_ttl_ms: Option<u64>,
 }

@@ -3,6 +3,7 @@
 
 use crate::common::{
     LEASE, STATUSES, acquire, form, heartbeat, idempotent, plain, proxy, register, spawn, state_of,
+    with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
 use holdfast_core::codec::{Format, OneVersion, decode, encode, encode_at};
@@ -16,10 +17,10 @@ use holdfast_core::records::{
     BackendLimits, BackendRecord, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord,
     DroneRecord, DroneSession, HeartbeatRecord, IdempotencyRecord, KeyChange, KeyEventRecord, KeyHolder,
     KeyRecord, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence,
-    ProgressRecord, ProxiesRecord, RestoredRecord, Revocation, SpawnTarget,
+    ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget,
 };
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, LeaseConfig, Offer, TerminationKind,
+    AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Offer, TerminationKind,
     TerminationReason,
 };
 use proptest::prelude::*;
@@ -56,6 +57,9 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
     vec![
         ("form_cluster", plain(form(LEASE, 3_600_000))),
         ("acquire", plain(acquire(key(), Some(full)))),
+        ("form_with_ceiling", plain(with_ceiling(form(LEASE, 3_600_000), 600_000))),
+        ("acquire_for", plain(with_ttl(acquire(key(), None), 6_000))),
+        ("register_with_leases", plain(with_leases(register_from("d1", "i1", "s1", false, Some("m1"), "")))),
         ("acquire_without_spawn", plain(acquire(key(), None))),
         (
             "set_allow_renew",
@@ -236,7 +240,9 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         ("held", refused(Refusal::Held { holder: text("b1") })),
         ("not_holder", refused(Refusal::NotHolder)),
         ("renewal_prevented", refused(Refusal::RenewalPrevented)),
-        ("locked", Outcome::Locked { token: 300, lease: LeaseConfig::default() }),
+        ("locked", Outcome::Locked { token: 300, lease: LEASE }),
+        ("held_for", Outcome::HeldFor { holder: holder(), is_new: true, ttl_ms: 6_000 }),
+        ("renewed_for", Outcome::Renewed(vec![RenewOutcome::RenewedFor(6_000)])),
         ("declared_lost", refused(Refusal::DeclaredLost)),
         ("drone_restarted", refused(Refusal::DroneRestarted(text("d1")))),
         ("access_token_exists", refused(Refusal::AccessTokenExists(text("x")))),
@@ -301,6 +307,7 @@ fn backend() -> BackendRecord {
         }),
         end_filed_at_ms: Some(5000),
         failed_starts: 2,
+        ttl_ms: None,
     }
 }
 
@@ -380,8 +387,10 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         lease: LEASE,
         terminated_keep_ms: 3_600_000,
         key_events_kept: 65_536,
+        max_ttl_ms: None,
     };
     line(&mut out, "record", "cluster", &cluster);
+    line(&mut out, "record", "cluster-with-ceiling", &ClusterRecord { max_ttl_ms: Some(600_000), ..cluster });
     let progress = ProgressRecord {
         cluster_time_ms: 1_700_000_000_000,
         checksum: u64::MAX,
@@ -414,9 +423,19 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     line(&mut out, "record", "locked_key", &locked);
     let claim = Some(Claim { id: 1 << 100, only_attempt: Some(300) });
     line(&mut out, "record", "claimed_key", &KeyRecord { claim, ..locked });
-    let lease = PagedLease { backend_id: "b1".into(), token: 77, expires_at_ms: 91_000, is_renewable: true };
-    line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease] });
+    let lease =
+        PagedLease { backend_id: "b1".into(), token: 77, expires_at_ms: 91_000, renewable: Renewable::Yes };
+    line(&mut out, "record", "lease-page", &LeasePage { leases: vec![lease.clone()], filed_at_ms: None });
+    let leases = [Renewable::InDoubt, Renewable::For(6_000)]
+        .map(|renewable| PagedLease { renewable, ..lease.clone() });
+    line(
+        &mut out,
+        "record",
+        "lease-page-filed",
+        &LeasePage { leases: leases.into(), filed_at_ms: Some(90_000) },
+    );
     line(&mut out, "record", "backend", &backend());
+    line(&mut out, "record", "backend-with-ttl", &BackendRecord { ttl_ms: Some(6_000), ..backend() });
     let mut drone = DroneRecord {
         cluster: "c".to_owned(),
         name: "d1".to_owned(),
@@ -445,7 +464,9 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         drain_deadline_ms: Some(9000),
         stopping: true,
         heard_filed_at_ms: Some(1500),
+        own_leases: false,
     };
+    line(&mut out, "record", "drone-with-leases", &DroneRecord { own_leases: true, ..drone.clone() });
     line(&mut out, "record", "drone", &drone);
     drone.heartbeat = None;
     line(&mut out, "record", "drone-without-heartbeat", &drone);
@@ -481,8 +502,15 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         key_events_kept: 65_536,
         quarantine_ms: 60_000,
         acquisitions_from_ms: Some(1_700_000_060_000),
+        max_ttl_ms: None,
     };
     line(&mut out, "record", "restored", &restored);
+    line(
+        &mut out,
+        "record",
+        "restored-with-ceiling",
+        &RestoredRecord { max_ttl_ms: Some(600_000), ..restored },
+    );
     let mut member_ids = MemberIdsRecord::default();
     member_ids.set_members([3, 9, 1, 2]);
     member_ids.set_members([3, 9, 4]);

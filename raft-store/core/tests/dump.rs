@@ -8,7 +8,7 @@ use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
     AccessTokenRecord, CertificateRecord, IdempotencyRecord, LeasePage, LostDroneRecord, MemberIdsRecord,
-    ProxiesRecord,
+    ProxiesRecord, Renewable,
 };
 use std::error::Error;
 use std::fmt::Write as _;
@@ -55,7 +55,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             }
             Table::LeasePages => {
                 let leases = decode::<LeasePage>(&value)?.leases.into_iter().map(|lease| {
-                    let doubt = if lease.is_renewable { "" } else { " not renewable" };
+                    let doubt = if lease.renewable == Renewable::InDoubt { " not renewable" } else { "" };
                     format!(
                         " {} token={} expires={}{doubt};",
                         lease.backend_id.as_str(),

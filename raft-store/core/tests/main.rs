@@ -21,6 +21,7 @@ mod kv;
 mod lease_pages;
 mod lost_drones;
 mod model;
+mod own_leases;
 mod replicas;
 mod restored;
 mod scripts;

@@ -24,6 +24,7 @@ pub fn restored(quarantine_ms: u64) -> Replica {
         key_events_kept: 16,
         quarantine_ms,
         acquisitions_from_ms: None,
+        max_ttl_ms: None,
     };
     let progress = ProgressRecord { cluster_time_ms: BACKUP_MS, ..ProgressRecord::default() };
     txn.put(Table::Meta, keys::RESTORED.to_vec(), encode(&record));

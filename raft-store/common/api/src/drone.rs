@@ -1,6 +1,7 @@
 //! Messages on the drone socket: text frames of JSON, the handshake first, then externally tagged messages.
 
 pub use holdfast_types::ListedBackend;
+pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
     BackendState, Build, Deadlines, KeyConfig, LeaseConfig, Offer, TerminationKind, TerminationReason,
 };
@@ -15,16 +16,6 @@ pub const CLOSE_DECLARED_LOST: u16 = 4410;
 pub const CLOSE_BAD_MESSAGE: u16 = 4400;
 /// Close code of a controller that is shutting down or cannot reach a leader. The drone connects to another one.
 pub const CLOSE_GO_ELSEWHERE: u16 = 4503;
-
-/// Longest time between two heartbeats, in milliseconds.
-pub const HEARTBEAT_MS_MAX: u64 = 1_500;
-/// Shortest time between two heartbeats, in milliseconds.
-const HEARTBEAT_MS_MIN: u64 = 15;
-
-/// Time between two heartbeats of a drone: well below half of `renew`, beyond which controllers don't choose it.
-pub fn heartbeat_ms(renew_ms: u64) -> u64 {
-    (renew_ms / 6).clamp(HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX)
-}
 
 /// `{version, git_hash}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -18,9 +18,9 @@ use std::net::SocketAddr;
 use utoipa::ToSchema;
 
 pub use cluster::{
-    Checksum, ChecksumAgreement, ClusterInfo, ClusterView, FormatLevel, InitCluster, InitResult,
+    Checksum, ChecksumAgreement, ClusterInfo, ClusterView, FormatLevel, InitCluster, InitOptions, InitResult,
     LeaderChange, LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
-    RoundTrip, SetMember, TransferLeader, InitOptions,
+    RoundTrip, SetMember, TransferLeader,
 };
 pub use connect_options::{ConnectOptions, Connected, SpawnOptions};
 

@@ -2,8 +2,8 @@
 
 use crate::limits::{GRACE_SECONDS_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX};
 use crate::schemas;
-use holdfast_types::{FieldError, LeaseConfig};
 use holdfast_types::names::check_text;
+use holdfast_types::{FieldError, LeaseConfig};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;

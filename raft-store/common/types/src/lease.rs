@@ -18,6 +18,15 @@ pub const BACKEND_TTL_MS_MIN: u64 = 6_000;
 /// A day.
 pub const EXPIRY_MS_MAX: u64 = 86_400_000;
 pub const RENEW_MS_MIN: u64 = 100;
+/// Longest time between two heartbeats, in milliseconds.
+pub const HEARTBEAT_MS_MAX: u64 = 1_500;
+/// Shortest time between two heartbeats, in milliseconds.
+const HEARTBEAT_MS_MIN: u64 = 15;
+
+/// Time between two heartbeats of a drone, in a cluster that was formed with this `renew`.
+pub fn heartbeat_ms(renew_ms: u64) -> u64 {
+    (renew_ms / 6).clamp(HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX)
+}
 
 /// The timeline of a lease. Its durations count from the acquisition or the last renewal: the first three on the holder's
 /// clock, the last in cluster time.
@@ -51,7 +60,7 @@ impl LeaseConfig {
         let kill_ms = KILL_MS_MIN.min(ttl_ms / 6);
         let latest_hard_ms = (ttl_ms - (kill_ms * (100 + rho)).div_ceil(100)) * (100 - rho) / (100 + rho);
         Self {
-            renew_ms: (ttl_ms / 6).max(RENEW_MS_MIN),
+            renew_ms: (ttl_ms / 6).max(RENEW_MS_MIN.min(ttl_ms / 2)),
             soft_terminate_ms: ttl_ms * 4 / 6,
             hard_terminate_ms: (ttl_ms * 5 / 6).min(latest_hard_ms),
             expiry_ms: ttl_ms,
@@ -218,8 +227,24 @@ mod tests {
     fn the_default_is_safe_and_survives_its_text_form() {
         let lease = LeaseConfig::default();
         lease.check().unwrap();
-        assert_eq!(lease.to_string(), "renew=30s,soft=40s,hard=50s,expiry=60s");
+        assert_eq!(lease.to_string(), "renew=10s,soft=40s,hard=50s,expiry=60s");
         assert_eq!(lease.to_string().parse::<LeaseConfig>().unwrap(), lease);
+    }
+
+    #[test]
+    fn what_the_text_form_omits_is_as_it_was_released() {
+        let lease = "expiry=70s".parse::<LeaseConfig>().unwrap();
+        assert_eq!(lease.to_string(), "renew=30s,soft=40s,hard=50s,expiry=70s");
+    }
+
+    #[test]
+    fn every_ttl_has_a_safe_timeline() {
+        for ttl_ms in (200..100_000).chain([EXPIRY_MS_MAX, u64::MAX]) {
+            LeaseConfig::of_ttl(ttl_ms).check().unwrap();
+        }
+        assert!(LeaseConfig::of_ttl(0).check().is_err() && LeaseConfig::of_ttl(199).check().is_err());
+        assert_eq!(LeaseConfig::of_ttl(6_000).to_string(), "renew=1s,soft=4s,hard=4478ms,expiry=6s");
+        assert_eq!(LeaseConfig::of_ttl(60_000), LeaseConfig::default());
     }
 
     #[test]

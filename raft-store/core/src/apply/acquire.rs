@@ -9,7 +9,7 @@ use crate::records::{
     ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, Claim, DroneRecord,
     HeartbeatRecord, KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
 };
-use crate::view::{holder_of, is_eligible};
+use crate::view::{Demand, holder_of, is_eligible};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig};
 
@@ -21,7 +21,7 @@ struct Chosen {
 }
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    pub(super) fn acquire(&mut self, request: &Acquire) -> Result<Outcome, StateError> {
+    pub(super) fn acquire(&mut self, request: &Acquire, ttl_ms: Option<u64>) -> Result<Outcome, StateError> {
         let key = &request.key;
         let expired = match self.view().key(&key.namespace, &key.name)? {
             Some(held) if held.expires_at_ms > self.now_ms => return self.view().held_by(key, held),
@@ -40,7 +40,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             // A generated one too: the proposer tries again with another.
             return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
         }
-        let Some(drone) = self.choose_drone(spawn)? else {
+        let own_ttl_ms = self.cluster()?.own_ttl_ms(ttl_ms);
+        let demand = Demand::new(self.cluster()?.lease, self.format_level).with_own_ttl(own_ttl_ms);
+        if let Err(error) = demand.lease().check() {
+            return refused(Refusal::Lease(error.to_string()));
+        }
+        let Some(drone) = self.choose_drone(spawn, &demand)? else {
             return refused(Refusal::NoDrone);
         };
         if spawn.id_supplied
@@ -54,7 +59,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.delete(Table::FailedStarts, keys::pair(&key.namespace, &key.name));
         }
         let failed_starts = failed.map_or(0, |failed| failed.failed_starts);
-        self.take(key, expired, spawn, drone, failed_starts)
+        self.take(key, expired, spawn, own_ttl_ms, drone, failed_starts)
     }
 
     /// Why no free key can be acquired now, whichever it is.
@@ -111,8 +116,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     /// The eligible candidate with the fewest backends, the earlier one of equals.
-    fn choose_drone(&self, spawn: &Spawn) -> Result<Option<Chosen>, StateError> {
-        let renew_ms = self.cluster()?.lease.renew_ms;
+    fn choose_drone(&self, spawn: &Spawn, demand: &Demand) -> Result<Option<Chosen>, StateError> {
         let own_term = self.own_term_only.then_some(self.at.term);
         let mut best: Option<Chosen> = None;
         for &drone_id in spawn.candidates.iter().take(CANDIDATES_MAX) {
@@ -120,7 +124,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             if drone.cluster != spawn.cluster || drone.pool != spawn.pool || !drone.offer.has(&spawn.labels) {
                 continue;
             }
-            let Some(heartbeat) = is_eligible(&drone, self.now_ms, renew_ms, own_term) else { continue };
+            let Some(heartbeat) = is_eligible(&drone, self.now_ms, demand, own_term) else { continue };
             if best.as_ref().is_none_or(|best| drone.backend_count < best.drone.backend_count) {
                 best = Some(Chosen { drone_id, drone, heartbeat });
             }
@@ -134,10 +138,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         key: &KeyConfig,
         expired: Option<KeyRecord>,
         spawn: &Spawn,
+        own_ttl_ms: Option<u64>,
         Chosen { drone_id, mut drone, heartbeat }: Chosen,
         failed_starts: u32,
     ) -> Result<Outcome, StateError> {
-        let lease = self.cluster()?.lease;
+        let lease = self.cluster()?.lease.or_ttl(own_ttl_ms);
         let holder = KeyHolder::Backend { id: spawn.backend_id.clone(), drone_id };
         let expiry_ms =
             if planted(Bug::ExpiryWithoutMargin) { lease.hard_terminate_ms } else { lease.expiry_ms };
@@ -176,6 +181,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 revocations: Vec::new(),
             },
             failed_starts,
+            ttl_ms: own_ttl_ms,
             ..BackendRecord::default()
         };
         self.put_backend(&spawn.backend_id, &mut backend);
@@ -201,6 +207,6 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         };
         let action = ActionRecord { backend_id: spawn.backend_id.clone(), action };
         self.put_action(drone_id, (token, SPAWN_SUB), &action);
-        Ok(Outcome::Acquired(holder_of(&spawn.backend_id, backend)))
+        Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
     }
 }

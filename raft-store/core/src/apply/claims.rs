@@ -28,7 +28,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return self.lock(lock, Some(Claim { id, only_attempt: Some(attempt) }));
         };
         self.replayed = true;
-        Ok(match self.cluster()?.lease.with_expiry(expiry_ms) {
+        Ok(match self.cluster()?.lock_lease(Some(expiry_ms), self.format_level) {
             Ok(lease) => Outcome::Locked { token, lease },
             Err(error) => Outcome::Refused(Refusal::Lease(error.to_string())),
         })

@@ -13,7 +13,11 @@ use crate::records::{
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    pub(super) fn register_drone(&mut self, register: &RegisterDrone) -> Result<Outcome, StateError> {
+    pub(super) fn register_drone(
+        &mut self,
+        register: &RegisterDrone,
+        own_leases: bool,
+    ) -> Result<Outcome, StateError> {
         let (drone_id, old) = match self.view().drone_by_name(&register.cluster, &register.name)? {
             Some((drone_id, drone)) if drone.session.id == register.session => {
                 return Ok(Outcome::Registered { drone_id });
@@ -63,6 +67,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             // Another process has another clock: nothing can be chosen for it before its own first heartbeat.
             heartbeat: old.heartbeat.filter(|_| !restarted || planted(Bug::HeartbeatSurvivesRestart)),
             stopping: old.stopping && !restarted,
+            own_leases: own_leases && register.data_id.is_some(),
             ..old
         };
         self.file_drone(drone_id, &mut record);

@@ -1,6 +1,7 @@
 //! The first command of a cluster.
 
 use super::step::Step;
+use crate::codec::FORMAT_LEVEL_OWN_LEASES;
 use crate::command::FormCluster;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::outcome::{Outcome, Refusal, Wakeup};
@@ -8,12 +9,20 @@ use crate::records::{ClusterRecord, FIRST_ACCESS_TOKEN};
 use holdfast_types::AccessGrant;
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    pub(super) fn form_cluster(&mut self, form: &FormCluster) -> Result<Outcome, StateError> {
+    pub(super) fn form_cluster(
+        &mut self,
+        form: &FormCluster,
+        max_ttl_ms: Option<u64>,
+    ) -> Result<Outcome, StateError> {
         if self.cluster.is_some() {
             return Ok(Outcome::Formed(false));
         }
-        if let Err(error) = form.lease.check() {
+        let ceiling = max_ttl_ms.map_or(Ok(()), |ms| form.lease.check_max_ttl("max_ttl_ms", ms));
+        if let Err(error) = form.lease.check().and(ceiling) {
             return Ok(Outcome::Refused(Refusal::Lease(error.to_string())));
+        }
+        if max_ttl_ms.is_some() && form.format_level < FORMAT_LEVEL_OWN_LEASES {
+            return Ok(Outcome::Refused(Refusal::LevelTooLow));
         }
         // A restored state has a level already.
         self.set_format_level(form.format_level.max(self.format_level))?;
@@ -23,11 +32,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             lease: form.lease,
             terminated_keep_ms: form.terminated_keep_ms,
             key_events_kept: form.key_events_kept.max(1),
+            max_ttl_ms,
         };
         if let Some(mut restored) = self.view().restored()? {
-            // The backends of the old cluster still run by its durations. Its id and secret are not kept, so that its drones
-            // and connection tokens can be told from those of this one.
+            // Id and secret of the old cluster are not kept, so that its drones and connection tokens can be told from those of
+            // this one.
             record.lease = restored.lease;
+            record.max_ttl_ms = restored.max_ttl_ms;
             record.terminated_keep_ms = restored.terminated_keep_ms;
             record.key_events_kept = restored.key_events_kept;
             let quarantine_ms = restored.quarantine_ms.max(restored.lease.expiry_ms);

@@ -32,11 +32,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return Ok(record.outcome);
         }
         // Repeating one of these would start another backend, or find the key held by the caller itself.
-        let needs_record = match command {
-            Command::Acquire(acquire) => acquire.is_generated,
-            Command::Lock(_) => true,
-            _ => false,
-        };
+        let needs_record = matches!(command, Command::Lock(_))
+            || command.acquire().is_some_and(|acquire| acquire.is_generated);
         if is_full && needs_record && self.format_level < FORMAT_LEVEL_CLAIMS {
             return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
         }

@@ -6,13 +6,14 @@
 //!                      └──────────▶ freed ◀───────────────┴────────────────────────────────────────┘
 //! ```
 //!
-//! Each page has one entry in `page_expiry`, no later than the first expiry in it. Renewals leave that entry behind, and a lease
-//! that is added expires last. The sweep moves it, and alone deletes pages.
+//! Each page has one entry in `page_expiry`, no later than the first expiry in it. Renewals leave that entry behind. The sweep
+//! moves it on, and alone deletes pages. A lease that is added and expires sooner moves it back.
 
 use super::step::Step;
+use crate::codec::FORMAT_LEVEL_OWN_LEASES;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{SWEEP_KEYS_MAX, SWEEP_PAGES_MAX};
-use crate::records::{BackendRecord, KeyRecord, LeasePage, PagedLease, Presence};
+use crate::records::{BackendRecord, KeyRecord, LeasePage, PagedLease, Presence, Renewable};
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
@@ -35,7 +36,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     /// Has the next renewal of a backend's key decided by their records. Whatever forbids a renewal must call this.
     pub(super) fn doubt_renewals(&mut self, drone_id: i32, id: &str) -> Result<(), StateError> {
-        self.change_lease(keys::lease_page(drone_id, id), id, |leases, at| leases[at].is_renewable = false)
+        self.change_lease(keys::lease_page(drone_id, id), id, |leases, at| {
+            leases[at].renewable = Renewable::InDoubt
+        })
     }
 
     /// Makes a backend [`Presence::Leaving`]. The caller writes the record.
@@ -63,7 +66,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.txn.put(Table::LeasePages, place, self.encode(page));
     }
 
-    pub(super) fn file_page(&mut self, place: &[u8], at_ms: u64) {
+    /// Files a page under `at_ms` instead of the time that it knows. The caller writes the page.
+    pub(super) fn file_page(&mut self, place: &[u8], page: &mut LeasePage, at_ms: u64) {
+        if self.format_level >= FORMAT_LEVEL_OWN_LEASES
+            && let Some(before_ms) = page.filed_at_ms.replace(at_ms)
+        {
+            self.txn.delete(Table::PageExpiry, keys::timed(before_ms, place));
+        }
         self.txn.put(Table::PageExpiry, keys::timed(at_ms, place), Vec::new());
     }
 
@@ -74,14 +83,14 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let no_page = || damaged("an entry of page_expiry leads to no page");
             let (_, place) = keys::split_timed(&entry).ok_or_else(no_page)?;
             let page = self.view().lease_page(place)?.ok_or_else(no_page)?;
-            let (expired, held): (Vec<_>, Vec<_>) = page.leases.iter().partition(|lease| {
+            let (expired, held): (Vec<_>, Vec<_>) = page.leases.into_iter().partition(|lease| {
                 lease.expires_at_ms <= self.now_ms || planted(Bug::SweepTrustsItsProposer)
             });
             freed += expired.len();
             if freed > SWEEP_KEYS_MAX {
                 break;
             }
-            for PagedLease { backend_id, token, .. } in expired {
+            for PagedLease { backend_id, token, .. } in &expired {
                 let id = backend_id.as_str();
                 let of = self.view().known_backend(id)?.key;
                 let key = self.view().key(&of.namespace, &of.name)?.filter(|key| key.token == *token);
@@ -89,7 +98,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.end_expired(&of.namespace, &of.name, &key)?;
             }
             match held.iter().map(|lease| lease.expires_at_ms).min() {
-                Some(at_ms) => self.file_page(place, at_ms),
+                Some(at_ms) => {
+                    let mut page = LeasePage { leases: held, filed_at_ms: None };
+                    self.file_page(place, &mut page, at_ms);
+                    if page.filed_at_ms.is_some() {
+                        self.put_page(place.to_vec(), &page);
+                    }
+                }
                 None => self.txn.delete(Table::LeasePages, place.to_vec()),
             }
             self.txn.delete(Table::PageExpiry, entry);

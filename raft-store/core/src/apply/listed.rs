@@ -59,7 +59,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return Ok(());
         }
         let is_same_disk = backend.drone.data_id == drone.data_id || planted(Bug::SpawnToAnotherDisk);
-        if is_same_disk && self.spawn_again(drone_id, drone, id, &backend)? {
+        // A drone that was downgraded would take the key's timeline for the cluster's.
+        let knows_lease = backend.ttl_ms.is_none() || drone.own_leases;
+        if is_same_disk && knows_lease && self.spawn_again(drone_id, drone, id, &backend)? {
             return Ok(());
         }
         self.mark_leaving(id, &mut backend)?;

@@ -27,7 +27,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             };
             return refused(Refusal::Held { holder });
         }
-        let lease = match self.cluster()?.lease.with_expiry(expiry_ms.unwrap_or(u64::MAX)) {
+        let lease = match self.cluster()?.lock_lease(*expiry_ms, self.format_level) {
             Ok(lease) => lease,
             Err(error) => return refused(Refusal::Lease(error.to_string())),
         };
@@ -60,7 +60,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if !key.allow_renew {
             return refused(Refusal::RenewalPrevented);
         }
-        let lease = match self.cluster()?.lease.with_expiry(expiry_ms) {
+        let lease = match self.cluster()?.lock_lease(Some(expiry_ms), self.format_level) {
             Ok(lease) => lease,
             Err(error) => return refused(Refusal::Lease(error.to_string())),
         };

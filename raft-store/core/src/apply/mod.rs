@@ -105,7 +105,7 @@ fn apply_if_known<R: ReadState + ?Sized>(
     txn.begin_entry();
     let mut head = txn.take_head()?;
     // Forming the cluster anchors cluster time, so nothing before it may move it.
-    let forms = proposal.is_some_and(|proposal| matches!(proposal.command, Command::FormCluster(_)));
+    let forms = proposal.is_some_and(|proposal| proposal.command.form().is_some());
     let is_formed = head.cluster.is_some() || forms;
     if is_formed {
         head.progress.cluster_time_ms = head.progress.cluster_time_ms.max(stamp.cluster_time_ms);
@@ -154,13 +154,16 @@ pub fn apply_membership<R: ReadState + ?Sized>(
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     fn run(&mut self, command: &Command) -> Result<Outcome, StateError> {
         match command {
-            Command::FormCluster(form) => self.form_cluster(form),
-            Command::Acquire(acquire) => self.acquire(acquire),
+            Command::FormCluster(form) => self.form_cluster(form, None),
+            Command::FormWithCeiling { form, max_ttl_ms } => self.form_cluster(form, Some(*max_ttl_ms)),
+            Command::Acquire(acquire) => self.acquire(acquire, None),
+            Command::AcquireFor { acquire, ttl_ms } => self.acquire(acquire, Some(*ttl_ms)),
             Command::SetAllowRenew { namespace, name, allow } => {
                 self.set_allow_renew(namespace, name, *allow)
             }
             Command::RevokeKey { namespace, name } => self.revoke_key(namespace, name),
-            Command::RegisterDrone(register) => self.register_drone(register),
+            Command::RegisterDrone(register) => self.register_drone(register, false),
+            Command::RegisterWithLeases(register) => self.register_drone(register, true),
             Command::Heartbeats(items) => self.heartbeats(items),
             Command::Terminate { backend_id, kind, reason } => self.terminate(backend_id, *kind, *reason),
             Command::Drain { cluster, drone, draining, deadline_in_ms } => {

@@ -5,14 +5,18 @@ use crate::command::{Renew, RenewKey};
 use crate::kv::{ReadState, StateError, keys};
 use crate::limits::LEASES_PER_PAGE_MAX;
 use crate::outcome::{Outcome, Refusal, RenewOutcome, RenewedKey};
-use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence};
+use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence, Renewable};
 use holdfast_types::LeaseConfig;
 use holdfast_types::planted::{Bug, planted};
+
+fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
+    own_ttl_ms.map_or(RenewOutcome::Renewed, RenewOutcome::RenewedFor)
+}
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Reads and writes each of the drone's pages once at most.
     pub(super) fn renew(&mut self, Renew { drone_id, keys: items }: &Renew) -> Result<Outcome, StateError> {
-        let lease = self.cluster()?.lease;
+        let formed = self.cluster()?.lease;
         let mut outcomes = vec![RenewOutcome::Unknown; items.len()];
         let mut by_page: Vec<_> =
             items.iter().map(|item| keys::page_number(&item.backend_id)).zip(0..).collect();
@@ -23,16 +27,22 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let (is_new, mut page) = (stored.is_none(), stored.unwrap_or_default());
             for &(_, at) in of_page {
                 let item = &items[at];
-                outcomes[at] = match page.find(&item.backend_id) {
-                    Ok(found) if page.leases[found].is_renewable => {
-                        self.renew_paged(&mut page.leases[found], item, &lease)
+                outcomes[at] = match page.find(&item.backend_id).map(|found| &mut page.leases[found]) {
+                    Ok(paged @ PagedLease { renewable: Renewable::Yes, .. }) => {
+                        self.renew_paged(paged, item, &formed, None)
                     }
-                    _ => self.renew_by_records(*drone_id, &mut page, item, &lease)?,
+                    Ok(paged @ &mut PagedLease { renewable: Renewable::For(ttl_ms), .. }) => {
+                        self.renew_paged(paged, item, &formed, Some(ttl_ms))
+                    }
+                    _ => self.renew_by_records(*drone_id, (&mut page, is_new), item, &formed)?,
                 };
             }
-            if of_page.iter().any(|&(_, at)| outcomes[at] == RenewOutcome::Renewed) {
-                if is_new {
-                    self.file_page(&place, self.now_ms.saturating_add(lease.expiry_ms));
+            if of_page.iter().any(|&(_, at)| outcomes[at].granted(&formed).is_some()) {
+                let first_ms = page.leases.iter().map(|lease| lease.expires_at_ms).min();
+                let is_unfiled =
+                    |first_ms: &u64| is_new || page.filed_at_ms.is_some_and(|at_ms| *first_ms < at_ms);
+                if let Some(first_ms) = first_ms.filter(is_unfiled) {
+                    self.file_page(&place, &mut page, first_ms);
                 }
                 self.put_page(place, &page);
             }
@@ -54,19 +64,26 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     /// Renews a key whose records are known to allow it.
-    fn renew_paged(&mut self, paged: &mut PagedLease, item: &RenewKey, lease: &LeaseConfig) -> RenewOutcome {
+    fn renew_paged(
+        &mut self,
+        paged: &mut PagedLease,
+        item: &RenewKey,
+        formed: &LeaseConfig,
+        own_ttl_ms: Option<u64>,
+    ) -> RenewOutcome {
+        let lease = &formed.or_ttl(own_ttl_ms);
         if !self.is_held_by(item, paged.token, paged.expires_at_ms) {
             return RenewOutcome::NotHolder;
         }
         self.count_if_late(paged.expires_at_ms, lease);
         paged.expires_at_ms = paged.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
-        paged.is_renewable = true;
+        paged.renewable = own_ttl_ms.map_or(Renewable::Yes, Renewable::For);
         self.tell_renewal(
             || RenewedKey::OfBackend(item.backend_id.clone()),
             paged.token,
             paged.expires_at_ms,
         );
-        RenewOutcome::Renewed
+        renewed(own_ttl_ms)
     }
 
     /// Decides by the records of backend and key, and moves the expiry into `page` if it has room. `page` is newer than its row.
@@ -76,9 +93,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     fn renew_by_records(
         &mut self,
         drone_id: i32,
-        page: &mut LeasePage,
+        (page, is_new): (&mut LeasePage, bool),
         item: &RenewKey,
-        lease: &LeaseConfig,
+        formed: &LeaseConfig,
     ) -> Result<RenewOutcome, StateError> {
         let id = &item.backend_id;
         let Some(backend) = self.view().backend(id)? else { return Ok(RenewOutcome::Unknown) };
@@ -96,19 +113,21 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if !key.allow_renew && !planted(Bug::RenewalIgnoresPrevention) {
             return Ok(RenewOutcome::Prevented);
         }
+        let can_be_filed = backend.ttl_ms.is_none() || is_new || page.filed_at_ms.is_some();
         let at = match found {
             Ok(at) => at,
-            Err(_) if page.leases.len() >= LEASES_PER_PAGE_MAX => {
-                self.count_if_late(expires_at_ms, lease);
+            Err(_) if page.leases.len() >= LEASES_PER_PAGE_MAX || !can_be_filed => {
+                let lease = formed.or_ttl(backend.ttl_ms);
+                self.count_if_late(expires_at_ms, &lease);
                 self.extend_key(namespace, name, key, lease.expiry_ms);
-                return Ok(RenewOutcome::Renewed);
+                return Ok(renewed(backend.ttl_ms));
             }
             Err(at) => {
                 let paged = PagedLease {
                     backend_id: id.as_str().into(),
                     token: key.token,
                     expires_at_ms,
-                    is_renewable: true,
+                    renewable: Renewable::InDoubt,
                 };
                 page.leases.insert(at, paged);
                 self.unfile_key(namespace, name, &key)?;
@@ -116,7 +135,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 at
             }
         };
-        Ok(self.renew_paged(&mut page.leases[at], item, lease))
+        Ok(self.renew_paged(&mut page.leases[at], item, formed, backend.ttl_ms))
     }
 
     pub(super) fn set_allow_renew(

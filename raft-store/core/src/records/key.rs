@@ -1,53 +1,11 @@
 //! The record of a key.
 
-use crate::codec::{Format, SameAtAllLevels, newer, read_body, write_version};
+use crate::codec::appended_field;
 use crate::kv::keys;
 use crate::limits::IDEMPOTENCY_KEEP_MS;
-use crate::state_error::StateError;
 use bincode::{Decode, Encode};
 
-impl SameAtAllLevels for KeyRecord {}
-
-/// Version 1 lacks `claim`. A key without a claim is still written so, and no key has one before its format level.
-impl Format for KeyRecord {
-    fn write(&self, _level: u32, to: &mut Vec<u8>) {
-        let Self { tag, holder, token, allow_renew, acquired_at_ms, expires_at_ms, indexed_at_ms, claim } =
-            self;
-        match claim {
-            Some(_) => write_version(2, self, to),
-            None => write_version(
-                1,
-                &(tag, holder, token, allow_renew, acquired_at_ms, expires_at_ms, indexed_at_ms),
-                to,
-            ),
-        }
-    }
-
-    fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError> {
-        match version {
-            1 => {
-                let ((tag, holder, token, allow_renew, acquired_at_ms, expires_at_ms, indexed_at_ms), left) =
-                    read_body(body)?;
-                let claim = None;
-                Ok((
-                    Self {
-                        tag,
-                        holder,
-                        token,
-                        allow_renew,
-                        acquired_at_ms,
-                        expires_at_ms,
-                        indexed_at_ms,
-                        claim,
-                    },
-                    left,
-                ))
-            }
-            2 => read_body(body),
-            _ => Err(newer(version)),
-        }
-    }
-}
+appended_field!(KeyRecord, claim: Option<Claim>);
 
 /// `keys/{namespace}\0{name}`: a held key.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -86,7 +44,7 @@ pub enum KeyHolder {
     Program {
         /// What it calls itself. Nothing is decided by it.
         name: String,
-        /// How long the key is held after each renewal. Never longer than the cluster's expiry, which the quarantine after a
+        /// How long the key is held after each renewal. Never longer than the cluster's ceiling, which the quarantine after a
         /// restore relies on.
         expiry_ms: u64,
     },

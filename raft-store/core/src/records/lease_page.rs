@@ -1,6 +1,6 @@
 //! The expiries of keys that a drone renews, many in one row.
 
-use crate::codec::OneVersion;
+use crate::codec::appended_field;
 use bincode::de::Decoder;
 use bincode::de::read::Reader;
 use bincode::enc::Encoder;
@@ -8,7 +8,7 @@ use bincode::error::{DecodeError, EncodeError};
 use bincode::{Decode, Encode};
 use compact_str::CompactString;
 
-impl OneVersion for LeasePage {}
+appended_field!(LeasePage, filed_at_ms: Option<u64>);
 
 /// `lease_pages/{drone id}{page number}`: all that a renewal needs to know of some keys of one drone.
 ///
@@ -18,6 +18,9 @@ impl OneVersion for LeasePage {}
 pub struct LeasePage {
     /// In the order of backend ids; at most [`crate::limits::LEASES_PER_PAGE_MAX`]. An empty page waits for its sweep.
     pub leases: Vec<PagedLease>,
+    /// The time under which `page_expiry` has it. A page that was last filed at format level 1 does not know, and takes no key
+    /// with a timeline of its own.
+    pub filed_at_ms: Option<u64>,
 }
 
 /// A held key in a [`LeasePage`].
@@ -27,9 +30,18 @@ pub struct PagedLease {
     pub backend_id: PagedId,
     pub token: u64,
     pub expires_at_ms: u64,
-    /// The last renewal was granted, and nothing has happened since that forbids the next. Otherwise the records of backend and
-    /// key decide.
-    pub is_renewable: bool,
+    pub renewable: Renewable,
+}
+
+/// What a page knows of the next renewal of a key. The first two variants are stored like a `bool`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub enum Renewable {
+    /// Something may forbid it. The records of backend and key decide.
+    InDoubt,
+    /// It is granted, with the cluster's timeline.
+    Yes,
+    /// It is granted, with this ttl of the key's own.
+    For(u64),
 }
 
 impl LeasePage {

@@ -1,10 +1,12 @@
 //! Typed reads of the state, for the HTTP API, the scheduler and the drone sessions.
 
 mod due_actions;
+mod eligible;
 mod expiry;
 mod key_events;
 
 pub use due_actions::DueAction;
+pub use eligible::{Demand, is_eligible};
 
 use crate::codec::{Format, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, drone_of, each_row, format_level, keys, name_of};
@@ -12,8 +14,8 @@ use crate::limits::{ACCESS_TOKENS_MAX, HEARD_REFILE_MS};
 use crate::outcome::{Holder, Outcome, Refusal};
 use crate::records::{
     AccessTokenRecord, BackendRecord, CertificateRecord, ChecksumsRecord, ClusterRecord, DroneRecord,
-    HeartbeatRecord, IdempotencyRecord, KeyHolder, KeyRecord, LostDroneRecord, MemberIdsRecord,
-    ProgressRecord, ProxiesRecord, RestoredRecord,
+    IdempotencyRecord, KeyHolder, KeyRecord, LostDroneRecord, MemberIdsRecord, ProgressRecord, ProxiesRecord,
+    RestoredRecord,
 };
 use holdfast_types::{BackendStatus, KeyConfig};
 
@@ -195,8 +197,13 @@ impl<R: ReadState> View<R> {
             KeyHolder::Program { name, .. } => return Ok(Outcome::Refused(Refusal::Held { holder: name })),
             KeyHolder::Backend { id, .. } => id,
         };
-        let holder = holder_of(&id, self.known_backend(&id)?);
-        Ok(if holder.is_waited_for { Outcome::Leaving(holder) } else { Outcome::Found(holder) })
+        let backend = self.known_backend(&id)?;
+        let (own_ttl_ms, holder) = (backend.ttl_ms, holder_of(&id, backend));
+        Ok(if holder.is_waited_for {
+            Outcome::Leaving(holder)
+        } else {
+            Outcome::held(holder, false, own_ttl_ms)
+        })
     }
 
     /// Up to `limit` keys whose names begin with `prefix`, of one namespace or of all, after `cursor` (namespace, name).
@@ -348,24 +355,6 @@ pub(crate) fn holder_of(backend_id: &str, backend: BackendRecord) -> Holder {
         secret_token: backend.access.secret_token,
         subdomain: backend.access.subdomain,
     }
-}
-
-/// Returns the last heartbeat of a drone if the drone can take a new backend: its list of backends was applied, it has room, is
-/// neither draining nor stopping, and the heartbeat is at most half of `renew` old and, if `own_term` is given, of that term.
-pub fn is_eligible(
-    drone: &DroneRecord,
-    now_ms: u64,
-    renew_ms: u64,
-    own_term: Option<u64>,
-) -> Option<HeartbeatRecord> {
-    let heartbeat = drone.heartbeat?;
-    let fresh = now_ms.saturating_sub(heartbeat.at_ms) <= renew_ms / 2;
-    let trusted = own_term.is_none_or(|term| heartbeat.term == term);
-    let takes = drone.session.is_listed
-        && !drone.draining
-        && !drone.stopping
-        && drone.offer.has_room(drone.backend_count);
-    (fresh && trusted && takes).then_some(heartbeat)
 }
 
 fn text(bytes: Vec<u8>) -> Result<String, StateError> {

@@ -12,7 +12,7 @@ use holdfast_core::listing::{Differences, Listing};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{
     ActionRecord, BackendRecord, ConnectedProxy, DroneRecord, IdempotencyRecord, KeyHolder, KeyRecord,
-    LeasePage, PendingAction, Presence, ProgressRecord,
+    LeasePage, PendingAction, Presence, ProgressRecord, Renewable,
 };
 use holdfast_core::view::View;
 use holdfast_types::ListedBackend;
@@ -21,7 +21,7 @@ use holdfast_types::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Default lease: 30 / 40 / 50 / 60 s.
+/// The lease of most tests: 30 / 40 / 50 / 60 s.
 pub const LEASE: LeaseConfig =
     LeaseConfig { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
 
@@ -132,6 +132,22 @@ pub fn spawn(backend_id: &str, candidates: &[i32]) -> Spawn {
 
 pub fn acquire(key: KeyConfig, spawn: Option<Spawn>) -> Command {
     Command::Acquire(Box::new(Acquire { key, is_generated: false, spawn }))
+}
+
+/// A cluster at format level 2, with a ceiling.
+pub fn with_ceiling(form: Command, max_ttl_ms: u64) -> Command {
+    let Command::FormCluster(form) = form else { panic!("{form:?}") };
+    Command::FormWithCeiling { form: FormCluster { format_level: 2, ..form }, max_ttl_ms }
+}
+
+pub fn with_ttl(acquire: Command, ttl_ms: u64) -> Command {
+    let Command::Acquire(acquire) = acquire else { panic!("{acquire:?}") };
+    Command::AcquireFor { acquire, ttl_ms }
+}
+
+pub fn with_leases(register: Command) -> Command {
+    let Command::RegisterDrone(register) = register else { panic!("{register:?}") };
+    Command::RegisterWithLeases(register)
 }
 
 /// A session of a Plane drone from an unknown address.
@@ -264,6 +280,7 @@ pub fn tables_agree(state: &MemState) {
     for (place, bytes) in table(Table::LeasePages) {
         let page: LeasePage = decode(bytes).unwrap();
         assert!(page.leases.is_sorted_by(|a, b| a.backend_id < b.backend_id));
+        assert!(page.filed_at_ms.is_none_or(|at_ms| at_ms == filed_pages[place]));
         for lease in page.leases {
             assert!(filed_pages[place] <= lease.expires_at_ms);
             leases.insert((place.to_vec(), lease.backend_id.as_str().to_owned()), lease);
@@ -278,7 +295,8 @@ pub fn tables_agree(state: &MemState) {
             let lease = leases.remove(&(place, id.to_owned())).unwrap();
             assert!(lease.token == key.token && lease.expires_at_ms >= key.expires_at_ms);
             assert!(
-                !lease.is_renewable || key.allow_renew && backends[id].drone.presence != Presence::Leaving
+                lease.renewable == Renewable::InDoubt
+                    || key.allow_renew && backends[id].drone.presence != Presence::Leaving
             );
         } else {
             let entry = keys::timed(key.indexed_at_ms, name);

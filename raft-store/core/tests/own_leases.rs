@@ -1,0 +1,182 @@
+//! Keys with timelines of their own, beside those with the cluster's.
+
+use crate::common::{
+    LEASE, Replica, acquire, form, heartbeat, key, list, listed, plain, register, register_from, renew,
+    spawn, stamp, tables_agree, with_ceiling, with_leases, with_ttl,
+};
+use holdfast_core::command::{Command, Lock};
+use holdfast_core::kv::keys::page_number;
+use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
+use holdfast_core::records::{PendingAction, Presence};
+use holdfast_types::LeaseConfig;
+
+const CEILING_MS: u64 = 600_000;
+
+struct Leader {
+    replica: Replica,
+    now_ms: u64,
+}
+
+impl Leader {
+    fn formed_by(form: Command) -> Self {
+        let mut leader = Self { replica: Replica::default(), now_ms: 1_000_000 };
+        assert_eq!(leader.apply(form), Outcome::Formed(true));
+        leader
+    }
+
+    /// With a ceiling, and drone 1, which takes any timeline.
+    fn new() -> Self {
+        let mut leader = Self::formed_by(with_ceiling(form(LEASE, u64::MAX), CEILING_MS));
+        leader.connect("i1", true);
+        leader
+    }
+
+    fn apply(&mut self, command: Command) -> Outcome {
+        let outcome = self.replica.apply(1, stamp(self.now_ms), &plain(command)).0.outcome;
+        tables_agree(&self.replica.state);
+        outcome
+    }
+
+    /// Drone 1 begins a session with an empty list.
+    fn connect(&mut self, incarnation: &str, own_leases: bool) {
+        let register = register_from("d1", incarnation, incarnation, true, Some("m"), "");
+        self.apply(if own_leases { with_leases(register) } else { register });
+        self.apply(listed(&list(&self.replica.view(), 1, &[])));
+        self.apply(Command::Heartbeats(vec![heartbeat(1, incarnation, 0)]));
+    }
+
+    /// Key and backend have the same name.
+    fn acquire(&mut self, name: &str, ttl_ms: u64) -> Outcome {
+        self.apply(with_ttl(acquire(key(name, ""), Some(spawn(name, &[1]))), ttl_ms))
+    }
+
+    fn renew(&mut self, name: &str) -> RenewOutcome {
+        match self.apply(renew(1, name, None)) {
+            Outcome::Renewed(outcomes) => outcomes[0],
+            other => panic!("{other:?}"),
+        }
+    }
+
+    /// Lets time pass, and sweeps.
+    fn pass(&mut self, ms: u64) {
+        self.now_ms += ms;
+        while let Some(sweep) = self.replica.view().due_sweep(self.now_ms).unwrap() {
+            self.apply(sweep);
+        }
+    }
+
+    fn left_ms(&self, name: &str) -> Option<u64> {
+        self.replica.view().key("", name).unwrap().map(|key| key.expires_at_ms - self.now_ms)
+    }
+}
+
+/// Ids of backends whose leases share a page.
+fn of_one_page<const N: usize>() -> [String; N] {
+    let mut ids = (0..).map(|n| format!("b{n}")).filter(|id| page_number(id) == 0);
+    std::array::from_fn(|_| ids.next().unwrap())
+}
+
+#[test]
+fn a_key_keeps_the_timeline_that_it_was_acquired_with() {
+    for (asked_ms, ttl_ms) in [(6_000, 6_000), (120_000, 120_000), (u64::MAX, CEILING_MS)] {
+        let mut leader = Leader::new();
+        let held = |outcome| match outcome {
+            Outcome::HeldFor { is_new, ttl_ms, .. } => (is_new, ttl_ms),
+            other => panic!("{other:?}"),
+        };
+        assert_eq!(held(leader.acquire("k", asked_ms)), (true, ttl_ms));
+        assert_eq!(held(leader.acquire("k", 7_000)), (false, ttl_ms));
+        let due = leader.replica.view().due_actions(1, "i1", None, leader.now_ms, 9).unwrap();
+        let PendingAction::Spawn { lease, .. } = due[0].record.action else { panic!("{due:?}") };
+        assert_eq!(lease, LeaseConfig::of_ttl(ttl_ms));
+        // By the records, by the page, and by the records again.
+        for round in 0..3 {
+            leader.pass(ttl_ms - 1);
+            assert_eq!(leader.renew("k"), RenewOutcome::RenewedFor(ttl_ms));
+            assert_eq!(leader.left_ms("k"), Some(ttl_ms));
+            for allow in [false, true].into_iter().filter(|_| round == 1) {
+                leader.apply(Command::SetAllowRenew { namespace: String::new(), name: "k".into(), allow });
+            }
+        }
+        leader.pass(ttl_ms);
+        assert_eq!(leader.left_ms("k"), None);
+    }
+}
+
+#[test]
+fn a_short_key_expires_in_time_in_a_page_of_longer_ones() {
+    let (mut leader, [long, formed, short]) = (Leader::new(), of_one_page());
+    for (name, ttl_ms) in [(&long, CEILING_MS), (&formed, LEASE.expiry_ms), (&short, 6_000)] {
+        leader.acquire(name, ttl_ms);
+        assert_eq!(leader.renew(name).granted(&LEASE).unwrap().expiry_ms, ttl_ms);
+    }
+    assert_eq!(leader.renew(&formed), RenewOutcome::Renewed);
+    leader.pass(6_000);
+    assert_eq!((leader.left_ms(&short), leader.left_ms(&formed)), (None, Some(54_000)));
+    leader.pass(54_000);
+    assert_eq!((leader.left_ms(&formed), leader.left_ms(&long)), (None, Some(540_000)));
+}
+
+#[test]
+fn a_ttl_needs_level_2_and_then_works_beside_pages_of_level_1() {
+    let (mut leader, [old, short, later]) = (Leader::formed_by(form(LEASE, u64::MAX)), of_one_page());
+    leader.connect("i1", false);
+    assert_eq!(leader.acquire(&short, 6_000), Outcome::Refused(Refusal::LevelTooLow));
+    leader.apply(acquire(key(&old, ""), Some(spawn(&old, &[1]))));
+    leader.renew(&old);
+    leader.apply(Command::RaiseFormatLevel { level: 2, members: Vec::new() });
+    leader.apply(with_leases(register_from("d1", "i1", "s2", true, Some("m"), "")));
+    leader.apply(listed(&list(&leader.replica.view(), 1, &[crate::common::listed_backend(&old, None)])));
+    // Before the page's first sweep at level 2, and after it.
+    for (name, then_ms) in [(&short, 54_000), (&later, 0)] {
+        leader.apply(Command::Heartbeats(vec![heartbeat(1, "s2", 0)]));
+        leader.acquire(name, 6_000);
+        assert_eq!(leader.renew(name), RenewOutcome::RenewedFor(6_000));
+        leader.pass(6_000);
+        assert_eq!((leader.left_ms(name), leader.renew(&old)), (None, RenewOutcome::Renewed));
+        leader.pass(then_ms);
+    }
+}
+
+#[test]
+fn only_a_drone_that_knows_a_timeline_gets_it() {
+    let mut leader = Leader::new();
+    leader.acquire("k", 6_000);
+    leader.connect("downgraded", false);
+    assert_eq!(leader.replica.view().backend("k").unwrap().unwrap().drone.presence, Presence::Leaving);
+    assert_eq!(leader.replica.view().due_actions(1, "downgraded", None, leader.now_ms, 9).unwrap(), []);
+    assert_eq!(leader.acquire("other", 6_000), Outcome::Refused(Refusal::NoDrone));
+    assert!(matches!(leader.acquire("other", LEASE.expiry_ms), Outcome::Acquired(_)));
+}
+
+#[test]
+fn freshness_follows_the_ttl_and_the_drones_heartbeats() {
+    for (is_plane, ttl_ms, age_ms_max) in
+        [(false, 6_000, 2_000), (false, 60_000, 15_000), (false, CEILING_MS, 15_000), (true, 60_000, 20_000)]
+    {
+        let mut leader = Leader::new();
+        if is_plane {
+            leader.apply(register("d1", "p", "p", true));
+            leader.apply(Command::Heartbeats(vec![heartbeat(1, "p", 0)]));
+        }
+        leader.pass(age_ms_max);
+        assert!(!matches!(leader.acquire("a", ttl_ms), Outcome::Refused(_)), "{ttl_ms}");
+        leader.pass(1);
+        assert_eq!(leader.acquire("b", ttl_ms), Outcome::Refused(Refusal::NoDrone), "{ttl_ms}");
+    }
+}
+
+#[test]
+fn a_lock_has_the_timeline_of_its_ttl() {
+    let mut leader = Leader::new();
+    for (asked_ms, expected) in [
+        (None, LEASE),
+        (Some(200), LeaseConfig::of_ttl(200)),
+        (Some(6_000), LeaseConfig::of_ttl(6_000)),
+        (Some(u64::MAX), LeaseConfig::of_ttl(CEILING_MS)),
+    ] {
+        let lock = Lock { key: key(&format!("{asked_ms:?}"), ""), holder: "h".into(), expiry_ms: asked_ms };
+        let Outcome::Locked { lease, .. } = leader.apply(Command::Lock(lock.clone())) else { panic!() };
+        assert_eq!((lease, leader.left_ms(&lock.key.name)), (expected, Some(expected.expiry_ms)));
+    }
+}
