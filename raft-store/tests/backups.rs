@@ -37,6 +37,8 @@ fn rows(file: &Path) -> Vec<holdfast_raft_store::backup_file::Row> {
 
 pub fn options(file: &Path, cluster: &Cluster) -> RestoreOptions {
     RestoreOptions {
+        lease: None,
+        max_ttl_ms: None,
         file: file.to_owned(),
         data_dir: cluster.data_dir(1),
         peer_addr: cluster.dialled[&1].to_string(),

@@ -154,6 +154,7 @@ impl From<Cluster> for ClusterRecord {
             lease,
             terminated_keep_ms,
             key_events_kept: KEY_EVENTS_KEPT_DEFAULT,
+            max_ttl_ms: None,
         }
     }
 }

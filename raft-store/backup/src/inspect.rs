@@ -3,7 +3,9 @@
 use crate::{BackupError, Reader, Row};
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{Table, keys};
-use holdfast_core::records::{BackendRecord, ClusterRecord, DroneRecord, KeyRecord, ProgressRecord};
+use holdfast_core::records::{
+    BackendRecord, ClusterRecord, DroneRecord, KeyRecord, ProgressRecord, RestoredRecord,
+};
 use holdfast_types::{BackendStatus, LeaseConfig};
 use serde::{Serialize, Serializer};
 use std::collections::BTreeMap;
@@ -25,6 +27,10 @@ pub struct Summary {
     pub members: BTreeMap<u64, String>,
     pub voters: Vec<u64>,
     pub lease: LeaseConfig,
+    /// The longest ttl of any key, in milliseconds.
+    pub max_ttl_ms: u64,
+    /// What was left of the wait after the cluster's own restore, in milliseconds.
+    pub quarantine_left_ms: u64,
     /// Running checksum at `index`, the same on every replica. In JSON sixteen hexadecimal digits, since numbers are exact only
     /// up to 2^53 there.
     #[serde(serialize_with = "hexadecimal")]
@@ -82,6 +88,8 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
         members: header.members,
         voters: header.voters,
         lease: header.lease,
+        max_ttl_ms: cluster.ceiling_ms(),
+        quarantine_left_ms: counts.acquisitions_from_ms.unwrap_or(0).saturating_sub(header.cluster_time_ms),
         state_checksum: header.state_checksum,
         program: header.program,
         format_level: header.format_level,
@@ -99,6 +107,7 @@ pub fn inspect(source: impl Read) -> Result<Summary, BackupError> {
 struct Counts {
     cluster: Option<ClusterRecord>,
     progress: Option<ProgressRecord>,
+    acquisitions_from_ms: Option<u64>,
     keys: u64,
     backends: u64,
     live: u64,
@@ -114,6 +123,10 @@ impl Counts {
             Table::Meta if row.key == keys::CLUSTER => self.cluster = Some(decode(&row.value).map_err(bad)?),
             Table::Meta if row.key == keys::PROGRESS => {
                 self.progress = Some(decode(&row.value).map_err(bad)?)
+            }
+            Table::Meta if row.key == keys::RESTORED => {
+                self.acquisitions_from_ms =
+                    decode::<RestoredRecord>(&row.value).map_err(bad)?.acquisitions_from_ms;
             }
             Table::Keys => {
                 decode::<KeyRecord>(&row.value).map_err(bad)?;

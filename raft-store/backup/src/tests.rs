@@ -44,6 +44,7 @@ fn backup_with(keys_held: u64, header: &Header, filler: usize) -> Vec<u8> {
         lease: LeaseConfig::default(),
         terminated_keep_ms: 1,
         key_events_kept: 1,
+        max_ttl_ms: None,
     };
     let progress = ProgressRecord {
         cluster_time_ms: 1_700_000_000_000,

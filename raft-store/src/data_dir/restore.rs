@@ -8,8 +8,8 @@
 //!
 //! 1. *Tokens grow* (invariant 2): the log continues at [`first_index`].
 //! 2. *Exclusion* (invariant 1): all keys are freed and all backends are lost, so nothing of the old cluster is renewed;
-//!    no key is acquired for one full expiry of cluster time, in which every guard of the old cluster has ended its
-//!    backend. The drones that come over end theirs at once, because the cluster's id is another one.
+//!    no key is acquired for the old cluster's longest ttl, in which each of its guards has ended its backend, nor before a
+//!    wait that the backup was made in is over. The drones that come over end theirs at once, because the cluster's id is another one.
 //! 3. The new cluster has a new id, and its only member a new disk identity: no member of the old cluster, and no other
 //!    restore of the same backup, is taken for one of it.
 //! 4. A directory is never half-restored: it is marked until everything in it is durable, and a marked directory is
@@ -34,7 +34,7 @@ use crate::state::memory::StateMemory;
 use crate::system::boot_clock::wall_ms;
 use crate::system::files::{remove_dir_if_there, sync_dir, write_durably};
 use holdfast_backup::{BackupError, Reader, Row, Summary, inspect};
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
+use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, Format, decode, encode_at};
 use holdfast_core::kv::{StateError, Table, keys};
 use holdfast_core::limits::{NAME_HELD_MS, SUPPLIED_ID_KEEP_MS, TOKEN_MAX};
 use holdfast_core::records::{
@@ -42,7 +42,8 @@ use holdfast_core::records::{
     Presence, ProgressRecord, RestoredRecord,
 };
 use holdfast_types::address::check_host_port;
-use holdfast_types::{AccessGrant, AccessRole, BackendState, BackendStatus};
+use holdfast_types::planted::{Bug, planted};
+use holdfast_types::{AccessGrant, AccessRole, BackendState, BackendStatus, LeaseConfig};
 use openraft::Membership;
 use openraft::storage::RaftLogStorage;
 use std::collections::{BTreeMap, BTreeSet};
@@ -70,9 +71,13 @@ pub struct RestoreOptions {
     pub member_id: u64,
     /// New tokens are larger than this too: for when a wall clock was wrong at this restore or an earlier one.
     pub above_token: u64,
-    /// For how long no key is acquired, in milliseconds, if it is to be longer than the backup's expiry: for lease
-    /// durations that were raised after the backup was made.
+    /// For how long no key is acquired at least, in milliseconds: for when another restore has raised the ceiling since the
+    /// backup was made.
     pub quarantine_ms: u64,
+    /// The new cluster's timeline, if it is not that of the backup.
+    pub lease: Option<LeaseConfig>,
+    /// The new cluster's ceiling in milliseconds, if it is not that of the backup.
+    pub max_ttl_ms: Option<u64>,
     /// SHA-256 of the secret of the new cluster's first access token, hexadecimal. It is that of an administrator.
     pub admin_digest: Option<String>,
     /// Whether administrators keep their access tokens.
@@ -185,8 +190,10 @@ struct Plan {
     /// The backup, if it was made from a directory.
     in_memory: Option<Vec<u8>>,
     backup: Summary,
-    /// That of the backup, so that members of its version can join the new cluster.
+    /// That of the backup, so that members of its version can join the new cluster, unless a ceiling needs a later one.
     format_level: u32,
+    lease: LeaseConfig,
+    max_ttl_ms: Option<u64>,
     member_id: u64,
     at: LogId,
     cluster_id: String,
@@ -205,11 +212,34 @@ impl Plan {
                 format!("the new log would begin at {index}, too near the largest token ({TOKEN_MAX})");
             return Err(RestoreError::Arguments(problem));
         }
-        let quarantine_ms = backup.lease.expiry_ms.max(options.quarantine_ms);
+        let lease = options.lease.unwrap_or(backup.lease);
+        if let Some(max_ttl_ms) = options.max_ttl_ms {
+            lease
+                .check_max_ttl("max-ttl", max_ttl_ms)
+                .map_err(|error| RestoreError::Arguments(error.to_string()))?;
+        }
+        let chosen_ms =
+            options.max_ttl_ms.or(Some(backup.max_ttl_ms).filter(|ms| *ms > backup.lease.expiry_ms));
+        let max_ttl_ms = chosen_ms.filter(|ms| *ms > lease.expiry_ms);
+        let ceiling_ms = if planted(Bug::QuarantineIgnoresCeiling) { 0 } else { backup.max_ttl_ms };
+        // Forming the cluster waits for its own expiry in any case.
+        let quarantine_ms =
+            ceiling_ms.max(backup.quarantine_left_ms).max(options.quarantine_ms).max(lease.expiry_ms);
         let at = LogId { leader_id: CommittedLeader::new(backup.term), index };
         let cluster_id = format!("{:032x}", rand::random::<u128>());
-        let (format_level, member_id) = (backup.format_level.max(FORMAT_LEVEL_FIRST), options.member_id);
-        Ok(Self { in_memory, backup, format_level, member_id, at, cluster_id, quarantine_ms })
+        let level_needed = if max_ttl_ms.is_some() { FORMAT_LEVEL_OWN_LEASES } else { FORMAT_LEVEL_FIRST };
+        let (format_level, member_id) = (backup.format_level.max(level_needed), options.member_id);
+        Ok(Self {
+            in_memory,
+            backup,
+            format_level,
+            lease,
+            max_ttl_ms,
+            member_id,
+            at,
+            cluster_id,
+            quarantine_ms,
+        })
     }
 
     /// Returns the names of the access tokens that were carried over.
@@ -417,11 +447,12 @@ impl<'a> Carry<'a> {
             from_cluster_id: cluster.cluster_id,
             from_index: plan.backup.index,
             index: plan.at.index,
-            lease: cluster.lease,
+            lease: plan.lease,
             terminated_keep_ms: cluster.terminated_keep_ms,
             key_events_kept: cluster.key_events_kept,
             quarantine_ms: plan.quarantine_ms,
             acquisitions_from_ms: None,
+            max_ttl_ms: plan.max_ttl_ms,
         };
         let mut ids = MemberIdsRecord::default();
         ids.set_members([plan.member_id]);

@@ -36,6 +36,9 @@ pub const CHOSEN_IDS: RangeInclusive<u64> = 1..=1 << 52;
 /// The format level from which founding members may have chosen ids.
 pub const CHOSEN_IDS_LEVEL: u32 = 2;
 
+/// What the entry for the ceiling begins with, in [`Founding::members`].
+const MAX_TTL_ENTRY: &str = "max-ttl=";
+
 /// A random number that is stored when the database of the log is created, and lost only with it.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct DiskIdentity(u128);
@@ -141,7 +144,7 @@ pub struct Naming {
 /// The arguments of `cluster init`. Each founding member has them, so that each of them can be the first leader.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Founding {
-    /// The founding members: see `founders`.
+    /// The founding members: see `founders`. The ceiling may follow them: see `with_max_ttl`.
     pub members: Vec<String>,
     /// Id of the one that the operator asked, and that alone writes the initial membership.
     pub coordinator: u64,
@@ -175,7 +178,7 @@ impl Naming {
         named
             && self.founding.as_ref().is_none_or(|founding| {
                 let ids: Vec<u64> = founders(&founding.members).map(|(id, _)| id).collect();
-                founding.members.len() <= MEMBERS_MAX
+                founding.members.len() <= MEMBERS_MAX + usize::from(founding.max_ttl_ms().is_some())
                     && ids.contains(&self.member_id)
                     && ids.contains(&founding.coordinator)
                     && founding.coordinator != self.member_id
@@ -192,6 +195,11 @@ impl Naming {
 }
 
 impl Founding {
+    /// The ceiling of the new cluster in milliseconds, if it is above the lease's expiry.
+    pub fn max_ttl_ms(&self) -> Option<u64> {
+        self.members.last()?.strip_prefix(MAX_TTL_ENTRY)?.strip_suffix("ms")?.parse().ok()
+    }
+
     /// Address of the member that was asked.
     pub fn coordinator_addr(&self) -> &str {
         let coordinator = founders(&self.members).find(|(id, _)| *id == self.coordinator);
@@ -202,10 +210,15 @@ impl Founding {
 /// Ids and peer addresses of founding members. Each is `HOST:PORT`, and its id is its place in the list, from 1. From
 /// [`CHOSEN_IDS_LEVEL`] on it may be `ID=HOST:PORT`: a new field would change the greeting of peers, which must stay as it is.
 pub fn founders(members: &[String]) -> impl Iterator<Item = (u64, &str)> {
-    (1..).zip(members).map(|(place, member)| {
+    (1..).zip(members).filter(|(_, entry)| !entry.starts_with(MAX_TTL_ENTRY)).map(|(place, member)| {
         let chosen = member.split_once('=').and_then(|(id, addr)| Some((id.parse().ok()?, addr)));
         chosen.unwrap_or((place, member))
     })
+}
+
+/// [`Founding::members`] of a cluster with these members and this ceiling. It stands there for the same reason as chosen ids.
+pub fn with_max_ttl(members: &[String], max_ttl_ms: Option<u64>) -> Vec<String> {
+    members.iter().cloned().chain(max_ttl_ms.map(|ms| format!("{MAX_TTL_ENTRY}{ms}ms"))).collect()
 }
 
 /// A named process.

@@ -15,12 +15,12 @@
 
 use super::waiting::{Shared, Waiting};
 use crate::member::naming::{
-    CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders,
+    CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders, with_max_ttl,
 };
 use crate::transport::client::{Identified, ask};
 use crate::transport::wire::{Bind, Opening, Versions};
 use futures::future::join_all;
-use holdfast_core::codec::FORMAT_LEVEL_MAX;
+use holdfast_core::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
 use holdfast_tls::PeerTls;
 use holdfast_types::LeaseConfig;
 use holdfast_types::address::check_host_port;
@@ -33,6 +33,8 @@ pub struct InitRequest {
     pub members: Vec<String>,
     /// Lease durations.
     pub lease: LeaseConfig,
+    /// The longest ttl of a key, in milliseconds; by default the lease's expiry.
+    pub max_ttl_ms: Option<u64>,
     /// The highest format level to begin at, for a cluster that members of an earlier version will join.
     pub format_level_max: Option<u32>,
     /// SHA-256 of the secret of the first access token, hexadecimal. `None` for a cluster without access tokens.
@@ -109,6 +111,9 @@ fn check(request: &InitRequest) -> Result<(), InitError> {
         let given = request.members.len();
         return Err(invalid("members", format!("must be 1 to {MEMBERS_MAX} addresses, got {given}")));
     }
+    if founders(&request.members).count() != request.members.len() {
+        return Err(invalid("members", "must all be HOST:PORT"));
+    }
     for (at, (id, addr)) in founders(&request.members).enumerate() {
         check_host_port("members", addr).map_err(|error| invalid(error.field, error.problem))?;
         if founders(&request.members[..at]).any(|(_, other)| other == addr) {
@@ -118,7 +123,8 @@ fn check(request: &InitRequest) -> Result<(), InitError> {
             return Err(invalid("members", format!("has the id {id} twice, or outside {CHOSEN_IDS:?}")));
         }
     }
-    request.lease.check().map_err(|error| invalid("lease", error.problem))
+    let ceiling = request.max_ttl_ms.map_or(Ok(()), |ms| request.lease.check_max_ttl("max_ttl_ms", ms));
+    request.lease.check().and(ceiling).map_err(|error| invalid(error.field, error.problem))
 }
 
 /// Which of the members the process with this identity is. Checks that no process answers at two addresses.
@@ -224,11 +230,17 @@ async fn init(here: &Shared, request: &InitRequest) -> Result<Initialised, InitE
     if *members != request.members && format_level < CHOSEN_IDS_LEVEL {
         return Err(invalid("members", format!("must have the ids 1 to n at format level {format_level}")));
     }
+    let max_ttl_ms = request.max_ttl_ms.filter(|ms| *ms > request.lease.expiry_ms);
+    if max_ttl_ms.is_some() && format_level < FORMAT_LEVEL_OWN_LEASES {
+        let problem = format!("needs format level {FORMAT_LEVEL_OWN_LEASES}, which not all members support");
+        return Err(invalid("max_ttl_ms", problem));
+    }
+    let listed = with_max_ttl(&request.members, max_ttl_ms);
     let name = |at: usize, identities: &[DiskIdentity]| Naming {
         cluster_id: cluster_id.clone(),
         member_id: ids[at],
         founding: Some(Founding {
-            members: request.members.clone(),
+            members: listed.clone(),
             coordinator: ids[own],
             lease: request.lease,
             terminated_keep_ms: here.config.terminated_keep_ms,
@@ -239,7 +251,7 @@ async fn init(here: &Shared, request: &InitRequest) -> Result<Initialised, InitE
         }),
     };
     if let Some(Naming { founding: Some(founding), .. }) = &began
-        && (founding.members != request.members || founding.lease != request.lease)
+        && (founding.members != listed || founding.lease != request.lease)
     {
         let problem = format!(
             "and lease must be those of the init that began here: {} with {}. Repeat that, or empty the data directories \
@@ -295,6 +307,7 @@ mod tests {
             check(&InitRequest {
                 members: addrs(members),
                 lease: LeaseConfig::default(),
+                max_ttl_ms: None,
                 format_level_max: None,
                 admin_digest: None,
             })
@@ -305,7 +318,13 @@ mod tests {
         }
         let lease = LeaseConfig { hard_terminate_ms: 59_000, ..LeaseConfig::default() };
         let members = addrs(&["a:1"]);
-        let refused = check(&InitRequest { members, lease, format_level_max: None, admin_digest: None });
+        let refused = check(&InitRequest {
+            members,
+            lease,
+            max_ttl_ms: None,
+            format_level_max: None,
+            admin_digest: None,
+        });
         assert!(matches!(refused, Err(InitError::Invalid { field: "lease", .. })));
     }
 

@@ -31,6 +31,7 @@ impl Lane {
     pub fn of(command: &Command) -> Self {
         match command {
             Command::Acquire(_)
+            | Command::AcquireFor { .. }
             | Command::Lock(_)
             | Command::Claim { .. }
             | Command::Withdraw { .. }

@@ -199,10 +199,10 @@ fn now_ms(replica: &Replica, term: u64) -> u64 {
 }
 
 /// What forms the cluster. A member without a founding leads an unformed cluster only after a restore, and then lease,
-/// retention and format level are those of the backup.
+/// retention and format level are those that the restore has recorded.
 fn form(replica: &Replica) -> Command {
     let founding = replica.naming.founding.as_ref();
-    Command::FormCluster(FormCluster {
+    let form = FormCluster {
         cluster_id: replica.naming.cluster_id.clone(),
         token_secret: rand::random(),
         lease: founding.map_or_else(Default::default, |founding| founding.lease),
@@ -211,7 +211,11 @@ fn form(replica: &Replica) -> Command {
         key_events_kept: founding.map_or(KEY_EVENTS_KEPT_DEFAULT, |founding| founding.key_events_kept),
         format_level: founding.map_or(FORMAT_LEVEL_FIRST, |founding| founding.format_level),
         admin_digest: founding.and_then(|founding| founding.admin_digest.clone()),
-    })
+    };
+    match founding.and_then(|founding| founding.max_ttl_ms()) {
+        Some(max_ttl_ms) => Command::FormWithCeiling { form, max_ttl_ms },
+        None => Command::FormCluster(form),
+    }
 }
 
 async fn propose(replica: &Arc<Replica>, command: Command, anchor_ms: Option<u64>) -> bool {

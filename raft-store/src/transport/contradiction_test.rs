@@ -42,6 +42,7 @@ async fn lone_member(dir: &TempDir) -> Store {
         .init(&InitRequest {
             members,
             lease: LeaseConfig::default(),
+            max_ttl_ms: None,
             format_level_max: None,
             admin_digest: None,
         })

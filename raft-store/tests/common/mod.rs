@@ -82,7 +82,13 @@ pub async fn form(configs: &[StoreConfig], dialled: Vec<String>, lease: LeaseCon
         all.push(wait(config).await);
     }
     all[0]
-        .init(&InitRequest { members: dialled, lease, format_level_max: Some(1), admin_digest: None })
+        .init(&InitRequest {
+            members: dialled,
+            lease,
+            max_ttl_ms: None,
+            format_level_max: Some(1),
+            admin_digest: None,
+        })
         .await
         .unwrap();
     let mut stores = Vec::new();
