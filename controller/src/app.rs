@@ -223,6 +223,18 @@ impl App {
         }
     }
 
+    /// Refuses what needs a later format level. A released leader could not read the command, and would leave its outcome
+    /// unknown.
+    pub async fn require_level(&self, level: u32) -> Result<(), Failure> {
+        // This replica may not have applied the entry that forms the cluster, or the one that raises the level.
+        if self.store.local().view.format_level()? < level
+            && self.read(Consistency::Linearizable).await?.view.format_level()? < level
+        {
+            return Err(holdfast_core::outcome::Refusal::LevelTooLow.into());
+        }
+        Ok(())
+    }
+
     /// What was fixed when the cluster was formed: lease durations, and the key that encrypts the connection tokens.
     pub async fn cluster(&self) -> Result<&ClusterRecord, Failure> {
         if let Some(cluster) = self.cluster.get() {

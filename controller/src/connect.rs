@@ -17,9 +17,10 @@ use crate::error::Failure;
 use crate::secrets::ids;
 use crate::secrets::token;
 use crate::wakeups::{Subscription, Topic};
-use holdfast_api::http::{ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
+use holdfast_api::http::{ConnectOptions, ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
+use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{Acquire, Command, Idempotency, Spawn};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
@@ -49,6 +50,8 @@ struct Plan {
     /// Whether the key's name was generated here.
     key_is_generated: bool,
     spawn: Option<PlannedSpawn>,
+    /// The ttl of a new backend's key, unless it gets the cluster's timeline.
+    own_ttl_ms: Option<u64>,
     user: Option<String>,
     auth: Map<String, Value>,
     wait: Duration,
@@ -93,6 +96,7 @@ impl Plan {
             key: request.key.unwrap_or_else(|| KeyConfig { name: ids::key_name(), ..KeyConfig::default() }),
             key_is_generated,
             spawn: spawn.transpose()?,
+            own_ttl_ms: None,
             user: request.user,
             auth: request.auth,
             wait,
@@ -106,7 +110,7 @@ impl Plan {
     /// Drones to propose: see [`DroneList::pick_present`].
     fn pick(&self, app: &App, drones: &DroneList, own_term: Option<u64>) -> Vec<i32> {
         self.spawn.as_ref().map_or_else(Vec::new, |spawn| {
-            let drones = drones.having(&spawn.config.labels);
+            let drones = drones.having(&spawn.config.labels, self.own_ttl_ms);
             let presence = (app.store.local().now_ms, |drone_id| app.closed_sessions.contains(drone_id));
             drones.pick_present(&spawn.cluster, &spawn.config.pool, own_term, presence, &mut rand::rng())
         })
@@ -114,7 +118,7 @@ impl Plan {
 
     fn expects_drone(&self, drones: &DroneList) -> bool {
         self.spawn.as_ref().is_some_and(|spawn| {
-            drones.having(&spawn.config.labels).expects(&spawn.cluster, &spawn.config.pool)
+            drones.having(&spawn.config.labels, self.own_ttl_ms).expects(&spawn.cluster, &spawn.config.pool)
         })
     }
 
@@ -138,11 +142,11 @@ impl Plan {
                 backend_id,
             }
         });
-        Command::Acquire(Box::new(Acquire {
-            key: self.key.clone(),
-            is_generated: self.key_is_generated,
-            spawn,
-        }))
+        let acquire = Box::new(Acquire { key: self.key.clone(), is_generated: self.key_is_generated, spawn });
+        match self.own_ttl_ms {
+            Some(ttl_ms) => Command::AcquireFor { acquire, ttl_ms },
+            None => Command::Acquire(acquire),
+        }
     }
 }
 
@@ -178,6 +182,8 @@ pub enum Step {
     Done {
         holder: Box<Holder>,
         spawned: bool,
+        /// The key's ttl, unless it has the cluster's timeline.
+        own_ttl_ms: Option<u64>,
         /// Cluster time of the decision, in milliseconds.
         now_ms: u64,
         /// Log index that the decision is based on.
@@ -191,10 +197,18 @@ pub enum Step {
 /// What the outcome of a proposal or of a read means for a connect. `at` is cluster time and log index.
 pub fn step(outcome: Outcome, at: (u64, u64), replayed: bool) -> Result<Step, Failure> {
     let (now_ms, index) = at;
-    let done = |holder, spawned| Step::Done { holder: Box::new(holder), spawned, now_ms, index, replayed };
+    let done = |holder, spawned, own_ttl_ms| Step::Done {
+        holder: Box::new(holder),
+        spawned,
+        own_ttl_ms,
+        now_ms,
+        index,
+        replayed,
+    };
     match outcome {
-        Outcome::Acquired(holder) => Ok(done(holder, true)),
-        Outcome::Found(holder) => Ok(done(holder, false)),
+        Outcome::Acquired(holder) => Ok(done(holder, true, None)),
+        Outcome::Found(holder) => Ok(done(holder, false, None)),
+        Outcome::HeldFor { holder, is_new, ttl_ms } => Ok(done(holder, is_new, Some(ttl_ms))),
         Outcome::Leaving(holder) => Ok(Step::Leaving(Box::new(holder))),
         other => Err(Failure::unexpected(&other)),
     }
@@ -209,6 +223,8 @@ fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<Step>, Failure> {
 #[derive(Debug)]
 pub struct Connected {
     pub response: ConnectResponse,
+    /// That of the key.
+    pub ttl_ms: u64,
     /// Whether this is the recorded answer of an earlier request.
     pub replayed: bool,
 }
@@ -216,7 +232,7 @@ pub struct Connected {
 /// `generated_namespace` is that of the key if the request names none.
 pub async fn connect(
     app: &App,
-    request: ConnectRequest,
+    (request, options): (ConnectRequest, ConnectOptions),
     generated_namespace: &str,
     idempotency: Option<Idempotency>,
     request_id: Option<&str>,
@@ -225,15 +241,21 @@ pub async fn connect(
     if plan.key_is_generated {
         generated_namespace.clone_into(&mut plan.key.namespace);
     }
+    options.check()?;
+    if options.ttl_ms().is_some() {
+        app.require_level(FORMAT_LEVEL_OWN_LEASES).await?;
+        plan.own_ttl_ms = app.cluster().await?.own_ttl_ms(options.ttl_ms());
+    }
     let deadline = Instant::now() + plan.wait;
     let mut waiting_for: Option<(String, [Subscription; 2])> = None;
     loop {
         match round(app, &plan, idempotency.as_ref(), deadline).await? {
-            Step::Done { holder, spawned, now_ms, index, replayed } => {
-                let secret = &app.cluster().await?.token_secret;
-                let token = issue_token(&plan, secret, &holder, spawned, (now_ms, index))?;
+            Step::Done { holder, spawned, own_ttl_ms, now_ms, index, replayed } => {
+                let cluster = app.cluster().await?;
+                let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
+                let token = issue_token(&plan, &cluster.token_secret, &holder, spawned, (now_ms, index))?;
                 let response = respond(&app.settings.advertise_url, *holder, spawned, token);
-                return Ok(Connected { response, replayed });
+                return Ok(Connected { response, ttl_ms, replayed });
             }
             Step::Leaving(holder) => match &mut waiting_for {
                 Some((id, subscriptions)) if *id == holder.backend_id => {

@@ -1,7 +1,21 @@
 //! Records of the state, for the tests of this crate. Each test changes only the fields that it is about.
 
 use holdfast_api::KeyConfig;
-use holdfast_core::records::{BackendDrone, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord};
+use holdfast_core::records::{
+    BackendDrone, BackendRecord, ClusterRecord, DroneRecord, DroneSession, HeartbeatRecord,
+};
+
+/// A cluster with the default lease.
+pub fn cluster() -> ClusterRecord {
+    ClusterRecord {
+        cluster_id: "x".into(),
+        token_secret: [0; 32],
+        lease: holdfast_api::LeaseConfig::default(),
+        terminated_keep_ms: 0,
+        key_events_kept: 1,
+        max_ttl_ms: None,
+    }
+}
 
 /// A drone of no pool at controller 1, which has not sent a heartbeat yet.
 pub fn drone() -> DroneRecord {

@@ -47,5 +47,6 @@ mod schedules;
 mod tidy;
 mod tls;
 mod torture;
+mod ttl;
 mod upgrade;
 mod watch;

@@ -148,9 +148,12 @@ pub(crate) struct DevArgs {
     /// Directory for data and logs; by default they are removed on exit
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
-    /// Lease durations of a new cluster; omitted ones keep these defaults
+    /// Lease durations of a new cluster; by default these. If given without renew, that is 30s
     #[arg(long, value_name = LeaseConfig::default().to_string())]
     pub(crate) lease: Option<LeaseConfig>,
+    /// Longest --ttl of a key in a new cluster; by default the lease's expiry
+    #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
+    pub(crate) max_ttl_ms: Option<u64>,
 }
 
 #[derive(Debug, Args)]
@@ -398,9 +401,13 @@ Example:
             value_parser = checked("members", check_host_port)
         )]
         members: Vec<String>,
-        /// Lease durations; omitted ones keep these defaults
+        /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
         #[arg(long, value_name = LeaseConfig::default().to_string())]
         lease: Option<LeaseConfig>,
+        /// Longest --ttl of a key; by default the lease's expiry. It never changes, and a restored cluster acquires no key for
+        /// this long
+        #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
+        max_ttl_ms: Option<u64>,
     },
     /// Add a waiting controller to the cluster; it gets a new id
     #[command(

@@ -6,7 +6,7 @@ use crate::error::CliError;
 use crate::output::{Column, Out, table};
 use crate::progress;
 use holdfast_client::api::http::{
-    Checksum, ClusterInfo, DrainResult, InitCluster, MemberChangeResult, SetMember,
+    Checksum, ClusterInfo, DrainResult, InitCluster, InitOptions, MemberChangeResult, SetMember,
 };
 use holdfast_client::api::{ApiErrorKind, ControllerUrl};
 use holdfast_client::{Client, ClientError};
@@ -28,8 +28,8 @@ pub(crate) async fn run(
         ClusterCommand::Status { watch } => cluster_status::run(client, urls, watch, out).await,
         ClusterCommand::Ready => ready(client, urls, out).await,
         ClusterCommand::Members => cluster_status::members(client, urls, out).await,
-        ClusterCommand::Init { members, lease } => {
-            init(client, urls, &InitCluster { members, lease }, out).await
+        ClusterCommand::Init { members, lease, max_ttl_ms } => {
+            init(client, urls, &InitOptions::new(InitCluster { members, lease }, max_ttl_ms), out).await
         }
         ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms } => {
             add(client, SetMember { id, peer_addr }, wait.then_some(wait_timeout_ms), out).await
@@ -81,12 +81,12 @@ fn format_levels(info: &ClusterInfo) -> String {
 async fn init(
     client: &Client,
     urls: &[ControllerUrl],
-    init: &InitCluster,
+    init: &InitOptions,
     out: &Out,
 ) -> Result<(), CliError> {
     let mut unreachable = None;
     for url in urls {
-        match client.init_at(url.as_str(), init).await {
+        match client.init_with_at(url.as_str(), init).await {
             Ok(formed) => {
                 let members: Vec<String> = formed
                     .members
@@ -104,6 +104,15 @@ async fn init(
                          status` shows when it has one"
                     )
                 };
+                if init.max_ttl_ms.is_some()
+                    && let Ok(view) = client.cluster_view_at(url.as_str()).await
+                    && view.info.lease.is_some()
+                    && view.max_ttl_ms != init.max_ttl_ms
+                {
+                    return Err(CliError::Failed(format!(
+                        "cluster {id} is formed, but without --max-ttl, which its controllers do not support"
+                    )));
+                }
                 if formed.members.len() == 2 {
                     out.note(TWO_VOTERS);
                 }

@@ -391,6 +391,7 @@ fn shown(status: &Status) -> String {
         ("term", info.term.to_string()),
         ("cluster time", time(info.cluster_time)),
         ("lease", info.lease.map(|lease| lease.to_string()).unwrap_or_default()),
+        ("max ttl", view.max_ttl_ms.map(crate::format::duration).unwrap_or_default()),
         ("checksum", format!("{} at index {}", info.checksum.value, info.checksum.index)),
         ("replicas", agreement(&info.checksum_agreement)),
         ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),

@@ -6,7 +6,9 @@ use crate::error::CliError;
 use crate::format::{clean, duration, key, yes_no};
 use crate::output::{Out, fields};
 use futures::{Stream, TryStreamExt};
-use holdfast_client::api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse, SpawnConfig};
+use holdfast_client::api::http::{
+    BackendStatusMessage, ConnectOptions, ConnectRequest, ConnectResponse, SpawnConfig,
+};
 use holdfast_client::api::{BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use serde_json::{Map, json};
@@ -19,15 +21,23 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
     let request = request(&args)?;
     let client = client
         .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
-    let mut response = client.connect(&request).await?;
+    let options = ConnectOptions::default().with_ttl_ms(args.spawn.ttl_ms);
+    let mut response = client.connect_with(&request, &options).await?;
+    if let Some((asked_ms, ttl_ms)) =
+        args.spawn.ttl_ms.zip(response.ttl_ms).filter(|(asked, got)| asked != got)
+    {
+        let why =
+            if response.backend.spawned { "the cluster's longest" } else { "the one it was acquired with" };
+        out.note(&format!("the key's ttl is {}, {why}, and not {}", duration(ttl_ms), duration(asked_ms)));
+    }
     if !args.wait {
-        return out.result(&response, &shown(&response));
+        return out.result(&response, &shown(&response.backend));
     }
     if !out.json {
-        out.text(&shown(&ConnectResponse { address: None, ..response.clone() }))?;
+        out.text(&shown(&ConnectResponse { address: None, ..response.backend.clone() }))?;
     }
-    let end = wait(&client, &mut response, Duration::from_millis(args.wait_timeout_ms), out).await;
-    match (&end, response.address) {
+    let end = wait(&client, &mut response.backend, Duration::from_millis(args.wait_timeout_ms), out).await;
+    match (&end, response.backend.address) {
         // Also if the backend did not get ready.
         _ if out.json => out.json(&response)?,
         (Ok(()), Some(address)) => out.text(&address_line(address))?,

@@ -74,9 +74,15 @@ pub(crate) struct RestoreArgs {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN")]
     above_token: Option<u64>,
-    /// How long to refuse acquisitions after startup; needed if the lease was lengthened after the backup
+    /// How long to refuse acquisitions after startup; needed if another restore has raised --max-ttl since the backup
     #[arg(long, value_name = "DURATION")]
     quarantine: Option<String>,
+    /// Lease durations of the new cluster, as for `cluster init`; by default those of the backup
+    #[arg(long, value_name = "DURATIONS")]
+    lease: Option<String>,
+    /// Longest ttl of a key in the new cluster; by default that of the backup
+    #[arg(long, value_name = "DURATION")]
+    max_ttl: Option<String>,
     /// File with a new admin token for the new cluster, such as the output of `openssl rand -hex 32`
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
@@ -173,6 +179,7 @@ fn shown(summary: &Summary) -> String {
         ("format level", summary.format_level.to_string()),
         ("lease", summary.lease.to_string()),
         ("expiry", duration(summary.lease.expiry_ms)),
+        ("max ttl", duration(summary.max_ttl_ms)),
         ("keys held", summary.keys_held.to_string()),
         ("backends", format!("{} ({} of them live)", summary.backends, summary.backends_live)),
         ("drones", summary.drones.to_string()),
@@ -199,6 +206,8 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
         ("--initial-cluster", args.initial_cluster),
         ("--above-token", args.above_token.map(|token| token.to_string())),
         ("--quarantine", args.quarantine),
+        ("--lease", args.lease),
+        ("--max-ttl", args.max_ttl),
     ] {
         command.args(value.map(|value| format!("{flag}={value}")));
     }

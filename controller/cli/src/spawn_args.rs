@@ -2,9 +2,9 @@
 
 use clap::Args;
 use holdfast_client::api::FieldError;
-use holdfast_client::api::lease::parse_duration_ms;
+use holdfast_client::api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
 use holdfast_client::api::names::{check_name, check_subdomain};
-use holdfast_program::settings::checked;
+use holdfast_program::settings::{checked, duration_ms};
 
 /// How to start the backend, besides what it runs.
 #[derive(Debug, Default, Args)]
@@ -18,6 +18,10 @@ pub(crate) struct SpawnArgs {
     /// Terminate the backend this long after it starts
     #[arg(long = "lifetime", value_name = "DURATION", value_parser = seconds("lifetime"))]
     pub(crate) lifetime_seconds: Option<i32>,
+    /// How long a dead machine blocks the key: at least 6s; by default the cluster's expiry. The backend survives an outage
+    /// of half as long
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", BACKEND_TTL_MS_MIN..=u64::MAX))]
+    pub(crate) ttl_ms: Option<u64>,
     /// Use one token for all connections, valid until the backend terminates
     #[arg(long)]
     pub(crate) static_token: bool,
@@ -36,6 +40,7 @@ impl SpawnArgs {
             ("--id", self.id.is_some()),
             ("--max-idle", self.max_idle_seconds.is_some()),
             ("--lifetime", self.lifetime_seconds.is_some()),
+            ("--ttl", self.ttl_ms.is_some()),
             ("--static-token", self.static_token),
             ("--subdomain", self.subdomain.is_some()),
         ]

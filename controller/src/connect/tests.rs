@@ -34,6 +34,7 @@ fn a_held_key_is_found_waited_for_or_refused() {
     let done = |spawned| Step::Done {
         holder: Box::new(ready.clone()),
         spawned,
+        own_ttl_ms: None,
         now_ms: 5,
         index: 9,
         replayed: false,

@@ -1,5 +1,6 @@
 //! The drones that have just closed their sockets, at whichever controller. The log tells every replica, and the state has no
-//! record of it: this only decides which drones a connect prefers, until their missing heartbeats say the same.
+//! record of it: this only decides which drones a connect prefers, and lets a drone's successor have its name, until missing
+//! heartbeats say the same.
 
 use holdfast_core::outcome::Wakeup;
 use parking_lot::Mutex;

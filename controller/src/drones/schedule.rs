@@ -1,12 +1,11 @@
 //! Chooses drones for a new backend, at random among those that may take one. The choice is only a proposal: `apply`
 //! checks the candidates again at its own cluster time and takes the one with the fewest backends.
 
-use holdfast_api::drone::heartbeat_ms;
 use holdfast_api::{Labels, Offer};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
 use holdfast_core::records::DroneRecord;
-use holdfast_core::view::{View, is_eligible};
+use holdfast_core::view::{Demand, View, is_eligible};
 use parking_lot::RwLock;
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -17,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 
-/// How long a list of drones is used before it is read again. Far below any sensible half of `renew`, after which a
+/// How long a list of drones is used before it is read again. Far below the age of a heartbeat at which a
 /// silent drone gets no more backends.
 const LIST_VALID: Duration = Duration::from_millis(100);
 /// A long list is used for so long for each of its drones, so that reading it takes a constant share of a core.
@@ -30,14 +29,17 @@ const LIST_VALID_MAX: Duration = Duration::from_secs(2);
 pub struct DroneList {
     /// Empty if no drone of the pool can take one, but some [may soon](may_soon).
     pools: HashMap<(String, String), Vec<Fit>>,
-    /// Again, each drone that has labels.
-    labelled: Vec<Labelled>,
+    /// Again, each drone that offers what not every drone does.
+    special: Vec<Special>,
+    /// What a key with the cluster's timeline demands; `None` before the cluster is formed.
+    demand: Option<Demand>,
 }
 
 #[derive(Debug, Clone)]
-struct Labelled {
+struct Special {
     pool: (String, String),
     offer: Offer,
+    own_leases: bool,
     /// Missing if it may only soon take a backend.
     fit: Option<Fit>,
 }
@@ -47,6 +49,8 @@ struct Fit {
     drone_id: i32,
     /// Term in which its last heartbeat was recorded.
     heartbeat_term: u64,
+    /// Its age when the list was read.
+    heartbeat_age_ms: u64,
     /// When its second heartbeat in a row is missing, in cluster time. That time, the list and the record of a heartbeat all
     /// lag, so the drone is passed over before it has missed the third.
     silent_at_ms: u64,
@@ -54,16 +58,18 @@ struct Fit {
 
 impl DroneList {
     /// Adds a drone if it is eligible at `now_ms` (cluster time), or may be soon.
-    fn add(&mut self, drone_id: i32, drone: DroneRecord, now_ms: u64, renew_ms: u64) {
-        let fit = is_eligible(&drone, now_ms, renew_ms, None).map(|heartbeat| Fit {
+    fn add(&mut self, drone_id: i32, drone: DroneRecord, now_ms: u64, demand: &Demand) {
+        let fit = is_eligible(&drone, now_ms, demand, None).map(|heartbeat| Fit {
             drone_id,
             heartbeat_term: heartbeat.term,
-            silent_at_ms: heartbeat.at_ms.saturating_add(2 * heartbeat_ms(renew_ms)),
+            heartbeat_age_ms: now_ms.saturating_sub(heartbeat.at_ms),
+            silent_at_ms: heartbeat.at_ms.saturating_add(2 * demand.heartbeat_ms()),
         });
-        if fit.is_some() || may_soon(&drone, now_ms, renew_ms) {
-            let pool = (drone.cluster, drone.pool);
-            if !drone.offer.labels.is_empty() {
-                self.labelled.push(Labelled { pool: pool.clone(), offer: drone.offer, fit });
+        if fit.is_some() || may_soon(&drone, now_ms, demand) {
+            let DroneRecord { cluster, pool, offer, own_leases, .. } = drone;
+            let pool = (cluster, pool);
+            if own_leases || !offer.labels.is_empty() {
+                self.special.push(Special { pool: pool.clone(), offer, own_leases, fit });
             }
             self.pools.entry(pool).or_default().extend(fit);
         }
@@ -75,14 +81,21 @@ impl DroneList {
         LIST_VALID_PER_DRONE.saturating_mul(drones).clamp(LIST_VALID, LIST_VALID_MAX)
     }
 
-    /// The drones that have all of these labels.
-    pub fn having(&self, labels: &Labels) -> Cow<'_, Self> {
-        if labels.is_empty() {
+    /// The drones that have all of these labels, and can take a key with this ttl of its own.
+    pub fn having(&self, labels: &Labels, own_ttl_ms: Option<u64>) -> Cow<'_, Self> {
+        if labels.is_empty() && own_ttl_ms.is_none() {
             return Cow::Borrowed(self);
         }
+        let age_ms_max =
+            self.demand.map_or(u64::MAX, |demand| demand.with_own_ttl(own_ttl_ms).any_heartbeat_age_ms_max());
         let mut list = Self::default();
-        for drone in self.labelled.iter().filter(|drone| drone.offer.has(labels)) {
-            list.pools.entry(drone.pool.clone()).or_default().extend(drone.fit);
+        let suits = |drone: &&Special| drone.offer.has(labels) && (drone.own_leases || own_ttl_ms.is_none());
+        for drone in self.special.iter().filter(suits) {
+            let fit = drone.fit.filter(|fit| fit.heartbeat_age_ms <= age_ms_max);
+            match list.pools.get_mut(&drone.pool) {
+                Some(pool) => pool.extend(fit),
+                None => drop(list.pools.insert(drone.pool.clone(), Vec::from_iter(fit))),
+            }
         }
         Cow::Owned(list)
     }
@@ -90,11 +103,10 @@ impl DroneList {
     /// Reads only the drones that were heard of lately, so dead drones cost nothing. None is eligible before the
     /// cluster is formed.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
-        let mut list = Self::default();
-        if let Some(cluster) = view.cluster()? {
-            let renew_ms = cluster.lease.renew_ms;
-            let since_ms = now_ms.saturating_sub(renew_ms / 2);
-            view.each_drone_heard(since_ms, |id, drone| list.add(id, drone, now_ms, renew_ms))?;
+        let mut list = Self { demand: view.demand()?, ..Self::default() };
+        if let Some(demand) = list.demand {
+            let since_ms = now_ms.saturating_sub(demand.any_heartbeat_age_ms_max());
+            view.each_drone_heard(since_ms, |id, drone| list.add(id, drone, now_ms, &demand))?;
         }
         Ok(list)
     }
@@ -136,8 +148,8 @@ impl DroneList {
 
 /// Whether a drone that can take no backend now may do so in a moment. It was heard of lately, and is connecting: its list of
 /// backends or its first heartbeat is still missing. After a change of leader that can be so for all drones at once.
-fn may_soon(drone: &DroneRecord, now_ms: u64, renew_ms: u64) -> bool {
-    let heard_lately = now_ms.saturating_sub(drone.heard_at_ms()) <= renew_ms / 2;
+fn may_soon(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
+    let heard_lately = now_ms.saturating_sub(drone.heard_at_ms()) <= demand.heartbeat_age_ms_max(drone);
     heard_lately && !drone.draining && !drone.stopping && drone.offer.has_room(drone.backend_count)
 }
 
@@ -236,7 +248,6 @@ mod tests {
     use futures::FutureExt;
     use holdfast_core::codec::encode;
     use holdfast_core::kv::{MemState, Row, Table, Writes, keys};
-    use holdfast_core::records::ClusterRecord;
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -251,13 +262,7 @@ mod tests {
 
     /// A formed cluster with the drones 1 to `count`, all fit at 100 ms.
     fn state(count: i32) -> MemState {
-        let cluster = ClusterRecord {
-            cluster_id: "x".into(),
-            token_secret: [0; 32],
-            lease: holdfast_api::LeaseConfig::default(),
-            terminated_keep_ms: 0,
-            key_events_kept: 1,
-        };
+        let cluster = test_records::cluster();
         let mut writes = Writes::new();
         writes.insert((Table::Meta, keys::CLUSTER.to_vec()), Some(encode(&cluster)));
         for id in 1..=count {
@@ -275,7 +280,7 @@ mod tests {
 
     impl ReadState for Counted {
         fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-            if table == Table::Meta {
+            if table == Table::Meta && key == keys::CLUSTER {
                 self.0.1.fetch_add(1, Ordering::SeqCst);
             }
             self.0.0.get(table, key)
@@ -325,7 +330,8 @@ mod tests {
 
     fn collected(drones: impl IntoIterator<Item = (i32, DroneRecord)>) -> DroneList {
         let mut list = DroneList::default();
-        drones.into_iter().for_each(|(id, drone)| list.add(id, drone, 100, 100));
+        let demand = Demand::new(holdfast_api::LeaseConfig { renew_ms: 100, ..Default::default() }, 1);
+        drones.into_iter().for_each(|(id, drone)| list.add(id, drone, 100, &demand));
         list
     }
 
@@ -399,10 +405,24 @@ mod tests {
             (3, of(offer("a", Some(2)))),
             (4, of(offer("b", Some(2)))),
         ]);
-        let pick = |labels: &Labels| list.having(labels).pick("c:1", "", None, &mut rand::rng());
+        let pick = |labels: &Labels| list.having(labels, None).pick("c:1", "", None, &mut rand::rng());
         assert_eq!(pick(&labels("a")), [2]);
-        assert!(pick(&labels("b")).is_empty() && !list.having(&labels("b")).expects("c:1", ""));
+        assert!(pick(&labels("b")).is_empty() && !list.having(&labels("b"), None).expects("c:1", ""));
         assert_eq!(BTreeSet::from_iter(pick(&Labels::new())), BTreeSet::from([1, 2]));
+    }
+
+    #[test]
+    fn a_key_with_its_own_ttl_needs_a_drone_that_knows_it_and_was_just_heard_of() {
+        let demand = Demand::new(Default::default(), 2);
+        let mut list = DroneList { demand: Some(demand), ..DroneList::default() };
+        for (id, pool, own_leases, at_ms) in
+            [(1, "", false, 10_000), (2, "", true, 7_999), (3, "", true, 8_000), (4, "old", false, 10_000)]
+        {
+            list.add(id, DroneRecord { own_leases, ..drone(pool, Some(at_ms), false) }, 10_000, &demand);
+        }
+        let short = list.having(&Labels::new(), Some(6_000));
+        assert_eq!(short.pick("c:1", "", None, &mut rand::rng()), [3]);
+        assert!(short.expects("c:1", "") && !short.expects("c:1", "old"));
     }
 
     #[test]

@@ -104,9 +104,10 @@ async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterView, Fa
         members: status.members.iter().map(|m| member(m.clone(), &status)).collect(),
         checksum: Checksum::new(index, value),
         checksum_agreement: agreement(status.checksums),
-        lease: cluster.map(|cluster| cluster.lease),
+        lease: cluster.as_ref().map(|cluster| cluster.lease),
         format_level: point.view.format_level()?,
     });
+    view.max_ttl_ms = cluster.map(|cluster| cluster.ceiling_ms());
     view.answered_by = Some(status.id);
     let round_trip = |member: &MemberStatus| {
         Some(RoundTrip { member: member.id, ms: member.round_trip?.as_micros() as f64 / 1_000.0 })

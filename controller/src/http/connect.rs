@@ -11,7 +11,7 @@ use crate::limits::log_budget;
 use crate::reporting::metrics::HolderKind;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::{ConnectRequest, ConnectResponse};
+use holdfast_api::http::{ConnectRequest, ConnectResponse, Connected};
 use std::time::Instant;
 
 pub async fn connect(
@@ -21,7 +21,7 @@ pub async fn connect(
     RequestId(request_id): RequestId,
     waited: Waited,
     write: Write,
-) -> Result<Replayable<Json<ConnectResponse>>, Failure> {
+) -> Result<Replayable<Json<Connected>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
     let mut request: ConnectRequest = write.json()?;
     request.wait_ms = Some(waited.share_of(request.capped_wait_ms()));
@@ -30,8 +30,13 @@ pub async fn connect(
     }
     // A key without a name of its own is made in the caller's namespace.
     let namespace = caller.namespace().unwrap_or_default();
-    let connecting =
-        crate::connect::connect(&app, request, namespace, write.idempotency, request_id.as_deref());
+    let connecting = crate::connect::connect(
+        &app,
+        (request, write.json()?),
+        namespace,
+        write.idempotency,
+        request_id.as_deref(),
+    );
     let began = Instant::now();
     let connected = tokio::select! {
         connected = connecting => {
@@ -51,5 +56,7 @@ pub async fn connect(
         let ConnectResponse { backend_id: backend, spawned, .. } = &connected.response;
         tracing::info!(target: "holdfast::request", request_id, backend, spawned, "connected");
     }
-    Ok(Replayable { body: Json(connected.response), replayed: connected.replayed })
+    let mut body = Connected::from(connected.response);
+    body.ttl_ms = Some(connected.ttl_ms);
+    Ok(Replayable { body: Json(body), replayed: connected.replayed })
 }

@@ -16,7 +16,7 @@ use holdfast_core::kv::ReadState;
 use holdfast_core::limits::PROXIES_KEEP_MS;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{ConnectedProxy, DroneRecord, ProxiesRecord};
-use holdfast_core::view::{View, is_eligible};
+use holdfast_core::view::{Demand, View, is_eligible};
 use std::collections::BTreeMap;
 
 /// Drones that one scan reads.
@@ -27,20 +27,21 @@ const PAGE_READS_MAX: usize = 10_000;
 type Rows = Vec<(i32, DroneRecord)>;
 
 /// Whether a drone was heard of recently enough to get backends if it were not draining.
-fn is_fresh(drone: &DroneRecord, now_ms: u64, renew_ms: u64) -> bool {
+fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
     let undrained = DroneRecord { draining: false, stopping: false, ..drone.clone() };
-    is_eligible(&undrained, now_ms, renew_ms, None).is_some()
+    is_eligible(&undrained, now_ms, demand, None).is_some()
 }
 
-fn renew_ms<R: ReadState>(view: &View<R>) -> Result<u64, Failure> {
-    Ok(view.cluster()?.map_or(0, |cluster| cluster.lease.renew_ms))
+/// Before the cluster is formed there are no drones to judge.
+fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
+    Ok(view.demand()?.unwrap_or(Demand::new(Default::default(), 0)))
 }
 
-fn state(drone: DroneRecord, now_ms: u64, renew_ms: u64) -> DroneState {
+fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
     let heard_at_ms = drone.heartbeat.map_or(drone.registered_at_ms, |heartbeat| heartbeat.at_ms);
     let age_s = i64::try_from(now_ms.saturating_sub(heard_at_ms) / 1000).unwrap_or(i64::MAX);
     DroneState {
-        ready: is_fresh(&drone, now_ms, renew_ms),
+        ready: is_fresh(&drone, now_ms, demand),
         draining: drone.draining || drone.stopping,
         drain_deadline: drone.drain_deadline_ms,
         last_heartbeat_age: age_s,
@@ -56,11 +57,11 @@ fn state(drone: DroneRecord, now_ms: u64, renew_ms: u64) -> DroneState {
     }
 }
 
-fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, renew_ms: u64) -> DroneInfo {
+fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
     DroneInfo {
         id,
         lost,
-        ready: is_eligible(&drone, now_ms, renew_ms, None).is_some(),
+        ready: is_eligible(&drone, now_ms, demand, None).is_some(),
         offer: drone.offer,
         draining: drone.draining || drone.stopping,
         stopping: drone.stopping,
@@ -141,10 +142,10 @@ pub async fn cluster_state(
     check_cluster("cluster", &cluster)?;
     let point = app.read(query.consistency()?).await?;
     let state = scan(move || {
-        let renew_ms = renew_ms(&point.view)?;
+        let demand = &demand(&point.view)?;
         // Plane's shape has no pages.
         let (rows, _) = page(&point.view, Some(&cluster), 0, usize::MAX, usize::MAX)?;
-        let drones = rows.into_iter().map(|(_, drone)| state(drone, point.now_ms, renew_ms)).collect();
+        let drones = rows.into_iter().map(|(_, drone)| state(drone, point.now_ms, demand)).collect();
         Ok(ClusterState { drones, proxies: proxies(point.view.proxies()?, &cluster, point.now_ms) })
     });
     Ok(Json(state.await?))
@@ -163,12 +164,12 @@ pub async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<Drone
     };
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
-        let renew_ms = renew_ms(&point.view)?;
+        let demand = &demand(&point.view)?;
         let (rows, next) = page(&point.view, cluster.as_deref(), after, limit, PAGE_READS_MAX)?;
         let row = |(id, drone): (i32, DroneRecord)| {
             let lost = point.view.lost_drone(&drone.cluster, &drone.name)?;
             let is_lost = lost.is_some_and(|lost| lost.names(&drone.incarnation));
-            Ok(info(id, drone, is_lost, point.now_ms, renew_ms))
+            Ok(info(id, drone, is_lost, point.now_ms, demand))
         };
         let drones = rows.into_iter().map(row).collect::<Result<_, Failure>>()?;
         Ok(DronePage { drones, next_cursor: next.map(|id| encode_cursor(&id.to_string())) })
@@ -297,6 +298,7 @@ mod tests {
 
     #[test]
     fn a_drones_state_has_planes_shape_with_ages_in_seconds() {
+        let demand = &Demand::new(Default::default(), 2);
         let drone = DroneRecord {
             session: DroneSession {
                 controller: 2,
@@ -311,17 +313,17 @@ mod tests {
             ..test_records::drone()
         };
         assert_eq!(
-            serde_json::to_value(state(drone.clone(), 12_999, 30_000)).unwrap(),
+            serde_json::to_value(state(drone.clone(), 12_999, demand)).unwrap(),
             json!({"ready": true, "draining": true, "last_heartbeat_age": 2, "backend_count": 3,
                    "node": {"name": {"Drone": "dr-a"}, "plane_version": "1.0", "plane_hash": "abc",
                             "controller": "controller-2", "controller_heartbeat_age": 2}})
         );
-        assert!(!info(1, drone.clone(), false, 12_999, 30_000).ready, "draining");
-        assert!(!state(drone.clone(), 40_000, 30_000).ready, "not heard of for half of renew");
+        assert!(!info(1, drone.clone(), false, 12_999, demand).ready, "draining");
+        assert!(!state(drone.clone(), 40_000, demand).ready, "it has missed ten heartbeats");
         let leaving = DroneRecord { draining: false, stopping: true, drain_deadline_ms: Some(7), ..drone };
-        let shown = info(1, leaving.clone(), false, 12_999, 30_000);
+        let shown = info(1, leaving.clone(), false, 12_999, demand);
         assert!(shown.draining && shown.stopping && !shown.ready && shown.drain_deadline == Some(7));
-        let shown = state(leaving, 12_999, 30_000);
+        let shown = state(leaving, 12_999, demand);
         assert!(shown.draining && shown.ready && shown.drain_deadline == Some(7));
     }
 }

@@ -38,7 +38,10 @@ fn info<R: ReadState>(
                     name
                 }
             };
-            (id, drone, None, None)
+            // A backend that was deleted since the key was read has no ttl to show.
+            let formed_ms = view.cluster()?.map(|cluster| cluster.lease.expiry_ms);
+            let ttl_ms = view.backend(&id)?.and_then(|backend| backend.ttl_ms.or(formed_ms));
+            (id, drone, None, ttl_ms)
         }
     };
     Ok(KeyInfo {

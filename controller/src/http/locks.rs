@@ -21,6 +21,7 @@ use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
 use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
 use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::ClusterRecord;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
@@ -39,7 +40,8 @@ pub async fn acquire(
     caller.check_namespace(&key.namespace)?;
     let claim = id_header(&headers, CLAIM_HEADER)?;
     let cluster = app.cluster().await?;
-    let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, &cluster.lease)).transpose()?;
+    let level = app.store.local().view.format_level()?;
+    let expiry_ms = request.ttl_ms.map(|ttl_ms| checked_ttl(ttl_ms, cluster, level)).transpose()?;
     let wait = Duration::from_millis(waited.share_of(request.wait_ms.unwrap_or(0)));
     let lock = Lock { key: key.clone(), holder: request.holder, expiry_ms };
     let attempt = Attempt::new(&app, places, lock, claim.as_deref(), write.idempotency)?;
@@ -50,13 +52,15 @@ pub async fn acquire(
 }
 
 /// The expiry of a key, in milliseconds of cluster time.
-fn checked_ttl(ttl_ms: u64, cluster: &LeaseConfig) -> Result<u64, Failure> {
-    if ttl_ms > cluster.expiry_ms {
-        let problem =
-            format!("must be at most {}, the expiry of this cluster, got {ttl_ms}", cluster.expiry_ms);
+fn checked_ttl(ttl_ms: u64, cluster: &ClusterRecord, level: u32) -> Result<u64, Failure> {
+    if ttl_ms > cluster.ceiling_ms() {
+        let problem = format!(
+            "must be at most {}, the longest ttl of this cluster, got {ttl_ms}",
+            cluster.ceiling_ms()
+        );
         return Err(Failure::invalid("ttl_ms", problem));
     }
-    match cluster.with_expiry(ttl_ms) {
+    match cluster.lock_lease(Some(ttl_ms), level) {
         Ok(_) => Ok(ttl_ms),
         Err(error) => Err(Failure::invalid("ttl_ms", format!("is too short: the {error}"))),
     }
@@ -178,11 +182,7 @@ pub async fn withdraw(
     let WithdrawClaim { name, namespace, claim } = write.json()?;
     check_key(&name, &namespace)?;
     caller.check_namespace(&namespace)?;
-    // A released leader could not read the command, and would leave its outcome unknown.
-    app.cluster().await?;
-    if app.store.local().view.format_level()? < FORMAT_LEVEL_CLAIMS {
-        return Err(Refusal::LevelTooLow.into());
-    }
+    app.require_level(FORMAT_LEVEL_CLAIMS).await?;
     let what = Withdrawal::Claim(claim_id(&namespace, &name, claim.as_bytes()));
     update(&app, Command::Withdraw { namespace, name, what }, Write { idempotency: None, ..write }).await
 }
@@ -197,10 +197,14 @@ mod tests {
 
     #[test]
     fn a_ttl_is_safe_and_never_longer_than_the_clusters() {
-        let cluster = LeaseConfig::default();
-        assert_eq!(checked_ttl(60_000, &cluster), Ok(60_000));
+        let cluster = crate::test_records::cluster();
+        for ttl_ms in [200, 60_000] {
+            assert_eq!(checked_ttl(ttl_ms, &cluster, 2), Ok(ttl_ms));
+        }
+        let generous = ClusterRecord { max_ttl_ms: Some(600_000), ..cluster.clone() };
+        assert_eq!(checked_ttl(600_000, &generous, 2), Ok(600_000));
         for (ttl_ms, problem) in [(60_001, "at most 60000"), (0, "too short"), (199, "too short")] {
-            let failure = checked_ttl(ttl_ms, &cluster).unwrap_err();
+            let failure = checked_ttl(ttl_ms, &cluster, 2).unwrap_err();
             assert!(
                 failure.message.starts_with("ttl_ms") && failure.message.contains(problem),
                 "{failure:?}"
@@ -215,12 +219,12 @@ mod tests {
             sent_ms in 0_u64..100_000,
             waited_ms in 0_u64..600_000,
             answered_ms in 0_u64..100_000,
-            ttl_ms in 1_000_u64..=60_000,
+            ttl_ms in 1_000_u64..=120_000,
             program in 0.95_f64..=1.05,
             controller in 0.95_f64..=1.05,
             leader in 0.95_f64..=1.05,
         ) {
-            let lease = LeaseConfig::default().with_expiry(ttl_ms).unwrap();
+            let lease = LeaseConfig::of_ttl(ttl_ms);
             // The controller receives the request after `sent_ms`, and asks for the key after the wait.
             let measured = Duration::from_millis((waited_ms as f64 * controller) as u64);
             let granted = granted(7, &lease, measured);

@@ -4,8 +4,8 @@
 use crate::secrets::access_secrets;
 use crate::settings::expected::Members;
 use clap::Parser;
-use holdfast_api::FieldError;
 use holdfast_api::lease::parse_duration_ms;
+use holdfast_api::{FieldError, LeaseConfig};
 use holdfast_raft_store::restore::{RestoreError, RestoreOptions, Restored, check_empty, restore};
 use serde_json::json;
 use std::path::PathBuf;
@@ -31,10 +31,16 @@ pub struct RestoreFlags {
     /// Issue only fencing tokens above this one; needed if a wall clock was wrong at this restore or an earlier one
     #[arg(long, value_name = "TOKEN", default_value_t = 0)]
     pub above_token: u64,
-    /// Refuse acquisitions for this long, if it is longer than the backup's expiry; needed if the lease durations were
-    /// raised after the backup was made
+    /// Refuse acquisitions for this long, if it is longer than the backup's ceiling; needed if another restore has
+    /// raised the ceiling since the backup was made
     #[arg(long, value_name = "DURATION")]
     pub quarantine: Option<String>,
+    /// Lease durations of the new cluster; by default those of the backup
+    #[arg(long, value_name = "DURATIONS")]
+    pub lease: Option<LeaseConfig>,
+    /// Longest ttl of a key in the new cluster; by default that of the backup
+    #[arg(long, value_name = "DURATION")]
+    pub max_ttl: Option<String>,
     /// File with a new admin token for the new cluster: at least 43 random characters
     #[arg(long, value_name = "FILE")]
     pub bootstrap_token_file: Option<PathBuf>,
@@ -99,6 +105,8 @@ impl RestoreFlags {
             member_id,
             above_token: self.above_token,
             quarantine_ms,
+            lease: self.lease,
+            max_ttl_ms: self.max_ttl.map(|text| parse_duration_ms("max-ttl", &text)).transpose()?,
             admin_digest: admin_secret.as_deref().map(access_secrets::digest),
             keeps_admins: self.keep_admin_tokens,
         };

@@ -16,7 +16,7 @@ use axum::Json;
 use axum::Router;
 use axum::extract::State;
 use axum::http::Method;
-use holdfast_api::http::{InitCluster, InitResult, NewMember};
+use holdfast_api::http::{InitCluster, InitOptions, InitResult, NewMember};
 use holdfast_raft_store::{InitError, InitRequest, Waiting, WeakWaiting};
 use std::future::Future;
 use std::sync::Arc;
@@ -77,10 +77,12 @@ async fn init(
     caller: Caller,
     write: Write,
 ) -> Result<Json<InitResult>, Failure> {
+    // Each by itself, since the error of a flattened field would not name it.
     let InitCluster { members, lease } = write.json()?;
+    let InitOptions { max_ttl_ms, .. } = write.json()?;
     let admin_digest = caller.token().map(|token| token.digest.clone());
     let lease = lease.unwrap_or_default();
-    let request = InitRequest { members, lease, format_level_max: None, admin_digest };
+    let request = InitRequest { members, lease, max_ttl_ms, format_level_max: None, admin_digest };
     let waiting = waiting.upgrade().ok_or(InitError::Busy)?;
     // In a task of its own, so that it continues if the caller hangs up.
     let forming = tokio::spawn(async move { waiting.init(&request).await });

@@ -246,7 +246,13 @@ pub fn message(drone_id: i32, due: DueAction) -> Result<ActionMessage, serde_jso
         due.backend.activity.filter(|_| due.backend.ends_as_idle).map(|notice| notice.activity_id);
     let action = match due.record.action {
         PendingAction::Spawn { target, local_time_ms, lease, token, executable_json, .. } => Action::Spawn {
-            executable: serde_json::from_str(&executable_json)?,
+            executable: {
+                let mut executable = serde_json::from_str(&executable_json)?;
+                if due.backend.ttl_ms.is_some() {
+                    RunOptions::add_lease(&mut executable, lease);
+                }
+                executable
+            },
             key: AcquiredKey {
                 key: due.backend.key,
                 deadlines: lease.deadlines(due.lease_from_ms.unwrap_or(local_time_ms)),

@@ -18,8 +18,10 @@ pub struct Drone {
     pub session: String,
     /// Random name of the drone's process.
     pub incarnation: String,
-    /// The cluster's lease durations, which never change.
+    /// The timeline that the cluster was formed with, which never changes. A key may have another.
     pub lease: LeaseConfig,
+    /// The drone takes keys with timelines of their own, which the format level did not allow to record.
+    pub awaits_level: bool,
     pub outbox: Outbox,
 }
 

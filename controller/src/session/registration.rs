@@ -14,9 +14,10 @@ use axum::extract::ws::{Message, WebSocket};
 use futures::stream::SplitStream;
 use futures::{Stream, StreamExt};
 use holdfast_api::FieldError;
-use holdfast_api::drone::DroneHandshake;
+use holdfast_api::drone::{DroneHandshake, DroneHello};
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
+use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::DroneRecord;
@@ -116,13 +117,14 @@ pub async fn register(
     stream: &mut SplitStream<WebSocket>,
     out: &mpsc::Sender<Message>,
 ) -> Result<(Session, Vec<Message>), End> {
-    let allowed = |handshake: &DroneHandshake| match &origin.only_name {
+    let allowed = |DroneHello { handshake, .. }: &DroneHello| match &origin.only_name {
         Some(only) if *only != handshake.name => {
             Err(FieldError::new("name", format!("must be {only:?}, for which the access token was issued")))
         }
         _ => check(handshake),
     };
-    let handshake = handshake::receive(app, stream, allowed).await?;
+    let DroneHello { handshake, own_leases } = handshake::receive(app, stream, allowed).await?;
+    let awaits_level = own_leases && app.store.local().view.format_level()? < FORMAT_LEVEL_OWN_LEASES;
     // Otherwise the drone would learn it only after the registration's whole deadline.
     if app.proposals.proposer.behind_for() > BEHIND_MAX {
         return Err(End::go_elsewhere("this controller lags behind the cluster"));
@@ -143,7 +145,15 @@ pub async fn register(
         {
             app.sessions.end(&old.session.id).await;
         }
-        let (id, index) = propose(app, origin, handshake, incarnation.clone(), &session, end).await?;
+        let (id, index) = propose(
+            app,
+            origin,
+            DroneHello { handshake, own_leases: own_leases && !awaits_level },
+            incarnation.clone(),
+            &session,
+            end,
+        )
+        .await?;
         // Invariant 1 of the session.
         app.store.wait_applied(index, remaining(end)).await.map_err(End::go_elsewhere)?;
         Ok(id)
@@ -157,7 +167,15 @@ pub async fn register(
     out.try_send(handshake::answer(app)?).map_err(|_| End::Gone)?;
     tracing::info!(session, "drone session started");
     let clock = app.clocks.enter(&session, &name);
-    let drone = Drone { app: app.clone(), id, session, incarnation, lease, outbox: Outbox::new(out.clone()) };
+    let drone = Drone {
+        app: app.clone(),
+        id,
+        session,
+        incarnation,
+        lease,
+        awaits_level,
+        outbox: Outbox::new(out.clone()),
+    };
     Ok((Session::new(drone, live, subscription, clock, list), early))
 }
 
@@ -170,7 +188,7 @@ pub async fn register(
 async fn propose(
     app: &App,
     origin: Origin,
-    handshake: DroneHandshake,
+    DroneHello { handshake, own_leases }: DroneHello,
     incarnation: String,
     session: &str,
     end: Instant,
@@ -191,17 +209,20 @@ async fn propose(
     };
     // Never repeated: a late copy would make this session the newest again after a later process has registered. Its late
     // reports would then count, and could free the key of a backend that the later process runs.
-    let propose =
-        |register| app.proposals.proposer.propose(Command::RegisterDrone(register), None, remaining(end));
+    let command = if own_leases { Command::RegisterWithLeases } else { Command::RegisterDrone };
+    let propose = |register| app.proposals.proposer.propose(command(register), None, remaining(end));
     // No read comes first. Between distant controllers the drone would not wait for both.
     let mut answer = propose(register.clone()).await.map_err(End::go_elsewhere)?;
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
         // With an older record this controller could take a live drone's name.
         app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::go_elsewhere)?;
-        let old =
-            app.store.local().view.drone_by_name(&register.cluster, &register.name)?.map(|(_, drone)| drone);
+        let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();
         register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
-            (_, None) | (Earlier::Elsewhere, _) => false,
+            (_, None) => false,
+            // A drone that was reloaded must not wait until the name lapses: a short lease would end first.
+            (Earlier::Elsewhere, Some(old)) => {
+                old.data_id == register.data_id && id.is_some_and(|id| app.closed_sessions.contains(id))
+            }
             (Earlier::Own, _) => true,
             (Earlier::Here, Some(old)) => !app.sessions.answers(&old.session.id).await,
         };

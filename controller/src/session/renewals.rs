@@ -28,8 +28,8 @@ use std::time::{Duration, Instant};
 
 /// Keys that can wait for an entry. Beyond it the oldest requests are left unanswered, and the drone asks again.
 const QUEUED_KEYS_MAX: usize = 4 * RENEWALS_PER_ENTRY_MAX;
-/// A request for a key that has waited so long for its answer is a repetition. Drones ask again after 1 to 2 s.
-const REPETITION_AFTER: Duration = Duration::from_millis(900);
+/// A request for a key that has waited so long for its answer is a repetition. Drones ask again after 0.3 to 2 s.
+const REPETITION_AFTER: Duration = Duration::from_millis(250);
 /// Proposals in flight.
 pub const IN_FLIGHT_MAX: usize = 4;
 
@@ -215,11 +215,11 @@ pub struct Answers {
     pub unheld: Vec<String>,
 }
 
-/// Answers requests at `now`; `outcomes` are those of their keys, in order.
+/// Answers requests at `now`; `outcomes` are those of their keys, in order. Each says which timeline `apply` has used.
 pub fn answers(
     requests: &[Request],
     outcomes: &[RenewOutcome],
-    lease: &LeaseConfig,
+    formed: &LeaseConfig,
     now: Instant,
 ) -> Answers {
     let mut answers = Answers::default();
@@ -229,18 +229,21 @@ pub fn answers(
         let late_ms = i64::try_from(age.as_millis()).unwrap_or(i64::MAX);
         let late_ms = if planted(Bug::LeaseBeginsWithTheAnswer) { late_ms } else { 0 };
         // The key was extended all the same, which is harmless: the drone ends the backend on the older timeline.
-        let too_late = age >= Duration::from_millis(lease.soft_terminate_ms);
+        let in_time = |lease: &LeaseConfig| age < Duration::from_millis(lease.soft_terminate_ms);
         let renewed: Vec<RenewedKey> = request
             .keys
             .iter()
             .zip(outcomes.by_ref())
             .map(|(key, outcome)| {
-                let (deadlines, refused) = match outcome {
-                    RenewOutcome::Renewed if too_late => (None, None),
-                    RenewOutcome::Renewed => (Some(lease.deadlines(request.local_time_ms + late_ms)), None),
-                    RenewOutcome::Prevented => (None, Some(RenewRefusal::RenewalPrevented)),
-                    RenewOutcome::NotHolder => (None, Some(RenewRefusal::NotHolder)),
-                    RenewOutcome::Unknown => (None, Some(RenewRefusal::Unknown)),
+                let granted = outcome.granted(formed).filter(in_time);
+                let granted =
+                    granted.map(|own| if planted(Bug::RenewalHasTheClustersLease) { *formed } else { own });
+                let deadlines = granted.map(|lease| lease.deadlines(request.local_time_ms + late_ms));
+                let refused = match outcome {
+                    RenewOutcome::Renewed | RenewOutcome::RenewedFor(_) => None,
+                    RenewOutcome::Prevented => Some(RenewRefusal::RenewalPrevented),
+                    RenewOutcome::NotHolder => Some(RenewRefusal::NotHolder),
+                    RenewOutcome::Unknown => Some(RenewRefusal::Unknown),
                 };
                 if matches!(refused, Some(RenewRefusal::NotHolder | RenewRefusal::Unknown)) {
                     answers.unheld.push(key.backend_id.clone());

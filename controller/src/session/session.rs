@@ -21,6 +21,7 @@ use futures::stream::{FuturesUnordered, SplitStream};
 use futures::{FutureExt, StreamExt};
 use holdfast_api::BackendStatus;
 use holdfast_api::drone::MessageFromDrone;
+use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::HeartbeatItem;
 use holdfast_core::limits::{RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
 use std::sync::LazyLock;
@@ -352,6 +353,9 @@ impl Session {
         }
         if app.proposals.proposer.behind_for() > BEHIND_MAX {
             return Err(End::go_elsewhere("this controller lags behind the cluster"));
+        }
+        if self.drone.awaits_level && app.store.local().view.format_level()? >= FORMAT_LEVEL_OWN_LEASES {
+            return Err(End::go_elsewhere("the format level was raised: register again"));
         }
         if self.drone.outbox.is_stalled(Instant::now()) {
             tracing::warn!("the drone takes nothing of what is sent to it");

@@ -66,7 +66,7 @@ pub struct Flags {
     #[arg(long, value_name = "ID=HOST:PORT,...", value_parser = Members::parse)]
     initial_cluster: Option<Members>,
     /// Lease durations for --initial-cluster; the controller refuses a cluster that was formed with different ones
-    #[arg(long, value_name = LeaseConfig::default().to_string())]
+    #[arg(long, value_name = LeaseConfig::OMITTED.to_string())]
     lease: Option<LeaseConfig>,
     /// Controllers of a running cluster to join, if this controller is not a member of a cluster yet
     #[arg(

@@ -149,6 +149,7 @@ impl Server {
         let init = InitRequest {
             members: waiting.iter().map(|prepared| prepared.settings.advertise_peer.clone()).collect(),
             lease,
+            max_ttl_ms: None,
             format_level_max: None,
             admin_digest: matches!(access, Access::Tokens { .. }).then(|| hex::encode(Sha256::digest(ADMIN))),
         };

@@ -10,7 +10,8 @@ use super::proxy::ProxySet;
 use super::wait::{LONG, SHORT, wait_until};
 use futures::stream::{FuturesUnordered, StreamExt};
 use holdfast_api::http::{
-    BackendInfo, ClusterInfo, ConnectResponse, DronePage, InitCluster, KeyInfo, KeyPage, MemberInfo,
+    BackendInfo, ClusterInfo, ConnectResponse, DronePage, InitCluster, InitOptions, KeyInfo, KeyPage,
+    MemberInfo,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl};
 use holdfast_client::{Client, RequestOptions};
@@ -205,13 +206,13 @@ impl Cluster {
     async fn form(&mut self, plan: &ClusterBuilder) -> Result<(), String> {
         let members = self.controllers.iter().map(peer_addr).collect();
         let lease = plan.lease.parse().unwrap_or_else(|e| panic!("the lease {}: {e}", plan.lease));
-        let init = InitCluster { members, lease: Some(lease) };
+        let init = InitOptions::new(InitCluster { members, lease: Some(lease) }, plan.max_ttl_ms);
         let (client, first) = (self.hasty_client(), self.url(0));
         wait_until("the cluster is formed", plan.patience, async || {
             if let Some(problem) = self.problem() {
                 return Ok(Err(problem));
             }
-            match client.init_at(&first, &init).await {
+            match client.init_with_at(&first, &init).await {
                 Ok(_) => Ok(Ok(())),
                 // An earlier attempt was carried out, and its answer lost.
                 Err(error) if error.kind() == Some(ApiErrorKind::AlreadyInitialised) => Ok(Ok(())),

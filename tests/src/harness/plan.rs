@@ -38,6 +38,7 @@ pub struct ClusterBuilder {
     pub(super) controllers: usize,
     pub(super) drones: usize,
     pub(super) lease: String,
+    pub(super) max_ttl_ms: Option<u64>,
     pub(super) election_timeout: String,
     pub(super) proxied_drones: bool,
     pub(super) default_cluster: bool,
@@ -57,6 +58,7 @@ impl Default for ClusterBuilder {
             controllers: 3,
             drones: 1,
             lease: NO_EXPIRY.to_owned(),
+            max_ttl_ms: None,
             election_timeout: "500ms".to_owned(),
             proxied_drones: false,
             default_cluster: true,
@@ -91,6 +93,13 @@ impl ClusterBuilder {
     #[must_use]
     pub fn lease(mut self, lease: &str) -> Self {
         self.lease = lease.to_owned();
+        self
+    }
+
+    /// The longest ttl of a key.
+    #[must_use]
+    pub fn max_ttl_ms(mut self, max_ttl_ms: u64) -> Self {
+        self.max_ttl_ms = Some(max_ttl_ms);
         self
     }
 

@@ -3,7 +3,7 @@
 use super::{released, stop};
 use crate::members::{assert_equal_checksums, assert_no_failure, wait_drones};
 use holdfast_api::ApiErrorKind;
-use holdfast_api::http::ConnectResponse;
+use holdfast_api::http::{ConnectOptions, ConnectResponse};
 use holdfast_tests::harness::{Answer, Cluster, EventKind, LONG, Process, binary, wait_until};
 use holdfast_tests::load::{Load, drones};
 use nix::sys::signal::Signal;
@@ -126,6 +126,10 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     assert_equal_checksums(&cluster).await;
     replace_all(&mut cluster, &todays).await;
     assert_eq!(level(&cluster, 0).await, 1);
+    let (short, ttl) =
+        (cluster.backend().pool("real").request("short"), ConnectOptions::default().with_ttl_ms(Some(6_000)));
+    let refused = client.connect_with(&short, &ttl).await.unwrap_err();
+    assert!(refused.to_string().contains("format level"), "{refused}");
     // A member that is away may come back with the earlier version.
     let away = (cluster.leader().await + 1) % 3;
     stop(&mut cluster.controllers[away]).await;
@@ -140,7 +144,10 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     assert_eq!(level(&cluster, 0).await, 2);
     // Released drones and proxies work at the new level too.
     served.check(&cluster).await;
+    let refused = client.connect_with(&short, &ttl).await.unwrap_err();
+    assert_eq!(refused.kind(), Some(ApiErrorKind::NoDroneAvailable), "{refused}");
     served.replace(&mut cluster, binary).await;
+    assert_eq!(client.connect_with(&short, &ttl).await.unwrap().ttl_ms, Some(6_000));
 
     let report = load.stop().await;
     assert_no_failure(&report);

@@ -232,7 +232,7 @@ async fn formed(client: &Client, plan: &Plan) {
     let Some(first) = plan.controllers.first() else { return };
     let init = plan.init();
     loop {
-        match client.init_at(&first.url, &init).await {
+        match client.init_with_at(&first.url, &init).await {
             Ok(_) => return,
             Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::AlreadyInitialised => {
                 return;

@@ -3,7 +3,7 @@
 use crate::args::DevArgs;
 use crate::error::CliError;
 use holdfast_client::api::LeaseConfig;
-use holdfast_client::api::http::InitCluster;
+use holdfast_client::api::http::{InitCluster, InitOptions};
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -53,6 +53,7 @@ pub(crate) struct Plan {
     pub(crate) drones: Vec<Drone>,
     pub(crate) proxy: Proxy,
     lease: Option<LeaseConfig>,
+    max_ttl_ms: Option<u64>,
 }
 
 impl Plan {
@@ -119,13 +120,13 @@ impl Plan {
         ];
         let process = Process { label: "proxy".to_owned(), args: words(flags), log: dir.join("proxy.log") };
         let proxy = Proxy { url: format!("http://{cluster}"), listen: proxy_listen, process };
-        Ok(Self { cluster, controllers, drones, proxy, lease: args.lease })
+        Ok(Self { cluster, controllers, drones, proxy, lease: args.lease, max_ttl_ms: args.max_ttl_ms })
     }
 
     /// The request that forms the cluster.
-    pub(crate) fn init(&self) -> InitCluster {
+    pub(crate) fn init(&self) -> InitOptions {
         let members = self.controllers.iter().map(|controller| controller.peer_listen.to_string()).collect();
-        InitCluster { members, lease: self.lease }
+        InitOptions::new(InitCluster { members, lease: self.lease }, self.max_ttl_ms)
     }
 
     /// The controllers' URLs.
@@ -143,7 +144,7 @@ mod tests {
     use super::*;
 
     fn args(base_port: u16) -> DevArgs {
-        DevArgs { controllers: 3, drones: 2, base_port, data_dir: None, lease: None }
+        DevArgs { controllers: 3, drones: 2, base_port, data_dir: None, lease: None, max_ttl_ms: None }
     }
 
     #[test]
@@ -155,7 +156,7 @@ mod tests {
             "--data-dir /d/controller-1 --listen 127.0.0.1:7101 --peer-listen 127.0.0.1:7201 \
              --advertise-url http://127.0.0.1:7101 --default-cluster localhost:7100 --auth none"
         );
-        assert_eq!(plan.init().members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
+        assert_eq!(plan.init().cluster.members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
         assert_eq!(
             plan.drones[1].process.args.join(" "),
             "--name dr-b --controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
@@ -173,7 +174,7 @@ mod tests {
     fn the_lease_is_part_of_the_request() {
         let lease = "renew=1s,soft=2s,hard=3s,expiry=4s".parse().unwrap();
         let plan = Plan::new(&DevArgs { lease: Some(lease), ..args(7100) }, Path::new("/d")).unwrap();
-        assert_eq!(plan.init().lease, Some(lease));
+        assert_eq!(plan.init().cluster.lease, Some(lease));
     }
 
     #[test]

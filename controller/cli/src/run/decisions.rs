@@ -120,6 +120,11 @@ impl Decisions {
         self.told
     }
 
+    /// The latest hard deadline that the guard was told.
+    pub(super) fn hard_boot_ms(&self) -> i64 {
+        self.told.hard_boot_ms
+    }
+
     /// Time allowed for a kill: no more than the cluster allows, whose expiry lies behind the hard deadline.
     pub(super) fn kill_ms(&self, now_ms: i64) -> u64 {
         u64::try_from(self.told.hard_boot_ms.saturating_sub(now_ms) / 20).unwrap_or(0).min(KILL_MS_MAX)

@@ -42,6 +42,8 @@ const SLEEP_MS_MAX: i64 = 1_000;
 const RELEASE_MAX: Duration = Duration::from_secs(5);
 /// Longest wait for the death of a guard that was killed, and again for that of what it has left.
 const KILLED_MAX: Duration = Duration::from_secs(5);
+/// Shortest wait of PID 1 for what a dead guard has left, in milliseconds.
+const INIT_KILLED_MS_MIN: i64 = 100;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -65,6 +67,10 @@ pub(crate) struct RunArgs {
     /// Tag of the key, which is shown
     #[arg(long, default_value = "", hide_default_value = true)]
     tag: String,
+    /// How long the key stays blocked if this machine dies; by default the cluster's expiry. The command survives an outage of
+    /// half as long; below 6s, a change of leader may end it
+    #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", 0..=u64::MAX))]
+    ttl_ms: Option<u64>,
     /// Wait while another holds the key, however long
     #[arg(long)]
     wait: bool,
@@ -228,7 +234,7 @@ async fn acquire(client: &Client, args: &RunArgs) -> Result<Lease, ClientError> 
         namespace: args.namespace.clone(),
         tag: args.tag.clone(),
         holder: crate::lock::holder(Pid::this()),
-        ttl_ms: None,
+        ttl_ms: args.ttl_ms,
         wait_ms: args.wait_timeout_ms.or(args.wait.then_some(u64::MAX)),
     };
     Lease::acquire(client, &request).await
@@ -312,7 +318,13 @@ async fn hold(
         let _ = timeout(KILLED_MAX, guarded.finish()).await;
         return Ok(Left::Nothing);
     }
-    let Ok(main) = timeout(KILLED_MAX, guarded.end_left()).await else { return Ok(Left::Unkillable) };
+    // The exit of PID 1 kills what it may not signal, such as the processes of another user.
+    let left_ms =
+        if is_init() { (decisions.hard_boot_ms() - boot_ms()).max(INIT_KILLED_MS_MIN) } else { i64::MAX };
+    let patience = KILLED_MAX.min(Duration::from_millis(left_ms.unsigned_abs()));
+    let Ok(main) = timeout(patience, guarded.end_left()).await else {
+        return Ok(Left::Unkillable);
+    };
     let code = match main.map(|status| (status.code(), status.signal())) {
         Some((Some(code), _)) => u8::try_from(code).unwrap_or(u8::MAX),
         Some((_, Some(signal))) => code_of(signal),

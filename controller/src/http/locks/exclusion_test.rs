@@ -120,6 +120,7 @@ impl Store {
             key_events_kept: 1,
             quarantine_ms: 0,
             acquisitions_from_ms: None,
+            max_ttl_ms: None,
         };
         let mut txn = Txn::new(&store.state);
         txn.put(Table::Meta, keys::RESTORED.to_vec(), encode(&record));

@@ -7,12 +7,14 @@ mod operation;
 mod operations;
 
 use axum::Json;
+use holdfast_api::http::{SpawnConfig, SpawnOptions};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::schemas::ErrorJson;
 use operation::{COMMON_REFUSALS, refusal};
 use std::sync::LazyLock;
+use utoipa::ToSchema;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Components, Info, OpenApi, Paths, Tag};
+use utoipa::openapi::{Components, Info, OpenApi, Paths, RefOr, Schema, Tag};
 
 /// Name of the security scheme.
 const ACCESS_TOKEN: &str = "accessToken";
@@ -35,6 +37,18 @@ fn introduction() -> String {
     )
 }
 
+/// Adds the fields of `More` to the schema of `Released`, beside whose fields they stand in JSON.
+fn extend<Released: ToSchema, More: ToSchema>(components: &mut Components) {
+    let mut named = Vec::new();
+    More::schemas(&mut named);
+    components.schemas.extend(named);
+    if let (Some(RefOr::T(Schema::Object(released))), RefOr::T(Schema::Object(more))) =
+        (components.schemas.get_mut(Released::name().as_ref()), More::schema())
+    {
+        released.properties.extend(more.properties);
+    }
+}
+
 fn document() -> OpenApi {
     let mut components = Components::new();
     components.add_security_scheme(ACCESS_TOKEN, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
@@ -51,6 +65,7 @@ fn document() -> OpenApi {
             operation.add_to(&mut paths, &mut components, tag, own.map(|(.., roles)| roles.as_slice()));
         }
     }
+    extend::<SpawnConfig, SpawnOptions>(&mut components);
     let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
     document.info.description = Some(introduction());
     document.components = Some(components);

@@ -6,9 +6,9 @@ use axum::http::Method;
 use holdfast_api::access_tokens::{AccessInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::http::{
     BackendPage, BackendStatusMessage, CLAIM_HEADER, Checksum, ClusterState, ClusterView, ConnectRequest,
-    ConnectResponse, DrainRequest, DrainResult, DronePage, FormatLevel, InitCluster, InitResult, KeyInfo,
-    KeyName, KeyPage, LeaderChanges, LostRequest, MemberChangeResult, RevokeRequest, SetMember,
-    StatusResponse, TransferLeader,
+    Connected, DrainRequest, DrainResult, DronePage, FormatLevel, InitOptions, InitResult, KeyInfo, KeyName,
+    KeyPage, LeaderChanges, LostRequest, MemberChangeResult, RevokeRequest, SetMember, StatusResponse,
+    TransferLeader,
 };
 use holdfast_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, KEY_NAME_BYTES_MAX, NAME_BYTES_MAX};
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
@@ -99,7 +99,7 @@ fn backends() -> Vec<Operation> {
             .about("A request with a key is safe to repeat. One without a key needs an `Idempotency-Key` for that.")
             .waits()
             .body::<ConnectRequest>()
-            .answers::<ConnectResponse>("The backend, which may not be ready yet.")
+            .answers::<Connected>("The backend, which may not be ready yet.")
             .recorded()
             .refuses(400, "`InvalidRequest`. `NoClusterProvided`: neither request nor controller names a cluster.")
             .refuses(
@@ -256,7 +256,7 @@ fn controllers() -> Vec<Operation> {
             .answers::<LeaderChanges>("As the answering controller saw them."),
         post("/ctrl/cluster/init", "initCluster", "Form a cluster of waiting controllers")
             .about("Send it to one of the listed members, and repeat it only at the same one.")
-            .body::<InitCluster>()
+            .body::<InitOptions>()
             .answers::<InitResult>("The cluster is formed.")
             .refuses(
                 409,
