@@ -7,7 +7,7 @@
 #   HOLDFAST_IMAGE        image of all containers (holdfast:dev)
 #   HOLDFAST_NET_PREFIX   first three numbers of the network's addresses (10.77.0)
 #   HOLDFAST_SCHEME       https with compose-tls.yaml, which says how (http)
-#   HOLDFAST_LEASE        lease durations, fixed when the cluster is formed (renew=30s,soft=40s,hard=50s,expiry=60s)
+#   HOLDFAST_LEASE        lease durations, fixed when the cluster is formed (renew=10s,soft=40s,hard=50s,expiry=60s)
 #   PROMETHEUS_IMAGE      image of the profile `monitoring` (prom/prometheus:v2.53.0)
 
 x-confined: &confined
@@ -88,7 +88,7 @@ services:
     command:
       - holdfast-init-once
       - --members=${HOLDFAST_NET_PREFIX:-10.77.0}.11:7201,${HOLDFAST_NET_PREFIX:-10.77.0}.12:7201,${HOLDFAST_NET_PREFIX:-10.77.0}.13:7201
-      - --lease=${HOLDFAST_LEASE:-renew=30s,soft=40s,hard=50s,expiry=60s}
+      - --lease=${HOLDFAST_LEASE:-renew=10s,soft=40s,hard=50s,expiry=60s}
     networks: [holdfast]
 
   dr-a:

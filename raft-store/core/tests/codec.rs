@@ -2,8 +2,8 @@
 //! later level writes. A new variant adds a line (`UPDATE_GOLDENFILES=1` writes it); no other line ever changes.
 
 use crate::common::{
-    LEASE, STATUSES, acquire, form, heartbeat, idempotent, plain, proxy, register, spawn, state_of,
-    with_ceiling, with_leases, with_ttl,
+    LEASE, STATUSES, acquire, form, heartbeat, idempotent, plain, proxy, register, register_from, spawn,
+    state_of, with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
 use holdfast_core::codec::{Format, OneVersion, decode, encode, encode_at};
