@@ -17,8 +17,8 @@ use std::fmt::Write;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
-/// How long a drone waits for the response to a renewal before it asks again, in milliseconds.
-const RENEW_AGAIN_MS: i64 = 2_000;
+/// Bounds of the time after which a drone repeats a renewal that has no response, in milliseconds.
+const RENEW_AGAIN_MS: (i64, i64) = (50, 2_000);
 /// Resolution of the drone's clock.
 const CLOCK_STEP: Duration = Duration::from_millis(1);
 /// The address that simulated backends report. Nothing listens there, and no one connects.
@@ -43,6 +43,10 @@ pub struct Held {
     /// When the last granted renewal was sent, or when the spawn arrived.
     renewed: Instant,
     deadlines: DeadlinesIn,
+    /// When to ask for the next renewal, or to ask again.
+    ask_at: i64,
+    /// Whether its soft deadline has passed.
+    has_lapsed: bool,
 }
 
 /// The counters of a drone.
@@ -62,6 +66,8 @@ pub struct Counts {
     pub lapsed: u64,
     /// Longest time between two granted renewals of a key, or between its start and the first.
     pub longest_gap: Duration,
+    /// Least time that was left until a key's soft deadline when its renewal was granted, in milliseconds.
+    pub least_margin_ms: Option<i64>,
 }
 
 /// The parts of the controllers' messages that the drone reads.
@@ -118,6 +124,13 @@ struct DeadlinesIn {
     soft_terminate_at: i64,
 }
 
+impl DeadlinesIn {
+    /// The time that a renewal may take. Keys of one timeline have the same.
+    fn room_ms(self) -> i64 {
+        self.soft_terminate_at.saturating_sub(self.renew_at)
+    }
+}
+
 /// The state of a drone, which outlives its sessions.
 #[derive(Debug, Default)]
 pub struct Behaviour {
@@ -132,6 +145,8 @@ pub struct Behaviour {
     is_brief: bool,
     /// The lease's time until a renewal, in milliseconds.
     renew_ms: i64,
+    /// No round of renewals begins before this time.
+    next_round_ms: i64,
     outbox: Outbox,
     /// Tokens of the backends whose end is not acknowledged yet.
     ended: HashMap<String, u64>,
@@ -153,6 +168,7 @@ impl Behaviour {
         self.established = None;
         self.outgoing.clear();
         self.outbox.session_lost();
+        self.held.values_mut().for_each(|held| held.ask_at = held.ask_at.min(held.deadlines.renew_at));
         let running = self.held.iter().map(|(backend, held)| (backend, held.token, None));
         let ended = self.ended.iter().map(|(backend, token)| (backend, *token, Some(exited())));
         let listed = running.chain(ended).map(|(backend, token, state)| ListedBackend {
@@ -212,10 +228,10 @@ impl Behaviour {
                     self.ended.remove(&event.backend_id);
                 }
             }
-            Incoming::RenewKeyResponse(answer) => self.answered(&answer, Instant::now()),
+            Incoming::RenewKeyResponse(answer) => self.answered(&answer, Instant::now(), self.clock.now_ms()),
             Incoming::RenewKeysResponse(answer) => {
-                let now = Instant::now();
-                answer.keys.iter().for_each(|key| self.answered(key, now));
+                let (now, now_ms) = (Instant::now(), self.clock.now_ms());
+                answer.keys.iter().for_each(|key| self.answered(key, now, now_ms));
             }
             Incoming::Other(_) => {}
         }
@@ -226,7 +242,9 @@ impl Behaviour {
         if self.held.contains_key(backend) {
             return;
         }
-        self.held.insert(backend.to_owned(), Held { token, renewed: Instant::now(), deadlines });
+        let held =
+            Held { token, renewed: Instant::now(), deadlines, ask_at: deadlines.renew_at, has_lapsed: false };
+        self.held.insert(backend.to_owned(), held);
         self.counts.spawned += 1;
         let (now_ms, is_brief) = (self.clock.now_ms(), self.is_brief);
         let mut report = |state| self.outbox.push(backend, state, now_ms, Some(token));
@@ -238,7 +256,7 @@ impl Behaviour {
         report(BackendState::Ready { address: ADDRESS });
     }
 
-    fn answered(&mut self, answer: &RenewedIn<'_>, now: Instant) {
+    fn answered(&mut self, answer: &RenewedIn<'_>, now: Instant, now_ms: i64) {
         self.counts.answered += 1;
         let Some(deadlines) = answer.deadlines else {
             // No refusal if the drone has ended the backend meanwhile.
@@ -250,7 +268,10 @@ impl Behaviour {
             self.counts.longest_gap =
                 self.counts.longest_gap.max(now.saturating_duration_since(held.renewed));
             held.renewed = held.renewed.max(self.clock.instant(deadlines.renew_at - self.renew_ms));
-            held.deadlines = deadlines;
+            let margin_ms = held.deadlines.soft_terminate_at.saturating_sub(now_ms);
+            self.counts.least_margin_ms =
+                Some(margin_ms.min(self.counts.least_margin_ms.unwrap_or(i64::MAX)));
+            (held.deadlines, held.ask_at) = (deadlines, deadlines.renew_at);
         }
     }
 
@@ -302,21 +323,27 @@ impl Behaviour {
         self.outgoing.push(text + "]}}");
     }
 
-    /// Renews the keys whose deadlines ask for it, and counts those that have passed their soft deadline.
-    pub(super) fn renew_by_deadlines(&mut self) {
+    /// Renews the keys whose deadlines ask for it, and counts those that have passed their soft deadline. As on a real drone, the
+    /// other keys of the same timeline go along in a round. Returns when the next key is due.
+    pub(super) fn renew_by_deadlines(&mut self) -> Option<Instant> {
         let (now_ms, mut due) = (self.clock.now_ms(), Vec::new());
-        for (backend, Held { token, deadlines, .. }) in &mut self.held {
-            if deadlines.soft_terminate_at <= now_ms {
-                // Counted once.
-                deadlines.soft_terminate_at = i64::MAX;
+        let again_at = |room_ms: i64| now_ms + (room_ms / 5).clamp(RENEW_AGAIN_MS.0, RENEW_AGAIN_MS.1);
+        let first_due = self.held.values().find(|held| held.ask_at <= now_ms && self.next_round_ms <= now_ms);
+        let round = first_due.map(|held| held.deadlines.room_ms());
+        self.next_round_ms = round.map_or(self.next_round_ms, again_at);
+        for (backend, held) in &mut self.held {
+            if held.deadlines.soft_terminate_at <= now_ms && !held.has_lapsed {
+                held.has_lapsed = true;
                 self.counts.lapsed += 1;
             }
-            if deadlines.renew_at <= now_ms {
-                deadlines.renew_at = now_ms + RENEW_AGAIN_MS;
-                due.push((backend.clone(), *token));
+            let room_ms = held.deadlines.room_ms();
+            if held.ask_at <= now_ms || round == Some(room_ms) {
+                held.ask_at = again_at(room_ms);
+                due.push((backend.clone(), held.token));
             }
         }
         due.chunks(RENEW_KEYS_MAX).for_each(|keys| self.queue_renewals(keys));
+        self.held.values().map(|held| held.ask_at).min().map(|at_ms| self.clock.instant(at_ms))
     }
 
     /// Returns the keys that were last renewed before `before`, as exactly as the drone's clock tells.
@@ -370,7 +397,7 @@ mod tests {
         assert_eq!(sent(&mut drone), ["RenewKeys"]);
         assert_eq!(drone.counts.lapsed, 1);
 
-        let deadlines = Some(LeaseConfig::default().deadlines(5));
+        let deadlines = Some(LeaseConfig::OMITTED.deadlines(5));
         let keys = vec![RenewedKey { backend: "ba-1".into(), deadlines, refused: None }];
         receive(&mut drone, &write(&MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys })));
         assert_eq!(drone.held["ba-1"].deadlines.renew_at, 30_005);

@@ -13,8 +13,8 @@ use holdfast_drone::{Discovery, DroneClock, Event, Identity, ReadClock, Session,
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::time::Duration;
+use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +31,8 @@ pub struct DroneStats {
     pub lapsed: AtomicU64,
     /// Drones that have a session now.
     pub connected: AtomicUsize,
+    /// Least time that was left until a key's soft deadline when its renewal was granted, in milliseconds.
+    pub least_margin_ms: AtomicI64,
 }
 
 /// A session that was opened.
@@ -60,6 +62,7 @@ impl Fleet {
     /// Starts `dr-fleet-0`, `dr-fleet-1`, …
     pub fn start(urls: &[String], cluster: &str, count: usize) -> Self {
         let mut fleet = Self { stats: Arc::default(), arrivals: Arc::default(), tasks: Vec::new() };
+        fleet.stats.least_margin_ms.store(i64::MAX, Ordering::Relaxed);
         for number in 0..count {
             let clock = DroneClock::start();
             let (inputs, waiting) = mpsc::channel(INPUTS_MAX);
@@ -114,15 +117,20 @@ struct Drone {
 
 impl Drone {
     async fn run(mut self, mut inputs: mpsc::Receiver<Event>) {
+        let mut due = None;
         loop {
-            match tokio::time::timeout(LOOK_EVERY, inputs.recv()).await {
+            let latest = Instant::now() + LOOK_EVERY;
+            match tokio::time::timeout_at(latest.min(due.unwrap_or(latest)).into(), inputs.recv()).await {
                 Ok(Some(Event::Session(event))) => self.session(event),
                 Ok(Some(_)) | Err(_) => {}
                 Ok(None) => return,
             }
-            self.behaviour.renew_by_deadlines();
+            due = self.behaviour.renew_by_deadlines();
             let counts = std::mem::take(&mut self.behaviour.counts);
             self.stats.lapsed.fetch_add(counts.lapsed + counts.refused, Ordering::Relaxed);
+            self.stats
+                .least_margin_ms
+                .fetch_min(counts.least_margin_ms.unwrap_or(i64::MAX), Ordering::Relaxed);
             if let Some(session) = &self.session {
                 for text in self.behaviour.take_outgoing() {
                     // What finds no room is sent again later, as by the drone's agent.

@@ -3,7 +3,7 @@
 use super::identity::Identity;
 use futures::{SinkExt, StreamExt};
 use holdfast_api::Offer;
-use holdfast_api::drone::{ControllerHandshake, DroneHandshake, VersionInfo};
+use holdfast_api::drone::{ControllerHandshake, DroneHandshake, DroneHello, VersionInfo};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -89,7 +89,7 @@ impl Frames {
         };
         let open = async {
             let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;
-            frames.send(write(&handshake)).await?;
+            frames.send(write(&DroneHello { handshake, own_leases: identity.own_leases })).await?;
             let answer: ControllerHandshake = read(&frames.text().await?)?;
             Ok::<_, SimError>((frames, answer))
         };

@@ -23,6 +23,8 @@ pub struct Identity {
     pub incarnation: Option<String>,
     /// Its data directory, which a drone of Plane's does not use.
     pub disk: Disk,
+    /// Whether it announces that it takes keys with timelines of their own. Released drones and Plane's do not.
+    pub own_leases: bool,
 }
 
 /// A simulated data directory: what a drone lists at registration. Clones are the same directory.
@@ -84,6 +86,7 @@ impl Identity {
             pool: String::new(),
             incarnation: Some(incarnation.to_owned()),
             disk: Disk::new(format!("disk of {name}")),
+            own_leases: true,
         }
     }
 
@@ -95,7 +98,7 @@ impl Identity {
 
     /// A drone as Plane's, which has no incarnation.
     pub fn of_plane(cluster: &str, name: &str) -> Self {
-        Self { incarnation: None, ..Self::new(cluster, name, "") }
+        Self { incarnation: None, own_leases: false, ..Self::new(cluster, name, "") }
     }
 
     /// The same drone after a restart.
