@@ -88,6 +88,11 @@ fn host_addr(at: usize) -> Ipv4Addr {
 
 /// Ends every process in a namespace, and deletes it. Errors are of no use: it may be gone, or another test deletes it.
 fn remove(name: &str) {
+    kill_all_in(name);
+    let _ = ip(&["netns", "del", name]);
+}
+
+fn kill_all_in(name: &str) {
     for _ in 0..GONE_LOOKS {
         let pids = ip(&["netns", "pids", name]).unwrap_or_default();
         let pids: Vec<i32> = pids.split_whitespace().filter_map(|pid| pid.parse().ok()).collect();
@@ -102,7 +107,6 @@ fn remove(name: &str) {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    let _ = ip(&["netns", "del", name]);
 }
 
 /// The names of our namespaces, with the process that made each.
@@ -197,6 +201,18 @@ impl Network {
         for (from, to) in [(a, b), (b, a)] {
             if joined { self.unblock(from, to) } else { self.block(from, to) }
         }
+    }
+
+    /// Cuts the lines between a host and all other hosts.
+    pub fn cut_off(&self, at: usize) {
+        let others = (0..self.namespaces.0.len() - 1).filter(|other| *other != at);
+        others.for_each(|other| self.set_line(at, other, false));
+    }
+
+    /// Cuts a host off and then kills every process on it, so that no peer sees a connection close.
+    pub fn power_off(&self, at: usize) {
+        self.cut_off(at);
+        kill_all_in(&self.namespaces.0[at].name);
     }
 
     /// Makes every line whole.
