@@ -1,4 +1,4 @@
-//! A server of etcd, ZooKeeper or PostgreSQL as a child process: it ends with this process, or when it is dropped.
+//! A server or a wrapper of a command as a child process: it ends with this process, or when it is dropped.
 
 use crate::problem::{During, Result, problem};
 use nix::sys::prctl::set_pdeathsig;
@@ -44,7 +44,7 @@ pub fn command(program: &Path, user: Option<&User>, prefix: &str) -> Command {
 }
 
 impl Server {
-    /// Starts a server that writes its output to `log`. Must be called from the main thread, because the server is ended
+    /// Starts a server that writes its output to `log`. The calling thread must outlive it, because the server is ended
     /// with the thread that started it.
     pub fn start(mut command: Command, log: PathBuf, stop: Signal) -> Result<Self> {
         let program = command.get_program().to_string_lossy().into_owned();
@@ -61,6 +61,11 @@ impl Server {
     /// Returns its process id.
     pub fn pid(&self) -> u32 {
         self.child.id()
+    }
+
+    /// Sends it a signal.
+    pub fn signal(&self, signal: Signal) -> Result<()> {
+        kill(Pid::from_raw(self.child.id().cast_signed()), signal).during(signal)
     }
 
     /// Returns an error with the end of its log if it has ended by itself.
@@ -84,7 +89,7 @@ impl Server {
 impl Drop for Server {
     fn drop(&mut self) {
         // Both fail only if it has ended already.
-        let _ = kill(Pid::from_raw(self.child.id().cast_signed()), self.stop);
+        let _ = self.signal(self.stop);
         let _ = self.child.wait();
     }
 }

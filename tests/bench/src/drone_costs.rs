@@ -4,6 +4,7 @@
 //! time are the differences between the cluster times at which the backend's states were recorded. Then one drone holds many
 //! backends at once, and the run measures the memory of the guards and the CPU of the drone.
 
+use crate::holdfast::LEASE;
 use crate::load::{Times, float};
 use crate::problem::{During, Result, problem};
 use crate::usage;
@@ -13,8 +14,6 @@ use holdfast_tests::harness::Cluster;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// The default lease.
-const LEASE: &str = "renew=30s,soft=40s,hard=50s,expiry=60s";
 /// Connects in flight while the many backends are started.
 const CONNECTS_AT_ONCE: usize = 8;
 /// The states on the way to a ready backend, and what happens before each.

@@ -4,6 +4,8 @@
 //! [`postgres`]) and in `tests/bench/README.md`.
 
 mod arrivals;
+mod bars;
+mod beats;
 mod child;
 mod client_failover;
 mod compare;
@@ -23,8 +25,10 @@ mod plot;
 mod postgres;
 mod problem;
 mod report;
+mod results;
 mod rolling;
 mod summary;
+mod takeover;
 mod usage;
 mod watches;
 mod zookeeper;
@@ -57,6 +61,13 @@ enum Command {
     ClientFailover(client_failover::Options),
     /// Lose the leader in five ways and time the pause of writes, also of etcd.
     Failover(failover::Options),
+    /// Fail the holder of a lock in four ways; time the overlap and the successor, also of etcd and Consul.
+    Takeover(takeover::Options),
+    /// Check what short and long leases promise.
+    Bars(bars::Options),
+    /// Append the time to a file until a signal arrives. The command that `takeover` and `bars` run under a key.
+    #[command(hide = true)]
+    Beat { file: std::path::PathBuf },
     /// Restart each controller under load and time the pauses.
     Rolling(rolling::Options),
     /// Measure what a drone costs and how long a backend takes to be ready.
@@ -85,6 +96,9 @@ fn run(command: Command) -> Result<()> {
             Command::Watches(options) => watches::run(&options).await,
             Command::ClientFailover(options) => client_failover::run(&options).await,
             Command::Failover(options) => failover::run(&options).await,
+            Command::Takeover(options) => takeover::run(&options).await,
+            Command::Bars(options) => bars::run(&options),
+            Command::Beat { file } => beats::beat(&file),
             Command::Rolling(options) => rolling::run(&options).await,
             Command::Drone(options) => drone_costs::run(&options).await,
         }

@@ -36,7 +36,7 @@ const CONNECT_P99_MS_MAX: f64 = 20.0;
 const RESIDENT_BYTES_MAX: u64 = 800 << 20;
 /// Limit for the CPU of all controllers while all keys are held, in cores.
 const CONTROLLERS_CPU_MAX: f64 = 0.8;
-/// The default lease's expiry.
+/// The expiry of [`crate::holdfast::LEASE`].
 const EXPIRY: Duration = Duration::from_secs(60);
 /// How long keys are held after the leader was killed, in seconds. A key that is not renewed expires in this time.
 const AFTER_KILL_S: f64 = 90.0;
@@ -67,7 +67,7 @@ pub struct Options {
     /// Connects per second while keys are held
     #[arg(long, default_value_t = 50)]
     probes_per_second: u32,
-    /// Time between two renewals of a key. With less than the lease's, fewer keys make the load of a million
+    /// Time between two renewals of a key. A new cluster's lease has 10; with less, fewer keys make the load of a million
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
     round_seconds: u64,
     /// Largest number of keys in one renewal frame

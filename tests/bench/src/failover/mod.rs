@@ -9,13 +9,15 @@ mod outage;
 mod page;
 mod picture;
 
+use crate::holdfast::hosted::Hosted;
 use crate::problem::{During, Result};
+use crate::results::{data_of, line, publish, read_results};
 use holdfast_tests::harness::Process;
 use holdfast_tests::hosts::{Host, HostClient, Network};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::fs::{self, OpenOptions};
-use std::io::{ErrorKind, Write};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -110,18 +112,6 @@ fn load_average() -> Result<f64> {
     text.split_whitespace().next().and_then(|first| first.parse().ok()).during("/proc/loadavg")
 }
 
-fn read_results(path: &Path) -> Result<Vec<Measured>> {
-    let text = match fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        text => text.during(path.display())?,
-    };
-    text.lines().map(|line| serde_json::from_str(line).during(path.display())).collect()
-}
-
-fn line(measured: &Measured) -> Result<String> {
-    Ok(serde_json::to_string(measured).during("a result")? + "\n")
-}
-
 /// Makes the measurements of one system that are missing.
 async fn measure(mut system: impl System, name: &str, options: &Options) -> Result<()> {
     let path = &options.progress;
@@ -142,27 +132,18 @@ async fn measure(mut system: impl System, name: &str, options: &Options) -> Resu
 }
 
 /// Puts new results in the place of those of the same system and fault.
-fn publish(path: &Path, new: Vec<Measured>) -> Result<()> {
-    let data = path.with_file_name("benchmarks").join("failover.jsonl");
-    let mut results = read_results(&data)?;
+fn update(page: &Path, new: Vec<Measured>) -> Result<()> {
+    let mut results: Vec<Measured> = read_results(&data_of(page, "failover"))?;
     results.retain(|old| page::outages(&new, &old.system, old.fault).is_empty());
     results.extend(new);
-    let page = page::with_table(&fs::read_to_string(path).during(path.display())?, &results)?;
-    let lines = results.iter().map(line).collect::<Result<String>>()?;
-    for (path, text) in
-        [(data.with_extension("svg"), picture::draw(&results)), (data, lines), (path.to_owned(), page)]
-    {
-        fs::write(&path, text).during(path.display())?;
-        println!("written to {}", path.display());
-    }
-    Ok(())
+    publish(page, "failover", &results, &page::table(&results), &picture::draw(&results))
 }
 
 /// Measures what is missing, prints the table, and writes the page.
 pub async fn run(options: &Options) -> Result<()> {
     for system in &options.systems {
         if system == Path::new("holdfast") {
-            measure(holdfast::Nodes::start().await?, "Holdfast", options).await?;
+            measure(Hosted::start(NODES, &[""; DRONES], 0, &[]).await?, "Holdfast", options).await?;
         } else {
             let name = etcd::name(system)?;
             measure(etcd::Nodes::start(system)?, &name, options).await?;
@@ -171,7 +152,7 @@ pub async fn run(options: &Options) -> Result<()> {
     let results = read_results(&options.progress)?;
     println!("{}", page::table(&results));
     if let Some(path) = &options.page {
-        publish(path, results)?;
+        update(path, results)?;
     }
     fs::remove_file(&options.progress).during(options.progress.display())
 }

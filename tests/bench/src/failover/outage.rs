@@ -1,6 +1,6 @@
 //! One measurement: a fault, and the longest time without an acknowledged write that follows it.
 
-use super::{Fault, HOSTS, NODES, System};
+use super::{Fault, NODES, System};
 use crate::problem::{Result, problem};
 use futures::stream::{FuturesUnordered, StreamExt};
 use nix::sys::signal::Signal;
@@ -12,19 +12,15 @@ const PROBE_EVERY: Duration = Duration::from_millis(10);
 /// Longest time for a measurement.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
-fn cut_off(system: &impl System, host: usize) {
-    (0..HOSTS).filter(|other| *other != host).for_each(|other| system.net().set_line(host, other, false));
-}
-
 fn strike(system: &mut impl System, fault: Fault, leader: usize) {
     match fault {
         Fault::Kill => system.node(leader).signal(Signal::SIGKILL),
         Fault::Stop => system.node(leader).signal(Signal::SIGSTOP),
         Fault::Terminate => system.node(leader).signal(Signal::SIGTERM),
-        Fault::Partition => cut_off(system, leader),
+        Fault::Partition => system.net().cut_off(leader),
         Fault::PowerOff => {
             let drone = system.drone().map(|drone| drone.at);
-            drone.into_iter().chain([leader]).for_each(|host| cut_off(system, host));
+            drone.into_iter().chain([leader]).for_each(|host| system.net().cut_off(host));
             system.node(leader).signal(Signal::SIGKILL);
             if let Some(drone) = system.drone() {
                 drone.process.signal(Signal::SIGKILL);

@@ -1,7 +1,7 @@
 //! The report as text.
 
 use super::{Fault, Measured};
-use crate::problem::{During, Result};
+use crate::results::median_and_worst;
 use std::collections::BTreeSet;
 
 /// The beginning of the table, by which it is found in the page.
@@ -16,13 +16,6 @@ pub fn systems(results: &[Measured]) -> Vec<&str> {
 pub fn outages(results: &[Measured], system: &str, fault: Fault) -> Vec<f64> {
     let is_meant = |one: &&Measured| one.system == system && one.fault == fault;
     results.iter().filter(is_meant).map(|one| one.outage_ms).collect()
-}
-
-fn median_and_worst(mut values: Vec<f64>, decimals: usize) -> String {
-    values.sort_by(f64::total_cmp);
-    let Some(worst) = values.last() else { return "–".to_owned() };
-    let median = values[(values.len() - 1) / 2].midpoint(values[values.len() / 2]);
-    format!("{median:.decimals$} ({worst:.decimals$})")
 }
 
 /// A table of medians and worst cases.
@@ -45,14 +38,6 @@ pub fn table(results: &[Measured]) -> String {
     table + &row("*load average of the machine*", &|system| median_and_worst(loads(system), 1))
 }
 
-/// Replaces the table of a page.
-pub fn with_table(page: &str, results: &[Measured]) -> Result<String> {
-    let (before, rest) =
-        page.split_once(HEAD).during(format!("the page has no table that begins with {HEAD:?}"))?;
-    let after = rest.split_once("\n\n").map_or("", |(_, after)| after);
-    Ok(format!("{before}{}\n{after}", table(results)))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -72,7 +57,5 @@ mod tests {
             table.contains("| kill -9 | 2 (3) | – |") && table.contains("| SIGSTOP | – | 9 (9) |"),
             "{table}"
         );
-        let page = with_table(&format!("before\n\n{HEAD}\n| old |\n\nafter\n"), &results).unwrap();
-        assert_eq!(page, format!("before\n\n{table}\nafter\n"));
     }
 }

@@ -5,7 +5,7 @@
 //! and opens a lost session again at the next controller.
 
 use super::http::HttpClient;
-use super::{Cluster, connect, connect_body};
+use super::{Cluster, connect, connect_body_with};
 use crate::place::Place;
 use crate::problem::{During, Problem, Result};
 use holdfast_tests::sim_drone::{Behaviour, Counts, Identity, LeanDrone as Drone};
@@ -421,6 +421,7 @@ pub struct Following {
     at: usize,
     http: Option<HttpClient>,
     cluster: String,
+    ttl_ms: Option<u64>,
 }
 
 impl Following {
@@ -431,12 +432,13 @@ impl Following {
             at: place.node(client, cluster.leader, cluster.addrs.len()),
             http: None,
             cluster: cluster.inner.name.clone(),
+            ttl_ms: cluster.ttl_ms,
         }
     }
 
     /// Connects to a free key once. Returns the drone and the backend. A call that is given up counts as failed.
     pub async fn connect(&mut self, key: &str) -> Result<(String, String)> {
-        let body = connect_body(&self.cluster, "", key);
+        let body = connect_body_with(&self.cluster, "", key, self.ttl_ms);
         let at = self.at;
         // Connection and place are put back only after an answer.
         self.at += 1;

@@ -1,4 +1,4 @@
-//! Holdfast: three controllers with their default settings, and simulated drones on their sockets.
+//! Holdfast: three controllers with their default settings and the lease [`LEASE`], and simulated drones on their sockets.
 //!
 //! What is measured:
 //!
@@ -15,6 +15,7 @@
 //! `holdfast-client` and the real drone do.
 
 pub mod fleet;
+pub mod hosted;
 pub mod http;
 
 use crate::load::Client;
@@ -30,7 +31,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot::{self, error::TryRecvError};
 use tokio::task::JoinHandle;
 
-/// The default lease.
+/// The lease of the published figures. It renews a third as often as a new cluster's.
 pub const LEASE: &str = "renew=30s,soft=40s,hard=50s,expiry=60s";
 /// Clients that acquire the keys before renewals are measured.
 const FILLERS: usize = 64;
@@ -45,12 +46,19 @@ pub struct Cluster {
     pub addrs: Vec<SocketAddr>,
     /// Index of the leader that the clients connect to.
     pub leader: usize,
+    /// The ttl that the clients of the long runs ask for, in milliseconds.
+    pub ttl_ms: Option<u64>,
 }
 
 /// Returns the body of a connect to `key`.
 pub fn connect_body(cluster: &str, pool: &str, key: &str) -> String {
+    connect_body_with(cluster, pool, key, None)
+}
+
+fn connect_body_with(cluster: &str, pool: &str, key: &str, ttl_ms: Option<u64>) -> String {
+    let ttl = ttl_ms.map(|ttl_ms| format!(r#""ttl_ms":{ttl_ms},"#)).unwrap_or_default();
     format!(
-        r#"{{"key":{{"name":"{key}"}},"spawn_config":{{"cluster":"{cluster}","pool":"{pool}","executable":{{"command":["true"]}}}}}}"#
+        r#"{{"key":{{"name":"{key}"}},"spawn_config":{{"cluster":"{cluster}","pool":"{pool}",{ttl}"executable":{{"command":["true"]}}}}}}"#
     )
 }
 
@@ -89,7 +97,7 @@ impl Cluster {
         Self::start_with_lease(LEASE, election_timeout, flags).await
     }
 
-    /// As [`Self::start`], with another lease than the default.
+    /// As [`Self::start`], with another lease.
     pub async fn start_with_lease(
         lease: &str,
         election_timeout: Option<&str>,
@@ -109,7 +117,7 @@ impl Cluster {
             .map(|url| url.trim_start_matches("http://").parse().during(url))
             .collect::<Result<_>>()?;
         let leader = inner.leader().await;
-        Ok(Self { inner, addrs, leader })
+        Ok(Self { inner, addrs, leader, ttl_ms: None })
     }
 
     /// Returns the process ids of the controllers.
