@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# `make demo`: a cluster of three controllers and a drone on this machine, a backend that holds a key, and the death of
-# the leader under it. Every ✓ is a check; the first one that fails ends the demo with exit code 1. The demo ends by itself
-# and leaves nothing running. It needs the binaries in target/release and what every Debian has.
+# `make demo`: a cluster of three controllers and two drones on this machine, a backend that holds a key, the death of the
+# leader under it, and the death of a drone's machine. Every ✓ is a check; the first one that fails ends the demo with exit
+# code 1. The demo ends by itself and leaves nothing running. It needs the binaries in target/release and what every Debian has.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
@@ -10,6 +10,7 @@ unset "${!HOLDFAST_@}"
 
 readonly BIN=$PWD/target/release
 readonly CONTROLLERS=3
+readonly DRONES=2
 # Where to look for free ports: below the kernel's ephemeral range. The proxy listens on the base port, controllers on
 # base + 1, 2, 3 and, for their peers, on base + 101, 102, 103.
 readonly BASE_PORT_FIRST=17100 BASE_PORT_STEP=200 BASE_PORT_LAST=31900
@@ -55,13 +56,12 @@ demo_pids() {
 
 none_left() { [ -z "$(demo_pids)" ]; }
 
-# controller_pid ID: the pid of our controller with that member id. The first controller of the list that forms the
-# cluster is member 1, and dev names the data directories in the same order.
-controller_pid() {
+# pid_of PROGRAM WORDS: the pid of our process of that program with these words among its arguments.
+pid_of() {
     local pid args
     for pid in $(demo_pids); do
         args=$(tr '\0' ' ' <"/proc/$pid/cmdline" 2>/dev/null) || continue
-        if [[ $args == *holdfast-controller\ * && "$args " == *" --data-dir $data_dir/controller-$1 "* ]]; then
+        if [[ $args == *"$1 "* && "$args " == *" $2 "* ]]; then
             printf '%s\n' "$pid"
             return
         fi
@@ -69,12 +69,19 @@ controller_pid() {
     return 1
 }
 
+# family PID: that pid, and those of all its descendants.
+family() {
+    local status
+    printf '%s\n' "$1"
+    grep -lsx "PPid:[[:space:]]*$1" /proc/[0-9]*/status | while read -r status; do family "${status//[^0-9]/}"; done || true
+}
+
 holdfast() { timeout "$CONNECT_TIMEOUT_S" "$BIN/holdfast" --controller "$urls" "$@"; }
 
 cluster_ready() {
     kill -0 "$dev_pid" 2>/dev/null || fail "holdfast dev ended by itself; its output: $(tail -n 20 "$work/dev.log")"
     [ -n "$(holdfast cluster status --json 2>/dev/null | json_field leader)" ] \
-        && [ "$(holdfast drones list --json 2>/dev/null | json_count ready true)" -ge 1 ]
+        && [ "$(holdfast drones list --json 2>/dev/null | json_count ready true)" -ge "$DRONES" ]
 }
 
 leader() { holdfast cluster status --json 2>/dev/null | json_field leader; }
@@ -85,14 +92,16 @@ new_leader() {
     [ -n "$now" ] && [ "$now" != "$old_leader" ]
 }
 
+# connect KEY [FLAG...]
 connect() {
-    holdfast connect --key demo --wait --wait-for-drone --json -- /usr/bin/perl "$PWD/deploy/demo-backend.pl" \
+    holdfast connect --key "$@" --wait --wait-for-drone --json -- /usr/bin/perl "$PWD/deploy/demo-backend.pl" \
         >"$work/connect.json" 2>"$work/connect.err" \
         || fail "connect failed: $(cat "$work/connect.err")"
     backend_id=$(json_field backend_id <"$work/connect.json")
     token=$(json_field fencing_token <"$work/connect.json")
     spawned=$(json_field spawned <"$work/connect.json")
     address=$(json_field address <"$work/connect.json")
+    drone=$(json_field drone <"$work/connect.json")
     if [ -z "$backend_id" ] || [ -z "$token" ] || [ -z "$address" ]; then
         fail "connect answered without backend, token or address: $(cat "$work/connect.json")"
     fi
@@ -102,6 +111,12 @@ connect() {
 ask() {
     answer=$(http_get "$address") || fail "the backend does not answer on $address"
     self=${answer% requests=*}
+}
+
+# Until the key expires, a connect returns the backend of the dead machine.
+taken_over() {
+    connect short --ttl 6s
+    [ "$backend_id" != "$first_backend" ]
 }
 
 stop() {
@@ -146,9 +161,9 @@ for ((id = 1; id <= CONTROLLERS; id++)); do
     urls+=${urls:+,}http://127.0.0.1:$((base_port + id))
 done
 
-say "1. A cluster on this machine: $CONTROLLERS controllers, 1 drone"
+say "1. A cluster on this machine: $CONTROLLERS controllers, $DRONES drones"
 began=$(now_ms)
-"$BIN/holdfast" dev --controllers "$CONTROLLERS" --drones 1 --base-port "$base_port" --data-dir "$data_dir" \
+"$BIN/holdfast" dev --controllers "$CONTROLLERS" --drones "$DRONES" --base-port "$base_port" --data-dir "$data_dir" \
     </dev/null >"$work/dev.log" 2>&1 &
 dev_pid=$!
 wait_until "$READY_TIMEOUT_S" cluster_ready || fail "the cluster is not ready after $READY_TIMEOUT_S s"
@@ -156,7 +171,7 @@ old_leader=$(leader)
 ok "ready after $(($(now_ms) - began)) ms; controller $old_leader leads"
 
 say "2. Connect to the key 'demo', which is free"
-connect
+connect demo
 check "a backend was started" "$spawned" true
 first_backend=$backend_id first_token=$token first_address=$address
 ask
@@ -166,16 +181,18 @@ note "it says: $answer"
 check "the backend was given its own id and token" "${answer%% pid=*}" "key=demo backend=$backend_id token=$token"
 
 say "3. Connect again, while it is held"
-connect
+connect demo
 check "no second backend was started" "$spawned" false
 check "same backend" "$backend_id" "$first_backend"
 check "same fencing token" "$token" "$first_token"
 
 say "4. Kill the leader: kill -9 of controller $old_leader"
-leader_pid=$(controller_pid "$old_leader") || fail "no process of controller $old_leader is found"
+# The first controller of the list that forms the cluster is member 1, and dev names the data directories in the same order.
+leader_pid=$(pid_of holdfast-controller "--data-dir $data_dir/controller-$old_leader") \
+    || fail "no process of controller $old_leader is found"
 kill -KILL "$leader_pid"
 began=$(now_ms)
-connect
+connect demo
 ok "connected again $(($(now_ms) - began)) ms after the kill"
 check "no second backend was started" "$spawned" false
 check "same backend" "$backend_id" "$first_backend"
@@ -191,13 +208,33 @@ ok "controller $(leader) leads now, no longer $old_leader"
 say "5. End the backend, and connect once more"
 holdfast backends terminate "$first_backend" --hard >"$work/terminate.out" 2>&1 \
     || fail "terminate failed: $(cat "$work/terminate.out")"
-connect
+connect demo
 check "a new backend was started" "$spawned" true
 [ "$backend_id" != "$first_backend" ] || fail "it has the old backend's id"
 [ "$token" -gt "$first_token" ] || fail "its fencing token $token is not larger than $first_token"
 ok "its fencing token is larger: $token > $first_token"
 
-say "6. Stop everything"
+say "6. A machine dies under the key 'short', which has a ttl of 6 s"
+connect short --ttl 6s
+first_backend=$backend_id first_token=$token first_drone=$drone first_address=$address
+note "backend $backend_id on drone $drone, fencing token $token"
+drone_pid=$(pid_of holdfast-drone "--name $drone") || fail "no process of drone $drone is found"
+mapfile -t machine < <(family "$drone_pid")
+note "kill -9 of that drone, its guards and its backends: ${machine[*]}"
+# All are stopped first, so that none can report the death of another. Some then die with their parents.
+kill -STOP "${machine[@]}"
+kill -KILL "${machine[@]}" 2>/dev/null || true
+began=$(now_ms)
+! http_get "$first_address" >/dev/null || fail "the backend on $first_address has survived"
+wait_until "$CONNECT_TIMEOUT_S" taken_over || fail "the key has no new backend after $CONNECT_TIMEOUT_S s"
+ask
+[ "$drone" != "$first_drone" ] || fail "the new backend is on the dead drone $drone"
+ok "the key runs on drone $drone $(($(now_ms) - began)) ms later"
+note "it says: $answer"
+[ "$token" -gt "$first_token" ] || fail "its fencing token $token is not larger than $first_token"
+ok "its fencing token is larger: $token > $first_token"
+
+say "7. Stop everything"
 stop
 [ -z "$stray" ] || fail "these processes had to be killed after $STOP_TIMEOUT_S s: $stray"
 ok "nothing is left running"
