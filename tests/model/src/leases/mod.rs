@@ -97,6 +97,7 @@ mod tests;
 use std::fmt;
 use std::sync::Arc;
 
+use holdfast_types::LeaseConfig;
 use holdfast_types::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use stateright::{Model, Property};
 
