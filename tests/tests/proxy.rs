@@ -1,10 +1,12 @@
 //! The URL of a connect, opened through the real proxy.
 
-use holdfast_api::http::ConnectResponse;
-use holdfast_tests::harness::{Cluster, LONG, wait_until};
+use futures::{SinkExt, StreamExt};
+use holdfast_api::http::{ConnectOptions, ConnectResponse};
+use holdfast_tests::harness::{Cluster, LONG, boot_ms, wait_until};
 use reqwest::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::net::SocketAddr;
+use tokio_tungstenite::tungstenite::Message;
 
 /// Opens the URL as a browser does for which the DNS leads the cluster's name to the proxy, and expects the backend's answer.
 pub(crate) async fn assert_opens(cluster: &Cluster, proxy: SocketAddr, connected: &ConnectResponse) {
@@ -43,4 +45,54 @@ async fn urls_open_without_the_leader_and_without_a_majority() {
     cluster.restart_controller(next);
     let third = client.connect(&cluster.backend().request("third")).await.unwrap();
     assert_opens(&cluster, address, &third).await;
+}
+
+async fn connect_ready(cluster: &Cluster, key: &str, ttl_ms: u64) -> ConnectResponse {
+    let options = ConnectOptions::default().with_ttl_ms(Some(ttl_ms));
+    let connected = cluster.client().connect_with(&cluster.backend().request(key), &options).await.unwrap();
+    cluster.assert_ready(&connected.backend.backend_id).await;
+    connected.backend
+}
+
+#[tokio::test]
+async fn without_controllers_a_long_key_opens_for_longer_than_the_clusters_lease() {
+    let lease = "renew=1s,soft=6s,hard=8s,expiry=10s";
+    let mut cluster = Cluster::builder().controllers(1).lease(lease).max_ttl_ms(600_000).start().await;
+    let (_proxy, address) = cluster.start_proxy();
+    let long = connect_ready(&cluster, "long", 600_000).await;
+    assert_opens(&cluster, address, &long).await;
+    cluster.controllers[0].kill9();
+    let killed_ms = boot_ms();
+    wait_until("the cluster's lease is over", LONG, async || {
+        let passed_ms = boot_ms() - killed_ms;
+        assert_opens(&cluster, address, &long).await;
+        if passed_ms > 10_000 { Ok(()) } else { Err(passed_ms) }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_proxy_learns_the_ttl_of_a_route_and_its_end_when_the_key_expires() {
+    let cluster = Cluster::builder().controllers(1).proxied_drones().start().await;
+    let short = connect_ready(&cluster, "short", 6_000).await;
+    let url = format!("{}/ctrl/c/{}/proxy-socket", cluster.url(0).replacen("http", "ws", 1), cluster.name);
+    let (mut sink, mut stream) = tokio_tungstenite::connect_async(url).await.unwrap().0.split();
+    let mut next = async || loop {
+        if let Message::Text(text) =
+            tokio::time::timeout(LONG, stream.next()).await.unwrap().unwrap().unwrap()
+        {
+            break serde_json::from_str::<Value>(&text).unwrap();
+        }
+    };
+    let mut send = async |message: Value| sink.send(Message::text(message.to_string())).await.unwrap();
+    send(json!({"version": {"version": "0.1.0", "git_hash": "abc"}, "name": "px-a"})).await;
+    next().await;
+    send(json!({"RouteInfoRequest": {"token": short.token}})).await;
+    assert_eq!(next().await["RouteInfoResponse"]["route_info"]["ttl_ms"], 6_000);
+
+    cluster.links[0].silence();
+    let cut_ms = boot_ms();
+    assert_eq!(next().await, json!({"BackendRemoved": {"backend": short.backend_id}}));
+    assert!(cluster.key("short").await.is_none());
+    assert!(boot_ms() - cut_ms < 30_000, "it took as long as with the cluster's lease");
 }

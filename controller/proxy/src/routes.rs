@@ -12,7 +12,7 @@
 //!
 //! 1. That a token leads nowhere is never remembered: the next request asks again.
 //! 2. A route is used for at most [`CONFIRMED_WITHIN_MS`] after a controller's last answer, so that a revoked token soon leads
-//!    nowhere; while no controller is connected, for at most [`Routes::trust_ms`].
+//!    nowhere, and while no controller is connected for longer. But never for longer than [`Known::trust_ms`].
 //! 3. For each token there is at most one question in flight, however many requests wait for its answer. It is repeated every
 //!    [`ASK_AGAIN_AFTER_MS`], since a controller may have dropped it.
 //! 4. Each map has a bound, in number and in bytes.
@@ -20,7 +20,7 @@
 
 use crate::backend::Backend;
 use crate::route::Route;
-use holdfast_api::proxy::{ROUTES_AWAITED_MAX, RouteInfo};
+use holdfast_api::proxy::{LeasedRoute, ROUTES_AWAITED_MAX, RouteInfo};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -31,7 +31,8 @@ const ROUTES_MAX: usize = 20_000;
 const ROUTES_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Most bytes of tokens whose route is awaited.
 const AWAITED_BYTES_MAX: usize = 32 * 1024 * 1024;
-/// After this time a controller is asked again at the next use of a route. Requests do not wait for that answer.
+/// After this time, or half of a shorter ttl, a controller is asked again at the next use of a route. Requests do not wait for
+/// that answer.
 const REFRESH_AFTER_MS: u64 = 5_000;
 /// After this time requests wait for the answer, if a controller is connected.
 const CONFIRMED_WITHIN_MS: u64 = 10_000;
@@ -56,6 +57,9 @@ struct Known {
     route: Arc<Route>,
     /// When a controller last confirmed it.
     confirmed_ms: u64,
+    /// Invariant 2: the ttl of the backend's key. After that time the backend can have ended without the controllers, and its
+    /// port can belong to another one.
+    trust_ms: u64,
     /// When a controller was asked again. None: it has answered since, or the session has ended.
     asked_ms: Option<u64>,
     /// Number of the last lookup that used it.
@@ -81,9 +85,8 @@ pub(crate) struct Routes {
     /// Tokens that the controller must be asked about.
     to_ask: HashSet<Arc<str>>,
     is_connected: bool,
-    /// Invariant 2: the lifetime of a lease. After that time a backend can have ended without the controllers, and its port
-    /// can belong to another one.
-    trust_ms: u64,
+    /// The trust in a route that names no ttl.
+    default_trust_ms: u64,
     uses: u64,
 }
 
@@ -97,7 +100,7 @@ impl Routes {
             backends: HashMap::new(),
             to_ask: HashSet::new(),
             is_connected: false,
-            trust_ms: TRUST_MS_DEFAULT,
+            default_trust_ms: TRUST_MS_DEFAULT,
             uses: 0,
         }
     }
@@ -109,16 +112,15 @@ impl Routes {
             return Lookup::Awaited(awaited.answer.clone());
         }
         self.uses += 1;
-        let trust_ms = if self.is_connected { CONFIRMED_WITHIN_MS } else { self.trust_ms };
         let mut asked_ms = None;
         if let Some(known) = self.known.get_mut(token) {
             let age_ms = now_ms.saturating_sub(known.confirmed_ms);
             let is_asked = known.asked_ms.is_some_and(|at_ms| now_ms < at_ms + ASK_AGAIN_AFTER_MS);
-            if age_ms >= REFRESH_AFTER_MS && !is_asked {
+            if age_ms >= REFRESH_AFTER_MS.min(known.trust_ms / 2) && !is_asked {
                 known.asked_ms = Some(now_ms);
                 self.to_ask.insert(Arc::from(token));
             }
-            if age_ms < trust_ms {
+            if age_ms < known.trust_ms && (age_ms < CONFIRMED_WITHIN_MS || !self.is_connected) {
                 known.last_use = self.uses;
                 return Lookup::Known(known.route.clone());
             }
@@ -165,17 +167,23 @@ impl Routes {
     }
 
     /// Records a controller's answer. One that no request needs any more is ignored.
-    pub(crate) fn answered(&mut self, token: &str, info: Option<RouteInfo>, now_ms: u64) {
+    pub(crate) fn answered(&mut self, token: &str, found: Option<LeasedRoute>, now_ms: u64) {
         let awaited = self.take_awaited(token);
         if awaited.is_none() && !self.known.contains_key(token) {
             return;
         }
         self.forget(token);
-        let route = info.map(|info| Arc::new(self.route(info)));
+        let trust_ms = found.as_ref().and_then(|found| found.ttl_ms).unwrap_or(self.default_trust_ms);
+        let route = found.map(|found| Arc::new(self.route(found.info)));
         if let Some(route) = &route {
             self.known_bytes += token.len() + route.bytes();
-            let known =
-                Known { route: route.clone(), confirmed_ms: now_ms, asked_ms: None, last_use: self.uses };
+            let known = Known {
+                route: route.clone(),
+                confirmed_ms: now_ms,
+                trust_ms,
+                asked_ms: None,
+                last_use: self.uses,
+            };
             self.known.insert(Arc::from(token), known);
             self.evict();
         }
@@ -233,7 +241,7 @@ impl Routes {
     /// A new session with a controller has begun, in which nothing was asked yet. The end of a backend may have been missed
     /// meanwhile, so all routes are asked again when they are used.
     pub(crate) fn begin_session(&mut self, lease_ms: Option<u64>, now_ms: u64) {
-        self.trust_ms = lease_ms.unwrap_or(TRUST_MS_DEFAULT).max(CONFIRMED_WITHIN_MS);
+        self.default_trust_ms = lease_ms.unwrap_or(TRUST_MS_DEFAULT).max(CONFIRMED_WITHIN_MS);
         for known in self.known.values_mut() {
             known.asked_ms = None;
             known.confirmed_ms = known.confirmed_ms.min(now_ms.saturating_sub(CONFIRMED_WITHIN_MS));
@@ -249,7 +257,7 @@ impl Routes {
         self.is_connected = false;
         let usable = |token: &Arc<str>| {
             let known = self.known.get(token)?;
-            let is_usable = now_ms.saturating_sub(known.confirmed_ms) < self.trust_ms;
+            let is_usable = now_ms.saturating_sub(known.confirmed_ms) < known.trust_ms;
             is_usable.then(|| (token.clone(), known.route.clone()))
         };
         let usable: Vec<_> = self.awaited.keys().filter_map(usable).collect();
@@ -294,8 +302,8 @@ mod tests {
     use crate::backend::{InUse, Places};
     use crate::limits::Limits;
 
-    fn info(backend: &str) -> Option<RouteInfo> {
-        Some(RouteInfo {
+    fn info(backend: &str) -> Option<LeasedRoute> {
+        let info = RouteInfo {
             backend_id: backend.into(),
             address: "127.0.0.1:1".parse().unwrap(),
             secret_token: String::new(),
@@ -303,7 +311,8 @@ mod tests {
             user: None,
             user_data: None,
             subdomain: None,
-        })
+        };
+        Some(LeasedRoute { info, ttl_ms: None })
     }
 
     /// The backend that the token leads to, if it is known.
@@ -458,8 +467,41 @@ mod tests {
         assert_eq!(known(&mut routes, "t", TRUST_MS_DEFAULT - 1), Some("ba-1".into()));
         assert_eq!(known(&mut routes, "t", TRUST_MS_DEFAULT), None);
         routes.begin_session(Some(3 * TRUST_MS_DEFAULT), 0);
+        routes.answered("t", info("ba-1"), 0);
         routes.end_session(0);
         assert_eq!(known(&mut routes, "t", 2 * TRUST_MS_DEFAULT), Some("ba-1".into()));
+    }
+
+    /// With a session, and a route for the token `t` whose key has this ttl.
+    fn with_ttl(ttl_ms: u64) -> Routes {
+        let mut routes = with_routes(&[("t", "ba-1")]);
+        routes.begin_session(Some(60_000), 0);
+        routes.answered("t", info("ba-1").map(|route| LeasedRoute { ttl_ms: Some(ttl_ms), ..route }), 0);
+        routes
+    }
+
+    #[test]
+    fn without_a_controller_a_route_lives_as_long_as_its_own_ttl() {
+        for ttl_ms in [6_000, 600_000] {
+            let mut routes = with_ttl(ttl_ms);
+            routes.end_session(0);
+            assert_eq!([ttl_ms - 1, ttl_ms].map(|ms| known(&mut routes, "t", ms).is_some()), [true, false]);
+        }
+    }
+
+    #[test]
+    fn a_short_ttl_is_confirmed_sooner_and_a_long_one_no_later() {
+        for (ttl_ms, refresh_ms, end_ms) in
+            [(6_000, 3_000, 6_000), (600_000, REFRESH_AFTER_MS, CONFIRMED_WITHIN_MS)]
+        {
+            let mut routes = with_ttl(ttl_ms);
+            let mut used_at = |ms| (known(&mut routes, "t", ms).is_some(), questions(&mut routes).len());
+            let used = [refresh_ms - 1, refresh_ms, end_ms - 1, end_ms].map(&mut used_at);
+            assert_eq!(used, [(true, 0), (true, 1), (true, 0), (false, 0)], "ttl {ttl_ms}");
+            let held = awaited_at(&mut routes, "t", end_ms);
+            routes.end_session(end_ms);
+            assert_eq!(held.borrow().is_some(), ttl_ms > end_ms, "ttl {ttl_ms}");
+        }
     }
 
     #[test]

@@ -16,7 +16,7 @@ use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::VersionInfo;
 use holdfast_api::message;
-use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, ProxyHandshake, RouteInfoRequest};
+use holdfast_api::proxy::{MessageFromProxy, ProxyHandshake, RouteInfoRequest, ToProxy};
 use holdfast_program::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,15 +135,15 @@ impl Session {
                 Err(error) => return error,
             };
             match message::read(text.as_str()) {
-                Ok(MessageToProxy::RouteInfoResponse(answer)) => {
+                Ok(ToProxy::RouteInfoResponse { token, route_info }) => {
                     let now_ms = self.proxy.now_ms();
-                    self.proxy.routes().answered(&answer.token, answer.route_info, now_ms);
+                    self.proxy.routes().answered(&token, route_info, now_ms);
                 }
-                Ok(MessageToProxy::BackendRemoved { backend }) => {
+                Ok(ToProxy::BackendRemoved { backend }) => {
                     self.proxy.routes().remove_backend(&backend);
                 }
                 // This proxy asks for no certificates.
-                Ok(MessageToProxy::CertManagerResponse(_)) => {}
+                Ok(ToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a
                 // token.
                 Err(error) => warn!("a message that is not understood: {error}"),

@@ -8,7 +8,7 @@ use crate::secrets::token::{self, Token};
 use crate::socket::End;
 use crate::wakeups::Topic;
 use holdfast_api::BackendState;
-use holdfast_api::proxy::RouteInfo;
+use holdfast_api::proxy::{LeasedRoute, RouteInfo};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::{BackendRecord, Presence};
 use holdfast_core::view::View;
@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 /// Where a token leads at some moment.
 #[derive(Debug, PartialEq)]
 enum Route {
-    To(Box<RouteInfo>),
+    To(Box<LeasedRoute>),
     /// The backend is not ready yet.
     Pending,
     /// And never will.
@@ -26,7 +26,7 @@ enum Route {
 }
 
 /// Finds where a token leads, once its backend is ready or ending.
-pub async fn find(app: App, text: &str) -> Result<Option<RouteInfo>, End> {
+pub async fn find(app: App, text: &str) -> Result<Option<LeasedRoute>, End> {
     if app.cluster().await.is_err() {
         // This replica has just started, or there is no leader.
         app.read_when_possible().await.map_err(End::go_elsewhere)?;
@@ -78,14 +78,14 @@ fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) ->
     })
 }
 
-fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -> RouteInfo {
+fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -> LeasedRoute {
     let (secret_token, user, user_data) = match token {
         Token::Static { .. } => (String::new(), None, None),
         Token::Issued(payload) => {
             (payload.secret.clone(), payload.user.clone(), Some(Value::Object(payload.auth.clone())))
         }
     };
-    RouteInfo {
+    let info = RouteInfo {
         backend_id: id.to_owned(),
         address,
         secret_token,
@@ -93,7 +93,8 @@ fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -
         user,
         user_data,
         subdomain: backend.access.subdomain,
-    }
+    };
+    LeasedRoute { info, ttl_ms: backend.ttl_ms }
 }
 
 #[cfg(test)]
@@ -170,7 +171,10 @@ mod tests {
             look(&state(backend, NOW_MS + 1), NOW_MS, text, &token).unwrap()
         };
         let Route::To(route) = find(&backend, &text) else { panic!("no route") };
-        assert_eq!((route.secret_token.as_str(), route.user, route.user_data), ("", None, None));
+        assert_eq!(
+            (route.info.secret_token.as_str(), route.info.user, route.info.user_data),
+            ("", None, None)
+        );
         for (backend, text) in [(&backend, token::new_static("ba-1")), (&ready(), text)] {
             assert_eq!(find(backend, &text), Route::Nowhere);
         }

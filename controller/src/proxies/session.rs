@@ -17,8 +17,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use holdfast_api::BackendStatus;
 use holdfast_api::proxy::{
-    CertManagerRequest, CertManagerResponse, MessageFromProxy, MessageToProxy, ROUTES_AWAITED_MAX, RouteInfo,
-    RouteInfoResponse,
+    CertManagerRequest, CertManagerResponse, LeasedRoute, MessageFromProxy, ROUTES_AWAITED_MAX, ToProxy,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::records::BackendRecord;
@@ -54,12 +53,12 @@ pub struct ProxySession {
     changed_backends: broadcast::Receiver<Option<Arc<str>>>,
     /// Cluster time up to which no change was missed.
     followed_until_ms: u64,
-    answers: VecDeque<MessageToProxy>,
+    answers: VecDeque<ToProxy>,
 }
 
 /// Work that has ended.
 enum Done {
-    Route { token: String, route: Option<RouteInfo> },
+    Route { token: String, route: Option<LeasedRoute> },
     KeepAlive { backend: String },
     Certificate(Option<CertManagerResponse>),
 }
@@ -159,7 +158,7 @@ impl ProxySession {
     }
 
     fn remove(&mut self, backend: String) {
-        self.answers.push_back(MessageToProxy::BackendRemoved { backend });
+        self.answers.push_back(ToProxy::BackendRemoved { backend });
     }
 
     fn finish(&mut self, done: Done) -> Result<(), End> {
@@ -167,13 +166,12 @@ impl ProxySession {
             Done::Route { token, mut route } => {
                 // Invariant 1.
                 if let Some(found) = &route
-                    && !matches!(self.life(&found.backend_id)?, Life::Lives { .. })
+                    && !matches!(self.life(&found.info.backend_id)?, Life::Lives { .. })
                 {
                     route = None;
                 }
                 let requests = self.lookups.remove(&token).unwrap_or(1);
-                let answer =
-                    MessageToProxy::RouteInfoResponse(RouteInfoResponse { token, route_info: route });
+                let answer = ToProxy::RouteInfoResponse { token, route_info: route };
                 self.answers.extend(std::iter::repeat_n(answer, requests));
             }
             Done::KeepAlive { backend } => {
@@ -185,7 +183,7 @@ impl ProxySession {
             }
             Done::Certificate(answer) => {
                 self.is_certificate_in_flight = false;
-                self.answers.extend(answer.map(MessageToProxy::CertManagerResponse));
+                self.answers.extend(answer.map(ToProxy::CertManagerResponse));
                 self.begin_certificate_request();
             }
         }
@@ -213,7 +211,7 @@ impl ProxySession {
 
 impl Service for ProxySession {
     type Request = MessageFromProxy;
-    type Answer = MessageToProxy;
+    type Answer = ToProxy;
 
     fn begin(&mut self, request: MessageFromProxy) -> Result<(), End> {
         match request {
@@ -229,7 +227,7 @@ impl Service for ProxySession {
         Ok(())
     }
 
-    async fn next(&mut self) -> Result<MessageToProxy, End> {
+    async fn next(&mut self) -> Result<ToProxy, End> {
         loop {
             if let Some(answer) = self.answers.pop_front() {
                 return Ok(answer);

@@ -1,5 +1,5 @@
 //! Messages on the proxy socket and on the DNS socket: text frames of JSON, the handshake first, then externally tagged
-//! messages. They are exactly Plane's, so that Plane's proxies and DNS servers work with our controllers.
+//! messages. They are Plane's, so that Plane's proxies and DNS servers work with our controllers. Only a route's `ttl_ms` is ours.
 //!
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
@@ -94,6 +94,30 @@ pub struct RouteInfo {
     pub subdomain: Option<String>,
 }
 
+/// A [`MessageToProxy`], and the fields that this released type lacks.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum ToProxy {
+    /// See [`RouteInfoResponse`].
+    RouteInfoResponse { token: String, route_info: Option<LeasedRoute> },
+    /// See [`MessageToProxy::CertManagerResponse`].
+    CertManagerResponse(CertManagerResponse),
+    /// See [`MessageToProxy::BackendRemoved`].
+    BackendRemoved { backend: String },
+}
+
+/// A [`RouteInfo`], and the fields that this released type lacks.
+#[doc(hidden)]
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct LeasedRoute {
+    /// The released fields.
+    #[serde(flatten)]
+    pub info: RouteInfo,
+    /// The ttl of the backend's key, in milliseconds. If absent, the expiry of the handshake's lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+}
+
 /// See [`MessageToProxy::CertManagerResponse`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CertManagerResponse {
@@ -163,7 +187,25 @@ mod tests {
     }
 
     #[test]
+    fn released_proxies_ignore_the_ttl_of_a_route() {
+        let sent = json!({"RouteInfoResponse": {"token": "t", "route_info": {
+            "backend_id": "ba-1", "address": "127.0.0.1:80", "secret_token": "s", "cluster": "c",
+            "user": null, "user_data": {"a": [1.5, u64::MAX]}, "subdomain": null, "ttl_ms": 6000}}});
+        let MessageToProxy::RouteInfoResponse(RouteInfoResponse { token, route_info }) =
+            serde_json::from_value(sent.clone()).unwrap()
+        else {
+            panic!("no route")
+        };
+        let route_info = route_info.map(|info| LeasedRoute { info, ttl_ms: Some(6_000) });
+        is(ToProxy::RouteInfoResponse { token, route_info }, sent);
+    }
+
+    #[test]
     fn messages_to_proxies_have_planes_shape() {
+        let is = |message: MessageToProxy, expected: Value| {
+            is(message, expected.clone());
+            is(serde_json::from_value::<ToProxy>(expected.clone()).unwrap(), expected);
+        };
         let route = RouteInfo {
             backend_id: "ba-1".into(),
             address: "127.0.0.1:80".parse().unwrap(),
