@@ -4,7 +4,7 @@ groups:
     rules:
       - alert: HoldfastNoLeader
         expr: (max(holdfast_is_leader) or vector(0)) == 0
-        # Longer than an election, and before backends end.
+        # Longer than an election, and before backends with a ttl of a minute or more end.
         for: 4s
         labels: {severity: critical}
         annotations:
@@ -91,7 +91,7 @@ groups:
         expr: max(holdfast_leases_expiring) > 0
         labels: {severity: warning}
         annotations:
-          summary: The keys of {{ $value }} backends are not being renewed and will expire soon.
+          summary: The keys of {{ $value }} backends are overdue for renewal, because their drones are silent.
       - alert: HoldfastRenewalsLate
         expr: sum(increase(holdfast_renewals_late_total[5m])) > 0
         for: 5m
@@ -105,13 +105,13 @@ groups:
           summary: Drone {{ $labels.drone }} has been silent for a minute.
       - alert: HoldfastDroneDown
         expr: up{job="holdfast-drone"} == 0
-        # Longer than a restart, and before the guards kill the backends.
+        # Longer than a restart, and before the guards kill backends with a ttl of a minute or more.
         for: 15s
         labels: {severity: warning}
         annotations:
           summary: Drone {{ $labels.instance }} is not responding.
       - alert: HoldfastDroneDisconnected
-        # Two scrapes, so that a move to another controller does not count, and before backends end.
+        # Two scrapes, so that a move to another controller does not count, and before backends with a ttl of a minute or more end.
         expr: holdfast_drone_connected == 0
         for: 3s
         labels: {severity: critical}

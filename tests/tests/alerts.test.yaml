@@ -2,9 +2,10 @@
 rule_files: [../../deploy/monitoring/alerts.yaml]
 evaluation_interval: 1s
 tests:
-  # In the worst case a renewal is due when the fault begins, at 17 s here. Backends then get SIGTERM at 27 s, or, if their
-  # drone is down, SIGKILL at 37 s. A drone takes 3 s to notice a silent connection, and has just been scraped when it does.
-  - name: Alerts come before backends end.
+  # The worst case is a cluster formed with renew=30s,soft=40s,hard=50s, and a renewal that is due when the fault begins, at
+  # 17 s here. Backends then get SIGTERM at 27 s, or, if their drone is down, SIGKILL at 37 s. With the default lease they have
+  # 20 s more. A drone takes 3 s to notice a silent connection, and has just been scraped when it does.
+  - name: Alerts come before backends with a ttl of a minute end.
     interval: 2s # scrape_interval
     input_series:
       - {series: 'holdfast_drone_connected{instance="cut-off"}', values: '1x10 0x20'}
@@ -29,6 +30,25 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: "There is no leader, so no key can be acquired or renewed."}
+
+  # The drone is silent from 10 s on. Its key is overdue at 13 s, and has expired at 16 s.
+  - name: The loss of a key with a ttl of 6 s is seen, although its drone is not silent for a minute yet.
+    interval: 2s
+    input_series:
+      - {series: 'holdfast_leases_expiring{instance="a"}', values: '0x6 1 0x10'}
+      - {series: 'holdfast_keys_expired_total{instance="a"}', values: '0x7 1x10'}
+    alert_rule_test:
+      - eval_time: 14s
+        alertname: HoldfastLeasesExpiring
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "The keys of 1 backends are overdue for renewal, because their drones are silent."}
+      - {eval_time: 30s, alertname: HoldfastLeasesExpiring}
+      - eval_time: 30s
+        alertname: HoldfastKeysExpired
+        exp_alerts:
+          - exp_labels: {severity: warning}
+            exp_annotations: {summary: "Keys expired without being released, so a drone or a program was lost."}
 
   - name: The leader is lost, and then all controllers are.
     interval: 15s

@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::DroneRecord;
-use holdfast_core::view::{View, is_eligible};
+use holdfast_core::view::{Demand, View, is_eligible};
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -26,8 +26,10 @@ use std::time::Duration;
 
 /// How long a scrape waits for the state. Without it the other metrics are shown all the same: the disk may be stuck.
 const STATE_DEADLINE: Duration = Duration::from_secs(1);
-/// Drones that were silent for longer are not shown, in milliseconds. Their keys have expired.
+/// Drones that were silent for longer are shown only while they have backends, in milliseconds.
 const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
+/// Most backends of silent drones whose ttl one scrape reads. The others count as having the cluster's lease.
+const TTLS_READ_MAX: usize = 10_000;
 
 /// The metrics of one scrape.
 #[derive(Debug)]
@@ -182,12 +184,12 @@ fn no_leader(scrape: &mut Scrape, cause: Option<&str>) {
 }
 
 /// What can be done with a drone now.
-fn drone_state(drone: &DroneRecord, now_ms: u64, renew_ms: u64) -> &'static str {
-    if now_ms.saturating_sub(drone.heard_at_ms()) > renew_ms / 2 {
+fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'static str {
+    if now_ms.saturating_sub(drone.heard_at_ms()) > demand.heartbeat_age_ms_max(drone) {
         "silent"
     } else if drone.draining || drone.stopping {
         "draining"
-    } else if is_eligible(drone, now_ms, renew_ms, None).is_some() {
+    } else if is_eligible(drone, now_ms, demand, None).is_some() {
         "ready"
     } else if !drone.offer.has_room(drone.backend_count) {
         "full"
@@ -198,6 +200,32 @@ fn drone_state(drone: &DroneRecord, now_ms: u64, renew_ms: u64) -> &'static str 
 
 /// All states of [`drone_state`]. Each is shown, so that an alert sees zeros.
 const DRONE_STATES: [&str; 5] = ["ready", "silent", "draining", "full", "connecting"];
+
+/// Counts the backends of a drone whose keys were due for renewal while it was silent, each by its own timeline.
+fn overdue_backends<R: ReadState>(
+    view: &View<R>,
+    (drone_id, drone): (i32, &DroneRecord),
+    silent_ms: u64,
+    demand: &Demand,
+    reads_left: &mut usize,
+) -> Result<u64, StateError> {
+    // A key may be renewed more often than its drone sends heartbeats, so a pause between two of them is no silence.
+    let pause_ms =
+        if drone.is_plane() { demand.heartbeat_age_ms_max(drone) } else { 2 * demand.heartbeat_ms() };
+    if silent_ms <= pause_ms {
+        return Ok(0);
+    }
+    let is_overdue = |own_ttl_ms| silent_ms > demand.with_own_ttl(own_ttl_ms).lease().renew_ms;
+    let (mut overdue, mut unread) = (0, drone.backend_count);
+    if drone.own_leases && unread > 0 && *reads_left > 0 {
+        for (id, _) in view.drone_backends(drone_id, None, *reads_left)? {
+            overdue += u64::from(view.backend(&id)?.is_some_and(|backend| is_overdue(backend.ttl_ms)));
+            unread = unread.saturating_sub(1);
+            *reads_left -= 1;
+        }
+    }
+    Ok(overdue + if is_overdue(None) { unread } else { 0 })
+}
 
 /// Counts of the replicated state.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -216,21 +244,23 @@ impl StateCounts {
     /// Reads the records of drones that were heard of lately. The state itself counts keys, and each drone's backends.
     fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let mut counts = Self { keys: view.progress()?.keys_held, ..Self::default() };
-        let Some(cluster) = view.cluster()? else { return Ok(counts) };
-        let renew_ms = cluster.lease.renew_ms;
-        view.each_drone_heard(now_ms.saturating_sub(DRONE_SHOWN_MS), |_, drone| {
-            if drone.stopping && drone.backend_count == 0 {
-                // It was stopped on purpose, and is missed by no one.
-                return;
-            }
-            *counts.drones.entry(drone_state(&drone, now_ms, renew_ms)).or_default() += 1;
-            counts.backends += drone.backend_count;
+        let Some((cluster, demand)) = view.cluster()?.zip(view.demand()?) else { return Ok(counts) };
+        let mut drones = BTreeMap::new();
+        let since_ms = now_ms.saturating_sub(DRONE_SHOWN_MS.max(cluster.ceiling_ms()));
+        view.each_drone_heard(since_ms, |id, drone| drop(drones.insert(id, drone)))?;
+        let mut reads_left = TTLS_READ_MAX;
+        for (id, drone) in drones {
             let silent_ms = now_ms.saturating_sub(drone.heard_at_ms());
-            if silent_ms > renew_ms {
-                counts.leases_expiring += drone.backend_count;
+            if drone.backend_count == 0 && (drone.stopping || silent_ms > DRONE_SHOWN_MS) {
+                // It was stopped on purpose or long ago, and is missed by no one.
+                continue;
             }
+            *counts.drones.entry(drone_state(&drone, now_ms, &demand)).or_default() += 1;
+            counts.backends += drone.backend_count;
+            counts.leases_expiring +=
+                overdue_backends(view, (id, &drone), silent_ms, &demand, &mut reads_left)?;
             counts.silent_s.push((silent_ms / 1000, drone.cluster, drone.name));
-        })?;
+        }
         counts.silent_s.sort_unstable_by(|a, b| b.cmp(a));
         counts.silent_s.truncate(SHOWN_MAX);
         Ok(counts)
@@ -243,7 +273,7 @@ impl StateCounts {
             let count = self.drones.get(state).copied().unwrap_or(0);
             (vec![("state", state.to_owned())], count)
         });
-        scrape.gauges("drones", "Drones that were heard of within the last ten minutes", drones);
+        scrape.gauges("drones", "Drones that have backends or were heard from within ten minutes", drones);
         scrape.gauges(
             "drone_heartbeat_age_seconds",
             "Time since the last sign of life of a drone; the fifty most silent ones",
@@ -253,7 +283,7 @@ impl StateCounts {
         );
         scrape.gauge(
             "leases_expiring",
-            "Backends whose drone is silent since before their renewal was due, so that their keys expire soon",
+            "Backends whose drone has been silent for longer than the renewal interval of their key",
             self.leases_expiring,
         );
     }
@@ -329,4 +359,60 @@ pub async fn metrics(State(app): State<App>) -> Scrape {
         app.settings.tls.expiries().into_iter().map(ends),
     );
     scrape
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_records;
+    use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
+    use holdfast_core::kv::{MemState, Table, Writes, keys};
+    use holdfast_core::records::{BackendRecord, ClusterRecord};
+
+    /// A cluster with the default lease and a ceiling of two hours, whose only drone was last heard from at time 0.
+    fn state(drone: DroneRecord, own_ttls_ms: &[Option<u64>]) -> View<MemState> {
+        let cluster = ClusterRecord { max_ttl_ms: Some(7_200_000), ..test_records::cluster() };
+        let heartbeat = Some(test_records::heartbeat(0, 1));
+        let drone = DroneRecord { heartbeat, backend_count: own_ttls_ms.len() as u64, ..drone };
+        let mut writes = Writes::new();
+        let mut put = |table, key: &[u8], value| writes.insert((table, key.to_vec()), Some(value));
+        put(Table::Meta, keys::FORMAT, FORMAT_LEVEL_OWN_LEASES.to_be_bytes().to_vec());
+        put(Table::Meta, keys::CLUSTER, encode(&cluster));
+        put(Table::Drones, &keys::drone(1), encode(&drone));
+        put(Table::DronesHeard, &keys::timed(0, &keys::drone(1)), Vec::new());
+        for (number, &ttl_ms) in own_ttls_ms.iter().enumerate() {
+            let id = format!("ba-{number}");
+            put(Table::Backends, id.as_bytes(), encode(&BackendRecord { ttl_ms, ..test_records::backend() }));
+            put(Table::DroneBackends, &keys::drone_backend(1, &id), 9_u64.to_be_bytes().to_vec());
+        }
+        let mut state = MemState::default();
+        state.commit(writes);
+        View(state)
+    }
+
+    #[test]
+    fn each_key_of_a_silent_drone_is_overdue_by_its_own_timeline() {
+        let drone = DroneRecord { own_leases: true, ..test_records::drone() };
+        let view = state(drone.clone(), &[Some(6_000), None, Some(7_200_000)]);
+        for (now_ms, expiring, drone_is) in [
+            (3_000, 0, "ready"),
+            (3_001, 1, "ready"),
+            (10_001, 2, "ready"),
+            (15_001, 2, "silent"),
+            (1_200_000, 2, "silent"),
+            (1_200_001, 3, "silent"),
+        ] {
+            let counts = StateCounts::read(&view, now_ms).unwrap();
+            assert_eq!((counts.leases_expiring, counts.backends), (expiring, 3), "at {now_ms} ms");
+            assert_eq!(counts.drones, [(drone_is, 1)].into(), "at {now_ms} ms");
+        }
+        assert!(StateCounts::read(&state(drone, &[]), DRONE_SHOWN_MS + 1).unwrap().drones.is_empty());
+    }
+
+    #[test]
+    fn the_rarer_heartbeats_of_a_plane_drone_are_no_silence() {
+        let view = state(DroneRecord { data_id: None, ..test_records::drone() }, &[None]);
+        let expiring = |now_ms| StateCounts::read(&view, now_ms).unwrap().leases_expiring;
+        assert_eq!([20_000, 20_001].map(expiring), [0, 1]);
+    }
 }

@@ -128,14 +128,14 @@ impl Metrics {
 
     /// Renewals were answered.
     pub fn renewed(&self, outcomes: &[RenewOutcome]) {
-        for (outcome, name) in [
-            (RenewOutcome::Renewed, "renewed"),
-            (RenewOutcome::Prevented, "prevented"),
-            (RenewOutcome::NotHolder, "not_holder"),
-            (RenewOutcome::Unknown, "unknown"),
-        ] {
-            let count = outcomes.iter().filter(|of| **of == outcome).count();
-            self.renewals.get_or_create(&[("outcome", name)]).inc_by(count as u64);
+        let name = |outcome: &RenewOutcome| match outcome {
+            RenewOutcome::Renewed | RenewOutcome::RenewedFor(_) => "renewed",
+            RenewOutcome::Prevented => "prevented",
+            RenewOutcome::NotHolder => "not_holder",
+            RenewOutcome::Unknown => "unknown",
+        };
+        for run in outcomes.chunk_by(|a, b| name(a) == name(b)) {
+            self.renewals.get_or_create(&[("outcome", name(&run[0]))]).inc_by(run.len() as u64);
         }
     }
 
@@ -218,6 +218,15 @@ fn start_failure(state: &BackendState) -> Option<&'static str> {
 mod tests {
     use super::*;
     use holdfast_api::TerminationKind;
+
+    #[test]
+    fn a_renewal_counts_whatever_its_ttl() {
+        use RenewOutcome::{Prevented, Renewed, RenewedFor};
+        let metrics = Metrics::default();
+        metrics.renewed(&[Renewed, RenewedFor(6_000), Prevented, RenewedFor(600_000)]);
+        let count = |name| metrics.renewals.get_or_create(&[("outcome", name)]).get();
+        assert_eq!(["renewed", "prevented", "unknown"].map(count), [3, 1, 0]);
+    }
 
     #[test]
     fn a_failed_start_has_a_cause_and_a_requested_end_is_none() {
