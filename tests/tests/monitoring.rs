@@ -1,6 +1,8 @@
 //! What `deploy/monitoring/` has for Prometheus and Grafana, on a cluster that loses its leader.
 
+use crate::backup::{holdfast, said};
 use holdfast_api::ApiErrorKind;
+use holdfast_api::http::ConnectOptions;
 use holdfast_tests::harness::{Cluster, LONG, binary, command, copy_dir, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -48,6 +50,20 @@ fn alerts_fire_when_they_should() {
     assert!(cases.contains(&format!("interval: {} # scrape_interval", setting("scrape_interval: "))));
     let tests = repository().join("tests/tests/alerts.test.yaml");
     promtool(&["test", "rules", &tests.display().to_string()], Stdio::null());
+}
+
+#[tokio::test]
+async fn an_operator_sees_that_a_long_key_outlasts_the_clusters_lease() {
+    let cluster = Cluster::builder().controllers(1).max_ttl_ms(600_000).start().await;
+    let options = ConnectOptions::default().with_ttl_ms(Some(300_000));
+    cluster.client().connect_with(&cluster.backend().request("long"), &options).await.unwrap();
+    let url = cluster.url(0);
+    let metrics = cluster.http.raw.get(format!("{url}/metrics")).send().await.unwrap().text().await.unwrap();
+    assert!(metrics.contains("holdfast_acquisitions_total{holder=\"backend\"} 1\n"), "{metrics}");
+    let listed = holdfast(&["--controller", &url, "keys", "list"]).await;
+    assert!(String::from_utf8_lossy(&listed.stdout).ends_with("  5m\n"), "{listed:?}");
+    let warned = said(&holdfast(&["--controller", &url, "drones", "lost", "dr-0"]).await);
+    assert!(warned.contains("which takes at most 10m."), "{warned}");
 }
 
 /// The expressions of the panels, with the interval that Grafana would put in.

@@ -61,8 +61,9 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     }
     let drone = find(client, &name, cluster).await?;
     if !yes {
-        let lease = client.cluster_info().await?.lease.unwrap_or_default();
-        confirm(&risk(&drone, lease.expiry_ms), out)?;
+        let cluster = client.cluster_view().await?;
+        let ceiling_ms = cluster.max_ttl_ms.unwrap_or(cluster.info.lease.unwrap_or_default().expiry_ms);
+        confirm(&risk(&drone, ceiling_ms), out)?;
     }
     let request = LostRequest { incarnation: Some(drone.incarnation), undo };
     let result = client.declare_lost(&drone.cluster, &name, &request).await?;
@@ -77,7 +78,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
 }
 
 /// What an operator must know before a drone is declared lost.
-fn risk(drone: &DroneInfo, expiry_ms: u64) -> String {
+fn risk(drone: &DroneInfo, ceiling_ms: u64) -> String {
     let heard = match drone.last_heartbeat_age_ms {
         Some(ms @ 0..SILENT_MS) => format!("IS ALIVE: its last heartbeat came {} ago", duration(ms)),
         Some(ms) => format!("was last heard from {} ago", duration(ms)),
@@ -87,10 +88,11 @@ fn risk(drone: &DroneInfo, expiry_ms: u64) -> String {
         "{} {heard}, and has {}.\n\
          If that machine is still running, a second backend can be started for each of these keys while the first is \
          alive, and the two can damage each other's data.\n\
-         Without this command the keys are freed {} after their last renewal.",
+         Without this command each key is freed when its ttl has passed since its last renewal, which takes at most {}. \
+         `holdfast keys list` shows the time left.",
         clean(&drone.name),
         count(drone.backend_count, "backend"),
-        duration(expiry_ms),
+        duration(ceiling_ms),
     )
 }
 

@@ -12,7 +12,7 @@ use holdfast_client::{Client, KeyFilter, KeyWatch};
 use serde_json::json;
 use std::pin::pin;
 
-const COLUMNS: [Column; 8] = [
+const COLUMNS: [Column; 9] = [
     Column::Maybe("NAMESPACE"),
     Column::Left("NAME"),
     Column::Maybe("TAG"),
@@ -21,6 +21,7 @@ const COLUMNS: [Column; 8] = [
     Column::Right("TOKEN"),
     Column::Left("RENEWS"),
     Column::Right("EXPIRES IN"),
+    Column::Maybe("TTL"),
 ];
 
 pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
@@ -71,6 +72,7 @@ fn row(info: &KeyInfo) -> Vec<String> {
         info.token.to_string(),
         yes_no(info.allow_renew),
         time_left(info.expires_in_ms),
+        info.ttl_ms.map(duration).unwrap_or_default(),
     ]
 }
 
@@ -125,6 +127,7 @@ fn shown(info: &KeyInfo) -> String {
                 _ => time_left(info.expires_in_ms),
             },
         ),
+        ("ttl", info.ttl_ms.map(duration).unwrap_or_default()),
     ])
 }
 
@@ -155,5 +158,12 @@ mod tests {
         );
         info.expires_in_ms = -1;
         assert!(shown(&info).ends_with("expired"));
+        info.ttl_ms = Some(600_000);
+        assert!(shown(&info).ends_with("expired\nttl            10m"));
+        assert_eq!(
+            crate::output::table(&COLUMNS, &[row(&info)]),
+            "NAME  TAG  BACKEND  DRONE  TOKEN  RENEWS  EXPIRES IN  TTL\n\
+             room  t    ba-1     dr-a       7  no         expired  10m"
+        );
     }
 }
