@@ -3,7 +3,8 @@
 pub(crate) mod page;
 
 use futures::StreamExt;
-use holdfast_api::AccessRole;
+use holdfast_api::http::ConnectOptions;
+use holdfast_api::{AccessRole, LeaseConfig};
 use holdfast_tests::harness::{Cluster, LONG, wait_until};
 use page::Page;
 use serde_json::json;
@@ -33,6 +34,40 @@ async fn the_console_of_a_follower_survives_a_change_of_leader() {
     page.choose("Terminate backend").await;
     cluster.wait_free("room").await;
     page.wait_text("a client or an operator asked for it").await;
+    assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
+}
+
+#[tokio::test]
+async fn each_key_is_drawn_with_its_own_timeline() {
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).max_ttl_ms(3_600_000).start().await;
+    let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
+    page.wait_text("The longest ttl of a key is 1h.").await;
+    page.visit("keys", "No keys are held").await;
+    for (name, lease, ttl) in [
+        ("formed", LEASE.parse().unwrap(), "10m"),
+        ("long", LeaseConfig::of_ttl(3_600_000), "1h"),
+        ("short", LeaseConfig::of_ttl(12_000), "12s"),
+    ] {
+        let options = ConnectOptions::default().with_ttl_ms(Some(lease.expiry_ms));
+        cluster.client().connect_with(&cluster.backend().request(name), &options).await.unwrap();
+        let row = format!(
+            "[...document.querySelectorAll('tbody tr')].find((row) => row.innerText.includes('{name}'))"
+        );
+        page.wait(&format!("{row}?.querySelector('.ttl').textContent === '{ttl}'")).await;
+        let marks = page.run(&format!(
+            "['--renew', '--soft', '--hard'].map((mark) =>
+                Math.round(parseFloat({row}.querySelector('.lease').style.getPropertyValue(mark)) * {} / 100))",
+            lease.expiry_ms
+        )).await;
+        assert_eq!(
+            marks,
+            json!([lease.renew_ms, lease.soft_terminate_ms, lease.hard_terminate_ms]),
+            "{name}"
+        );
+    }
+    page.choose("long").await;
+    page.wait("/TTL\\s+1h/.test(document.querySelector('dialog').innerText)").await;
+    page.wait_text("without a renewal, its drone asks the backend to terminate").await;
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
 }
 

@@ -90,7 +90,7 @@ class KeyDetails {
     const { key } = this;
     if (key === undefined || !data.lease) return;
     this.large.hidden = !key;
-    this.steps.element.hidden = this.marks.hidden = !key || key.ttl_ms !== undefined;
+    this.steps.element.hidden = this.marks.hidden = !key?.backend;
     if (!key) {
       setText(this.words, "No one holds this key.");
       this.facts.element.hidden = true;
@@ -98,12 +98,12 @@ class KeyDetails {
       return;
     }
     const of = leaseOf(key, data.lease);
-    placeLeaseMarks(this.large, data.lease);
+    placeLeaseMarks(this.large, of.lease);
     setLeaseLine(this.line, of);
     const renewal = key.allow_renew ? " unless it is renewed" : ": its renewal is prevented";
     setText(this.words, of.phase === "expired" ? "The lease has expired." : `Expires in ${duration(of.leftMs)}${renewal}.`);
     this.steps.set((field) => {
-      const inMs = data.lease[field] - of.passedMs;
+      const inMs = of.lease[field] - of.passedMs;
       // What was due a moment ago may have happened, and is not seen here yet.
       return inMs > 0 ? `in ${duration(inMs)}` : inMs > -2 * SECOND ? "now" : `${duration(-inMs)} ago`;
     });
@@ -116,6 +116,7 @@ class KeyDetails {
       ["Fencing token", key.token],
       ["Tag", clean(key.tag)],
       ["Acquired", `${ago(heldMs)}, at ${clockTime(heldMs)}`],
+      ["TTL", duration(of.lease.expiry_ms)],
       ["Renewal", key.allow_renew ? "allowed" : "prevented"],
     ]);
     this.actions.set([

@@ -100,6 +100,7 @@ class Overview {
     this.observed = h("p", { class: "hint" });
     this.line = h("div", { class: "large" }, h("div"), leaseMarks());
     this.steps = new LeaseSteps();
+    this.ceiling = h("p", { class: "hint" });
     const column = (name, kind) => h("th", { scope: "col", class: kind }, name);
     this.element = h(
       "section",
@@ -139,7 +140,7 @@ class Overview {
         "div",
         { class: "columns" },
         h("div", {}, h("h2", {}, "Leaders"), this.changes, this.observed),
-        h("div", {}, h("h2", {}, "Lease of a key"), this.line, this.steps.element),
+        h("div", {}, h("h2", {}, "Default lease of a key"), this.line, this.steps.element, this.ceiling),
       ),
     );
   }
@@ -256,7 +257,8 @@ class Overview {
   drawLease(lease) {
     placeLeaseMarks(this.line, lease);
     // A key that is renewed in time never leaves this part.
-    setLeaseLine(this.line.firstChild, { part: lease.renew_ms / lease.expiry_ms, phase: "held" });
+    setLeaseLine(this.line.firstChild, { lease, part: lease.renew_ms / lease.expiry_ms, phase: "held" });
     this.steps.set((field) => duration(lease[field]));
+    setText(this.ceiling, `The longest ttl of a key is ${duration(data.cluster.max_ttl_ms ?? lease.expiry_ms)}.`);
   }
 }

@@ -7,20 +7,32 @@ const LEASE_MARKS = [
   ["free", "expiry_ms", "the key is free for another backend"],
 ];
 
-/** How much of the lease has passed, from 0 to 1, and what that means. */
-function leaseOf(key, lease) {
-  const leftMs = Math.max(0, key.expires_in_ms - (performance.now() - key.seenAt));
-  const expiryMs = key.ttl_ms ?? lease.expiry_ms;
-  const passedMs = Math.max(0, expiryMs - leftMs);
+/** The timeline of a backend's key, in a cluster that was formed with `formed`. It repeats `LeaseConfig::of_ttl`. */
+function timelineOf({ ttl_ms: ttlMs }, formed) {
+  if (ttlMs === undefined || ttlMs === formed.expiry_ms) return formed;
+  const sixths = (parts) => Math.floor((ttlMs * parts) / 6);
+  const latestHardMs = Math.floor(((ttlMs - 1050) * 95) / 105);
+  return { renew_ms: sixths(1), soft_terminate_ms: sixths(4), hard_terminate_ms: Math.min(sixths(5), latestHardMs), expiry_ms: ttlMs };
+}
+
+/** The key's timeline, how much of it has passed, from 0 to 1, and what that means. */
+function leaseOf(key, formed) {
+  const lease = timelineOf(key, formed);
+  // A renewal may be a moment old before it is seen here.
+  const lateMs = (lease.renew_ms + lease.soft_terminate_ms) / 2;
+  let leftMs = Math.max(0, key.expires_in_ms - (performance.now() - key.seenAt));
+  // A short lease is renewed several times between two polls. While polls succeed, only a response can show that it is late.
+  const inTimeMs = lease.expiry_ms - lateMs + 1;
+  if (key.backend && key.allow_renew && key.expires_in_ms >= inTimeMs && !data.hasTrouble) leftMs = Math.max(leftMs, inTimeMs);
+  const passedMs = Math.max(0, lease.expiry_ms - leftMs);
   let phase = "held";
   if (leftMs === 0) phase = "expired";
   // A program renews when it likes, and no drone ends it.
-  else if (key.ttl_ms !== undefined) phase = "program";
+  else if (!key.backend) phase = "program";
   else if (passedMs >= lease.hard_terminate_ms) phase = "hard";
   else if (passedMs >= lease.soft_terminate_ms) phase = "soft";
-  // A renewal may be a moment old before it is seen here.
-  else if (passedMs >= (lease.renew_ms + lease.soft_terminate_ms) / 2) phase = "late";
-  return { leftMs, passedMs, part: passedMs / expiryMs, phase };
+  else if (passedMs >= lateMs) phase = "late";
+  return { lease, leftMs, passedMs, part: passedMs / lease.expiry_ms, phase };
 }
 
 /** What an operator should know about a key beside the time that it has left. */
@@ -42,6 +54,7 @@ function setLeaseLine(element, of) {
     element.replaceChildren(passed);
   }
   setClass(element, `lease ${of.phase}`);
+  placeLeaseMarks(element, of.lease);
   passed.style.transform = `scaleX(${of.part.toFixed(4)})`;
 }
 

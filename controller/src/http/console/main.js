@@ -22,6 +22,8 @@ const data = {
   drones: null,
   ownId: null,
   heardAt: null,
+  /** Whether the last poll has failed. */
+  hasTrouble: false,
   /** Cluster time now, in milliseconds. */
   clusterTime() {
     return this.cluster.cluster_time + performance.now() - this.cluster.seenAt;
@@ -124,6 +126,7 @@ async function load() {
 function showTrouble(error) {
   const notice = at("notice");
   notice.hidden = !error;
+  data.hasTrouble = Boolean(error);
   if (!error) {
     delete notice.dataset.text;
     notice.replaceChildren();

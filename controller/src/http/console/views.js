@@ -159,6 +159,12 @@ const keyView = () =>
           set: (cell, key) => setText(cell, String(key.token)),
         },
         {
+          name: "TTL",
+          kind: "number ttl",
+          order: byNumber((key) => key.ttl_ms ?? 0),
+          set: (cell, key) => setText(cell, key.ttl_ms === undefined ? "" : duration(key.ttl_ms)),
+        },
+        {
           name: "Lease",
           title: leaseMarks(),
           kind: "line",
