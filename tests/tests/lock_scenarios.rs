@@ -6,9 +6,9 @@ mod locker;
 
 use futures::TryStreamExt;
 use futures::future::join_all;
-use holdfast_api::ApiErrorKind;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 use holdfast_api::watch::{KeyEventKind, KeyPosition};
+use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_client::{KeyFilter, KeyWatch, RequestOptions};
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, SHORT, wait_until};
 use holdfast_tests::hosts::Hosts;
@@ -236,6 +236,53 @@ async fn a_cut_off_controller_costs_seconds_and_never_calls_a_free_key_held() {
     let (_, response) = tokio::join!(tokens(&mut lockers), asked);
     let response = response.unwrap();
     assert!(response.status.is_server_error(), "{response:?}");
+}
+
+/// Waits until each client has renewed its key later than any lease that it has now could last. A client that has lost its lease
+/// does not renew it.
+async fn assert_keep_renewing(hosts: &Hosts, at: usize, lockers: &[Locker], tokens: &[u64]) {
+    join_all(lockers.iter().zip(tokens).map(async |(locker, token)| {
+        let expiry = async || {
+            let key = hosts.key(at, &locker.key).await.filter(|key| key.token == *token);
+            key.unwrap_or_else(|| panic!("{} is lost", locker.key)).expires_at
+        };
+        let goal = expiry().await + 6_000;
+        wait_until(&format!("{} is renewed", locker.key), LONG, async || {
+            let expires_at = expiry().await;
+            if expires_at >= goal { Ok(()) } else { Err(expires_at) }
+        })
+        .await;
+    }))
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_of_six_seconds_survives_a_leader_that_is_frozen_or_cut_off() {
+    const ALL: [usize; 3] = [0, 1, 2];
+    let others = |leader: usize| [(leader + 1) % 3, (leader + 2) % 3];
+    // The clients run on the spare host, which reaches all controllers. Their locks have the cluster's timeline.
+    let mut hosts = Hosts::make(4, 0);
+    hosts.start(&ALL);
+    join_all(ALL.map(|at| hosts.wait_answers(at))).await;
+    let (members, lease) = (hosts.peer_addrs(&ALL), LeaseConfig::of_ttl(6_000).to_string());
+    hosts.members[0].cli(&["cluster", "init", "--members", &members, "--lease", &lease]).await.ok();
+    hosts.wait_ready(&ALL).await;
+    let urls = ALL.map(|at| hosts.members[at].url()).into();
+    let mut lockers =
+        Route { urls, namespace: Some(hosts.net.namespace(3)) }.hold_all("key", Wait::Seconds(0));
+    // `holdfast lock acquire` does not renew.
+    lockers.retain(|locker| locker.kind != Kind::Lock);
+    let tokens = tokens(&mut lockers).await;
+
+    let frozen = hosts.leader_of(&ALL).await;
+    hosts.members[frozen].process.signal(Signal::SIGSTOP);
+    assert_keep_renewing(&hosts, hosts.leader_of(&others(frozen)).await, &lockers, &tokens).await;
+    hosts.members[frozen].process.signal(Signal::SIGCONT);
+    hosts.wait_ready(&ALL).await;
+
+    let cut_off = hosts.leader_of(&ALL).await;
+    hosts.cut(&[cut_off], &others(cut_off));
+    assert_keep_renewing(&hosts, hosts.leader_of(&others(cut_off)).await, &lockers, &tokens).await;
 }
 
 /// Relays a connection until a response grants a key, and closes it in the middle of that body. Returns whether it did.

@@ -3,19 +3,17 @@
 use crate::client::Client;
 use crate::clock::boot_ms;
 use crate::error::ClientError;
-use crate::policy::RequestOptions;
+use crate::lock::is_transient;
+use crate::policy::{renewal_overdue_ms, renewal_pause_ms};
+use crate::transport::Call;
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
-/// Pause after a renewal that was refused or could not be sent.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// A second request is sent once the first has had no answer for this part of the time for a renewal.
-const SECOND_AFTER_PART: u64 = 6;
-/// That one waits for one controller for at most this part of the remaining time, which leaves enough for the others.
-const ATTEMPT_PART: u64 = 3;
 /// Longest sleep without a look at the clock: timers stand still while the machine is suspended, and the lease does not.
 const SLEEP_MAX_MS: u64 = 1_000;
 
@@ -41,7 +39,7 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// Those of a request that was first sent at `asked_ms`.
+    /// Those of a request that was sent no earlier than `asked_ms`.
     fn new(asked_ms: u64, lease: &LockLease) -> Self {
         let at = |in_ms: u64| asked_ms.saturating_add(in_ms);
         Self {
@@ -201,45 +199,45 @@ async fn renew(client: Client, held: HeldLock, state: watch::Sender<LeaseState>)
     }
 }
 
-/// Asks for the next deadlines when they are due. The first request waits as long as the lease allows, since the whole
-/// cluster may be slow. A second one moves from controller to controller, since one of them may be silent.
+/// Asks for the next deadlines when they are due, at one controller after the other. An overdue attempt stays in flight next to
+/// the following ones, since the whole cluster may be slow.
 async fn renew_once(client: &Client, held: &HeldLock, deadlines: Deadlines) -> Result<Deadlines, Lost> {
     sleep_until(deadlines.renew_at_ms).await;
-    let attempt_ms_max = client.options().attempt_ms;
-    let pause_ms = attempt_ms_max.min(deadlines.soft_at_ms.saturating_sub(boot_ms()) / SECOND_AFTER_PART);
-    let second = async {
-        tokio::time::sleep(Duration::from_millis(pause_ms)).await;
-        ask(client, held, deadlines, move |left_ms| attempt_ms_max.min(left_ms.div_ceil(ATTEMPT_PART))).await
-    };
-    tokio::select! {
-        renewed = ask(client, held, deadlines, |left_ms| left_ms) => renewed,
-        renewed = second => renewed,
+    let left_ms = || deadlines.soft_at_ms.saturating_sub(boot_ms());
+    let (mut in_flight, mut asked) = (FuturesUnordered::new(), Vec::new());
+    loop {
+        let url = client.transport.next_in_turn(&mut asked);
+        // Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.
+        let attempt_ms = if in_flight.is_empty() { left_ms() } else { client.options().attempt_ms };
+        in_flight.push(ask(client, held, url.clone(), attempt_ms));
+        let overdue = Duration::from_millis(renewal_overdue_ms(left_ms()));
+        let Ok(Some(ended)) = tokio::time::timeout(overdue, in_flight.next()).await else {
+            client.transport.avoid(&url);
+            continue;
+        };
+        match ended {
+            Ok(renewed) => return Ok(renewed),
+            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => return Err(Lost::NotHolder),
+            Err(error) if is_transient(&error) => {
+                tracing::debug!(key = held.name, %error, left_ms = left_ms(), "renewing a lease again");
+            }
+            Err(error) => {
+                tracing::warn!(key = held.name, %error, left_ms = left_ms(), "a lease was not renewed")
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(renewal_pause_ms(left_ms()))).await;
     }
 }
 
-/// Repeats a renewal until the answer is definite. `attempt_ms` makes the time-out of an attempt from the remaining time.
+/// One attempt at a renewal. Its deadlines count from its own start.
 async fn ask(
     client: &Client,
     held: &HeldLock,
-    deadlines: Deadlines,
-    attempt_ms: impl Fn(u64) -> u64,
-) -> Result<Deadlines, Lost> {
-    loop {
-        let asked_ms = boot_ms();
-        let left_ms = deadlines.soft_at_ms.saturating_sub(asked_ms);
-        let options = RequestOptions {
-            deadline_ms: left_ms,
-            all_unreachable_ms: left_ms,
-            attempt_ms: attempt_ms(left_ms),
-            ..client.options().clone()
-        };
-        match client.with_options(options).renew_lock(held).await {
-            Ok(lease) => return Ok(Deadlines::new(asked_ms, &lease)),
-            Err(error) if error.kind() == Some(ApiErrorKind::NotHolder) => return Err(Lost::NotHolder),
-            Err(error) => {
-                tracing::warn!(key = held.name, %error, left_ms, "a lease was not renewed");
-                tokio::time::sleep(RETRY_PAUSE).await;
-            }
-        }
-    }
+    url: String,
+    attempt_ms: u64,
+) -> Result<Deadlines, ClientError> {
+    let call = Call { attempt_ms, ..client.post(["ctrl", "key", "renew"], held)? };
+    let asked_ms = boot_ms();
+    let lease = client.transport.once_recorded(&call, &url).await?.json()?;
+    Ok(Deadlines::new(asked_ms, &lease))
 }

@@ -55,7 +55,8 @@
 //!    attempt: the caller's `Idempotency-Key` or a random one. No other request needs one.
 //! 3. Retries end: no attempt begins after the deadline of [`RequestOptions`] or the end of a longer wait, and each attempt has
 //!    a timeout. An attempt at a frozen or cut-off controller is given up after about a second, if another one is healthy.
-//! 4. A request does not ask a controller again before the time that its `Retry-After` names.
+//! 4. A request does not ask a controller again before the time that its `Retry-After` names. The renewal of a [`Lease`]
+//!    is the exception: it is paced by the time that the lease has left.
 //! 5. An access token is sent only where [`api::credentials`] allows it, and is never printed.
 //! 6. A status stream yields each status once and in order, however often it reconnects. So does a watch of keys.
 #![warn(missing_docs)]

@@ -22,7 +22,7 @@ const WARN_EVERY_MS: u64 = 60_000;
 const WITHDRAW_MS: u64 = 2_000;
 
 /// Whether the error says nothing about the key, and may pass.
-fn is_transient(error: &ClientError) -> bool {
+pub(crate) fn is_transient(error: &ClientError) -> bool {
     matches!(
         error,
         ClientError::Unreachable { .. }

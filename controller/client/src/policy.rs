@@ -204,6 +204,17 @@ pub(crate) fn backoff_ms(round: u32, jitter: f64) -> u64 {
     u64::try_from(pause.as_millis()).unwrap_or(BACKOFF_MS_MAX)
 }
 
+/// How long an attempt at a renewal may have no response before the next controller is asked too. `left_ms` is the time until the
+/// soft deadline.
+pub(crate) fn renewal_overdue_ms(left_ms: u64) -> u64 {
+    (left_ms / 4).clamp(50, 2_000)
+}
+
+/// Pause after a failed attempt at a renewal. It replaces `Retry-After`, whose one second is a third of what a ttl of 6 s allows.
+pub(crate) fn renewal_pause_ms(left_ms: u64) -> u64 {
+    (left_ms / 40).clamp(10, 250)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -334,6 +345,12 @@ mod tests {
         let mut targets = two();
         targets.answered(A, Some("http://c:3"));
         assert_eq!(plan.decide(A, NO_LEADER, &targets, 0, 0.0), retry("http://c:3", 0));
+    }
+
+    #[test]
+    fn a_renewal_is_paced_by_the_time_left_and_never_slowly() {
+        let pace = |left_ms| (renewal_overdue_ms(left_ms), renewal_pause_ms(left_ms));
+        assert_eq!([0, 3_000, 300_000].map(pace), [(50, 10), (750, 75), (2_000, 250)]);
     }
 
     #[test]

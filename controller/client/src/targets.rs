@@ -96,6 +96,18 @@ impl Targets {
         order
     }
 
+    /// The first controller of [`Self::order`] that is not among those `asked` in this round, to which it is added. When all have
+    /// been asked, the next round begins.
+    pub(crate) fn next_in_turn(&self, asked: &mut Vec<String>, now_ms: u64) -> String {
+        let order = self.order(now_ms);
+        if order.iter().all(|url| asked.contains(url)) {
+            asked.clear();
+        }
+        let url = order.into_iter().find(|url| !asked.contains(url)).unwrap_or_default();
+        asked.push(url.clone());
+        url
+    }
+
     /// Whether to request the list of members now, after an answer that names this version of it. The caller must do so if it
     /// is true: others are told no for [`MEMBERS_AGAIN_MS`].
     pub(crate) fn wants_members(&mut self, version: u64, now_ms: u64) -> bool {
@@ -184,6 +196,15 @@ mod tests {
         assert_eq!(targets.order(0), ["http://a:1", "http://b:2", "http://c:3"]);
         targets.answered("http://a:1", Some("http://c:3/"));
         assert_eq!(targets.order(0), ["http://c:3", "http://a:1", "http://b:2"]);
+    }
+
+    #[test]
+    fn each_controller_has_one_turn_in_a_round() {
+        let (mut targets, mut asked) = (three(), Vec::new());
+        assert_eq!(targets.next_in_turn(&mut asked, 0), "http://a:1");
+        targets.answered("http://a:1", Some("http://c:3"));
+        let turns = [(); 3].map(|()| targets.next_in_turn(&mut asked, 0));
+        assert_eq!(turns, ["http://c:3", "http://b:2", "http://c:3"]);
     }
 
     #[test]

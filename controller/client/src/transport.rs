@@ -159,6 +159,16 @@ impl Attempt {
         }
     }
 
+    fn into_result(self, call: &Call, url: &str) -> Result<Reply, ClientError> {
+        match self {
+            Self::Answered(reply) => Ok(reply),
+            Self::Refused(error, status, _) => Err(ClientError::Refused(error, status)),
+            Self::Lost(detail) if call.changes_state => Err(ClientError::OutcomeUnknown { detail }),
+            Self::NotConnected(detail) | Self::Lost(detail) => Err(ClientError::Unreachable { detail }),
+            Self::Garbled(detail) => Err(ClientError::BadResponse { url: url.to_owned(), detail }),
+        }
+    }
+
     fn detail(&self) -> String {
         match self {
             Self::Answered(_) => "it was answered".to_owned(),
@@ -250,7 +260,9 @@ impl Transport {
                 ended = self.attempt(call, &url) => ended,
                 () = self.until_replaced(&url) => (Attempt::Lost("it is not responding, or has no leader".to_owned()), None),
             };
-            let decision = self.decide(&mut plan, &url, &attempt, leader.as_deref());
+            self.record(&url, &attempt, leader.as_deref());
+            let decision =
+                plan.decide(&url, attempt.outcome(), &self.targets.lock(), self.now_ms(), rand::random());
             attempts.any_unknown |= plan.maybe_applied;
             match (decision, attempt) {
                 (Decision::Retry { url: next, delay_ms }, attempt) => {
@@ -284,14 +296,24 @@ impl Transport {
 
     /// Sends `call` once, to `url`.
     pub(crate) async fn once(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
-        match self.attempt(call, url).await.0 {
-            Attempt::Answered(reply) => Ok(reply),
-            Attempt::Refused(error, status, _) => Err(ClientError::Refused(error, status)),
-            Attempt::NotConnected(detail) => Err(ClientError::Unreachable { detail }),
-            Attempt::Lost(detail) if call.changes_state => Err(ClientError::OutcomeUnknown { detail }),
-            Attempt::Lost(detail) => Err(ClientError::Unreachable { detail }),
-            Attempt::Garbled(detail) => Err(ClientError::BadResponse { url: url.to_owned(), detail }),
-        }
+        self.attempt(call, url).await.0.into_result(call, url)
+    }
+
+    /// As [`Self::once`], but later requests choose their controller by what it has shown.
+    pub(crate) async fn once_recorded(&self, call: &Call, url: &str) -> Result<Reply, ClientError> {
+        let (attempt, leader) = self.attempt(call, url).await;
+        self.record(url, &attempt, leader.as_deref());
+        attempt.into_result(call, url)
+    }
+
+    /// See [`Targets::next_in_turn`].
+    pub(crate) fn next_in_turn(&self, asked: &mut Vec<String>) -> String {
+        self.targets.lock().next_in_turn(asked, self.now_ms())
+    }
+
+    /// Has the controller at `url` asked last for a while, or until it responds.
+    pub(crate) fn avoid(&self, url: &str) {
+        self.targets.lock().failed(url, self.now_ms());
     }
 
     /// Resolves when the controller at `url` is frozen or cut off and another is not, which is then asked first. Without a better
@@ -335,15 +357,13 @@ impl Transport {
         u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn decide(&self, plan: &mut Plan, url: &str, attempt: &Attempt, leader: Option<&str>) -> Decision {
-        let now_ms = self.now_ms();
+    fn record(&self, url: &str, attempt: &Attempt, leader: Option<&str>) {
         let mut targets = self.targets.lock();
         match attempt {
-            Attempt::NotConnected(_) | Attempt::Lost(_) => targets.failed(url, now_ms),
+            Attempt::NotConnected(_) | Attempt::Lost(_) => targets.failed(url, self.now_ms()),
             Attempt::Refused(error, ..) if error.kind == ApiErrorKind::NoLeader => targets.leaderless(url),
             _ => targets.answered(url, leader),
         }
-        plan.decide(url, attempt.outcome(), &targets, now_ms, rand::random::<f64>())
     }
 
     async fn attempt(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {

@@ -2,10 +2,12 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
+use axum::response::Response;
 use holdfast_client::api::ApiErrorKind;
+use holdfast_client::api::http::{ConnectOptions, ConnectRequest, SpawnConfig};
 use holdfast_client::api::lock::AcquireLock;
-use holdfast_client::{Client, Lease, LeaseState, Lost, RequestOptions};
-use holdfast_program::fake_controller::{Fake, json, led_by, refusal};
+use holdfast_client::{Client, ClientError, Lease, LeaseState, Lost, RequestOptions};
+use holdfast_program::fake_controller::{CONNECTED, Fake, json, led_by, refusal, retry_after};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -136,21 +138,75 @@ async fn an_acquisition_ends_if_every_answer_is_later_than_its_lease() {
     assert_eq!(controller.lines()[asked.len()..], asked[..4]);
 }
 
-/// Each renewal takes more than a third of the time that there is for it.
-#[tokio::test]
-async fn a_slow_cluster_renews_a_lease() {
-    let controller = Fake::start(|number, _| {
+/// A controller that passes probes and grants locks at once, and takes that long for a renewal.
+async fn renewing_in(delay_ms: u64) -> Fake {
+    Fake::start(move |_, asked| {
+        let delay_ms = if asked.line.ends_with("renew") { delay_ms } else { 0 };
         let body = futures::stream::once(async move {
-            tokio::time::sleep(Duration::from_millis(if number == 0 { 0 } else { 1_100 })).await;
+            tokio::time::sleep(Duration::from_millis(delay_ms)).await;
             Ok::<_, std::io::Error>(LEASE)
         });
-        axum::response::Response::new(axum::body::Body::from_stream(body))
+        led_by(Response::new(axum::body::Body::from_stream(body)), "not a url")
     })
-    .await;
-    let lease = acquired(&controller).await;
+    .await
+}
+
+/// Returns the time that the lease has left after its first renewal.
+async fn renewed(controllers: &[Fake]) -> Duration {
+    let client = Client::new(controllers.iter().map(|fake| fake.url.clone()).collect()).unwrap();
+    let lease = Lease::acquire(&client, &job()).await.unwrap();
     let mut states = lease.states();
     states.changed().await.unwrap();
     assert!(matches!(*states.borrow(), LeaseState::Held(_)));
+    lease.left()
+}
+
+/// Each renewal takes more than half of the time that there is for it, so only the first attempt can succeed.
+#[tokio::test]
+async fn a_slow_cluster_renews_a_lease() {
+    renewed(&[renewing_in(2_300).await]).await;
+}
+
+#[tokio::test]
+async fn an_overdue_renewal_goes_to_a_second_controller_that_may_be_slow() {
+    let left =
+        renewed(&[renewing_in(60_000).await, renewing_in(1_200).await, renewing_in(60_000).await]).await;
+    assert!(left.as_millis() <= 4_500 - 1_200, "the deadlines count from the response: {left:?}");
+}
+
+#[tokio::test]
+async fn an_overdue_renewal_goes_to_a_third_controller() {
+    renewed(&[renewing_in(60_000).await, renewing_in(60_000).await, renewing_in(0).await]).await;
+}
+
+#[tokio::test]
+async fn retry_after_does_not_delay_a_renewal_which_counts_from_its_last_attempt() {
+    let began = Instant::now();
+    let controller = Fake::start(move |number, _| match began.elapsed().as_millis() {
+        ..2_800 if number > 0 => retry_after(refusal(ApiErrorKind::NoLeader), 1),
+        _ => json(LEASE),
+    })
+    .await;
+    let left = renewed(&[controller]).await;
+    assert!(left.as_millis() > 4_500 - 1_200, "{left:?}");
+}
+
+#[tokio::test]
+async fn a_ttl_that_the_controller_ignores_is_an_error() {
+    let controller = Fake::start(|number, _| match number {
+        ..2 => json(CONNECTED),
+        _ => json(&CONNECTED.replacen('{', r#"{"ttl_ms":60000,"#, 1)),
+    })
+    .await;
+    let client = Client::new(vec![controller.url.clone()]).unwrap();
+    let request = ConnectRequest { spawn_config: Some(SpawnConfig::default()), ..ConnectRequest::default() };
+    let options = ConnectOptions::default().with_ttl_ms(Some(90_000));
+    client.connect(&request).await.unwrap();
+    let error = client.connect_with(&request, &options).await.unwrap_err();
+    assert!(matches!(error, ClientError::BadResponse { .. }), "{error}");
+    assert!(error.to_string().contains("ba-1 may have been started"), "{error}");
+    assert_eq!(client.connect_with(&request, &options).await.unwrap().ttl_ms, Some(60_000));
+    assert!(controller.asked()[2].body.contains(r#""ttl_ms":90000"#));
 }
 
 #[tokio::test]
@@ -182,7 +238,7 @@ async fn a_cancelled_acquisition_is_withdrawn_unless_the_idempotency_key_is_the_
             0 => {
                 arrived.send(()).unwrap();
                 let never = futures::stream::pending::<Result<&str, std::io::Error>>();
-                axum::response::Response::new(axum::body::Body::from_stream(never))
+                Response::new(axum::body::Body::from_stream(never))
             }
             _ => json(r#"{"updated":true}"#),
         })

@@ -42,7 +42,15 @@ export class Client {
     const call = { method: "POST", path: ["ctrl", "connect"], body, headers, wait };
     for (;;) {
       try {
-        return parse(await this.#run(call, signal, wait.leftMs), { backend_id: "string", key: "object" }, "a controller");
+        const text = await this.#run(call, signal, wait.leftMs);
+        const connection = parse(text, { backend_id: "string", key: "object" }, "a controller");
+        if (typeof spawnConfig?.ttl_ms === "number" && connection.ttl_ms === undefined) {
+          throw new BadAnswer(
+            `the controller does not support spawn_config.ttl_ms, and the backend ${connection.backend_id} may have been ` +
+              "started with the cluster's lease. Upgrade the controllers, or connect without a ttl",
+          );
+        }
+        return connection;
       } catch (error) {
         // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
         const hasWaited = ["KeyHeld", "NoDroneAvailable"].includes(error?.code) && bootMs() - wait.lastSentAtMs >= SLICE_MS / 2;

@@ -55,6 +55,15 @@ export class Controllers {
     return known.sort((a, b) => isAvoided(a) - isAvoided(b));
   }
 
+  /** The first of `order` that is not in the set `asked`, to which it is added. After the last, a new round begins. */
+  nextInTurn(asked, nowMs) {
+    const order = this.order(nowMs);
+    if (order.every((url) => asked.has(url))) asked.clear();
+    const next = order.find((url) => !asked.has(url));
+    asked.add(next);
+    return next;
+  }
+
   /** Records an answer from `url`, and the leader that it names. */
   answered(url, leader) {
     this.#avoidedUntilMs.delete(url);

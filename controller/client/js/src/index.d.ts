@@ -49,7 +49,7 @@ export interface HoldOptions extends Cancellable {
   tag?: string;
   /** What this program calls itself. It is shown to people. */
   holder?: string;
-  /** After how long without a renewal others get the key; by default and at most the expiry of the cluster. */
+  /** After how long without a renewal others get the key; by default the expiry of the cluster, and at most its ceiling. */
   ttlMs?: number;
   /** How long to wait while another holds the key (0), also through outages; `Infinity` is allowed. */
   waitMs?: number;
@@ -154,6 +154,8 @@ export interface Connection {
   drone: string | null;
   /** Lets the backend check that a request came through a proxy. */
   secret_token: string | null;
+  /** The longest time for which a dead machine blocks the key. Absent if the controllers are too old to say. */
+  ttl_ms?: number;
 }
 
 export interface Status {
@@ -214,6 +216,11 @@ export interface SpawnConfig {
   grace_seconds?: number;
   ready_timeout_seconds?: number;
   ready?: "tcp" | "none" | { http: string };
+  /**
+   * The longest time for which a dead machine blocks the key: at least 6,000, by default the expiry of the cluster. It is lowered
+   * to the cluster's ceiling, and a held key keeps its own. If the controller is too old to know ttls, `BadAnswer` is thrown.
+   */
+  ttl_ms?: number;
 }
 
 /** A program that a drone starts. */

@@ -1,6 +1,9 @@
 /** A key that this program holds itself, without a drone. */
 
+import { setMaxListeners } from "node:events";
+
 import { LeaseLost, Refused } from "./errors.js";
+import { renewalOverdueMs, renewalPauseMs } from "./retries.js";
 import { parse, pause } from "./transport.js";
 import { bootMs } from "./wait.js";
 
@@ -8,12 +11,6 @@ import { bootMs } from "./wait.js";
 const CLOCK_STEP_MS = process.platform === "linux" ? 10 : 1_000;
 /** Longest sleep without a look at the clock: timers stand still while the machine is suspended, and leases do not. */
 const SLEEP_MS_MAX = 1_000;
-/** A second request is sent once the first has had no answer for this part of the time for a renewal. */
-const SECOND_AFTER_PART = 1 / 6;
-/** Longest time that the second one waits for one controller. */
-const RENEWAL_ATTEMPT_MS_MAX = 6_000;
-/** Part of the remaining time after which an unanswered or refused renewal is sent again. */
-const RETRY_PART = 0.1;
 /** Longest time to wait until the key is released. */
 const RELEASE_MS_MAX = 5_000;
 
@@ -40,9 +37,9 @@ export class Lease {
     this.#deadlines = deadlines;
     this.token = token;
     this.signal = this.#lost.signal;
-    // All end by an exception when the key is released.
+    // Both end by an exception when the key is released.
     this.#watch().catch(() => {});
-    for (const isSecond of [false, true]) this.#renew(isSecond).catch(() => {});
+    this.#renew().catch(() => {});
   }
 
   get held() {
@@ -83,33 +80,54 @@ export class Lease {
     }
   }
 
-  /** The first request waits as long as the lease allows, for a slow cluster. The second passes over a silent controller. */
-  async #renew(isSecond) {
-    const released = this.#released.signal;
+  async #renew() {
     while (this.held) {
-      const { renewAtMs, softAtMs } = this.#deadlines;
-      const askedAtMs = bootMs();
-      const dueAtMs = renewAtMs + (isSecond ? (softAtMs - renewAtMs) * SECOND_AFTER_PART : 0);
-      if (askedAtMs < dueAtMs) {
-        await pause(Math.min(SLEEP_MS_MAX, dueAtMs - askedAtMs), released);
-        continue;
-      }
-      const leftMs = softAtMs - askedAtMs;
-      try {
-        // A third of the time for one controller leaves enough for the others.
-        const attemptMs = Math.ceil(isSecond ? Math.min(RENEWAL_ATTEMPT_MS_MAX, leftMs / 3) : leftMs);
-        const answer = await this.#transport.run({ ...this.#call("renew"), attemptMs }, leftMs, released);
-        const { deadlines } = readLease(askedAtMs, answer);
-        // One that arrives too late changes nothing: the work may know already that the key is lost.
-        if (this.held && deadlines.softAtMs > this.#deadlines.softAtMs) this.#deadlines = deadlines;
-      } catch (error) {
-        if (error instanceof Refused && error.code === "NotHolder") {
+      const dueInMs = this.#deadlines.renewAtMs - bootMs();
+      await (dueInMs > 0 ? pause(Math.min(SLEEP_MS_MAX, dueInMs), this.signal) : this.#renewOnce());
+    }
+  }
+
+  /** Asks one controller after the other. An overdue attempt stays in flight, since the whole cluster may be slow. */
+  async #renewOnce() {
+    const [asked, inFlight, over] = [new Set(), new Set(), new AbortController()];
+    const end = () => over.abort();
+    setMaxListeners(0, over.signal);
+    this.signal.addEventListener("abort", end);
+    try {
+      while (this.held) {
+        const leftMs = Math.max(1, this.#deadlines.softAtMs - bootMs());
+        const url = this.#transport.nextInTurn(asked);
+        // Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.
+        const attemptMs = inFlight.size === 0 ? Math.ceil(leftMs) : undefined;
+        const attempt = this.#ask(url, attemptMs, over.signal).then(
+          (deadlines) => ({ attempt, deadlines }),
+          (error) => ({ attempt, error }),
+        );
+        inFlight.add(attempt);
+        const ended = await Promise.race([...inFlight, pause(renewalOverdueMs(leftMs), over.signal)]);
+        if (!ended) {
+          this.#transport.avoid(url);
+        } else if (ended.deadlines) {
+          // One that arrives too late changes nothing: the work may know already that the key is lost.
+          if (this.held && ended.deadlines.softAtMs > this.#deadlines.softAtMs) this.#deadlines = ended.deadlines;
+          return;
+        } else if (ended.error instanceof Refused && ended.error.code === "NotHolder") {
           this.#deadlines = { renewAtMs: 0, softAtMs: 0, hardAtMs: 0 };
           this.#lose("the controllers say that another may hold it");
-          return;
+        } else {
+          inFlight.delete(ended.attempt);
+          await pause(renewalPauseMs(leftMs), over.signal);
         }
-        await pause(Math.max(20, leftMs * RETRY_PART), released);
       }
+    } finally {
+      end();
+      this.signal.removeEventListener("abort", end);
     }
+  }
+
+  /** One attempt at a renewal. Its deadlines count from its own start. */
+  async #ask(url, attemptMs, signal) {
+    const askedAtMs = bootMs();
+    return readLease(askedAtMs, await this.#transport.once({ ...this.#call("renew"), attemptMs }, url, signal)).deadlines;
   }
 }

@@ -34,6 +34,16 @@ export function backoffMs(rounds, jitter) {
   return (Math.min(BACKOFF_MS_MIN * 2 ** Math.min(rounds, 16), BACKOFF_MS_MAX) * (1 + jitter)) / 2;
 }
 
+/** How long a renewal may have no response before the next controller is asked too, `leftMs` before the soft deadline. */
+export function renewalOverdueMs(leftMs) {
+  return Math.min(Math.max(leftMs / 4, 50), 2_000);
+}
+
+/** Pause after a failed renewal. It replaces `Retry-After`, whose one second is a third of what a ttl of 6 s allows. */
+export function renewalPauseMs(leftMs) {
+  return Math.min(Math.max(leftMs / 40, 10), 250);
+}
+
 /** The state of one request over all its attempts. No attempt begins after `giveUpAtMs`. */
 export class Retries {
   #giveUpAtMs;

@@ -97,11 +97,33 @@ export class Transport {
     }
   }
 
-  #decide(retries, url, { outcome, retryAfterMs }) {
-    const nowMs = performance.now();
+  /** Sends a request once, to `url`. An error does not say whether the request has taken effect. */
+  async once(call, url, signal) {
+    const answer = await this.#attempt(call, url, signal);
+    if (!(answer instanceof Failure)) return answer;
+    signal.throwIfAborted();
+    this.#record(url, answer.outcome);
+    throw answer.error;
+  }
+
+  /** See `Controllers.nextInTurn`. */
+  nextInTurn(asked) {
+    return this.#controllers.nextInTurn(asked, performance.now());
+  }
+
+  /** Has the controller at `url` asked last for a while, or until it responds. */
+  avoid(url) {
+    this.#controllers.failed(url, performance.now());
+  }
+
+  #record(url, outcome) {
     if (outcome === Outcome.NO_LEADER) this.#controllers.leaderless(url);
-    else if (outcome === Outcome.NOT_CONNECTED || outcome === Outcome.UNKNOWN) this.#controllers.failed(url, nowMs);
-    return retries.decide(url, outcome, this.#controllers, nowMs, Math.random(), retryAfterMs);
+    else if (outcome === Outcome.NOT_CONNECTED || outcome === Outcome.UNKNOWN) this.avoid(url);
+  }
+
+  #decide(retries, url, { outcome, retryAfterMs }) {
+    this.#record(url, outcome);
+    return retries.decide(url, outcome, this.#controllers, performance.now(), Math.random(), retryAfterMs);
   }
 
   async #attempt(call, url, signal) {

@@ -33,6 +33,17 @@ test("another controller answers, and a repetition has the same key", async (t) 
   assert.equal(two.authorization, "Bearer secret");
 });
 
+test("a ttl that the controller ignores is an error", async (t) => {
+  const answer = { ...CONNECTION, key: { name: "k" } };
+  const { url, requests } = await fakeController(t, () => [200, answer]);
+  const connect = (ttl_ms) => new Client(url).connect("k", { executable: {}, ttl_ms });
+  assert.equal((await connect(undefined)).ttl_ms, undefined);
+  await assert.rejects(connect(90_000), { name: "BadAnswer", message: /does not support.*backend b may have been started/ });
+  answer.ttl_ms = 60_000;
+  assert.equal((await connect(90_000)).ttl_ms, 60_000);
+  assert.equal(requests.at(-1).body.spawn_config.ttl_ms, 90_000);
+});
+
 test("errors tell what happened", async (t) => {
   for (const [reply, kind] of [
     [refused(409, "KeyHeld"), Refused],

@@ -97,6 +97,44 @@ test("a slow controller is kept if it is healthy or no other is, and its request
   await Promise.all(cases);
 });
 
+/**
+ * Holds a key at controllers that pass probes and renew as given, by default with the timeline of a ttl of 6 s. Returns `leftMs`
+ * after the first renewal.
+ */
+async function renewed(t, renewals, softMs = 4_000) {
+  const granted = [200, { token: 9, renew_in_ms: 1_000, soft_in_ms: softMs, hard_in_ms: softMs }];
+  const start = (renew) => fakeController(t, ({ path }, response) => (path.endsWith("renew") ? renew(response) : granted));
+  const urls = (await Promise.all(renewals.map(start))).map(({ url }) => url);
+  return new Client(urls).hold("k", async (lease) => {
+    while (lease.leftMs <= softMs) await sleep(10, undefined, { signal: lease.signal });
+    return lease.leftMs;
+  });
+}
+
+test("an overdue renewal goes to a second controller, which may be slow", async (t) => {
+  assert.ok((await renewed(t, [silence, () => sleep(1_200, LEASE), silence])) <= 90_000 - 1_200);
+});
+
+test("an overdue renewal goes to a third controller", async (t) => {
+  await renewed(t, [silence, silence, () => LEASE]);
+});
+
+test("Retry-After does not delay a renewal, which counts from its last attempt", async (t) => {
+  const backAtMs = performance.now() + 2_800;
+  const renew = (response) => {
+    response.setHeader("retry-after", 1);
+    return performance.now() < backAtMs ? refused(503, "NoLeader") : LEASE;
+  };
+  assert.ok((await renewed(t, [renew])) > 90_000 - 1_200);
+});
+
+test("a long lease has no long pause", async (t) => {
+  const replies = [refused(503, "Overloaded"), LEASE];
+  const beganMs = performance.now();
+  await renewed(t, [() => replies.shift()], 55_000);
+  assert.ok(performance.now() - beganMs < SOON_MS);
+});
+
 test("a stream leaves a controller that freezes", async (t) => {
   const frozen = await fakeController(t, (_, response) => void response.write("id: 8\n\n"), "frozen");
   const good = await fakeController(t, () => 'id: 9.0\ndata: {"kind": "acquired", "name": "k"}\n\n');

@@ -40,6 +40,18 @@ class RequestsTest(unittest.TestCase):
             self.assertEqual(sent[1]["x-request-id"], "r-1")
             self.assertEqual(sent[1]["authorization"], "Bearer secret")
 
+    def test_a_ttl_that_the_controller_ignores_is_an_error(self) -> None:
+        answer: dict[str, Any] = {"backend_id": "b", "spawned": True, "status": "loading", "url": "u", "token": "t"}
+        answer |= {"fencing_token": 3, "key": {"name": "k"}}
+        with FakeController(lambda _: (200, answer)) as fake:
+            client = holdfast.Client(fake.url)
+            self.assertIsNone(client.connect("k", {"executable": {}}).ttl_ms)
+            with self.assertRaisesRegex(holdfast.BadAnswer, "does not support.*backend b may have been started"):
+                client.connect("k", {"executable": {}, "ttl_ms": 90_000})
+            answer["ttl_ms"] = 60_000
+            self.assertEqual(client.connect("k", {"executable": {}, "ttl_ms": 90_000}).ttl_ms, 60_000)
+            self.assertEqual(fake.requests[-1].body["spawn_config"]["ttl_ms"], 90_000)
+
     def test_errors_tell_what_happened(self) -> None:
         for reply, error in (
             (refused(409, "KeyHeld"), holdfast.Refused),

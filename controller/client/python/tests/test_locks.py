@@ -15,7 +15,10 @@ import sys
 import threading
 import time
 import unittest
+from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
+from contextlib import ExitStack
+from functools import partial
 from unittest import mock
 
 from fake import FakeController, Reply, Request, refused
@@ -162,6 +165,54 @@ class BadControllerTest(unittest.TestCase):
             with FakeController(lambda _, reply=reply: reply) as dying, FakeController(healthy) as good:  # type: ignore[misc]
                 holdfast.Client([dying.url, good.url]).hold("k").close()
             self.assertEqual(verbs(good), ["acquire", "renew", "release"], rest)
+
+
+class RenewalTest(unittest.TestCase):
+    """Leases with the timeline of a ttl of 6 s, which leaves 3 s for a renewal."""
+
+    def renewed(self, *renewals: Callable[[], Reply], first: tuple[int, int] = (1_000, 4_000)) -> float:
+        """Holds a key at controllers that pass probes and renew as given. Returns `left_s` after the first renewal."""
+        granted = {"token": 9, "renew_in_ms": first[0], "soft_in_ms": first[1], "hard_in_ms": first[1], "updated": True}
+
+        def answer(renew: Callable[[], Reply], request: Request) -> Reply:
+            if request.path == "/pub/health":
+                return HEALTHY
+            return renew() if request.path.endswith("renew") else (200, granted)
+
+        with ExitStack() as stack:
+            self.over = threading.Event()
+            urls = [stack.enter_context(FakeController(partial(answer, renew))).url for renew in renewals]
+            stack.callback(self.over.set)
+            lease = stack.enter_context(holdfast.Client(urls).hold("k"))
+            while lease.left_s <= first[1] / 1000:
+                self.assertFalse(lease.lost.wait(0.01))
+            return lease.left_s
+
+    def silent(self) -> Reply:
+        self.over.wait()
+        return b""
+
+    def slow(self) -> Reply:
+        time.sleep(1.2)
+        return LEASE
+
+    def test_an_overdue_renewal_goes_to_a_second_controller_that_may_be_slow(self) -> None:
+        self.assertLess(self.renewed(self.silent, self.slow, self.silent), 99 - 1.2)
+
+    def test_an_overdue_renewal_goes_to_a_third_controller(self) -> None:
+        self.renewed(self.silent, self.silent, lambda: LEASE)
+
+    def test_retry_after_does_not_delay_a_renewal_which_counts_from_its_last_attempt(self) -> None:
+        body = b'{"id": "e", "code": "NoLeader", "message": "none"}'
+        no_leader = b"HTTP/1.1 503 Unavailable\r\nretry-after: 1\r\n\r\n" + body
+        back_at_s = time.monotonic() + 2.8
+        self.assertGreater(self.renewed(lambda: no_leader if time.monotonic() < back_at_s else LEASE), 99 - 1.2)
+
+    def test_a_long_lease_has_no_long_pause(self) -> None:
+        replies = [refused(503, "Overloaded"), LEASE]
+        began_s = time.monotonic()
+        self.renewed(lambda: replies.pop(0), first=(1_000, 80_000))
+        self.assertLess(time.monotonic() - began_s, 6)
 
 
 class ProcessTest(unittest.TestCase):

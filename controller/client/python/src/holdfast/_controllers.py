@@ -60,6 +60,15 @@ class Controllers:
         order.sort(key=lambda url: now_s < self._avoided_until_s.get(url, 0.0))
         return order
 
+    def next_in_turn(self, asked: set[str], now_s: float) -> str:
+        """The first of `order` that was not `asked` in this round, to which it is added. After the last, a new round begins."""
+        order = self.order(now_s)
+        if asked.issuperset(order):
+            asked.clear()
+        url = next(url for url in order if url not in asked)
+        asked.add(url)
+        return url
+
     def answered(self, url: str, leader: str | None) -> None:
         """Records an answer from `url`, and the leader that it names."""
         self._avoided_until_s.pop(url, None)

@@ -6,20 +6,18 @@ import logging
 import threading
 from collections.abc import Callable
 from functools import partial
+from queue import Empty, SimpleQueue
 from types import TracebackType
 from typing import Any, Self
 
 from ._deadlines import Deadlines, Holding, Lost, boot_s
 from ._process import reset_after_fork
+from ._retries import renewal_overdue_s, renewal_pause_s
 from ._transport import Call, Cancellation, Transport
 from .errors import Cancelled, HoldfastError, LeaseLost, Refused
 
 #: Longest sleep without a look at the clock, in seconds: timers stand still while the machine is suspended, and leases do not.
 SLEEP_S_MAX = 1.0
-#: A second request is sent once the first has had no answer for this part of the time for a renewal.
-SECOND_AFTER_PART = 1 / 6
-#: Part of the remaining time after which an unanswered or refused renewal is sent again.
-RETRY_PART = 0.1
 #: Longest time that the end of a `with` block waits until the key is released, in seconds.
 RELEASE_S_MAX = 5.0
 
@@ -50,7 +48,7 @@ class Lease:
         self._on_lost: Callable[[], None] = lambda: None
         self._is_inherited = False
         reset_after_fork(self)
-        for work in (partial(self._renew, is_second=False), partial(self._renew, is_second=True), self._watch):
+        for work in (self._renew, self._watch):
             threading.Thread(target=work, name=f"holdfast {key['name']}", daemon=True).start()
 
     @property
@@ -148,35 +146,57 @@ class Lease:
         _log.warning("the key %r is lost: %s", self._body["name"], why.value)
         callback()
 
-    def _renew(self, is_second: bool) -> None:
-        """The first request waits as long as the lease allows, for a slow cluster. The second passes over a silent controller."""
+    def _renew(self) -> None:
         try:
             while self.held:
-                deadlines = self._holding.deadlines
-                asked_at_s = boot_s()
-                pause_s = (deadlines.soft_at_s - deadlines.renew_at_s) * SECOND_AFTER_PART if is_second else 0.0
-                due_at_s = deadlines.renew_at_s + pause_s
-                if asked_at_s < due_at_s:
-                    self._released.sleep(min(SLEEP_S_MAX, due_at_s - asked_at_s))
-                    continue
-                left_s = max(0.0, deadlines.soft_at_s - asked_at_s)
-                try:
-                    # A third of the time for one controller leaves enough for the others.
-                    attempt_s = min(6.0, left_s / 3) if is_second else left_s
-                    call = Call("POST", ("ctrl", "key", "renew"), body=self._body, attempt_s=attempt_s)
-                    answer = self._transport.run(call, self._released, left_s)
-                    renewed = answer.read(partial(Deadlines.of, asked_at_s))
-                    with self._changed:
-                        self._holding.renewed(renewed, boot_s())
-                except Cancelled:
-                    raise
-                except HoldfastError as error:
-                    if isinstance(error, Refused) and error.code == "NotHolder":
-                        with self._changed:
-                            self._holding.refused()
-                            self._changed.notify_all()
-                        return
-                    _log.info("the key %r was not renewed, %.1f s left: %s", self._body["name"], left_s, error)
-                    self._released.sleep(max(0.02, left_s * RETRY_PART))
+                if (due_in_s := self._holding.deadlines.renew_at_s - boot_s()) > 0:
+                    self._released.sleep(min(SLEEP_S_MAX, due_in_s))
+                else:
+                    self._renew_once()
         except Cancelled:
             pass  # It is released.
+
+    def _renew_once(self) -> None:
+        """Asks one controller after the other. An overdue attempt stays in flight, since the whole cluster may be slow."""
+        asked: set[str] = set()
+        in_flight: set[Cancellation] = set()
+        ended: SimpleQueue[tuple[Cancellation, Deadlines | HoldfastError]] = SimpleQueue()
+
+        def ask(url: str, attempt_s: float, cancel: Cancellation) -> None:
+            call = Call("POST", ("ctrl", "key", "renew"), body=self._body, attempt_s=attempt_s)
+            from_now = partial(Deadlines.of, boot_s())
+            try:
+                ended.put((cancel, self._transport.once(call, url, cancel).read(from_now)))
+            except HoldfastError as error:
+                ended.put((cancel, error))
+
+        try:
+            while self.held and (left_s := self._holding.deadlines.soft_at_s - boot_s()) > 0:
+                url, cancel = self._transport.next_in_turn(asked), Cancellation()
+                # Only one attempt waits as long as the lease allows, so that they do not pile up during an outage.
+                attempt_s = Call.attempt_s if in_flight else left_s
+                in_flight.add(cancel)
+                try:
+                    threading.Thread(target=ask, args=(url, attempt_s, cancel), name="holdfast renewal", daemon=True).start()
+                except RuntimeError:
+                    # No thread can be started, as in an `atexit` handler. A third of the time leaves enough for other controllers.
+                    ask(url, min(Call.attempt_s, left_s / 3), cancel)
+                try:
+                    cancel, result = ended.get(timeout=renewal_overdue_s(left_s))
+                except Empty:
+                    self._transport.avoid(url)
+                    continue
+                in_flight.remove(cancel)
+                with self._changed:
+                    if isinstance(result, Deadlines):
+                        self._holding.renewed(result, boot_s())
+                        return
+                    if isinstance(result, Refused) and result.code == "NotHolder":
+                        self._holding.refused()
+                        self._changed.notify_all()
+                        return
+                _log.info("the key %r was not renewed, %.1f s left: %s", self._body["name"], left_s, result)
+                self._released.sleep(renewal_pause_s(left_s))
+        finally:
+            for cancel in in_flight:
+                cancel.cancel()

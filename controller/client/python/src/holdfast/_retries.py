@@ -53,6 +53,16 @@ def backoff_s(rounds: int, jitter: float) -> float:
     return full_s * (1 + jitter) / 2
 
 
+def renewal_overdue_s(left_s: float) -> float:
+    """How long a renewal may have no response before the next controller is asked too, `left_s` before the soft deadline."""
+    return min(max(left_s / 4, 0.05), 2.0)
+
+
+def renewal_pause_s(left_s: float) -> float:
+    """Pause after a failed renewal. It replaces `Retry-After`, whose one second is a third of what a ttl of 6 s allows."""
+    return min(max(left_s / 40, 0.01), 0.25)
+
+
 @dataclass
 class Retries:
     """The state of one request over all its attempts. No attempt begins after `give_up_at_s`."""

@@ -244,15 +244,36 @@ class Transport:
             cancel.sleep(decision.delay_s)
             url = decision.url
 
-    def _decide(self, retries: Retries, url: str, attempt: _Attempt) -> Again | Verdict:
-        now_s = time.monotonic()
+    def once(self, call: Call, url: str, cancel: Cancellation) -> Answer:
+        """Sends a request once, to `url`. An error does not say whether the request has taken effect."""
+        try:
+            return self._attempt(call, url, cancel)
+        except _Attempt as attempt:
+            cancel.check()
+            self._record(url, attempt.outcome)
+            raise attempt.error from None
+
+    def next_in_turn(self, asked: set[str]) -> str:
+        """See `Controllers.next_in_turn`."""
         with self._lock:
-            if attempt.outcome is Outcome.NO_LEADER:
+            return self._controllers.next_in_turn(asked, time.monotonic())
+
+    def avoid(self, url: str) -> None:
+        """Has the controller at `url` asked last for a while, or until it responds."""
+        self._record(url, Outcome.UNKNOWN)
+
+    def _record(self, url: str, outcome: Outcome) -> None:
+        with self._lock:
+            if outcome is Outcome.NO_LEADER:
                 self._controllers.leaderless(url)
-            elif attempt.outcome in (Outcome.NOT_CONNECTED, Outcome.UNKNOWN):
-                self._controllers.failed(url, now_s)
+            elif outcome in (Outcome.NOT_CONNECTED, Outcome.UNKNOWN):
+                self._controllers.failed(url, time.monotonic())
+
+    def _decide(self, retries: Retries, url: str, attempt: _Attempt) -> Again | Verdict:
+        self._record(url, attempt.outcome)
+        with self._lock:
             jitter, after_s = random.random(), attempt.retry_after_s
-            return retries.decide(url, attempt.outcome, self._controllers, now_s, jitter, after_s)
+            return retries.decide(url, attempt.outcome, self._controllers, time.monotonic(), jitter, after_s)
 
     def _attempt(self, call: Call, url: str, cancel: Cancellation) -> Answer:
         line, response, is_streaming = _Line(), None, False

@@ -66,6 +66,9 @@ class Client:
 
         Without a key a new one with a random name is made. `wait_s` is how long to wait for a key whose backend is ending.
         Controllers allow two minutes at most.
+
+        `ttl_ms` of the result may differ from that of `spawn_config`: it is lowered to the cluster's ceiling, and a held key
+        keeps its own. Raises `BadAnswer` if the controller is too old to know ttls.
         """
         wait = Wait(min(wait_s, WAIT_S_MAX))
         body: dict[str, Any] = {"auth": auth or {}, "wait_ms": wait.whole_ms}
@@ -78,7 +81,13 @@ class Client:
         body |= {} if spawn_config is None else {"spawn_config": spawn_config}
         body |= {} if user is None else {"user": user}
         call = Call("POST", ("ctrl", "connect"), {}, body, headers)
-        return run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
+        connection = run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
+        if spawn_config and spawn_config.get("ttl_ms") is not None and connection.ttl_ms is None:
+            raise BadAnswer(
+                f"the controller does not support spawn_config.ttl_ms, and the backend {connection.backend_id} may have been "
+                "started with the cluster's lease. Upgrade the controllers, or connect without a ttl"
+            )
+        return connection
 
     def connect_ready(self, key: str | None = None, spawn_config: SpawnConfig | None = None, **options: Any) -> Connection:
         """As `connect`, but returns only when the backend is ready, so that `address` is set.
@@ -186,8 +195,8 @@ class Client:
 
         `wait_s` is how long to wait while another holds it, also through outages; then `Refused` with the code `KeyHeld` is
         raised. `math.inf` or None is forever. If the call fails or is interrupted, a key that was acquired meanwhile is freed.
-        `holder` is shown to people. `ttl_s` is after how long without a renewal others get the key, by default and at most the
-        expiry of the cluster.
+        `holder` is shown to people. `ttl_s` is after how long without a renewal others get the key, by default the expiry of
+        the cluster and at most its ceiling.
         """
         key = {"name": name, "namespace": namespace, "tag": tag}
         body: dict[str, Any] = {**key, "holder": holder or f"{socket.gethostname()} {os.getpid()}"}

@@ -66,6 +66,8 @@ class Connection(_Json):
     drone: str | None = None
     #: Lets the backend check that a request came through a proxy.
     secret_token: str | None = None
+    #: The longest time for which a dead machine blocks the key. None if the controllers are too old to say.
+    ttl_ms: int | None = None
 
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:
@@ -166,4 +168,6 @@ class SpawnConfig(TypedDict, total=False):
     labels: dict[str, str]
     grace_seconds: int
     ready_timeout_seconds: int
+    #: The longest time for which a dead machine blocks the key: at least 6,000, by default the expiry of the cluster.
+    ttl_ms: int
     ready: Literal["tcp", "none"] | dict[Literal["http"], str]
