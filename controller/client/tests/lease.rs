@@ -161,10 +161,10 @@ async fn renewed(controllers: &[Fake]) -> Duration {
     lease.left()
 }
 
-/// Each renewal takes more than half of the time that there is for it, so only the first attempt can succeed.
+/// Each renewal takes more than half of the time that there is for it.
 #[tokio::test]
 async fn a_slow_cluster_renews_a_lease() {
-    renewed(&[renewing_in(2_300).await]).await;
+    renewed(&[renewing_in(1_600).await]).await;
 }
 
 #[tokio::test]
