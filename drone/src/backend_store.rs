@@ -172,6 +172,7 @@ mod tests {
             hard_boot_ms: 2,
             options: Default::default(),
             contained: false,
+            lease: None,
         }
     }
 

@@ -20,7 +20,7 @@ use holdfast_agent::{
     Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Observation, Place, Record,
     Spawn, Start, judge,
 };
-use holdfast_api::drone::{MessageFromDrone, MessageToDrone, ReadLogs};
+use holdfast_api::drone::{ControllerHello, MessageFromDrone, MessageToDrone, ReadLogs};
 use holdfast_api::http::RunOptions;
 use holdfast_api::names::check_name;
 use std::collections::{BTreeMap, HashMap};
@@ -62,6 +62,8 @@ pub struct EventLoop {
     first: Vec<Effect>,
     boot: Boot,
     ports: Ports,
+    /// [`Agent::renewal_room_ms`], for the session.
+    renewal_room: watch::Sender<Option<u64>>,
     /// To the controller, while there is a session.
     session: Option<mpsc::Sender<MessageFromDrone>>,
     /// What is wanted of each backend that is watched.
@@ -116,6 +118,7 @@ impl EventLoop {
             first,
             boot,
             ports: Ports::new(ip),
+            renewal_room: watch::Sender::new(None),
             session: None,
             desired: HashMap::new(),
             connecting: HashMap::new(),
@@ -124,6 +127,11 @@ impl EventLoop {
             looking: false,
             tidying: Arc::default(),
         })
+    }
+
+    /// The least time that any key leaves for a renewal, in milliseconds.
+    pub fn renewal_room(&self) -> watch::Receiver<Option<u64>> {
+        self.renewal_room.subscribe()
     }
 
     /// Runs until it was told to stop and has ended its backends, or to leave.
@@ -155,19 +163,22 @@ impl EventLoop {
     }
 
     fn step(&mut self, input: Input) {
-        for effect in self.agent.step(input, self.clock.now_ms()) {
+        let effects = self.agent.step(input, self.clock.now_ms());
+        self.renewal_room.send_replace(self.agent.renewal_room_ms());
+        for effect in effects {
             self.carry_out(effect);
         }
     }
 
     fn take(&mut self, event: Event) {
         let input = match event {
-            Event::Session(SessionEvent::Connected { session, handshake, sender }) => {
+            Event::Session(SessionEvent::Connected { session, hello, sender }) => {
+                let ControllerHello { handshake, max_ttl_ms } = hello;
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
                 }
-                Input::Connected { session, handshake }
+                Input::Connected { session, handshake, max_ttl_ms }
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::ReadLogs(request), .. }) => {
                 return self.read_logs(request);
@@ -250,11 +261,11 @@ impl EventLoop {
                 self.adopt(backend, desired, (address, options));
             }
             Effect::EndLeft { backend } => self.end_left(backend),
-            Effect::Release { backend, address } => {
+            Effect::Release { backend, address, lease } => {
                 self.desired.remove(&backend);
                 self.places.remove(&backend);
                 if let Some(address) = address {
-                    self.ports.release(address);
+                    self.ports.release_after(address, lease);
                 }
             }
             Effect::WatchConnections { backend, token, place } => {
@@ -305,6 +316,7 @@ impl EventLoop {
             hard_boot_ms: self.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
             options: spawn.options,
             contained: self.runtime.contains(),
+            lease: spawn.lease,
         };
         let panicked = CreateFailure::Failed { problem: "the disk's thread panicked".to_owned(), left: true };
         let panicked = Event::NotCreated(backend.clone(), address, panicked);

@@ -51,8 +51,8 @@ impl Claim {
 enum Owner {
     /// A backend that has not ended.
     Backend { _claim: Option<Claim> },
-    /// A backend that ended then.
-    Ended(Instant),
+    /// A backend that ended then, and how long the ttl of its own makes its port rest.
+    Ended(Instant, Duration),
 }
 
 /// Ports of backends.
@@ -88,7 +88,7 @@ impl Ports {
         match self.owners.get(&port) {
             None => true,
             Some(Owner::Backend { .. }) => false,
-            Some(Owner::Ended(at)) => at.elapsed() >= within,
+            Some(Owner::Ended(at, own)) => within.is_zero() || at.elapsed() >= within.max(*own),
         }
     }
 
@@ -141,7 +141,13 @@ impl Ports {
 
     /// The backend has ended.
     pub fn release(&mut self, address: SocketAddr) {
-        self.owners.insert(address.port(), Owner::Ended(Instant::now()));
+        self.release_after(address, None);
+    }
+
+    /// The same for a backend whose key may have had a timeline of its own.
+    pub fn release_after(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
+        let rest = own.map_or(Duration::ZERO, |lease| Duration::from_millis(lease.expiry_ms) + REPORT_TIME);
+        self.owners.insert(address.port(), Owner::Ended(Instant::now(), rest));
     }
 }
 

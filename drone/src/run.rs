@@ -209,7 +209,7 @@ async fn run_on(
     }
     let controllers = config.access.authorise(config.controllers)?;
     let discovery = Discovery::new(controllers, config.access.tls()?)?;
-    let session = Session::new(identity, clock, discovery, inputs.clone());
+    let session = Session::new(identity, clock, discovery, inputs.clone(), event_loop.renewal_room());
     let stop = CancellationToken::new();
     let mut session = tokio::spawn(session.run(stop.clone()));
     let signals = tokio::spawn(pass_on_signals(inputs)?);

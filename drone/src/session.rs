@@ -11,14 +11,15 @@
 
 use crate::clock::ReadClock;
 use crate::event::{Event, SessionEvent};
-use crate::renewal_wait::RenewalWait;
+use crate::renewal_wait::{RenewalWait, first_timeout};
 use futures::{SinkExt, StreamExt};
 use holdfast_agent::DroneClock;
 use holdfast_api::Offer;
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::{
-    CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN, ControllerHandshake,
-    DroneHandshake, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone, VersionInfo, heartbeat_ms,
+    CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN, ControllerHello,
+    DroneHandshake, DroneHello, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone, VersionInfo,
+    heartbeat_ms,
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::message;
@@ -28,7 +29,7 @@ use holdfast_program::discovery::{
 use parking_lot::Mutex;
 use rand::Rng;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
@@ -39,8 +40,8 @@ const PING_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// How often the controller is asked whether another one leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
-/// How often the session checks whether a renewal is overdue.
-const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// How often per timeout the session checks whether a renewal is overdue.
+const RENEWAL_CHECKS: u32 = 6;
 /// Pauses between attempts to open a session.
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// After a session that lived this long the next pause is the shortest again.
@@ -104,6 +105,8 @@ pub struct Session {
     /// The number of the latest session.
     session: u64,
     renewal_wait: Mutex<RenewalWait>,
+    /// The least time that any key leaves for a renewal, in milliseconds.
+    renewal_room: watch::Receiver<Option<u64>>,
 }
 
 impl Session {
@@ -113,8 +116,13 @@ impl Session {
         clock: DroneClock,
         discovery: Discovery,
         inputs: mpsc::Sender<Event>,
+        renewal_room: watch::Receiver<Option<u64>>,
     ) -> Self {
-        Self { identity, clock, discovery, inputs, session: 0, renewal_wait: Mutex::default() }
+        Self { identity, clock, discovery, inputs, session: 0, renewal_wait: Mutex::default(), renewal_room }
+    }
+
+    fn room_ms(&self) -> Option<u64> {
+        *self.renewal_room.borrow()
     }
 
     /// Keeps a session until `stop`.
@@ -183,7 +191,7 @@ impl Session {
             if moved_to.is_some() {
                 continue;
             }
-            let pause = jittered(backoff.next_pause(), rand::random());
+            let pause = jittered(backoff.next_pause().min(first_timeout(self.room_ms()) / 2), rand::random());
             tokio::select! {
                 () = sleep(pause) => {}
                 () = stop.cancelled() => return,
@@ -193,12 +201,12 @@ impl Session {
 
     /// One session, to its end.
     async fn one(&mut self, url: &str, stop: &CancellationToken) -> End {
-        let (mut socket, handshake) = match self.connect(url).await {
+        let (mut socket, hello) = match self.connect(url).await {
             Ok(connected) => connected,
             Err(error) => return error.into(),
         };
-        info!(controller = url, name = handshake.name, "connected");
-        let renew_ms = handshake.lease.map(|lease| lease.renew_ms);
+        info!(controller = url, name = hello.handshake.name, "connected");
+        let renew_ms = hello.handshake.lease.map(|lease| lease.renew_ms);
         // Before the agent hears of it, so that acquisitions can count from it.
         if let Err(error) = send(&mut socket, self.heartbeat()).await {
             return error.into();
@@ -207,7 +215,7 @@ impl Session {
         self.session += 1;
         self.renewal_wait.lock().new_session();
         let session = self.session;
-        let connected = SessionEvent::Connected { session, handshake, sender };
+        let connected = SessionEvent::Connected { session, hello, sender };
         if self.inputs.send(Event::Session(connected)).await.is_err() {
             return End::Stopping;
         }
@@ -224,7 +232,7 @@ impl Session {
         end
     }
 
-    async fn connect(&self, url: &str) -> Result<(Socket, ControllerHandshake), SocketError> {
+    async fn connect(&self, url: &str) -> Result<(Socket, ControllerHello), SocketError> {
         let socket = format!("drone-socket?pool={}", percent_encoded(&self.identity.pool));
         let purpose = Purpose {
             cluster: &self.identity.cluster,
@@ -238,7 +246,7 @@ impl Session {
             data_id: Some(self.identity.data_id.clone()),
             offer: self.identity.offer.clone(),
         };
-        self.discovery.open_socket(url, purpose, &handshake).await
+        self.discovery.open_socket(url, purpose, &DroneHello { handshake, own_leases: true }).await
     }
 
     fn heartbeat(&self) -> Option<Message> {
@@ -321,9 +329,9 @@ impl Session {
 
     /// Returns when a renewal is overdue and there is another controller to try.
     async fn watch_renewals(&self, url: &str) -> End {
-        let is_overdue = || self.renewal_wait.lock().is_overdue(Instant::now());
+        let is_overdue = || self.renewal_wait.lock().is_overdue(Instant::now(), self.room_ms());
         loop {
-            sleep(RENEWAL_CHECK_INTERVAL).await;
+            sleep(first_timeout(self.room_ms()) / RENEWAL_CHECKS).await;
             // The response may arrive during the search.
             if is_overdue()
                 && let Some(other) = self.discovery.alternative_to(url).await

@@ -137,6 +137,7 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
         hard_boot_ms: 0,
         options: Default::default(),
         contained: runtime.contains(),
+        lease: None,
     };
     data_dir.backends().create_backend(&record).unwrap();
     let task = tokio::spawn(runtime.run(spec, desired, sender));

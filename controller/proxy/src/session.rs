@@ -88,7 +88,8 @@ impl Session {
         let purpose =
             Purpose { cluster: &self.cluster, socket: "proxy-socket", message_bytes_max: MESSAGE_BYTES_MAX };
         let handshake = ProxyHandshake { version: VersionInfo::current(), name: self.name.clone() };
-        let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
+        let (socket, hello) = self.discovery.open_socket(url, purpose, &handshake).await?;
+        let handshake = hello.handshake;
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
         self.proxy.routes().begin_session(lease_ms, self.proxy.now_ms());

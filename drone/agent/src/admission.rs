@@ -77,7 +77,7 @@ impl Admission {
         }
     }
 
-    /// Judges a spawn, and remembers the id if it is to be started. `lease` is the cluster's, if it is known.
+    /// Judges a spawn, and remembers the id if it is to be started. `lease` is its key's, if it is known.
     pub fn judge(
         &mut self,
         backend: &str,

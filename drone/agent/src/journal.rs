@@ -23,7 +23,7 @@
 //!   and read the earlier versions too.
 
 use holdfast_api::http::RunOptions;
-use holdfast_api::{KeyConfig, TerminationKind, TerminationReason};
+use holdfast_api::{KeyConfig, LeaseConfig, TerminationKind, TerminationReason};
 use holdfast_types::guard::{OUTCOME_VERSION, OutcomeHead, Report};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -37,8 +37,11 @@ pub const END: &str = "end";
 pub const JOURNAL_BYTES_MAX: u64 = 64 * 1024;
 /// Largest outcome that is read, in bytes.
 pub const OUTCOME_BYTES_MAX: u64 = 1024 * 1024;
-/// Version of the journal and of the note of an end.
-pub const VERSION: u32 = 1;
+/// Newest version of the journal. Only a backend whose key has a timeline of its own is written in it: an earlier drone would take
+/// that for the cluster's.
+pub const VERSION: u32 = 2;
+/// Version of all other journals, and of the note of an end.
+const VERSION_FIRST: u32 = 1;
 /// What a record begins with, before its version.
 const HEAD: &str = "holdfast-journal ";
 /// What the note of an end begins with, before its version.
@@ -72,6 +75,9 @@ pub struct Record {
     /// It was to be started only in a PID namespace or a container, so nothing of it can be overlooked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub contained: bool,
+    /// The key's own timeline, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseConfig>,
 }
 
 /// Why a record cannot be used.
@@ -104,10 +110,10 @@ pub struct EndNote {
     pub kill_boot_ms: i64,
 }
 
-fn encode(head: &str, content: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
+fn encode(head: &str, version: u32, content: &impl Serialize) -> Result<Vec<u8>, serde_json::Error> {
     let json = serde_json::to_string(content)?;
     let checksum = crc32fast::hash(json.as_bytes());
-    Ok(format!("{head}{VERSION} {checksum:0CHECKSUM_DIGITS$x}\n{json}\n").into_bytes())
+    Ok(format!("{head}{version} {checksum:0CHECKSUM_DIGITS$x}\n{json}\n").into_bytes())
 }
 
 /// Reads what was kept, exactly.
@@ -120,7 +126,7 @@ fn decode<T: DeserializeOwned>(head: &str, bytes: &[u8]) -> Result<T, Damage> {
         .and_then(|(version, rest)| Some((version.parse::<u32>().ok()?, rest)))
         .ok_or_else(|| damaged("it does not begin as a record does"))?;
     match version {
-        VERSION => {}
+        VERSION_FIRST..=VERSION => {}
         newer if newer > VERSION => return Err(Damage::Newer(newer)),
         _ => return Err(damaged("it has a version that never was")),
     }
@@ -135,7 +141,7 @@ fn decode<T: DeserializeOwned>(head: &str, bytes: &[u8]) -> Result<T, Damage> {
 impl Record {
     /// As it is kept.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
-        encode(HEAD, self)
+        encode(HEAD, if self.lease.is_some() { VERSION } else { VERSION_FIRST }, self)
     }
 
     /// Reads what was kept, exactly.
@@ -147,7 +153,7 @@ impl Record {
 impl EndNote {
     /// As it is kept.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
-        encode(END_HEAD, self)
+        encode(END_HEAD, VERSION_FIRST, self)
     }
 
     /// Reads what was kept. An end was asked for even if it cannot be read how: softly then, with a grace period that begins when
@@ -301,7 +307,16 @@ mod tests {
             hard_boot_ms: i64::MAX,
             options: Default::default(),
             contained: false,
+            lease: None,
         }
+    }
+
+    #[test]
+    fn only_a_key_with_its_own_timeline_has_a_journal_that_released_drones_refuse() {
+        let own = Record { lease: Some(LeaseConfig::of_ttl(6_000)), ..record() };
+        assert!(record().encode().unwrap().starts_with(b"holdfast-journal 1 "));
+        assert!(own.encode().unwrap().starts_with(b"holdfast-journal 2 "));
+        assert_eq!(Record::decode(&own.encode().unwrap()), Ok(own));
     }
 
     fn found(journal: Option<Vec<u8>>, guarded: bool, outcome: Option<&str>) -> Found {

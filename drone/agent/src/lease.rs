@@ -16,7 +16,7 @@
 //!                       [ hard ]  HardTerminate(keyexpired) ◀──┘
 //! ```
 //!
-//! When one key is due, all are renewed: a *round*. They then have the same deadlines, and cost the controllers one message and
+//! When one key is due, all of its timeline are renewed: a *round*. They then have the same deadlines, and cost the controllers one message and
 //! a few rows instead of one of each for every key.
 //!
 //! Invariants:
@@ -31,7 +31,8 @@
 use crate::tables::{Schedule, Table};
 use holdfast_api::drone::RenewRefusal;
 use holdfast_api::lease::EXPIRY_MS_MAX;
-use holdfast_api::{Deadlines, TerminationKind, TerminationReason};
+use holdfast_api::{Deadlines, LeaseConfig, TerminationKind, TerminationReason};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Renewals are repeated after a fifth of the time from `renew_at` to `soft_terminate_at`, within these bounds.
 pub const RENEW_RETRY_PARTS: i64 = 5;
@@ -100,6 +101,8 @@ impl Phase {
 #[derive(Debug)]
 struct Lease {
     token: u64,
+    /// `None` for the cluster's timeline.
+    own_ttl_ms: Option<u64>,
     deadlines: Deadlines,
     phase: Phase,
     /// When to ask for the next renewal.
@@ -137,8 +140,16 @@ pub struct LeaseKeeper {
     leases: Table<String, Lease>,
     /// When each lease next has something to say.
     wakes: Schedule<String>,
+    /// By [`Lease::own_ttl_ms`]. None is empty.
+    rounds: BTreeMap<Option<u64>, Round>,
+}
+
+/// The keys of one timeline.
+#[derive(Debug, Default)]
+struct Round {
+    backends: BTreeSet<String>,
     /// No round begins before. After a restart many keys become due one after another.
-    next_round_from: Option<i64>,
+    next_from: Option<i64>,
 }
 
 impl LeaseKeeper {
@@ -149,11 +160,25 @@ impl LeaseKeeper {
 
     /// A backend is about to be started under these deadlines. Does nothing and answers false if it has a lease already.
     pub fn acquired(&mut self, backend: &str, token: u64, deadlines: Deadlines) -> bool {
+        self.acquired_for(backend, token, deadlines, None)
+    }
+
+    /// The same for a key that may have a timeline of its own.
+    pub fn acquired_for(
+        &mut self,
+        backend: &str,
+        token: u64,
+        deadlines: Deadlines,
+        own: Option<LeaseConfig>,
+    ) -> bool {
         if self.leases.contains(backend) {
             return false;
         }
+        let own_ttl_ms = own.map(|lease| lease.expiry_ms);
+        self.rounds.entry(own_ttl_ms).or_default().backends.insert(backend.to_owned());
         let lease = Lease {
             token,
+            own_ttl_ms,
             deadlines,
             phase: Phase::Held,
             ask_at: deadlines.renew_at,
@@ -243,7 +268,14 @@ impl LeaseKeeper {
 
     /// Nothing of the backend is left.
     pub fn ended(&mut self, backend: &str) {
-        self.leases.remove(backend);
+        if let Some(lease) = self.leases.remove(backend)
+            && let Some(round) = self.rounds.get_mut(&lease.own_ttl_ms)
+        {
+            round.backends.remove(backend);
+            if round.backends.is_empty() {
+                self.rounds.remove(&lease.own_ttl_ms);
+            }
+        }
         self.index(backend);
     }
 
@@ -271,11 +303,13 @@ impl LeaseKeeper {
             return duties;
         }
         let horizon_ms = now_ms.saturating_add(RENEW_COALESCE_MS);
-        let is_round = self.begins_round(now_ms);
-        let candidates: Vec<String> =
-            self.wakes.until(if is_round { i64::MAX } else { horizon_ms }).cloned().collect();
+        let begun = self.begin_rounds(now_ms);
+        let in_rounds = begun.iter().filter_map(|ttl| self.rounds.get(ttl)).flat_map(|round| &round.backends);
+        let by_time = |backend: &String| Some((self.leases.get(backend)?.next_wake()?, backend.clone()));
+        let candidates: BTreeSet<_> =
+            self.wakes.until(horizon_ms).chain(in_rounds).filter_map(by_time).collect();
         let mut drawn = None;
-        for backend in candidates {
+        for (_, backend) in candidates {
             let Some(lease) = self.leases.get_mut(&backend) else { continue };
             let reason = TerminationReason::KeyExpired;
             if now_ms >= lease.deadlines.hard_terminate_at && lease.phase != Phase::Hard {
@@ -289,7 +323,8 @@ impl LeaseKeeper {
                 }
                 lease.phase = Phase::Soft;
             } else if lease.phase.is_renewed()
-                && (lease.ask_at <= horizon_ms || (is_round && lease.asked.is_none()))
+                && (lease.ask_at <= horizon_ms
+                    || (begun.contains(&lease.own_ttl_ms) && lease.asked.is_none()))
             {
                 let factor = drawn.get_or_insert_with(&mut jitter).clamp(0.5, 1.0);
                 // At least a millisecond, so that a repeated look at the same moment ends.
@@ -303,15 +338,26 @@ impl LeaseKeeper {
         duties
     }
 
-    /// Whether a key is due that was not asked for yet, and the last round is over.
-    fn begins_round(&mut self, now_ms: i64) -> bool {
-        if self.next_round_from.is_some_and(|from| now_ms < from) {
-            return false;
+    /// The timelines of which a key is due that was not asked for yet, and whose last round is over.
+    fn begin_rounds(&mut self, now_ms: i64) -> BTreeSet<Option<u64>> {
+        let mut begun = BTreeSet::new();
+        let due = self.wakes.until(now_ms).filter_map(|backend| self.leases.get(backend));
+        for lease in due.filter(|lease| lease.phase.is_renewed() && lease.asked.is_none()) {
+            if let Some(round) = self.rounds.get_mut(&lease.own_ttl_ms)
+                && round.next_from.is_none_or(|from| now_ms >= from)
+            {
+                round.next_from = Some(now_ms.saturating_add(lease.retry_ms()));
+                begun.insert(lease.own_ttl_ms);
+            }
         }
-        let mut due = self.wakes.until(now_ms).filter_map(|backend| self.leases.get(backend));
-        let first = due.find(|lease| lease.phase.is_renewed() && lease.asked.is_none());
-        self.next_round_from = first.map(|lease| now_ms.saturating_add(lease.retry_ms()));
-        self.next_round_from.is_some()
+        begun
+    }
+
+    /// The least time from `renew_at` to the soft deadline of any key, in milliseconds. `formed` is the cluster's timeline.
+    pub fn room_ms(&self, formed: Option<LeaseConfig>) -> Option<u64> {
+        // The cluster's timeline comes first, and then the shortest own one.
+        let leases = self.rounds.keys().take(2).filter_map(|ttl| ttl.map(LeaseConfig::of_ttl).or(formed));
+        leases.map(|lease| lease.soft_terminate_ms.saturating_sub(lease.renew_ms)).min()
     }
 
     /// When [`LeaseKeeper::due`] next has something to say.

@@ -57,7 +57,7 @@ pub struct Life {
 fn lives(text: &str) -> Vec<Life> {
     let parse = |line: &str| {
         let (first, now) = line.strip_suffix('\n')?.split_once(' ')?;
-        Some((first.parse().ok()?, now.parse().ok()?))
+        Some((first.parse::<u64>().ok()?, now.parse::<u64>().ok()?))
     };
     let mut last = BTreeMap::new();
     last.extend(text.split_inclusive('\n').filter_map(parse));

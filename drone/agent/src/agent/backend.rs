@@ -4,7 +4,7 @@ use super::Spawn;
 use crate::activity::Place;
 use crate::backend_state::{Desired, Lifecycle};
 use holdfast_api::http::RunOptions;
-use holdfast_api::{BackendState, TerminationKind, TerminationReason};
+use holdfast_api::{BackendState, LeaseConfig, TerminationKind, TerminationReason};
 use std::net::SocketAddr;
 
 /// Where a backend stands.
@@ -56,6 +56,8 @@ pub(super) struct Backend {
     pub(super) latest: Option<BackendState>,
     pub(super) token: Option<u64>,
     pub(super) address: Option<SocketAddr>,
+    /// Its key's own timeline, if it has one.
+    pub(super) lease: Option<LeaseConfig>,
     /// The defaults as long as its record is not known.
     pub(super) options: RunOptions,
     /// Its key, while spawns for the same key have to wait for it.
@@ -88,6 +90,7 @@ impl Backend {
             latest: None,
             token: None,
             address: None,
+            lease: None,
             options: RunOptions::default(),
             delays: None,
             desired: None,

@@ -21,7 +21,7 @@ impl Agent {
         if !self.backends.contains(id) {
             debug!(backend = id, "asked to end a backend that is not here");
             // Its spawn may have been put off, and come again. Without room to remember this it comes again too.
-            if self.admission.end_first(id, reason, self.lease, now) {
+            if self.admission.end_first(id, reason, self.longest_lease(), now) {
                 self.acknowledge(action_id);
             }
             return;

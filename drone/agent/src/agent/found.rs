@@ -92,6 +92,7 @@ impl Agent {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.token = Some(record.token);
         backend.options = record.options.clone();
+        backend.lease = record.lease;
         let lifecycle = backend.lifecycle.get_or_insert_with(|| Lifecycle::new(record.address));
         let states = backend.end.map(|end| lifecycle.end(end.kind, end.reason).states).unwrap_or_default();
         self.admission.adopted(id, deadlines.soft_terminate_at);
@@ -150,7 +151,11 @@ impl Agent {
         backend.phase = Phase::Unreported;
         backend.desired = None;
         backend.connections_watched = false;
-        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
+        self.effects.push(Effect::Release {
+            backend: id.to_owned(),
+            address: backend.address,
+            lease: backend.lease,
+        });
         self.keeper.ended(id);
         self.activity.forget(id);
         self.confirmed(id);
@@ -165,8 +170,8 @@ impl Agent {
             backend.phase = Phase::Ending;
         }
         // However long that takes, it holds its key no longer than this.
-        let over_at =
-            self.started_at.saturating_add_unsigned(self.expiry_ms().saturating_add(self.kill_ms()));
+        let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(self.lease_of(id));
+        let over_at = self.started_at.saturating_add_unsigned(expiry_ms.saturating_add(kill_ms));
         self.timers.set(&id.to_owned(), Some(over_at));
         self.effects.push(Effect::EndLeft { backend: id.to_owned() });
     }
@@ -175,8 +180,10 @@ impl Agent {
     /// it can have is one that the earlier drone was granted just before this one started. A guard that is to kill, and
     /// that is not there to be told, is killed instead.
     pub(super) fn guard_patience(&mut self, id: &str, now: i64) {
-        let hard = self.lease.map_or(EXPIRY_MS_MAX, |lease| lease.hard_terminate_ms);
-        let over_at = self.started_at.saturating_add_unsigned(hard).saturating_add_unsigned(self.kill_ms());
+        let lease = self.lease_of(id);
+        let (kill_ms, _) = Self::kill_and_expiry_ms(lease);
+        let hard = lease.map_or(EXPIRY_MS_MAX, |lease| lease.hard_terminate_ms);
+        let over_at = self.started_at.saturating_add_unsigned(hard).saturating_add_unsigned(kill_ms);
         let Some(backend) = self.backends.get_mut(id) else { return };
         let kills = backend
             .lifecycle
@@ -227,7 +234,7 @@ impl Agent {
             EndNow::Soft { kill_boot_ms } => (TerminationKind::Soft, self.clock.of_boot_ms(kill_boot_ms)),
             EndNow::Hard => (TerminationKind::Hard, deadlines.hard_terminate_at),
         });
-        let (kill_ms, expiry_ms) = (self.kill_ms(), self.expiry_ms());
+        let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(self.lease_of(id));
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (Phase::Connecting, Some(lifecycle), Some(token), Some(address)) =
             (&backend.phase, &mut backend.lifecycle, backend.token, backend.address)
@@ -251,10 +258,10 @@ impl Agent {
         backend.phase = Phase::Watched;
         backend.desired = Some(desired);
         let noted_kill_at = backend.end.map(|end| end.kill_at);
-        let options = backend.options.clone();
+        let (options, own_lease) = (backend.options.clone(), backend.lease);
         info!(backend = id, token, "adopted");
         self.timers.set(&id.to_owned(), None);
-        self.keeper.acquired(id, token, deadlines);
+        self.keeper.acquired_for(id, token, deadlines, own_lease);
         self.effects.push(Effect::Adopt { backend: id.to_owned(), desired, address, options });
         self.guarded(id, deadlines.hard_terminate_at, now);
         // What was noted or asked for, and the guard was not told.

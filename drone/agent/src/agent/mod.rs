@@ -150,7 +150,10 @@ pub struct Agent {
     /// The newest session that there was.
     newest_session: u64,
     listing: Option<Listing>,
+    /// The timeline that the cluster was formed with.
     lease: Option<LeaseConfig>,
+    /// See [`Input::Connected`].
+    max_ttl_ms: Option<u64>,
     cluster: Cluster,
     stopping: Option<Stopping>,
     left: bool,
@@ -183,6 +186,7 @@ impl Agent {
             newest_session: 0,
             listing: None,
             lease: None,
+            max_ttl_ms: None,
             cluster: Cluster {
                 known: cluster_id,
                 keeping: None,
@@ -214,7 +218,9 @@ impl Agent {
     fn take(&mut self, input: Input, now: i64) {
         match input {
             Input::Tick => {}
-            Input::Connected { session, handshake } => self.connected(session, handshake, now),
+            Input::Connected { session, handshake, max_ttl_ms } => {
+                self.connected(session, handshake, max_ttl_ms, now)
+            }
             Input::Message { session, message } if self.session == Some(session) => {
                 self.message(*message, now);
             }
@@ -336,14 +342,34 @@ impl Agent {
         self.backends.iter().filter(|(_, backend)| backend.is_alive()).map(|(id, _)| id)
     }
 
-    /// Time allowed for a kill to take effect, in milliseconds.
-    fn kill_ms(&self) -> u64 {
-        self.lease.map_or(KILL_MS_MAX, |lease| lease.kill_ms())
+    /// The least time that any key leaves for a renewal, in milliseconds; `None` without keys.
+    pub fn renewal_room_ms(&self) -> Option<u64> {
+        self.keeper.room_ms(self.lease)
     }
 
-    /// Longest time that any deadline lies ahead, in milliseconds.
-    fn expiry_ms(&self) -> u64 {
-        self.lease.map_or(EXPIRY_MS_MAX, |lease| lease.expiry_ms)
+    /// A timeline that no key of the cluster exceeds, if the cluster is known.
+    fn longest_lease(&self) -> Option<LeaseConfig> {
+        let formed = self.lease?;
+        let own = LeaseConfig::of_ttl(self.max_ttl_ms.unwrap_or(formed.expiry_ms));
+        Some(LeaseConfig {
+            renew_ms: formed.renew_ms.max(own.renew_ms),
+            soft_terminate_ms: formed.soft_terminate_ms.max(own.soft_terminate_ms),
+            hard_terminate_ms: formed.hard_terminate_ms.max(own.hard_terminate_ms),
+            expiry_ms: formed.expiry_ms.max(own.expiry_ms),
+        })
+    }
+
+    /// The timeline of a backend's key; the longest one while its record is not known.
+    fn lease_of(&self, id: &str) -> Option<LeaseConfig> {
+        match self.backends.get(id).filter(|backend| backend.token.is_some()) {
+            Some(backend) => backend.lease.or(self.lease),
+            None => self.longest_lease(),
+        }
+    }
+
+    /// Time allowed for a kill to take effect, and the longest time that a deadline lies ahead, in milliseconds.
+    fn kill_and_expiry_ms(lease: Option<LeaseConfig>) -> (u64, u64) {
+        lease.map_or((KILL_MS_MAX, EXPIRY_MS_MAX), |lease| (lease.kill_ms(), lease.expiry_ms))
     }
 
     fn send(&mut self, message: MessageFromDrone) {
@@ -487,7 +513,11 @@ impl Agent {
         backend.phase = Phase::Over;
         backend.desired = None;
         backend.connections_watched = false;
-        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
+        self.effects.push(Effect::Release {
+            backend: id.to_owned(),
+            address: backend.address,
+            lease: backend.lease,
+        });
         // Carried out.
         let acks = std::mem::take(&mut backend.spawn_acks).into_iter();
         let acks: Vec<String> = acks.chain(backend.end_acks.drain(..).map(|(id, _)| id)).collect();

@@ -33,7 +33,13 @@ struct Page {
 
 impl Agent {
     /// A controller has answered the handshake.
-    pub(super) fn connected(&mut self, session: u64, handshake: ControllerHandshake, now: i64) {
+    pub(super) fn connected(
+        &mut self,
+        session: u64,
+        handshake: ControllerHandshake,
+        max_ttl_ms: Option<u64>,
+        now: i64,
+    ) {
         if session <= self.newest_session {
             return;
         }
@@ -45,7 +51,7 @@ impl Agent {
         if self.stopping.is_some() {
             self.say_draining_at = Some(now);
         }
-        self.lease = handshake.lease;
+        (self.lease, self.max_ttl_ms) = (handshake.lease, max_ttl_ms);
         self.guard_patience_of_all(now);
         self.keeper.ask_again(now);
         self.cluster.session = handshake.cluster_id;
@@ -68,8 +74,11 @@ impl Agent {
             (Some(id), Some(known)) if id != *known => {
                 warn!("this is cluster {id}, not {known}: ending the old cluster's backends first");
                 // By then its keys have expired, whatever is left of its backends.
-                let expired_at =
-                    now.saturating_add_unsigned(self.expiry_ms()).saturating_add_unsigned(self.kill_ms());
+                let own = self.backends.iter().filter_map(|(_, backend)| backend.lease);
+                let longest =
+                    self.lease.and_then(|formed| own.chain([formed]).max_by_key(|lease| lease.expiry_ms));
+                let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(longest);
+                let expired_at = now.saturating_add_unsigned(expiry_ms).saturating_add_unsigned(kill_ms);
                 let until = self.cluster.moving_to.take().map_or(expired_at, |(_, until)| until);
                 self.cluster.moving_to = Some((id, until));
                 // The new cluster does not know these backends, and their ends concern no one there.
@@ -180,7 +189,6 @@ impl Agent {
     }
 
     fn renewed(&mut self, response: RenewKeysResponse, now: i64) {
-        let (kill_ms, expiry_ms) = (self.kill_ms(), self.expiry_ms());
         for RenewedKey { backend: id, deadlines, refused } in response.keys {
             self.confirmed(&id);
             let wrong = self.lease.filter(|_| planted(Bug::LeaseBeginsWithTheAnswer));
@@ -188,6 +196,7 @@ impl Agent {
             if let Some(deadlines) = deadlines {
                 match self.keeper.renewed(&id, deadlines, now) {
                     Renewal::Extended => {
+                        let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(self.lease_of(&id));
                         let backend = self.backends.get_mut(&id);
                         if let Some(desired) = backend.and_then(|backend| backend.desired.as_mut()) {
                             desired.deadlines = deadlines;

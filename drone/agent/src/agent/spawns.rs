@@ -70,7 +70,9 @@ impl Agent {
             warn!(backend = id, "not taken: the ends of too many backends are not acknowledged");
             return;
         }
-        let refused = match self.admission.judge(id, key.deadlines, base, self.lease, now) {
+        let own_lease = RunOptions::lease_of(&executable);
+        let lease = own_lease.or(self.lease);
+        let refused = match self.admission.judge(id, key.deadlines, base, lease, now) {
             Verdict::Start => None,
             Verdict::Repeated => return self.acknowledge(action_id),
             Verdict::NotOurTime => {
@@ -87,7 +89,7 @@ impl Agent {
             Verdict::TooLate => {
                 let reason = TerminationReason::KeyExpired;
                 // A repetition may have later deadlines, and must not be in time.
-                if !self.admission.end_first(id, reason, self.lease, now) {
+                if !self.admission.end_first(id, reason, lease, now) {
                     return;
                 }
                 Some((reason, "its soft deadline has passed".to_owned()))
@@ -117,11 +119,13 @@ impl Agent {
             token: key.token,
             static_token,
             deadlines: key.deadlines,
+            lease: own_lease,
             options: options.clone(),
         });
         let mut backend = Backend::new(Phase::Preparing { spawn: spawn.clone(), give_up_at: None }, true);
         backend.token = Some(spawn.token);
         backend.options = options;
+        backend.lease = own_lease;
         backend.spawn_acks.push(action_id);
         self.backends.insert(id.to_owned(), backend);
         self.alive += 1;
@@ -175,7 +179,7 @@ impl Agent {
                 // Its key does not have to wait for its expiry. The report also acknowledges an end that was asked for.
                 let reason = backend.end.map_or(TerminationReason::InternalError, |end| end.reason);
                 let token = spawn.token;
-                self.admission.gave_up(id, self.lease, now);
+                self.admission.gave_up(id, spawn.lease.or(self.lease), now);
                 let problem = format!("this drone's disk cannot take it: {problem}");
                 self.refuse(id, token, (reason, &problem), true, now);
                 self.alive -= 1;
@@ -225,16 +229,17 @@ impl Agent {
         let request_id = spawn.options.request_id.as_deref();
         info!(backend = id, key = spawn.key.name, token = spawn.token, %address, request_id, "starting");
         let deadlines = spawn.deadlines;
+        let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(self.lease_of(id));
         let desired = Desired {
             deadlines,
             end: None,
             kill_at: deadlines.hard_terminate_at,
-            kill_ms: self.kill_ms(),
-            expiry_ms: self.expiry_ms(),
+            kill_ms,
+            expiry_ms,
             ready: false,
             deliveries: 0,
         };
-        self.keeper.acquired(id, spawn.token, deadlines);
+        self.keeper.acquired_for(id, spawn.token, deadlines, spawn.lease);
         if let Some(backend) = self.backends.get_mut(id) {
             backend.phase = Phase::Watched;
             backend.desired = Some(desired);

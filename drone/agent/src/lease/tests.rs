@@ -352,3 +352,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn a_round_renews_only_the_keys_of_its_timeline() {
+    let (mut keeper, short) = (LeaseKeeper::new(), LeaseConfig::of_ttl(6_000));
+    keeper.acquired("formed", 7, LEASE.deadlines(0));
+    assert_eq!(keeper.room_ms(Some(LEASE)), Some(LEASE.soft_terminate_ms - LEASE.renew_ms));
+    keeper.acquired_for("a", 8, short.deadlines(0), Some(short));
+    keeper.acquired_for("b", 9, short.deadlines(500), Some(short));
+    assert_eq!(keeper.room_ms(Some(LEASE)), Some(3_000));
+    let renew = |backend: &str, token| Duty::RenewNow { backend: backend.to_owned(), token };
+    assert_eq!(keeper.due(1_000, || 1.0), [renew("a", 8), renew("b", 9)]);
+    for backend in ["formed", "a", "b"] {
+        keeper.ended(backend);
+    }
+    assert_eq!(keeper.room_ms(Some(LEASE)), None);
+}

@@ -27,7 +27,7 @@ impl Script {
         for id in found {
             assert!(script.effects.contains(&Effect::Look { backend: (*id).to_owned() }));
         }
-        script.step(Input::Connected { session: 1, handshake: handshake("c-1") });
+        script.step(Input::Connected { session: 1, handshake: handshake("c-1"), max_ttl_ms: None });
         if script.page().is_some() {
             script.step(message(1, MessageToDrone::AckBackends {}));
         }
@@ -148,6 +148,7 @@ pub(super) fn record(id: &str, key: &str) -> Record {
         hard_boot_ms: START + 30_000,
         options: Default::default(),
         contained: false,
+        lease: None,
     }
 }
 

@@ -263,7 +263,11 @@ impl World {
         (self.page_in_flight, self.listed) = (false, false);
         self.events.clear();
         self.renewals.clear();
-        self.step(Input::Connected { session: self.sessions, handshake: handshake(cluster) });
+        self.step(Input::Connected {
+            session: self.sessions,
+            handshake: handshake(cluster),
+            max_ttl_ms: None,
+        });
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -280,7 +284,11 @@ impl World {
         let before = self.io.len();
         self.step(action(session - 1, "stale", backend, terminate_action(TerminationKind::Hard)));
         self.step(Input::Lost { session: session - 1 });
-        self.step(Input::Connected { session: session - 1, handshake: handshake("another cluster") });
+        self.step(Input::Connected {
+            session: session - 1,
+            handshake: handshake("another cluster"),
+            max_ttl_ms: None,
+        });
         assert_eq!(self.io.len(), before, "a session that was replaced still counts");
     }
 

@@ -43,6 +43,7 @@ impl World {
                     hard_boot_ms: spawn.deadlines.hard_terminate_at,
                     options: Default::default(),
                     contained: false,
+                    lease: None,
                 };
                 let left = self.now % 2 == 1;
                 if ok || left {

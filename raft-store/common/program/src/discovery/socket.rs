@@ -2,7 +2,7 @@
 
 use crate::discovery::Discovery;
 use futures::{Sink, SinkExt, Stream, StreamExt};
-use holdfast_api::drone::ControllerHandshake;
+use holdfast_api::drone::ControllerHello;
 use holdfast_api::message;
 use holdfast_tls::explain;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
@@ -103,7 +103,7 @@ impl Discovery {
         controller: &str,
         purpose: Purpose<'_>,
         handshake: &impl Serialize,
-    ) -> Result<(Socket, ControllerHandshake), SocketError> {
+    ) -> Result<(Socket, ControllerHello), SocketError> {
         let mut socket = match timeout(CONNECT_TIMEOUT, self.connect(controller, purpose)).await {
             Ok(connected) => connected.map_err(SocketError::Connect)?,
             Err(_) => return Err(SocketError::Connect(format!("no response within {CONNECT_TIMEOUT:?}"))),
