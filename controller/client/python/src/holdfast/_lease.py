@@ -179,7 +179,7 @@ class Lease:
                 try:
                     threading.Thread(target=ask, args=(url, attempt_s, cancel), name="holdfast renewal", daemon=True).start()
                 except RuntimeError:
-                    # No thread can be started, as in an `atexit` handler. A third of the time leaves enough for other controllers.
+                    # No thread can be started, as in an `atexit` handler. A third of the time leaves enough for the others.
                     ask(url, min(Call.attempt_s, left_s / 3), cancel)
                 try:
                     cancel, result = ended.get(timeout=renewal_overdue_s(left_s))
