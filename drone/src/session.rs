@@ -130,6 +130,7 @@ impl Session {
         let mut backoff = BACKOFF;
         let mut moved_to: Option<String> = None;
         while !stop.is_cancelled() {
+            self.discovery.set_patience(first_timeout(self.room_ms()));
             let candidates = match moved_to.take() {
                 Some(url) => vec![url],
                 None => self.discovery.candidates().await,

@@ -117,7 +117,7 @@ fn encode(head: &str, version: u32, content: &impl Serialize) -> Result<Vec<u8>,
 }
 
 /// Reads what was kept, exactly.
-fn decode<T: DeserializeOwned>(head: &str, bytes: &[u8]) -> Result<T, Damage> {
+fn decode<T: DeserializeOwned>(head: &str, newest: u32, bytes: &[u8]) -> Result<T, Damage> {
     let damaged = |what: &str| Damage::Content(what.to_owned());
     let text = std::str::from_utf8(bytes).map_err(|_| damaged("it is not text"))?;
     let (version, rest) = text
@@ -126,8 +126,8 @@ fn decode<T: DeserializeOwned>(head: &str, bytes: &[u8]) -> Result<T, Damage> {
         .and_then(|(version, rest)| Some((version.parse::<u32>().ok()?, rest)))
         .ok_or_else(|| damaged("it does not begin as a record does"))?;
     match version {
-        VERSION_FIRST..=VERSION => {}
-        newer if newer > VERSION => return Err(Damage::Newer(newer)),
+        newer if newer > newest => return Err(Damage::Newer(newer)),
+        VERSION_FIRST.. => {}
         _ => return Err(damaged("it has a version that never was")),
     }
     let (checksum, json) = rest.split_once('\n').ok_or_else(|| damaged("it ends in its first line"))?;
@@ -146,7 +146,7 @@ impl Record {
 
     /// Reads what was kept, exactly.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
-        decode(HEAD, bytes)
+        decode(HEAD, VERSION, bytes)
     }
 }
 
@@ -167,7 +167,7 @@ impl EndNote {
         };
         match content {
             Content::None => None,
-            Content::Bytes(bytes) => Some(decode(END_HEAD, bytes).unwrap_or(unreadable)),
+            Content::Bytes(bytes) => Some(decode(END_HEAD, VERSION_FIRST, bytes).unwrap_or(unreadable)),
             Content::NoFile => Some(unreadable),
         }
     }

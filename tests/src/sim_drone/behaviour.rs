@@ -323,6 +323,11 @@ impl Behaviour {
         self.outgoing.push(text + "]}}");
     }
 
+    /// The least time that any held key leaves for a renewal.
+    pub(super) fn renewal_room_ms(&self) -> Option<u64> {
+        self.held.values().map(|held| held.deadlines.room_ms().unsigned_abs()).min()
+    }
+
     /// Renews the keys whose deadlines ask for it, and counts those that have passed their soft deadline. As on a real drone, the
     /// other keys of the same timeline go along in a round. Returns when the next key is due.
     pub(super) fn renew_by_deadlines(&mut self) -> Option<Instant> {

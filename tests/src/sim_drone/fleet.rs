@@ -77,9 +77,11 @@ impl Fleet {
             let given = urls.iter().map(|url| ControllerUrl::parse("url", url).expect("a URL")).collect();
             let tls = ClientTls::new(None, None).expect("TLS");
             let discovery = Discovery::new(given, tls).expect("an HTTP client");
-            let session = Session::new(identity, clock, discovery, inputs);
+            let (room, renewal_room) = tokio::sync::watch::channel(None);
+            let session = Session::new(identity, clock, discovery, inputs, renewal_room);
             let drone = Drone {
                 number,
+                room,
                 behaviour: Behaviour::brief(LocalClock::reading(clock.now_ms())),
                 session: None,
                 stats: Arc::clone(&fleet.stats),
@@ -109,6 +111,7 @@ impl Fleet {
 
 struct Drone {
     number: usize,
+    room: tokio::sync::watch::Sender<Option<u64>>,
     behaviour: Behaviour,
     session: Option<mpsc::Sender<MessageFromDrone>>,
     stats: Arc<DroneStats>,
@@ -126,6 +129,7 @@ impl Drone {
                 Ok(None) => return,
             }
             due = self.behaviour.renew_by_deadlines();
+            self.room.send_replace(self.behaviour.renewal_room_ms());
             let counts = std::mem::take(&mut self.behaviour.counts);
             self.stats.lapsed.fetch_add(counts.lapsed + counts.refused, Ordering::Relaxed);
             self.stats
@@ -142,11 +146,11 @@ impl Drone {
 
     fn session(&mut self, event: SessionEvent) {
         match event {
-            SessionEvent::Connected { sender, handshake, .. } => {
+            SessionEvent::Connected { sender, hello, .. } => {
                 self.arrivals.lock().push(Arrival { drone: self.number, boot_ms: boot_ms() });
                 self.stats.connected.fetch_add(1, Ordering::Relaxed);
                 self.session = Some(sender);
-                self.behaviour.begin_session(&handshake);
+                self.behaviour.begin_session(&hello.handshake);
             }
             SessionEvent::Lost { .. } => {
                 self.stats.connected.fetch_sub(1, Ordering::Relaxed);

@@ -42,6 +42,8 @@ pub struct Discovery {
     /// The latest that was named as leader.
     leader: Option<String>,
     avoided: Avoided,
+    /// Longest wait for a better controller once an avoided one has answered.
+    patience: Duration,
     learned: Mutex<Learned>,
 }
 
@@ -88,6 +90,7 @@ impl Discovery {
             configured: given.iter().map(|url| url.as_str().to_owned()).collect(),
             leader: None,
             avoided: Avoided::default(),
+            patience: 2 * ANSWER_TIMEOUT,
             learned: Mutex::new(learned),
         })
     }
@@ -104,6 +107,11 @@ impl Discovery {
     /// Records that a controller has failed. Others are preferred for a while, and for longer if it fails again.
     pub fn avoid(&mut self, url: &str) {
         self.avoided.failed(url, Instant::now());
+    }
+
+    /// Limits the wait for a better controller once an avoided one has answered: a short lease would end meanwhile.
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.patience = patience;
     }
 
     fn is_avoided(&self, url: &str) -> bool {
@@ -141,14 +149,13 @@ impl Discovery {
         while let Ok(Some(answer)) = tokio::time::timeout_at(end, pending.next()).await {
             let Some(answer) = answer.filter(wanted) else { continue };
             pending.extend(answer.leader.clone().and_then(&mut ask_once));
-            // An avoided controller must not end the wait: a broken one nearby would hide a working one far away.
+            // An avoided controller must not end the wait at once: a broken one nearby would hide a working one far away.
             let (is_usable, leads) = (!self.is_avoided(&answer.url), answer.leads());
             answers.push(answer);
             if is_usable && leads {
                 break;
-            } else if is_usable {
-                end = end.min(Instant::now() + STRAGGLER_TIMEOUT);
             }
+            end = end.min(Instant::now() + if is_usable { STRAGGLER_TIMEOUT } else { self.patience });
         }
         let now = Instant::now();
         answers.sort_by_key(|answer| {
