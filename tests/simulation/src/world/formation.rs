@@ -79,7 +79,7 @@ impl World {
                 return;
             }
             let ids = controller.state.read(|view| view.member_ids().expect("the state can be read"));
-            let members = ids.members().iter().copied().collect();
+            let members = ids.members().to_vec();
             self.propose_and_forget(leader, Command::RaiseFormatLevel { level: FORMAT_LEVEL_MAX, members });
         }
         self.after(5 * SECOND, Self::raise_level);
