@@ -360,7 +360,7 @@ mod tests {
     #[test]
     fn no_deadlines_are_given_once_the_soft_one_has_passed() {
         let received = Instant::now();
-        let lease = LeaseConfig::default();
+        let lease = LeaseConfig::OMITTED;
         let at = |ms| {
             let now = received + Duration::from_millis(ms);
             match answers(&[single(1, "b", received)], &[RenewOutcome::Renewed], &lease, now).messages.pop() {
