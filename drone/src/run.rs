@@ -211,8 +211,8 @@ async fn run_on(
     let discovery = Discovery::new(controllers, config.access.tls()?)?;
     let session = Session::new(identity, clock, discovery, inputs.clone(), event_loop.renewal_room());
     let stop = CancellationToken::new();
-    let mut session = tokio::spawn(session.run(stop.clone()));
     let signals = tokio::spawn(pass_on_signals(inputs)?);
+    let mut session = tokio::spawn(session.run(stop.clone()));
     // Without waiting for a controller: systemd would stop a drone that starts too slowly, and that ends its backends.
     holdfast_logging::notify_started("running");
     let result = tokio::select! {
