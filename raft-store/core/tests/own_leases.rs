@@ -135,6 +135,7 @@ fn a_ttl_needs_level_2_and_then_works_beside_pages_of_level_1() {
         leader.pass(6_000);
         assert_eq!((leader.left_ms(name), leader.renew(&old)), (None, RenewOutcome::Renewed));
         leader.pass(then_ms);
+        leader.renew(&old);
     }
 }
 

@@ -145,10 +145,11 @@ fn the_runs_reach_what_matters() {
         ("registrations of lost incarnations that were refused", stats.refused_as_lost),
         ("renewed with a shorter ttl", stats.renewed_shorter),
         ("renewed with a longer ttl", stats.renewed_longer),
-        ("pages filed again for an earlier expiry", stats.pages_filed_earlier),
     ] {
         assert!(count >= 20, "only {count} times: {what} ({stats:?})");
     }
+    // It needs two renewed keys of different ttls on one drone, which is rare here. `own_leases.rs` tests it directly.
+    assert!(stats.pages_filed_earlier > 0, "no page was filed again for an earlier expiry ({stats:?})");
 }
 
 #[test]
