@@ -497,7 +497,8 @@ mod tests {
             let mut routes = with_ttl(ttl_ms);
             let mut used_at = |ms| (known(&mut routes, "t", ms).is_some(), questions(&mut routes).len());
             let used = [refresh_ms - 1, refresh_ms, end_ms - 1, end_ms].map(&mut used_at);
-            assert_eq!(used, [(true, 0), (true, 1), (true, 0), (false, 0)], "ttl {ttl_ms}");
+            let repeated = usize::from(end_ms - refresh_ms >= ASK_AGAIN_AFTER_MS);
+            assert_eq!(used, [(true, 0), (true, 1), (true, 0), (false, repeated)], "ttl {ttl_ms}");
             let held = awaited_at(&mut routes, "t", end_ms);
             routes.end_session(end_ms);
             assert_eq!(held.borrow().is_some(), ttl_ms > end_ms, "ttl {ttl_ms}");
