@@ -71,9 +71,10 @@ pub struct Keys {
 }
 
 impl Keys {
-    /// The timeline of the key that a backend holds, or has held.
+    /// The timeline of the key that a backend holds, or has held. A backend is unknown only if the log has forked, which
+    /// `replicas_agree` reports; a run that goes on to look for two holders gives it the cluster's timeline.
     pub fn timeline(&self, backend: &str) -> KeyTimeline {
-        *self.timelines.get(backend).expect("only an acquisition makes a backend")
+        self.timelines.get(backend).copied().unwrap_or(KeyTimeline { lease: self.formed, is_own: false })
     }
 
     /// The cluster is gone, and with it these keys.
