@@ -141,12 +141,16 @@ async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
     let lasting = |keys: Vec<KeyInfo>| -> Vec<_> {
         keys.into_iter().map(|key| KeyInfo { expires_in_ms: 0, ..key }).collect()
     };
-    assert_eq!(lasting(cluster.keys().await), lasting(held(&holds)));
+    // That commit did not show the ttl of a backend's key.
+    let stored = held(&holds).into_iter().map(|key| KeyInfo { ttl_ms: key.ttl_ms.or(Some(60_000)), ..key });
+    assert_eq!(lasting(cluster.keys().await), lasting(stored.collect()));
     cluster.wait_status(holds["ended"].as_str().unwrap(), BackendStatus::Terminated).await;
     assert_eq!(cluster.info().await.format_level, 1);
     json(&["--controller", &cluster.url(0), "cluster", "format-level", "2"]).await;
     crate::members::assert_equal_checksums(&cluster).await;
-    assert_eq!(lasting(cluster.keys().await), lasting(held(&holds)));
+    // That commit did not show the ttl of a backend's key.
+    let stored = held(&holds).into_iter().map(|key| KeyInfo { ttl_ms: key.ttl_ms.or(Some(60_000)), ..key });
+    assert_eq!(lasting(cluster.keys().await), lasting(stored.collect()));
 }
 
 #[tokio::test]
