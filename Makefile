@@ -194,7 +194,7 @@ target/consul/bin/consul:
 takeover: build-bench $(ETCD_35)ctl $(CONSUL) ## overlap and take-over after a holder fails, compared with etcdctl lock and consul lock
 	target/release/bench takeover --etcd $(ETCD_35) --consul $(CONSUL) --page docs/reference/performance.md $(TAKEOVER_FLAGS)
 
-bench-leases: build-bench prerequisites-failover ## check what short and long leases promise, 20 runs each; twelve minutes
+bench-leases: build-bench prerequisites-failover ## check what short and long leases promise, 20 runs each
 	target/release/bench bars $(BENCH_FLAGS)
 
 # A run that was interrupted continues.

@@ -12,8 +12,9 @@ appended_field!(LeasePage, filed_at_ms: Option<u64>);
 
 /// `lease_pages/{drone id}{page number}`: all that a renewal needs to know of some keys of one drone.
 ///
-/// A drone renews all its keys at once. With a row for each key that would cost far more than everything else in a large cluster.
-/// So the first renewal of a key moves its expiry here, if the page has room, and there it stays until the key is freed.
+/// A drone renews all its keys of one ttl at once. With a row for each key that would cost far more than everything else in a large
+/// cluster. So the first renewal of a key moves its expiry here, if the page has room, and there it stays until the key is
+/// freed.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LeasePage {
     /// In the order of backend ids; at most [`crate::limits::LEASES_PER_PAGE_MAX`]. An empty page waits for its sweep.
