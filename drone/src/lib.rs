@@ -46,7 +46,6 @@ mod metrics;
 mod output_reader;
 mod ports;
 mod readiness;
-mod renewal_wait;
 mod run;
 mod runtime;
 mod session;

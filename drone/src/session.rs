@@ -7,13 +7,13 @@
 //! ```
 //!
 //! The drone leaves a controller that closes the socket, is silent, or leaves renewals unanswered, and then avoids it. It also
-//! moves from a follower to the leader, unless it avoids the leader or cannot reach it.
+//! moves from a follower to the leader, unless it avoids the leader or cannot reach it. In a move it uses the old session until
+//! the new one is open: if the whole cluster is slow, the response that a short lease needs is about to arrive there.
 
 use crate::clock::ReadClock;
 use crate::event::{Event, SessionEvent};
-use crate::renewal_wait::{RenewalWait, first_timeout};
 use futures::{SinkExt, StreamExt};
-use holdfast_agent::DroneClock;
+use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::Offer;
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::{
@@ -38,8 +38,8 @@ use tracing::{debug, info, warn};
 const PING_INTERVAL: Duration = Duration::from_secs(1);
 /// Longest wait for the socket to close when the drone stops.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
-/// How often the controller is asked whether another one leads.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(3);
+/// Longest time between two questions whether another controller leads.
+const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// How often per timeout the session checks whether a renewal is overdue.
 const RENEWAL_CHECKS: u32 = 6;
 /// Pauses between attempts to open a session.
@@ -86,14 +86,17 @@ pub fn heartbeat_interval(renew_ms: Option<u64>) -> Duration {
 enum End {
     #[error("{0}")]
     Socket(#[from] SocketError),
-    #[error("{0} leads now")]
-    Moved(String),
-    #[error("renewals get no response: moving to {0}")]
-    Stalled(String),
     #[error("more than {QUEUE_MAX} messages are queued")]
     Full,
     #[error("the drone is stopping")]
     Stopping,
+}
+
+/// A socket whose handshake was answered.
+struct Opened {
+    url: String,
+    socket: Socket,
+    hello: ControllerHello,
 }
 
 /// The session task.
@@ -125,35 +128,27 @@ impl Session {
         *self.renewal_room.borrow()
     }
 
+    fn first_timeout(&self) -> Duration {
+        Duration::from_millis(RenewalWait::first_timeout_ms(self.room_ms()))
+    }
+
     /// Keeps a session until `stop`.
     pub async fn run(mut self, stop: CancellationToken) {
         let mut backoff = BACKOFF;
-        let mut moved_to: Option<String> = None;
         while !stop.is_cancelled() {
-            self.discovery.set_patience(first_timeout(self.room_ms()));
-            let candidates = match moved_to.take() {
-                Some(url) => vec![url],
-                None => self.discovery.candidates().await,
-            };
+            self.discovery.set_patience(self.first_timeout());
+            let candidates = self.discovery.candidates().await;
             if candidates.is_empty() {
                 debug!("no controller answers");
             }
             for url in candidates {
                 let (started, previous_session) = (Instant::now(), self.session);
-                let end = self.one(&url, &stop).await;
+                let (url, end) = match self.open(&url).await {
+                    Ok(opened) => self.keep(opened, &stop).await,
+                    Err(error) => (url, error.into()),
+                };
                 match &end {
                     End::Stopping => return,
-                    End::Moved(leader) => {
-                        info!(controller = url, "{end}");
-                        self.discovery.set_leader(leader.clone());
-                        moved_to = Some(leader.clone());
-                    }
-                    End::Stalled(other) => {
-                        warn!(controller = url, "{end}");
-                        self.discovery.avoid(&url);
-                        self.renewal_wait.lock().finished(Instant::now());
-                        moved_to = Some(other.clone());
-                    }
                     End::Socket(SocketError::Closed { code: CLOSE_NAME_TAKEN, .. }) => {
                         warn!(
                             controller = url,
@@ -189,10 +184,7 @@ impl Session {
                 }
                 break;
             }
-            if moved_to.is_some() {
-                continue;
-            }
-            let pause = jittered(backoff.next_pause().min(first_timeout(self.room_ms()) / 2), rand::random());
+            let pause = jittered(backoff.next_pause().min(self.first_timeout() / 2), rand::random());
             tokio::select! {
                 () = sleep(pause) => {}
                 () = stop.cancelled() => return,
@@ -200,40 +192,78 @@ impl Session {
         }
     }
 
-    /// One session, to its end.
-    async fn one(&mut self, url: &str, stop: &CancellationToken) -> End {
-        let (mut socket, hello) = match self.connect(url).await {
-            Ok(connected) => connected,
-            Err(error) => return error.into(),
-        };
-        info!(controller = url, name = hello.handshake.name, "connected");
-        let renew_ms = hello.handshake.lease.map(|lease| lease.renew_ms);
-        // Before the agent hears of it, so that acquisitions can count from it.
-        if let Err(error) = send(&mut socket, self.heartbeat()).await {
-            return error.into();
+    /// Serves this session and those that the drone moves to. Returns where and how the last one ended.
+    async fn keep(&mut self, mut opened: Opened, stop: &CancellationToken) -> (String, End) {
+        loop {
+            let Opened { url, mut socket, hello } = opened;
+            info!(controller = url, name = hello.handshake.name, "connected");
+            let heartbeat_every = heartbeat_interval(hello.handshake.lease.map(|lease| lease.renew_ms));
+            // Before the agent hears of it, so that acquisitions can count from it.
+            if let Err(error) = send(&mut socket, self.heartbeat()).await {
+                return (url, error.into());
+            }
+            let (sender, queue) = mpsc::channel(QUEUE_MAX);
+            self.session += 1;
+            self.renewal_wait.lock().new_session(self.clock.now_ms());
+            let session = self.session;
+            if !self.tell(SessionEvent::Connected { session, hello, sender }).await {
+                return (url, End::Stopping);
+            }
+            let (sink, stream) = socket.split();
+            let talk = async {
+                tokio::select! {
+                    end = self.write(sink, queue, heartbeat_every, stop) => end,
+                    end = self.read(stream) => end,
+                }
+            };
+            let next = self.until_moved(url, talk).await;
+            let is_heard = self.tell(SessionEvent::Lost { session }).await;
+            opened = match next {
+                Ok(next) if is_heard => next,
+                Err(ended) if is_heard => return ended,
+                Ok(Opened { url, .. }) | Err((url, _)) => return (url, End::Stopping),
+            };
         }
-        let (sender, queue) = mpsc::channel(QUEUE_MAX);
-        self.session += 1;
-        self.renewal_wait.lock().new_session();
-        let session = self.session;
-        let connected = SessionEvent::Connected { session, hello, sender };
-        if self.inputs.send(Event::Session(connected)).await.is_err() {
-            return End::Stopping;
-        }
-        let (sink, stream) = socket.split();
-        let end = tokio::select! {
-            end = self.write(sink, queue, heartbeat_interval(renew_ms), stop) => end,
-            end = self.read(stream) => end,
-            end = self.watch_leader(url) => end,
-            end = self.watch_renewals(url) => end,
-        };
-        if self.inputs.send(Event::Session(SessionEvent::Lost { session })).await.is_err() {
-            return End::Stopping;
-        }
-        end
     }
 
-    async fn connect(&self, url: &str) -> Result<(Socket, ControllerHello), SocketError> {
+    /// False if the agent is gone.
+    async fn tell(&self, event: SessionEvent) -> bool {
+        self.inputs.send(Event::Session(event)).await.is_ok()
+    }
+
+    /// Runs `talk`, the session at `url`, until a better one is open, or none is left.
+    async fn until_moved(
+        &self,
+        url: String,
+        talk: impl Future<Output = End>,
+    ) -> Result<Opened, (String, End)> {
+        tokio::pin!(talk);
+        loop {
+            let other = tokio::select! {
+                end = &mut talk => return Err((url, end)),
+                leader = self.watch_leader(&url) => leader,
+                other = self.watch_renewals(&url) => other,
+            };
+            let opening = self.open(&other);
+            tokio::pin!(opening);
+            let error = tokio::select! {
+                opened = &mut opening => match opened {
+                    Ok(opened) => return Ok(opened),
+                    Err(error) => error,
+                },
+                end = &mut talk => return match end {
+                    End::Stopping => Err((url, end)),
+                    // The registration of the new session ends the old one.
+                    _ => opening.await.map_err(|error| (other.clone(), error.into())),
+                },
+            };
+            info!(controller = other, "staying at {url}: {error}");
+            self.discovery.avoid(&other);
+        }
+    }
+
+    /// Opens a session. A short lease cannot wait for the socket's own timeouts.
+    async fn open(&self, url: &str) -> Result<Opened, SocketError> {
         let socket = format!("drone-socket?pool={}", percent_encoded(&self.identity.pool));
         let purpose = Purpose {
             cluster: &self.identity.cluster,
@@ -247,7 +277,12 @@ impl Session {
             data_id: Some(self.identity.data_id.clone()),
             offer: self.identity.offer.clone(),
         };
-        self.discovery.open_socket(url, purpose, &DroneHello { handshake, own_leases: true }).await
+        let hello = DroneHello { handshake, own_leases: true };
+        let limit = 2 * Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
+        match timeout(limit, self.discovery.open_socket(url, purpose, &hello)).await {
+            Ok(opened) => opened.map(|(socket, hello)| Opened { url: url.to_owned(), socket, hello }),
+            Err(_) => Err(SocketError::Handshake(format!("none within {limit:?}"))),
+        }
     }
 
     fn heartbeat(&self) -> Option<Message> {
@@ -274,7 +309,7 @@ impl Session {
                         return End::Full;
                     }
                     if taken.iter().any(|message| matches!(message, MessageFromDrone::RenewKeys(_))) {
-                        self.renewal_wait.lock().requested(Instant::now());
+                        self.renewal_wait.lock().requested(self.clock.now_ms());
                     }
                     frames.extend(taken.drain(..).filter_map(|message| frame(&message)));
                 }
@@ -303,10 +338,9 @@ impl Session {
                         message,
                         MessageToDrone::RenewKeysResponse(_) | MessageToDrone::RenewKeyResponse(_)
                     ) {
-                        self.renewal_wait.lock().finished(Instant::now());
+                        self.renewal_wait.lock().answered(self.clock.now_ms());
                     }
-                    let message = SessionEvent::Message { session: self.session, message };
-                    if self.inputs.send(Event::Session(message)).await.is_err() {
+                    if !self.tell(SessionEvent::Message { session: self.session, message }).await {
                         return End::Stopping;
                     }
                 }
@@ -316,29 +350,31 @@ impl Session {
         }
     }
 
-    async fn watch_leader(&self, url: &str) -> End {
-        let mut checks = interval(LEADER_CHECK_INTERVAL);
-        checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        checks.tick().await;
+    /// Returns the leader, once that is another controller.
+    async fn watch_leader(&self, url: &str) -> String {
         loop {
-            checks.tick().await;
+            // Drones that lost their sessions together must not all move together.
+            sleep(jittered(LEADER_CHECK_INTERVAL, rand::random())).await;
             if let Some(leader) = self.discovery.better_than(url).await {
-                return End::Moved(leader);
+                info!(controller = url, "{leader} leads now");
+                return leader;
             }
         }
     }
 
-    /// Returns when a renewal is overdue and there is another controller to try.
-    async fn watch_renewals(&self, url: &str) -> End {
-        let is_overdue = || self.renewal_wait.lock().is_overdue(Instant::now(), self.room_ms());
+    /// Returns another controller to try, once a renewal is overdue.
+    async fn watch_renewals(&self, url: &str) -> String {
+        let is_overdue = || self.renewal_wait.lock().is_overdue(self.clock.now_ms(), self.room_ms());
         loop {
-            sleep(first_timeout(self.room_ms()) / RENEWAL_CHECKS).await;
+            sleep(self.first_timeout() / RENEWAL_CHECKS).await;
             // The response may arrive during the search.
             if is_overdue()
                 && let Some(other) = self.discovery.alternative_to(url).await
                 && is_overdue()
             {
-                return End::Stalled(other);
+                warn!(controller = url, "renewals get no response: moving to {other}");
+                self.discovery.avoid(url);
+                return other;
             }
         }
     }

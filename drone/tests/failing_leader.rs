@@ -2,11 +2,12 @@
 
 use crate::common::*;
 use crate::conversation::terminate;
-use holdfast_api::TerminationKind;
+use holdfast_api::{LeaseConfig, TerminationKind};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 
 /// Starts a leader, its follower, and a drone that knows both. Returns them with the drone's session at the leader.
-async fn drone_at_leader(data_dir: &std::path::Path) -> (Fake, Fake, Drone, Conn) {
-    let lease = lease(600, 30_000, 40_000);
+async fn drone_at_leader(data_dir: &std::path::Path, lease: LeaseConfig) -> (Fake, Fake, Drone, Conn) {
     let (mut leader, follower) = (Fake::start(lease).await, Fake::start(lease).await);
     follower.set(|setting| {
         setting.leader = Some(leader.url.clone());
@@ -21,7 +22,8 @@ async fn drone_at_leader(data_dir: &std::path::Path) -> (Fake, Fake, Drone, Conn
 #[tokio::test]
 async fn a_leader_that_answers_pings_but_no_renewal_is_left() {
     let dir = tempfile::tempdir().unwrap();
-    let (_leader, mut follower, _drone, mut stalled) = drone_at_leader(dir.path()).await;
+    let (_leader, mut follower, _drone, mut stalled) =
+        drone_at_leader(dir.path(), lease(600, 30_000, 40_000)).await;
     stalled.renew = false;
     stalled.waiting("ba-stalled", "exec sleep 300").await;
     let unanswered = stalled.renewal().await;
@@ -35,7 +37,8 @@ async fn a_leader_that_answers_pings_but_no_renewal_is_left() {
 #[tokio::test]
 async fn a_leader_that_drops_every_session_is_left() {
     let dir = tempfile::tempdir().unwrap();
-    let (mut leader, mut follower, _drone, mut dropped) = drone_at_leader(dir.path()).await;
+    let (mut leader, mut follower, _drone, mut dropped) =
+        drone_at_leader(dir.path(), lease(600, 30_000, 40_000)).await;
     let dropping = async {
         loop {
             dropped.drop_it();
@@ -46,4 +49,41 @@ async fn a_leader_that_drops_every_session_is_left() {
         conn = follower.conn() => assert_eq!(conn.handshake.name, "dr-test"),
         () = dropping => {}
     }
+}
+
+#[tokio::test]
+async fn a_late_response_counts_while_the_next_session_is_being_opened() {
+    let dir = tempfile::tempdir().unwrap();
+    let (_leader, follower, _drone, mut slow) = drone_at_leader(dir.path(), LeaseConfig::of_ttl(6_000)).await;
+    follower.set(|setting| setting.handshake_takes = PATIENCE);
+    slow.waiting("ba-slow", "exec sleep 300").await;
+    slow.renew = false;
+    let began = Instant::now();
+    while began.elapsed() < Duration::from_secs(6) {
+        let request = slow.renewal().await;
+        sleep(Duration::from_millis(1_200)).await;
+        slow.grant(&request);
+        while timeout(Duration::from_millis(1), slow.any()).await.is_ok() {}
+    }
+    assert!(alive("ba-slow") > 0);
+    slow.act("end", "ba-slow", terminate(TerminationKind::Hard));
+    vanished("ba-slow").await;
+}
+
+/// With the socket's own timeout of 3 s the backend would end.
+#[tokio::test]
+async fn a_short_lease_does_not_wait_for_a_silent_handshake() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut leader, follower, _drone, mut conn) =
+        drone_at_leader(dir.path(), LeaseConfig::of_ttl(6_000)).await;
+    follower.set(|setting| setting.handshake_takes = PATIENCE);
+    conn.waiting("ba-silent", "exec sleep 300").await;
+    conn.renew = false;
+    conn.renewal().await;
+    conn.drop_it();
+    let mut conn = leader.conn().await;
+    let _ = timeout(Duration::from_secs(4), conn.until("nothing", |_| None::<()>)).await;
+    assert!(alive("ba-silent") > 0);
+    conn.act("end", "ba-silent", terminate(TerminationKind::Hard));
+    vanished("ba-silent").await;
 }

@@ -19,6 +19,7 @@ mod clock;
 mod journal;
 mod lease;
 mod outbox;
+mod renewal_wait;
 mod tables;
 
 pub use activity::{Place, Seen};
@@ -31,3 +32,4 @@ pub use journal::{
 };
 pub use lease::{Duty, LeaseKeeper, Renewal};
 pub use outbox::Outbox;
+pub use renewal_wait::RenewalWait;

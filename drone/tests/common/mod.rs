@@ -45,6 +45,8 @@ pub struct Setting {
     pub leader: Option<String>,
     /// Close new sockets with this code instead of answering the handshake.
     pub refuse_with: Option<u16>,
+    /// Time before the handshake is answered.
+    pub handshake_takes: Duration,
 }
 
 struct Shared {
@@ -116,13 +118,16 @@ async fn talk(
         let _ = socket.send(Message::Close(Some(CloseFrame { code, reason: "refused".into() }))).await;
         return;
     }
+    tokio::time::sleep(setting.handshake_takes).await;
     let answer = ControllerHandshake {
         version: VersionInfo::current(),
         name: "fake".to_owned(),
         cluster_id: Some(setting.cluster_id),
         lease: Some(setting.lease),
     };
-    socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.unwrap();
+    if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {
+        return;
+    }
     let (sender, from) = unbounded_channel();
     let (to, mut outgoing) = unbounded_channel();
     let mut conn = Some(Conn {
@@ -187,6 +192,7 @@ impl Fake {
             cluster_id: "cluster-1".to_owned(),
             leader: Some(url.clone()),
             refuse_with: None,
+            handshake_takes: Duration::ZERO,
         };
         let shared = Arc::new(Shared {
             refused: tokio::sync::watch::Sender::new(0),

@@ -27,10 +27,10 @@ impl World {
     }
 
     /// The drone has lost its controller, or could not connect to it.
-    pub(super) fn avoid_controller(&mut self, machine: usize) {
+    pub(super) fn avoid_controller(&mut self, machine: usize, host: usize) {
         let until_ns = self.now_ns() + AVOID_NS;
         if let Some(drone) = &mut self.machines[machine].process {
-            drone.avoided.insert(drone.host, until_ns);
+            drone.avoided.insert(host, until_ns);
         }
     }
 

@@ -2,11 +2,10 @@
 
 use super::Machine;
 use super::discovery::ASK_NS;
-use super::renewal_wait::RenewalWait;
 use crate::invariants::observe;
 use crate::runtime::EXACT_PPM;
 use crate::world::{Handshake, Job, MS, Moment, SECOND, World};
-use holdfast_agent::{Agent, Desired, DroneClock, Input, Start};
+use holdfast_agent::{Agent, Desired, DroneClock, Input, RenewalWait, Start};
 use holdfast_api::drone::{Action, ControllerHello, Heartbeat, MessageFromDrone, MessageToDrone};
 use holdfast_api::lease::heartbeat_ms;
 use std::collections::BTreeMap;
@@ -28,9 +27,9 @@ pub struct DroneProcess {
     /// The session's number, and the same for the agent.
     pub session: Option<(u64, u64)>,
     sessions: u64,
-    /// Number of the attempt to connect that is awaited.
-    attempt: Option<u64>,
-    /// The host of its latest attempt or session.
+    /// Number and host of the attempt to connect that is awaited.
+    pub(super) attempt: Option<(u64, usize)>,
+    /// The host of its latest session.
     pub host: usize,
     /// Until when it tries other hosts before each of these, in real time.
     pub avoided: BTreeMap<usize, u64>,
@@ -186,7 +185,7 @@ impl World {
         });
     }
 
-    fn connect_drone(&mut self, machine: usize, start: u64) {
+    pub(super) fn connect_drone(&mut self, machine: usize, start: u64) {
         self.as_drone((machine, start), move |world| {
             let leader = world.leading_host();
             // It asks the controllers which one leads. Some do not know, or are wrong.
@@ -200,11 +199,11 @@ impl World {
             let it = &mut world.machines[machine];
             let (name, data_id) = (it.name.clone(), it.data_id.clone());
             let Some(drone) = it.drone(start) else { return };
-            if drone.session.is_some() {
+            if drone.attempt.is_some() || (drone.session.is_some() && drone.moves_to.is_none()) {
                 return;
             }
             let host = drone.moves_to.take().unwrap_or(host);
-            (drone.attempt, drone.host) = (Some(attempt), host);
+            drone.attempt = Some((attempt, host));
             let (incarnation, own_leases) = (drone.incarnation.clone(), !drone.is_released);
             world.drone_connects(
                 host,
@@ -216,7 +215,7 @@ impl World {
     /// Whether the drone still waits for the end of this attempt.
     pub fn drone_awaits(&self, machine: usize, start: u64, attempt: u64) -> bool {
         let drone = self.machines[machine].process.as_ref().filter(|drone| drone.start == start);
-        drone.is_some_and(|drone| drone.attempt == Some(attempt))
+        drone.is_some_and(|drone| drone.attempt.is_some_and(|(number, _)| number == attempt))
     }
 
     /// An attempt to connect has failed.
@@ -224,14 +223,14 @@ impl World {
         if !self.drone_awaits(machine, start, attempt) {
             return;
         }
-        if let Some(drone) = self.machines[machine].drone(start) {
-            drone.attempt = None;
-        }
-        self.reconnect(machine, start, waits);
+        let Some(drone) = self.machines[machine].drone(start) else { return };
+        let Some((_, host)) = drone.attempt.take() else { return };
+        self.reconnect((machine, start), host, waits);
     }
 
-    fn reconnect(&mut self, machine: usize, start: u64, waits: bool) {
-        self.avoid_controller(machine);
+    /// `host` has failed the drone.
+    fn reconnect(&mut self, (machine, start): (usize, u64), host: usize, waits: bool) {
+        self.avoid_controller(machine, host);
         let pause_ns = match self.options.lasting {
             _ if waits => BACKOFF_MAX_NS,
             _ if self.machines[machine].drone(start).is_some_and(|drone| drone.moves_to.is_some()) => 0,
@@ -253,12 +252,18 @@ impl World {
             if !world.drone_awaits(machine, start, attempt) {
                 return world.break_session(number);
             }
+            if let Some((old, _)) = world.machines[machine].drone(start).and_then(|drone| drone.session) {
+                world.break_session(old);
+                world.drone_lost(machine, start, old, false);
+            }
+            let now_ms = world.wait_clock_ms();
             let Some(drone) = world.machines[machine].drone(start) else { return };
-            drone.attempt = None;
+            let Some((_, host)) = drone.attempt.take() else { return };
+            drone.host = host;
             drone.sessions += 1;
             let session = drone.sessions;
             drone.session = Some((number, session));
-            drone.renewal_wait.iter_mut().for_each(RenewalWait::new_session);
+            drone.renewal_wait.iter_mut().for_each(|wait| wait.new_session(now_ms));
             let max_ttl_ms = max_ttl_ms.filter(|_| !drone.is_released);
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
@@ -290,11 +295,11 @@ impl World {
     /// A controller has sent something.
     pub fn drone_hears(&mut self, (machine, start): (usize, u64), number: u64, message: MessageToDrone) {
         self.as_drone((machine, start), move |world| {
-            let now_ns = world.now_ns();
+            let now_ms = world.wait_clock_ms();
             let Some(drone) = world.machines[machine].drone(start) else { return };
             let Some((_, session)) = drone.session.filter(|(session, _)| *session == number) else { return };
             if let (MessageToDrone::RenewKeysResponse(_), Some(wait)) = (&message, &mut drone.renewal_wait) {
-                wait.finished(now_ns);
+                wait.answered(now_ms);
             }
             if let MessageToDrone::Action(order) = &message {
                 if let Action::Terminate { kind, .. } = order.action {
@@ -313,8 +318,11 @@ impl World {
         self.as_drone((machine, start), move |world| {
             let Some(drone) = world.machines[machine].drone(start) else { return };
             let Some((_, session)) = drone.session.take_if(|(session, _)| *session == number) else { return };
+            let (host, is_moving) = (drone.host, drone.attempt.is_some());
             world.drone_learns(machine, start, Input::Lost { session });
-            world.reconnect(machine, start, waits);
+            if !is_moving {
+                world.reconnect((machine, start), host, waits);
+            }
         });
     }
 }

@@ -41,7 +41,7 @@ pub struct Discovery {
     configured: Vec<String>,
     /// The latest that was named as leader.
     leader: Option<String>,
-    avoided: Avoided,
+    avoided: Mutex<Avoided>,
     /// Longest wait for a better controller once an avoided one has answered.
     patience: Duration,
     learned: Mutex<Learned>,
@@ -89,7 +89,7 @@ impl Discovery {
             tls,
             configured: given.iter().map(|url| url.as_str().to_owned()).collect(),
             leader: None,
-            avoided: Avoided::default(),
+            avoided: Mutex::default(),
             patience: 2 * ANSWER_TIMEOUT,
             learned: Mutex::new(learned),
         })
@@ -105,8 +105,8 @@ impl Discovery {
     }
 
     /// Records that a controller has failed. Others are preferred for a while, and for longer if it fails again.
-    pub fn avoid(&mut self, url: &str) {
-        self.avoided.failed(url, Instant::now());
+    pub fn avoid(&self, url: &str) {
+        self.avoided.lock().failed(url, Instant::now());
     }
 
     /// Limits the wait for a better controller once an avoided one has answered: a short lease would end meanwhile.
@@ -115,7 +115,7 @@ impl Discovery {
     }
 
     fn is_avoided(&self, url: &str) -> bool {
-        self.avoided.since(url, Instant::now()).is_some()
+        self.avoided.lock().since(url, Instant::now()).is_some()
     }
 
     /// The controllers that answer, best first. Empty if none answers.
@@ -159,7 +159,7 @@ impl Discovery {
         }
         let now = Instant::now();
         answers.sort_by_key(|answer| {
-            (self.avoided.since(&answer.url, now), !answer.leads(), answer.leader.is_none())
+            (self.avoided.lock().since(&answer.url, now), !answer.leads(), answer.leader.is_none())
         });
         answers
     }

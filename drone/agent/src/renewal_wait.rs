@@ -1,0 +1,93 @@
+//! How long a drone waits for the response to a renewal before it tries another controller. Times are milliseconds.
+//!
+//! A controller can answer pings and still get no renewal through. But if the whole cluster is slow, a move gains nothing. So
+//! the timeout is twice as long as the previous wait.
+//!
+//! `room_ms` is [`Agent::renewal_room_ms`](crate::Agent::renewal_room_ms).
+
+/// Bounds of the first timeout.
+const FIRST_TIMEOUT_MS_MIN: u64 = 500;
+const FIRST_TIMEOUT_MS_MAX: u64 = 3_000;
+/// Longest timeout.
+const TIMEOUT_MS_MAX: u64 = 12_000;
+
+/// The wait for the response to a renewal.
+#[derive(Debug, Default)]
+pub struct RenewalWait {
+    /// When this session sent its first request after the last response.
+    since: Option<i64>,
+    /// How long the previous wait lasted, in any session.
+    previous_ms: u64,
+}
+
+impl RenewalWait {
+    /// The timeout after a prompt response: a quarter of the room. The rest is for finding another controller.
+    pub fn first_timeout_ms(room_ms: Option<u64>) -> u64 {
+        (room_ms.unwrap_or(u64::MAX) / 4).clamp(FIRST_TIMEOUT_MS_MIN, FIRST_TIMEOUT_MS_MAX)
+    }
+
+    /// The timeout of the next wait. It leaves a quarter of the room for a move.
+    pub fn timeout_ms(&self, room_ms: Option<u64>) -> u64 {
+        let longest_ms = (room_ms.unwrap_or(u64::MAX) / 4 * 3).min(TIMEOUT_MS_MAX);
+        self.previous_ms.saturating_mul(2).min(longest_ms).max(Self::first_timeout_ms(room_ms))
+    }
+
+    /// When the present wait began.
+    pub fn since(&self) -> Option<i64> {
+        self.since
+    }
+
+    /// Requests of an earlier session get no response.
+    pub fn new_session(&mut self, now: i64) {
+        self.previous_ms = self.previous_ms.max(self.since.take().map_or(0, |since| now.abs_diff(since)));
+    }
+
+    /// A request was sent. Repetitions do not restart the wait.
+    pub fn requested(&mut self, now: i64) {
+        self.since.get_or_insert(now);
+    }
+
+    /// A response has arrived.
+    pub fn answered(&mut self, now: i64) {
+        if let Some(since) = self.since.take() {
+            self.previous_ms = now.abs_diff(since);
+        }
+    }
+
+    /// Whether the wait has timed out.
+    pub fn is_overdue(&self, now: i64, room_ms: Option<u64>) -> bool {
+        self.since.is_some_and(|since| now.abs_diff(since) >= self.timeout_ms(room_ms))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Repeats a request until it is overdue, and moves. Returns how long that took.
+    fn time_out(wait: &mut RenewalWait, now: &mut i64, room_ms: Option<u64>) -> i64 {
+        let began = *now;
+        while !wait.is_overdue(*now, room_ms) {
+            wait.requested(*now);
+            *now += 250;
+        }
+        wait.new_session(*now);
+        *now - began
+    }
+
+    #[test]
+    fn the_timeout_follows_the_shortest_lease() {
+        let (mut wait, mut now) = (RenewalWait::default(), 0);
+        assert_eq!([(); 4].map(|()| time_out(&mut wait, &mut now, Some(3_000))), [750, 1_500, 2_250, 2_250]);
+    }
+
+    #[test]
+    fn the_timeout_grows_in_a_slow_cluster_and_shrinks_in_a_fast_one() {
+        let (mut wait, mut now) = (RenewalWait::default(), 0);
+        assert_eq!([(); 4].map(|()| time_out(&mut wait, &mut now, None)), [3_000, 6_000, 12_000, 12_000]);
+        wait.requested(now);
+        wait.answered(now + 10);
+        assert!(!wait.is_overdue(now + 12_000, None));
+        assert_eq!(time_out(&mut wait, &mut now, None), 3_000);
+    }
+}
