@@ -7,13 +7,16 @@
 
 use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, has_guard, is_over};
 use crate::small_files::{read, write_synced};
-use holdfast_agent::{END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
+use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
 use holdfast_guard::{OUTCOME, SOCKET};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+
+/// Name of a journal once its backend's end is acknowledged.
+const FINISHED: &str = "journal.finished";
 
 /// Why a backend was not made durable.
 #[derive(Debug, thiserror::Error)]
@@ -103,11 +106,22 @@ impl BackendsDir {
         })
     }
 
+    /// A backend's record, also after its end was acknowledged: proxies may still have a route to its port.
+    pub(crate) fn last_record(&self, backend: &str) -> Option<Record> {
+        [JOURNAL, FINISHED].into_iter().find_map(|name| {
+            match read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX) {
+                Ok(Content::Bytes(bytes)) => Record::decode(&bytes).ok(),
+                _ => None,
+            }
+        })
+    }
+
     /// The backend's end is acknowledged, or does not matter any more. Not synced: what comes back is only reported once
     /// more. The note goes last: while the journal is there, the note counts.
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));
+        let _ = fs::rename(dir.join(JOURNAL), dir.join(FINISHED));
         remove_any(&dir.join(JOURNAL))?;
         remove_any(&dir.join(END))
     }

@@ -9,6 +9,7 @@
 //!   DIR/backends/<id>/work             the backend's own directory: empty at its start, and all that it sees of DIR; removed
 //!                                      once its end is acknowledged
 //!   DIR/backends/<id>/journal          see `holdfast_agent`; as long as its end is not acknowledged
+//!   DIR/backends/<id>/journal.finished the journal after that, from which a later drone learns which port has to rest
 //!   DIR/backends/<id>/end              an end that was asked for, as long as the journal is there
 //!   DIR/backends/<id>/outcome          how it ended, as its guard saw it
 //!   DIR/backends/<id>/guard.sock       where a later drone reaches its guard

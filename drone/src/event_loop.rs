@@ -206,6 +206,13 @@ impl EventLoop {
                 self.ports.release(address);
                 Input::Created { backend, result: Err(failure) }
             }
+            Event::Looked(input, record) => {
+                // When it ended is not known, so its port rests from now. If it still runs, the agent has the port kept.
+                if let Some(record) = record {
+                    self.ports.rest(record.address, record.lease);
+                }
+                input
+            }
             Event::Measure(answer) => {
                 let _ = answer.send(self.agent.load(self.clock.now_ms()));
                 return;
@@ -356,7 +363,8 @@ impl EventLoop {
                     None
                 }
             };
-            Event::Learned(Input::Looked { backend, judged })
+            let record = dirs.last_record(&backend).map(Box::new);
+            Event::Looked(Input::Looked { backend, judged }, record)
         };
         self.ask_disk(work, failed);
     }

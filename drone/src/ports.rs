@@ -146,7 +146,18 @@ impl Ports {
 
     /// The same for a backend whose key may have had a timeline of its own.
     pub fn release_after(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
+        self.owners.remove(&address.port());
+        self.rest(address, own);
+    }
+
+    /// An earlier backend had this address. A backend that has it now keeps it, and a longer rest stands.
+    pub(crate) fn rest(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         let rest = own.map_or(Duration::ZERO, |lease| Duration::from_millis(lease.expiry_ms) + REPORT_TIME);
+        let rest = match self.owners.get(&address.port()) {
+            Some(Owner::Backend { .. }) => return,
+            Some(Owner::Ended(at, other)) => rest.max(other.saturating_sub(at.elapsed())),
+            None => rest,
+        };
         self.owners.insert(address.port(), Owner::Ended(Instant::now(), rest));
     }
 }

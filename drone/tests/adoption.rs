@@ -456,3 +456,39 @@ async fn a_drone_ends_nothing_of_another_drone_with_the_same_backend_id() {
     assert_eq!(pids(backend), others, "the other drone's lives on");
     other_conn.heartbeat().await;
 }
+
+/// The finished backends had a tenth of the ports, so 50 new ones would almost certainly get one of theirs.
+#[tokio::test]
+async fn the_ports_of_an_earlier_drones_backends_rest() {
+    let dir = tempfile::tempdir().unwrap();
+    let resting = 20_000..21_000;
+    let dirs = holdfast_drone::DataDir::open(dir.path()).unwrap().backends();
+    for port in resting.clone() {
+        let record = Record {
+            boot_id: "earlier".into(),
+            data_id: None,
+            backend: format!("ba-ended-{port}"),
+            key: Default::default(),
+            token: 1,
+            address: ([127, 0, 0, 1], port).into(),
+            soft_boot_ms: 1,
+            hard_boot_ms: 2,
+            options: Default::default(),
+            contained: false,
+            lease: None,
+        };
+        let journal = dirs.create(&record.backend).unwrap().dir.join(holdfast_agent::JOURNAL);
+        std::fs::write(journal, record.encode().unwrap()).unwrap();
+        dirs.forget_backend(&record.backend).unwrap();
+    }
+    let mut fake = Fake::start(short_lease()).await;
+    let _drone = Drone::start(&fake.url, dir.path());
+    let mut conn = fake.conn().await;
+    for number in 0..50 {
+        let backend = format!("ba-rest-{number}");
+        conn.heartbeat().await;
+        let port = conn.waiting(&backend, "exit 0").await.port();
+        assert!(!resting.contains(&port), "{port}");
+        while conn.event().await.state.status() != BackendStatus::Terminated {}
+    }
+}
