@@ -1,4 +1,4 @@
-//! The recipe of `docs/guides/fencing.md`, on a real PostgreSQL server and with tokens from a real cluster.
+//! The recipe of `docs/guides/locks.md`, on a real PostgreSQL server and with tokens from a real cluster.
 
 use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_tests::harness::{Cluster, LONG, command, wait_until};
@@ -13,7 +13,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
-const PAGE: &str = include_str!("../../docs/guides/fencing.md");
+const PAGE: &str = include_str!("../../docs/guides/locks.md");
 /// The SQLSTATE with which the recipe refuses a token.
 const STALE: &str = "HF001";
 /// The SQLSTATE of a serialization failure.
