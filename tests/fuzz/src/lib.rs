@@ -29,7 +29,7 @@ pub struct Target {
     pub seeds: fn() -> Seeds,
 }
 
-/// In the order of `docs/internals/testing.md`.
+/// In the order in which `make fuzz` runs them.
 pub const TARGETS: &[Target] = &[
     Target { name: "peer-greetings", run: peers::greeting, seeds: peers::greetings },
     Target { name: "peer-frames", run: peers::frame, seeds: peers::frames },
