@@ -119,7 +119,7 @@ for m in 2 4; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"
 follow 1 operating/operations "Check a machine"
 follow 1 operating/operations "Look at the cluster"
 follow 1 operating/monitoring "Sign in"
-follow 1 operating/access "A new cluster"
+follow 1 operating/access "A new cluster with TLS and tokens"
 follow 1 operating/proxy "Run one"
 on 1 'holdfast certs plane.example.com >/dev/null; cp certs/plane.example.com.pem cert.pem; cp certs/plane.example.com-key.pem key.pem'
 on 1 "$(block operating/proxy "Run one" 2) &>proxy.log & echo \$! >pid"
