@@ -12,7 +12,7 @@
 
 use crate::clock::ReadClock;
 use crate::event::{Event, SessionEvent};
-use futures::{SinkExt, StreamExt};
+use futures::{FutureExt, SinkExt, StreamExt};
 use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::Offer;
 use holdfast_api::backoff::{Backoff, jittered};
@@ -42,6 +42,8 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// How often per timeout the session checks whether a renewal is overdue.
 const RENEWAL_CHECKS: u32 = 6;
+/// Shortest wait for a new session. A controller may register it for 1.8 s, which would replace any other.
+const OPEN_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 /// Pauses between attempts to open a session.
 const BACKOFF: Backoff = Backoff::from_ms(20, 1_000);
 /// After a session that lived this long the next pause is the shortest again.
@@ -108,6 +110,8 @@ pub struct Session {
     /// The number of the latest session.
     session: u64,
     renewal_wait: Mutex<RenewalWait>,
+    /// The latest timeout for opening a session that has passed since one was opened.
+    timed_out_after: Mutex<Duration>,
     /// The least time that any key leaves for a renewal, in milliseconds.
     renewal_room: watch::Receiver<Option<u64>>,
 }
@@ -121,7 +125,8 @@ impl Session {
         inputs: mpsc::Sender<Event>,
         renewal_room: watch::Receiver<Option<u64>>,
     ) -> Self {
-        Self { identity, clock, discovery, inputs, session: 0, renewal_wait: Mutex::default(), renewal_room }
+        let (renewal_wait, timed_out_after) = Default::default();
+        Self { identity, clock, discovery, inputs, session: 0, renewal_wait, timed_out_after, renewal_room }
     }
 
     fn room_ms(&self) -> Option<u64> {
@@ -238,11 +243,12 @@ impl Session {
         talk: impl Future<Output = End>,
     ) -> Result<Opened, (String, End)> {
         tokio::pin!(talk);
+        let (mut backoff, mut pause) = (BACKOFF, Duration::ZERO);
         loop {
             let other = tokio::select! {
                 end = &mut talk => return Err((url, end)),
                 leader = self.watch_leader(&url) => leader,
-                other = self.watch_renewals(&url) => other,
+                other = sleep(pause).then(|()| self.watch_renewals(&url)) => other,
             };
             let opening = self.open(&other);
             tokio::pin!(opening);
@@ -259,10 +265,11 @@ impl Session {
             };
             info!(controller = other, "staying at {url}: {error}");
             self.discovery.avoid(&other);
+            pause = jittered(backoff.next_pause(), rand::random());
         }
     }
 
-    /// Opens a session. A short lease cannot wait for the socket's own timeouts.
+    /// Opens a session. A short lease cannot wait for the socket's own timeouts, but a slow link must not fail for ever.
     async fn open(&self, url: &str) -> Result<Opened, SocketError> {
         let socket = format!("drone-socket?pool={}", percent_encoded(&self.identity.pool));
         let purpose = Purpose {
@@ -278,11 +285,15 @@ impl Session {
             offer: self.identity.offer.clone(),
         };
         let hello = DroneHello { handshake, own_leases: true };
-        let limit = 2 * Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
-        match timeout(limit, self.discovery.open_socket(url, purpose, &hello)).await {
-            Ok(opened) => opened.map(|(socket, hello)| Opened { url: url.to_owned(), socket, hello }),
-            Err(_) => Err(SocketError::Handshake(format!("none within {limit:?}"))),
-        }
+        let by_lease = Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
+        let limit = OPEN_TIMEOUT_MIN.max(2 * by_lease.max(*self.timed_out_after.lock()));
+        let opened = timeout(limit, self.discovery.open_socket(url, purpose, &hello)).await;
+        let (socket, hello) = opened.map_err(|_| {
+            *self.timed_out_after.lock() = limit;
+            SocketError::Handshake(format!("none within {limit:?}"))
+        })??;
+        *self.timed_out_after.lock() = Duration::ZERO;
+        Ok(Opened { url: url.to_owned(), socket, hello })
     }
 
     fn heartbeat(&self) -> Option<Message> {
@@ -367,6 +378,11 @@ impl Session {
         let is_overdue = || self.renewal_wait.lock().is_overdue(self.clock.now_ms(), self.room_ms());
         loop {
             sleep(self.first_timeout() / RENEWAL_CHECKS).await;
+            if self.room_ms().is_none() {
+                // No key waits for a response.
+                *self.renewal_wait.lock() = RenewalWait::default();
+            }
+            self.discovery.set_patience(self.first_timeout());
             // The response may arrive during the search.
             if is_overdue()
                 && let Some(other) = self.discovery.alternative_to(url).await

@@ -58,19 +58,23 @@ async fn a_late_response_counts_while_the_next_session_is_being_opened() {
     follower.set(|setting| setting.handshake_takes = PATIENCE);
     slow.waiting("ba-slow", "exec sleep 300").await;
     slow.renew = false;
-    let began = Instant::now();
+    let (began, mut granted_from) = (Instant::now(), i64::MIN);
     while began.elapsed() < Duration::from_secs(6) {
         let request = slow.renewal().await;
+        // Repetitions of a request that was granted have queued up meanwhile.
+        if request.local_time < granted_from.saturating_add(1_000) {
+            continue;
+        }
+        granted_from = request.local_time;
         sleep(Duration::from_millis(1_200)).await;
         slow.grant(&request);
-        while timeout(Duration::from_millis(1), slow.any()).await.is_ok() {}
     }
     assert!(alive("ba-slow") > 0);
     slow.act("end", "ba-slow", terminate(TerminationKind::Hard));
     vanished("ba-slow").await;
 }
 
-/// With the socket's own timeout of 3 s the backend would end.
+/// With the socket's own timeouts the backend would end.
 #[tokio::test]
 async fn a_short_lease_does_not_wait_for_a_silent_handshake() {
     let dir = tempfile::tempdir().unwrap();
@@ -86,4 +90,18 @@ async fn a_short_lease_does_not_wait_for_a_silent_handshake() {
     assert!(alive("ba-silent") > 0);
     conn.act("end", "ba-silent", terminate(TerminationKind::Hard));
     vanished("ba-silent").await;
+}
+
+#[tokio::test]
+async fn a_short_lease_does_not_keep_the_drone_from_a_distant_controller() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut fake = Fake::start(lease(28_000, 30_000, 40_000)).await;
+    let _drone = Drone::start(&fake.url, dir.path());
+    let mut conn = fake.conn().await;
+    conn.waiting("ba-distant", "exec sleep 300").await;
+    fake.set(|setting| setting.handshake_takes = Duration::from_millis(2_300));
+    conn.drop_it();
+    let conn = fake.conn().await;
+    conn.act("end", "ba-distant", terminate(TerminationKind::Hard));
+    vanished("ba-distant").await;
 }

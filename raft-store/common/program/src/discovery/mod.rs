@@ -43,7 +43,7 @@ pub struct Discovery {
     leader: Option<String>,
     avoided: Mutex<Avoided>,
     /// Longest wait for a better controller once an avoided one has answered.
-    patience: Duration,
+    patience: Mutex<Duration>,
     learned: Mutex<Learned>,
 }
 
@@ -90,7 +90,7 @@ impl Discovery {
             configured: given.iter().map(|url| url.as_str().to_owned()).collect(),
             leader: None,
             avoided: Mutex::default(),
-            patience: 2 * ANSWER_TIMEOUT,
+            patience: Mutex::new(2 * ANSWER_TIMEOUT),
             learned: Mutex::new(learned),
         })
     }
@@ -110,8 +110,8 @@ impl Discovery {
     }
 
     /// Limits the wait for a better controller once an avoided one has answered: a short lease would end meanwhile.
-    pub fn set_patience(&mut self, patience: Duration) {
-        self.patience = patience;
+    pub fn set_patience(&self, patience: Duration) {
+        *self.patience.lock() = patience;
     }
 
     fn is_avoided(&self, url: &str) -> bool {
@@ -155,7 +155,7 @@ impl Discovery {
             if is_usable && leads {
                 break;
             }
-            end = end.min(Instant::now() + if is_usable { STRAGGLER_TIMEOUT } else { self.patience });
+            end = end.min(Instant::now() + if is_usable { STRAGGLER_TIMEOUT } else { *self.patience.lock() });
         }
         let now = Instant::now();
         answers.sort_by_key(|answer| {
