@@ -47,7 +47,7 @@ pub(crate) struct AcquireArgs {
     /// Holder name shown in listings; by default this host and the parent process
     #[arg(long)]
     holder: Option<String>,
-    /// How long the key stays held without a renewal; the default and maximum is the cluster's lease expiry
+    /// How long the key stays held without a renewal; by default the cluster's lease expiry, at most its --max-ttl
     #[arg(long = "ttl", value_name = "DURATION", value_parser = duration_ms("ttl", TTL_MS))]
     ttl_ms: Option<u64>,
     /// How long to wait if the key is held
