@@ -292,6 +292,18 @@ async fn two_restores_of_one_backup_never_mix_and_added_members_agree() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_restore_with_a_shorter_lease_waits_for_the_backups_ceiling() {
+    let mut old = Cluster::start(10_000).await;
+    let file = old.dir.path().join("backup");
+    let backup = save(old.store(1), &file).await;
+    old.stop_all().await;
+    let (new, lease) =
+        (Cluster::plan(10_000), Some(backup.lease.with_expiry(backup.max_ttl_ms / 2).unwrap()));
+    let restored = restore(&RestoreOptions { lease, ..options(&file, &new) }).await.unwrap();
+    assert_eq!(restored.quarantine_ms, backup.max_ttl_ms);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn what_is_damaged_unfinished_or_in_use_is_not_restored_and_says_so() {
     let mut old = Cluster::start(10_000).await;
     let drone_id = drone(old.store(1), "s1").await;

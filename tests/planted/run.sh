@@ -20,6 +20,7 @@ while read -r bug test; do
     fi
 done <<'BUGS'
 NoQuarantineAfterRestore a_restored_cluster_acquires_nothing_for_one_full_expiry
+QuarantineIgnoresCeiling a_restore_with_a_shorter_lease_waits_for_the_backups_ceiling
 UnknownOutageIsShort after_a_long_outage_heartbeats_of_earlier_terms_are_not_trusted
 PlaneSpawnResentUnrecorded a_spawn_is_sent_once_per_session_to_a_plane_drone
 LogNotSynced every_write_of_the_log_is_synced
