@@ -14,7 +14,10 @@ async fn a_live_drone_keeps_its_name_and_a_dead_one_loses_it_at_once() {
     let first = first.in_background();
     assert_eq!(Drone::refused(&server, "dr-a", Some("two")).await, 4409);
     // No answer to a ping any more, but the connection stands: a machine that hangs.
-    let hung = first.stop_reading().await;
+    let mut hung = first.stop_reading().await;
+    // A pong that is still on its way would count as a sign of life.
+    hung.send(&json!({"RenewKey": {"backend": "ba-none", "local_time": 5}})).await;
+    hung.next("RenewKeyResponse").await;
     let second = Drone::connect(&server, "dr-a", Some("two"), "").await;
     server.wait_for_drone("dr-a").await;
     // The older socket learns it once it reads again.

@@ -349,7 +349,7 @@ async fn a_repeated_spawn_does_not_make_a_stopping_drone_report_an_end() {
         .await;
     }
     // What it has not started is left to the next drone.
-    conn.act("new", "ba-new", conn.spawn_action(FOREVER, conn.latest_heartbeat));
+    conn.act("new", "ba-new-talk", conn.spawn_action(FOREVER, conn.latest_heartbeat));
     conn.act("the same again", backend, conn.spawn_action(STUBBORN, conn.latest_heartbeat));
     conn.until("the later one is acknowledged", |message| match message {
         MessageFromDrone::AckAction { action_id } => {
@@ -441,10 +441,10 @@ async fn another_cluster_ends_the_backends_of_the_old_one_first() {
     let spawn = conn.spawn_action(FOREVER, now);
     let event = soon("the new cluster's backend starts", async {
         loop {
-            conn.act("spawn", "ba-new", spawn.clone());
+            conn.act("spawn", "ba-new-talk", spawn.clone());
             let message = conn.any().await;
             if let MessageFromDrone::BackendEvent(event) = message
-                && event.backend_id == "ba-new"
+                && event.backend_id == "ba-new-talk"
             {
                 return event;
             }

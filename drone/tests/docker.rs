@@ -17,7 +17,7 @@ async fn a_container_from_spawn_to_terminated() {
     let mut fake = Fake::start(container_lease()).await;
     let _drone = ground.drone(&fake);
     let mut conn = fake.conn().await;
-    let backend = "ba-whole-life";
+    let backend = "ba-whole-life-container";
     let env = json!({"ON_TERM": "3", "PORT": "1", "SESSION_BACKEND_ID": "mine", "MINE": "yes"});
     let address = waiting(&mut conn, backend, ground.executable(env, json!({}))).await;
     assert_eq!(conn.expect(backend, BackendStatus::Ready).await.address(), Some(address));

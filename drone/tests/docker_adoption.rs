@@ -92,7 +92,7 @@ async fn a_container_that_ended_without_a_drone_is_reported_with_its_exit_code()
     let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
     let drone = ground.drone(&fake);
     let mut conn = fake.conn().await;
-    let backend = "ba-ended";
+    let backend = "ba-ended-adopted";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "5"}), json!({}))).await;
     kill9(drone).await;
     ground.docker(&["kill", "--signal", "TERM", &ground.container(backend)]);

@@ -58,7 +58,7 @@ async fn a_container_outlives_its_engine_and_ends_with_its_restart() {
     assert!(matches!(ended, BackendState::Terminated { termination: None, reason: None, .. }), "{ended:?}");
     assert_eq!(alive(backend), 0);
     // And the drone continues with it.
-    ready(&mut conn, "ba-next", ground.executable(json!({}), json!({}))).await;
+    ready(&mut conn, "ba-next-engine", ground.executable(json!({}), json!({}))).await;
 }
 
 #[tokio::test]

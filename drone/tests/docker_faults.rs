@@ -24,7 +24,7 @@ async fn a_container_whose_drone_is_killed_lives_on_and_ends_at_its_deadlines() 
     let mut fake = Fake::start(container_lease()).await;
     let mut drone = ground.drone(&fake);
     let mut conn = fake.conn().await;
-    let backend = "ba-orphan";
+    let backend = "ba-orphan-container";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     let guards = drone.guards();
     for process in guards.iter().chain(&watchdogs(&guards)) {
@@ -196,7 +196,7 @@ async fn an_engine_that_hangs_holds_up_neither_an_end_nor_a_deadline() {
     let proxy = ground.proxy();
     let _drone = ground.drone_at(&fake, &proxy.path);
     let mut conn = fake.conn().await;
-    for backend in ["ba-soft", "ba-hard", "ba-deadline"] {
+    for backend in ["ba-soft", "ba-hard", "ba-deadline-container"] {
         let on_term = if backend == "ba-soft" { "3" } else { "ignore" };
         ready(&mut conn, backend, ground.executable(json!({"ON_TERM": on_term}), json!({}))).await;
     }
@@ -211,10 +211,10 @@ async fn an_engine_that_hangs_holds_up_neither_an_end_nor_a_deadline() {
     assert_eq!(alive("ba-hard"), 0);
     let at = conn.renewal().await.local_time;
     conn.renew = false;
-    conn.expect("ba-deadline", BackendStatus::Terminating).await;
-    conn.expect("ba-deadline", BackendStatus::HardTerminating).await;
-    conn.expect("ba-deadline", BackendStatus::Terminated).await;
-    assert_eq!(alive("ba-deadline"), 0);
+    conn.expect("ba-deadline-container", BackendStatus::Terminating).await;
+    conn.expect("ba-deadline-container", BackendStatus::HardTerminating).await;
+    conn.expect("ba-deadline-container", BackendStatus::Terminated).await;
+    assert_eq!(alive("ba-deadline-container"), 0);
     let late_ms = conn.heartbeat().await - (at + container_lease().hard_terminate_ms as i64);
     // The heartbeat comes up to its interval later.
     assert!(late_ms < LATE_MS + 1_000, "{late_ms} ms");
@@ -234,9 +234,9 @@ async fn a_container_runs_on_while_its_engine_is_away() {
     while conn.renewal().await.local_time < first + container_lease().hard_terminate_ms as i64 {}
     assert!(page(address).await.contains(backend));
     // A spawn that comes now fails at once.
-    spawn(&mut conn, "ba-new", ground.executable(json!({}), json!({})), key("other", "")).await;
-    conn.expect("ba-new", BackendStatus::Loading).await;
-    conn.expect("ba-new", BackendStatus::Terminated).await;
+    spawn(&mut conn, "ba-new-container", ground.executable(json!({}), json!({})), key("other", "")).await;
+    conn.expect("ba-new-container", BackendStatus::Loading).await;
+    conn.expect("ba-new-container", BackendStatus::Terminated).await;
     proxy.set(Mode::Open);
     conn.act("end", backend, terminate(TerminationKind::Soft));
     conn.expect(backend, BackendStatus::Terminating).await;

@@ -83,7 +83,7 @@ async fn a_backend_that_ended_under_a_stopped_guard_does_not_keep_its_key() {
     let dir = tempfile::tempdir().unwrap();
     let drone = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
-    let backend = "ba-guard-stopped";
+    let backend = "ba-guard-stopped-process";
     conn.waiting(backend, STUBBORN).await;
     drone.wrote(backend, "up").await;
     let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };

@@ -92,7 +92,7 @@ async fn where_nothing_can_be_hidden_any_more_only_new_backends_are_refused() {
     }
     let mut fake = Fake::start(long()).await;
     let dir = tempfile::tempdir().unwrap();
-    let left = dir_of(dir.path(), "ba-left");
+    let left = dir_of(dir.path(), "ba-left-isolated");
     std::fs::create_dir_all(&left).unwrap();
     std::fs::write(left.join("journal"), "").unwrap();
     for path in [dir.path(), left.parent().unwrap(), &left] {
@@ -102,7 +102,7 @@ async fn where_nothing_can_be_hidden_any_more_only_new_backends_are_refused() {
     let process = command.env_remove("HOLDFAST_SHARED_USER").uid(65_534).gid(65_534).spawn().unwrap();
     let _drone = Drone { process, data_dir: dir.path().to_owned() };
     let mut conn = fake.conn().await;
-    conn.spawn("ba-new", "exec sleep 300").await;
+    conn.spawn("ba-new-isolated", "exec sleep 300").await;
     loop {
         let event = conn.event().await;
         assert!(event.state.status() != BackendStatus::Waiting, "it is started");
@@ -329,7 +329,7 @@ async fn a_backend_can_run_as_another_user_in_its_own_directory() {
     let mut conn = fake.conn().await;
     let now = conn.heartbeat().await;
     for (backend, user, expected) in
-        [("ba-other-user", "65534:7", "65534 7 7 yes\n"), ("ba-unknown", "no-such-user", "")]
+        [("ba-other-user", "65534:7", "65534 7 7 yes\n"), ("ba-unknown-isolated", "no-such-user", "")]
     {
         let script = "touch here; cd \"$HOME\"; echo $(id -u) $(id -g) $(id -G) $(test -O here && echo yes)";
         let mut spawn = conn.spawn_action(script, now);

@@ -21,7 +21,7 @@ async fn a_newer_drones_backend_runs_to_its_deadline_and_is_not_reported() {
     assert!(conn.listed.iter().any(|listed| listed.backend == backend));
     // It is never started a second time.
     conn.spawn(backend, FOREVER).await;
-    conn.waiting("ba-next", FOREVER).await;
+    conn.waiting("ba-next-newer", FOREVER).await;
     assert_eq!(pids(backend), before, "it was not interrupted");
     vanished(backend).await;
     // Two renewals later nothing has been said of it.

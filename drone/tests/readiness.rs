@@ -23,15 +23,15 @@ async fn a_backend_that_never_listens_ends_with_a_hint() {
     let drone = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
     let script = "echo $HOST $SESSION_BACKEND_FENCING_TOKEN; exec sleep 300";
-    spawn(&mut conn, "ba-silent", script, json!({"ready_timeout_seconds": 1})).await;
-    conn.expect("ba-silent", BackendStatus::Terminating).await;
-    let state = conn.expect("ba-silent", BackendStatus::Terminated).await;
+    spawn(&mut conn, "ba-silent-readiness", script, json!({"ready_timeout_seconds": 1})).await;
+    conn.expect("ba-silent-readiness", BackendStatus::Terminating).await;
+    let state = conn.expect("ba-silent-readiness", BackendStatus::Terminated).await;
     let BackendState::Terminated { reason, message, signal, .. } = state else { unreachable!() };
     assert_eq!((reason, signal), (Some(TerminationReason::StartupTimeout), Some(15)));
     let message = message.unwrap();
     assert!(message.starts_with("nothing answered HTTP at 127.0.0.1:"), "{message}");
     assert!(message.contains("within 1 s; nothing listens on port "), "{message}");
-    assert_eq!(drone.output("ba-silent"), format!("127.0.0.1 {TOKEN}\n"));
+    assert_eq!(drone.output("ba-silent-readiness"), format!("127.0.0.1 {TOKEN}\n"));
 }
 
 /// Its key would expire within the grace, so it has to be renewed until the end.
@@ -42,17 +42,17 @@ async fn a_soft_end_lasts_as_long_as_the_backends_own_grace() {
     let drone = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
     let script = "trap 'echo asked' TERM; echo up; while :; do sleep 0.1; done";
-    spawn(&mut conn, "ba-slow", script, json!({"ready": "none", "grace_seconds": 6})).await;
-    conn.expect("ba-slow", BackendStatus::Ready).await;
-    drone.wrote("ba-slow", "up").await;
+    spawn(&mut conn, "ba-slow-readiness", script, json!({"ready": "none", "grace_seconds": 6})).await;
+    conn.expect("ba-slow-readiness", BackendStatus::Ready).await;
+    drone.wrote("ba-slow-readiness", "up").await;
     let begun = tokio::time::Instant::now();
     let end = Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External };
-    conn.act("end", "ba-slow", end);
-    conn.expect("ba-slow", BackendStatus::Terminating).await;
-    drone.wrote("ba-slow", "asked").await;
-    conn.expect("ba-slow", BackendStatus::HardTerminating).await;
+    conn.act("end", "ba-slow-readiness", end);
+    conn.expect("ba-slow-readiness", BackendStatus::Terminating).await;
+    drone.wrote("ba-slow-readiness", "asked").await;
+    conn.expect("ba-slow-readiness", BackendStatus::HardTerminating).await;
     let lasted = begun.elapsed().as_millis();
     assert!((5_900..9_000).contains(&lasted), "{lasted} ms, and its lease has 4 s");
-    conn.expect("ba-slow", BackendStatus::Terminated).await;
-    assert_eq!(alive("ba-slow"), 0);
+    conn.expect("ba-slow-readiness", BackendStatus::Terminated).await;
+    assert_eq!(alive("ba-slow-readiness"), 0);
 }

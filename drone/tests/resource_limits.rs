@@ -87,7 +87,7 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
     for (backend, kills_guard, is_kept) in [
         ("ba-busy", false, false),
         ("ba-busy-unguarded", true, false),
-        ("ba-kept", false, true),
+        ("ba-kept-limits", false, true),
         ("ba-kept-unguarded", true, true),
     ] {
         let limits = json!({"cpu_percent": 3, "memory_limit_bytes": 64 << 20, "processes_max": 8});

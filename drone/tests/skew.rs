@@ -26,7 +26,7 @@ async fn what_a_newer_controller_says_is_ignored_and_the_session_goes_on() {
         conn.send_raw(unknown);
     }
     let terminate = Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External };
-    conn.act("marker", "ba-unknown", terminate);
+    conn.act("marker", "ba-unknown-skew", terminate);
     let first = conn
         .until("an acknowledgement on the same session", |message| match message {
             MessageFromDrone::AckAction { action_id } => Some(action_id),

@@ -95,7 +95,7 @@ async fn a_backend_that_a_signal_ends_says_which() {
     let data = tempfile::tempdir().unwrap();
     let _drone = Drone::start(&fake.url, data.path());
     let mut conn = fake.conn().await;
-    let state = end_of(&mut conn, "ba-killed", json!({"command": ["sh", "-c", "kill -SEGV $$"]})).await;
+    let state = end_of(&mut conn, "ba-killed-start", json!({"command": ["sh", "-c", "kill -SEGV $$"]})).await;
     let expected = BackendState::Terminated {
         last_status: BackendStatus::Waiting,
         termination: None,

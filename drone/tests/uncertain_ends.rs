@@ -133,17 +133,17 @@ async fn a_guard_that_greets_late_is_waited_for_and_delays_nothing_else() {
     }
     let mut fake = Fake::start(long()).await;
     let dir = tempfile::tempdir().unwrap();
-    let (drone, mut conn) = running(&mut fake, dir.path(), "ba-late", FOREVER).await;
+    let (drone, mut conn) = running(&mut fake, dir.path(), "ba-late-uncertain", FOREVER).await;
     let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
     conn.waiting("ba-well", FOREVER).await;
     drone.wrote("ba-well", "up").await;
-    let before = pids("ba-late");
+    let before = pids("ba-late-uncertain");
     kill9(drone);
     kill(guard, Signal::SIGSTOP).unwrap();
     let _next = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
     let listed: Vec<_> = conn.listed.iter().map(|listed| (listed.backend.as_str(), listed.token)).collect();
-    assert_eq!(listed, [("ba-late", Some(TOKEN)), ("ba-well", Some(TOKEN))]);
+    assert_eq!(listed, [("ba-late-uncertain", Some(TOKEN)), ("ba-well", Some(TOKEN))]);
     let renewed = conn.renewal().await.keys;
     assert_eq!(renewed.iter().map(|key| key.backend.as_str()).collect::<Vec<_>>(), ["ba-well"]);
     // Past the time within which a guard had to greet once.
@@ -154,9 +154,12 @@ async fn a_guard_that_greets_late_is_waited_for_and_delays_nothing_else() {
     kill(guard, Signal::SIGCONT).unwrap();
     let renewed = conn.renewal().await.keys;
     // Its key is due, and takes the other one along.
-    assert_eq!(renewed.iter().map(|key| key.backend.as_str()).collect::<Vec<_>>(), ["ba-late", "ba-well"]);
-    assert_eq!(pids("ba-late"), before, "it was not interrupted");
-    refuse(&conn, "ba-late");
+    assert_eq!(
+        renewed.iter().map(|key| key.backend.as_str()).collect::<Vec<_>>(),
+        ["ba-late-uncertain", "ba-well"]
+    );
+    assert_eq!(pids("ba-late-uncertain"), before, "it was not interrupted");
+    refuse(&conn, "ba-late-uncertain");
     refuse(&conn, "ba-well");
 }
 
@@ -268,7 +271,7 @@ async fn a_damaged_directory_is_ended_and_delays_nothing_else() {
     // An id whose directory exists in any form is not started again.
     conn.spawn("ba-flipped", FOREVER).await;
     conn.acknowledged("spawn-ba-flipped").await;
-    conn.waiting("ba-next", FOREVER).await;
+    conn.waiting("ba-next-uncertain", FOREVER).await;
     assert_eq!(alive("ba-flipped"), 0);
     refuse(&conn, "ba-well");
     terminated(&mut conn, "ba-well").await;

@@ -33,7 +33,7 @@ async fn what_cannot_be_looked_at_is_not_reported_as_ended() {
     let process = Drone::command(&fake.url, dir.path()).uid(UNPRIVILEGED).gid(UNPRIVILEGED).spawn().unwrap();
     let drone = Drone { process, data_dir: dir.path().to_owned() };
     let mut conn = fake.conn().await;
-    let backend = "ba-unseen";
+    let backend = "ba-unseen-proc";
     conn.waiting(backend, "trap '' TERM; setsid sleep 300 & echo up; while :; do sleep 300; done").await;
     drone.wrote(backend, "up").await;
     populated(backend, 2).await;

@@ -294,6 +294,7 @@ async fn two_restores_of_one_backup_never_mix_and_added_members_agree() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_with_a_shorter_lease_waits_for_the_backups_ceiling() {
     let mut old = Cluster::start(10_000).await;
+    drone(old.store(1), "s1").await;
     let file = old.dir.path().join("backup");
     let backup = save(old.store(1), &file).await;
     old.stop_all().await;

@@ -487,7 +487,7 @@ pub fn leased_program(path: &std::path::Path) -> std::fs::File {
     file
 }
 
-/// Processes of a backend.
+/// Processes of a backend on the whole machine, so no two tests may use the same id.
 pub fn alive(backend: &str) -> usize {
     let mark = format!("SESSION_BACKEND_ID={backend}");
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
