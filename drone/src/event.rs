@@ -1,7 +1,7 @@
 //! The events that tasks send to the event loop.
 
 use crate::adopt::Link;
-use holdfast_agent::{CreateFailure, Input, Load, Record};
+use holdfast_agent::{CreateFailure, Input, Load};
 use holdfast_api::drone::{ControllerHello, MessageFromDrone, MessageToDrone};
 use std::net::SocketAddr;
 use tokio::sync::{mpsc, oneshot};
@@ -19,8 +19,6 @@ pub enum Event {
     Greeted(String, Box<Link>),
     /// A task about a backend is done, or has found something out.
     Learned(Input),
-    /// The directory of an earlier drone's backend was read, and had this record.
-    Looked(Input, Option<Box<Record>>),
     /// A backend was not made durable; its port is free again.
     NotCreated(String, SocketAddr, CreateFailure),
     /// Someone asks for metrics.

@@ -62,6 +62,8 @@ pub struct EventLoop {
     first: Vec<Effect>,
     boot: Boot,
     ports: Ports,
+    /// Records of earlier drones' backends that were read, and whose ports do not rest yet.
+    earlier: Arc<parking_lot::Mutex<Vec<Record>>>,
     /// [`Agent::renewal_room_ms`], for the session.
     renewal_room: watch::Sender<Option<u64>>,
     /// To the controller, while there is a session.
@@ -118,6 +120,7 @@ impl EventLoop {
             first,
             boot,
             ports: Ports::new(ip),
+            earlier: Arc::default(),
             renewal_room: watch::Sender::new(None),
             session: None,
             desired: HashMap::new(),
@@ -206,13 +209,6 @@ impl EventLoop {
                 self.ports.release(address);
                 Input::Created { backend, result: Err(failure) }
             }
-            Event::Looked(input, record) => {
-                // When it ended is not known, so its port rests from now. If it still runs, the agent has the port kept.
-                if let Some(record) = record {
-                    self.ports.rest(record.address, record.lease);
-                }
-                input
-            }
             Event::Measure(answer) => {
                 let _ = answer.send(self.agent.load(self.clock.now_ms()));
                 return;
@@ -220,6 +216,12 @@ impl EventLoop {
             Event::Learned(input) => {
                 if let Input::Connections(_) = input {
                     self.looking = false;
+                }
+                if let Input::Looked { .. } = input {
+                    // When they ended is not known, so their ports rest from now. The agent has those of running ones kept.
+                    for record in self.earlier.lock().drain(..) {
+                        self.ports.rest(record.address, record.lease);
+                    }
                 }
                 input
             }
@@ -353,7 +355,7 @@ impl EventLoop {
     }
 
     fn look(&self, backend: String) {
-        let boot = self.boot.clone();
+        let (boot, earlier) = (self.boot.clone(), Arc::clone(&self.earlier));
         let failed = Event::Learned(Input::Looked { backend: backend.clone(), judged: None });
         let work = move |dirs: BackendsDir| {
             let judged = match dirs.look(&backend) {
@@ -363,8 +365,9 @@ impl EventLoop {
                     None
                 }
             };
-            let record = dirs.last_record(&backend).map(Box::new);
-            Event::Looked(Input::Looked { backend, judged }, record)
+            let record = dirs.last_record(&backend);
+            earlier.lock().extend(record);
+            Event::Learned(Input::Looked { backend, judged })
         };
         self.ask_disk(work, failed);
     }

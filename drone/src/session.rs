@@ -1,4 +1,4 @@
-//! The session with a controller: one WebSocket at a time, found again when it is lost.
+//! The session with a controller: a WebSocket that is found again when it is lost.
 //!
 //! ```text
 //!   agent ──MessageFromDrone──▶ [queue] ──▶ writer ──▶ controller (the leader, if it can be reached)
