@@ -3,6 +3,7 @@
 pub mod docker;
 mod guard_process;
 mod leftovers;
+pub mod mount;
 pub mod process;
 pub mod supervised;
 mod watcher;

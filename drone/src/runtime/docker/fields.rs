@@ -1,5 +1,6 @@
 //! What a container is asked to be: Plane's fields, checked. Each refusal names its field.
 
+use crate::runtime::mount::{self, MountField};
 use bollard::auth::DockerCredentials;
 use holdfast_api::FieldError;
 use holdfast_api::http::DockerExecutable;
@@ -27,17 +28,6 @@ pub(super) enum PullPolicy {
     Always,
     /// Not at all.
     Never,
-}
-
-/// What to mount.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum MountField {
-    /// Nothing.
-    None,
-    /// The key's own directory.
-    OfKey,
-    /// A directory of this name.
-    Path(String),
 }
 
 /// Limits; none where nothing was said.
@@ -71,7 +61,7 @@ impl ContainerFields {
             credentials: credentials(executable.credentials.as_ref())?,
             env: env(&executable.env)?,
             limits: limits(&executable.resource_limits)?,
-            mount: mount(executable.mount.as_ref())?,
+            mount: mount::field(executable.mount.as_ref())?,
             network: network(executable.network_name.as_deref())?,
         })
     }
@@ -178,15 +168,6 @@ fn positive(limits: &Map<String, Value>, name: &str, field: &'static str) -> Res
             Some(number) if number > 0 => Ok(Some(number)),
             _ => Err(FieldError::new(field, "must be a whole number above 0")),
         },
-    }
-}
-
-fn mount(value: Option<&Value>) -> Result<MountField, FieldError> {
-    match value {
-        None | Some(Value::Null | Value::Bool(false)) => Ok(MountField::None),
-        Some(Value::Bool(true)) => Ok(MountField::OfKey),
-        Some(Value::String(path)) => Ok(MountField::Path(path.clone())),
-        Some(_) => Err(FieldError::new("executable.mount", "must be true, false or a path")),
     }
 }
 

@@ -25,7 +25,6 @@ mod engine;
 mod fields;
 mod held;
 mod labels;
-mod mount;
 mod output;
 mod preflight;
 mod prune;
@@ -36,7 +35,7 @@ pub use labels::Owner;
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
 use super::watcher::{GUARD_DIED, Watcher, end_desired, holds, tell};
-use super::{BackendSpec, Runtime};
+use super::{BackendSpec, Runtime, mount};
 use crate::adopt::Link;
 use crate::data_dir::BackendsDir;
 use crate::output_reader::Output;
@@ -87,6 +86,10 @@ pub struct DockerConfig {
     pub log: Option<(String, Vec<(String, String)>)>,
     /// Age at which ended containers and unused images are removed.
     pub prune_after: Option<Duration>,
+    /// Whether containers are kept from reaching each other.
+    pub isolate: bool,
+    /// The user that all containers run as, `USER[:GROUP]` by name or number.
+    pub backend_user: Option<String>,
 }
 
 impl DockerConfig {
@@ -101,7 +104,15 @@ impl DockerConfig {
                 .map_err(|source| MountBaseError { path, source })
         };
         let mount_base = mount_base.map(checked).transpose()?;
-        Ok(Self { socket, mount_base, runtime: None, log: None, prune_after: None })
+        Ok(Self {
+            socket,
+            mount_base,
+            runtime: None,
+            log: None,
+            prune_after: None,
+            isolate: false,
+            backend_user: None,
+        })
     }
 }
 

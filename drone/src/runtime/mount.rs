@@ -15,12 +15,12 @@
 //! place of `a/b` in between; so who hands out paths should not hand out one inside another to backends that do not trust
 //! each other.
 
-use super::fields::MountField;
 use holdfast_api::{FieldError, KeyConfig};
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::{Mode, mkdirat};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
 
@@ -33,6 +33,27 @@ const NAME_BYTES_MAX: usize = 200;
 const NAME_BYTES_KEPT: usize = 64;
 /// Of directories that are made.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
+
+/// What to mount.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum MountField {
+    /// Nothing.
+    None,
+    /// The key's own directory.
+    OfKey,
+    /// A directory of this name.
+    Path(String),
+}
+
+/// Reads `executable.mount`.
+pub(super) fn field(value: Option<&Value>) -> Result<MountField, FieldError> {
+    match value {
+        None | Some(Value::Null | Value::Bool(false)) => Ok(MountField::None),
+        Some(Value::Bool(true)) => Ok(MountField::OfKey),
+        Some(Value::String(path)) => Ok(MountField::Path(path.clone())),
+        Some(_) => Err(FieldError::new("executable.mount", "must be true, false or a path")),
+    }
+}
 
 /// Makes sure of the directory to mount, if any, and names it. `base` is the drone's own, without links in it.
 pub(super) fn directory(
