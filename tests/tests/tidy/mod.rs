@@ -15,7 +15,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-types", &[]),
     ("holdfast-api", &["types"]),
     ("holdfast-logging", &[]),
-    ("holdfast-tls", &[]),
+    ("holdfast-tls", &["types"]),
     ("holdfast-program", &["api", "logging", "tls", "types"]),
     ("holdfast-core", &["types"]),
     ("holdfast-backup", &["core", "types"]),
