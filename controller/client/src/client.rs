@@ -75,7 +75,7 @@ impl Client {
     /// As [`Self::connect`], with more fields, such as the ttl of a new backend's key.
     ///
     /// The ttl in the result may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
-    /// own. A controller that is too old to know ttls ignores the field, which is a [`ClientError::BadResponse`].
+    /// own. A controller that is too old to know these fields ignores them, which is a [`ClientError::BadResponse`].
     pub async fn connect_with(
         &self,
         request: &ConnectRequest,
@@ -98,10 +98,10 @@ impl Client {
             }
         };
         let connected: Connected = reply.json()?;
-        if request.spawn_config.is_some() && options.ttl_ms().is_some() && connected.ttl_ms.is_none() {
+        if let Some(field) = options.field_added_to(request).filter(|_| connected.ttl_ms.is_none()) {
             let detail = format!(
-                "its version does not support spawn_config.ttl_ms, and the backend {} may have been started with the \
-                 cluster's lease. Upgrade the controllers, or connect without a ttl",
+                "its version does not support {field}, and has connected to the backend {} without it. Upgrade the \
+                 controllers, or omit the field",
                 connected.backend.backend_id
             );
             return Err(ClientError::BadResponse { url: reply.url, detail });

@@ -26,7 +26,7 @@ export class Client {
     this.#deadlineMs = deadlineMs;
   }
 
-  async connect(key, spawnConfig, { namespace = "", tag = "", user, auth = {}, waitMs = 30_000, requestId, signal } = {}) {
+  async connect(key, spawnConfig, { namespace = "", tag = "", user, auth = {}, waitMs = 40_000, tokenTtlMs, requestId, signal } = {}) {
     const wait = new Wait(Math.min(waitMs, WAIT_MS_MAX));
     const hasKey = key !== undefined;
     const body = {
@@ -35,7 +35,10 @@ export class Client {
       user,
       auth,
       wait_ms: wait.wholeMs,
+      token_ttl_ms: tokenTtlMs,
     };
+    const more = { "spawn_config.ttl_ms": spawnConfig?.ttl_ms, "spawn_config.live": spawnConfig?.live, token_ttl_ms: tokenTtlMs };
+    const added = Object.keys(more).find((field) => more[field] != null);
     // Without a key, a repetition would start another backend.
     const headers = hasKey ? {} : { "idempotency-key": randomUUID() };
     if (requestId !== undefined) headers["x-request-id"] = requestId;
@@ -44,10 +47,10 @@ export class Client {
       try {
         const text = await this.#run(call, signal, wait.leftMs);
         const connection = parse(text, { backend_id: "string", key: "object" }, "a controller");
-        if (typeof spawnConfig?.ttl_ms === "number" && connection.ttl_ms === undefined) {
+        if (added && connection.ttl_ms === undefined) {
           throw new BadAnswer(
-            `the controller does not support spawn_config.ttl_ms, and the backend ${connection.backend_id} may have been ` +
-              "started with the cluster's lease. Upgrade the controllers, or connect without a ttl",
+            `the controller does not support ${added}, and has connected to the backend ${connection.backend_id} ` +
+              "without it. Upgrade the controllers, or omit the field",
           );
         }
         return connection;

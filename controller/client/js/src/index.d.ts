@@ -28,8 +28,10 @@ export interface ConnectOptions extends Cancellable {
   user?: string;
   /** Passed along with the connection. */
   auth?: Record<string, unknown>;
-  /** How long to wait for a key whose backend is ending (30,000; at most 120,000). */
+  /** How long to wait for a key whose backend is ending (40,000; at most 120,000). */
   waitMs?: number;
+  /** How long the URL is valid (an hour). */
+  tokenTtlMs?: number;
 }
 
 export interface KeyOptions extends Cancellable {
@@ -156,6 +158,8 @@ export interface Connection {
   secret_token: string | null;
   /** The longest time for which a dead machine blocks the key. Absent if the controllers are too old to say. */
   ttl_ms?: number;
+  /** When `token` and `url` expire, in cluster time. Absent for a static token. */
+  token_expires_at_ms?: number;
 }
 
 export interface Status {
@@ -216,6 +220,8 @@ export interface SpawnConfig {
   grace_seconds?: number;
   ready_timeout_seconds?: number;
   ready?: "tcp" | "none" | { http: string };
+  /** A ready backend is ended when `GET` of the path `http` fails `failures` times in a row. */
+  live?: { http: string; every_seconds?: number; failures?: number };
   /**
    * The longest time for which a dead machine blocks the key: at least 6,000, by default the expiry of the cluster. It is lowered
    * to the cluster's ceiling, and a held key keeps its own. If the controller is too old to know ttls, `BadAnswer` is thrown.
@@ -229,6 +235,7 @@ export interface ProcessExecutable {
   env?: Record<string, string>;
   cwd?: string;
   user?: string;
+  mount?: boolean | string;
   resource_limits?: Record<string, number>;
 }
 

@@ -38,7 +38,7 @@ test("a ttl that the controller ignores is an error", async (t) => {
   const { url, requests } = await fakeController(t, () => [200, answer]);
   const connect = (ttl_ms) => new Client(url).connect("k", { executable: {}, ttl_ms });
   assert.equal((await connect(undefined)).ttl_ms, undefined);
-  await assert.rejects(connect(90_000), { name: "BadAnswer", message: /does not support.*backend b may have been started/ });
+  await assert.rejects(connect(90_000), { name: "BadAnswer", message: /does not support.*backend b without it/ });
   answer.ttl_ms = 60_000;
   assert.equal((await connect(90_000)).ttl_ms, 60_000);
   assert.equal(requests.at(-1).body.spawn_config.ttl_ms, 90_000);

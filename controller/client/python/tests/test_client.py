@@ -46,7 +46,7 @@ class RequestsTest(unittest.TestCase):
         with FakeController(lambda _: (200, answer)) as fake:
             client = holdfast.Client(fake.url)
             self.assertIsNone(client.connect("k", {"executable": {}}).ttl_ms)
-            with self.assertRaisesRegex(holdfast.BadAnswer, "does not support.*backend b may have been started"):
+            with self.assertRaisesRegex(holdfast.BadAnswer, "does not support.*backend b without it"):
                 client.connect("k", {"executable": {}, "ttl_ms": 90_000})
             answer["ttl_ms"] = 60_000
             self.assertEqual(client.connect("k", {"executable": {}, "ttl_ms": 90_000}).ttl_ms, 60_000)

@@ -7,9 +7,9 @@ mod operation;
 mod operations;
 
 use axum::Json;
-use holdfast_api::http::{SpawnConfig, SpawnOptions};
+use holdfast_api::http::{ConnectOptions, ConnectRequest, ProcessExecutable, SpawnConfig, SpawnOptions};
 use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::schemas::ErrorJson;
+use holdfast_api::schemas::{ErrorJson, ProcessOptions};
 use operation::{COMMON_REFUSALS, refusal};
 use std::sync::LazyLock;
 use utoipa::ToSchema;
@@ -66,6 +66,8 @@ fn document() -> OpenApi {
         }
     }
     extend::<SpawnConfig, SpawnOptions>(&mut components);
+    extend::<ProcessExecutable, ProcessOptions>(&mut components);
+    extend::<ConnectRequest, ConnectOptions>(&mut components);
     let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
     document.info.description = Some(introduction());
     document.components = Some(components);

@@ -1,11 +1,12 @@
 //! Bodies of the HTTP API.
 
+mod auth;
 mod cluster;
 mod connect_options;
 
 pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable, ProcessLimits};
 use crate::limits::{DRAIN_DEADLINE_MS_MAX, USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
-pub use crate::run_options::{ReadyCheck, RunOptions};
+pub use crate::run_options::{LiveCheck, ReadyCheck, RunOptions};
 use crate::schemas;
 use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};
 use holdfast_types::offer::check_labels;
@@ -17,12 +18,13 @@ use serde_json::{Map, Value};
 use std::net::SocketAddr;
 use utoipa::ToSchema;
 
+pub use auth::check_auth_numbers;
 pub use cluster::{
     Checksum, ChecksumAgreement, ClusterInfo, ClusterView, FormatLevel, InitCluster, InitOptions, InitResult,
     LeaderChange, LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
     RoundTrip, SetMember, TransferLeader,
 };
-pub use connect_options::{ConnectOptions, Connected, SpawnOptions};
+pub use connect_options::{ConnectOptions, Connected, SpawnOptions, TOKEN_TTL_MS};
 
 /// Response header that names the leader's URL.
 pub const LEADER_HEADER: &str = "x-holdfast-leader";
@@ -48,16 +50,16 @@ pub struct ConnectRequest {
     /// What to start if the key is free.
     #[serde(default)]
     pub spawn_config: Option<SpawnConfig>,
-    /// Named in the connection token.
+    /// Named in the connection token. Refused if the backend has a static token.
     #[serde(default)]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// Passed along with the connection.
+    /// Passed along with the connection. Refused if the backend has a static token.
     #[serde(default)]
     #[schema(value_type = schemas::UserData)]
     pub auth: Map<String, Value>,
     /// Ours: how long to wait for a key whose backend is going away, or for drones that are just connecting, in milliseconds.
-    /// By default 30 s; more than two minutes count as two.
+    /// By default 40 s, which outlasts the default grace period; more than two minutes count as two.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
@@ -107,7 +109,8 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(minimum = 0)]
     pub max_idle_seconds: Option<i32>,
-    /// One token for all connections, passed to the backend too.
+    /// One token for all connections, which the backend gets as `SESSION_BACKEND_STATIC_TOKEN`. It has no user and cannot be
+    /// revoked.
     #[serde(default)]
     pub use_static_token: bool,
     /// Subdomain of the URL.

@@ -127,13 +127,15 @@ class Client:
         tag: str = "",
         user: str | None = None,
         auth: Mapping[str, Any] | None = None,
-        wait_s: float = 30.0,
+        wait_s: float = 40.0,
         request_id: str | None = None,
+        token_ttl_s: float | None = None,
     ) -> Connection:
         """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says."""
         return await self._call(
             lambda client: client.connect(
-                key, spawn_config, namespace=namespace, tag=tag, user=user, auth=auth, wait_s=wait_s, request_id=request_id
+                key, spawn_config, namespace=namespace, tag=tag, user=user, auth=auth, wait_s=wait_s, request_id=request_id,
+                token_ttl_s=token_ttl_s,
             )
         )
 

@@ -59,16 +59,17 @@ class Client:
         tag: str = "",
         user: str | None = None,
         auth: Mapping[str, Any] | None = None,
-        wait_s: float = 30.0,
+        wait_s: float = 40.0,
         request_id: str | None = None,
+        token_ttl_s: float | None = None,
     ) -> Connection:
         """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says.
 
         Without a key a new one with a random name is made. `wait_s` is how long to wait for a key whose backend is ending.
-        Controllers allow two minutes at most.
+        Controllers allow two minutes at most. `token_ttl_s` is how long the URL is valid, by default an hour.
 
         `ttl_ms` of the result may differ from that of `spawn_config`: it is lowered to the cluster's ceiling, and a held key
-        keeps its own. Raises `BadAnswer` if the controller is too old to know ttls.
+        keeps its own. Raises `BadAnswer` if the controller is too old to know `ttl_ms`, `live` or `token_ttl_s`.
         """
         wait = Wait(min(wait_s, WAIT_S_MAX))
         body: dict[str, Any] = {"auth": auth or {}, "wait_ms": wait.whole_ms}
@@ -80,12 +81,15 @@ class Client:
             body["key"] = {"name": key, "namespace": namespace, "tag": tag}
         body |= {} if spawn_config is None else {"spawn_config": spawn_config}
         body |= {} if user is None else {"user": user}
+        body |= {} if token_ttl_s is None else {"token_ttl_ms": round(token_ttl_s * 1000)}
         call = Call("POST", ("ctrl", "connect"), {}, body, headers)
         connection = run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
-        if spawn_config and spawn_config.get("ttl_ms") is not None and connection.ttl_ms is None:
+        added = [f"spawn_config.{name}" for name in ("ttl_ms", "live") if (spawn_config or {}).get(name) is not None]
+        added += [] if token_ttl_s is None else ["token_ttl_ms"]
+        if added and connection.ttl_ms is None:
             raise BadAnswer(
-                f"the controller does not support spawn_config.ttl_ms, and the backend {connection.backend_id} may have been "
-                "started with the cluster's lease. Upgrade the controllers, or connect without a ttl"
+                f"the controller does not support {added[0]}, and has connected to the backend {connection.backend_id} "
+                "without it. Upgrade the controllers, or omit the field"
             )
         return connection
 

@@ -68,6 +68,8 @@ class Connection(_Json):
     secret_token: str | None = None
     #: The longest time for which a dead machine blocks the key. None if the controllers are too old to say.
     ttl_ms: int | None = None
+    #: When `token` and `url` expire, in cluster time. None for a static token.
+    token_expires_at_ms: int | None = None
 
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:
@@ -139,6 +141,7 @@ class ProcessExecutable(TypedDict, total=False):
     env: dict[str, str]
     cwd: str
     user: str
+    mount: bool | str
     resource_limits: dict[str, int]
 
 
@@ -152,6 +155,14 @@ class DockerExecutable(TypedDict, total=False):
     resource_limits: dict[str, Any]
     mount: Any
     network_name: str
+
+
+class LiveCheck(TypedDict, total=False):
+    """A ready backend is ended when `GET` of the path `http` fails `failures` times in a row. Only `http` is required."""
+
+    http: str
+    every_seconds: int
+    failures: int
 
 
 class SpawnConfig(TypedDict, total=False):
@@ -171,3 +182,4 @@ class SpawnConfig(TypedDict, total=False):
     #: The longest time for which a dead machine blocks the key: at least 6,000, by default the expiry of the cluster.
     ttl_ms: int
     ready: Literal["tcp", "none"] | dict[Literal["http"], str]
+    live: LiveCheck

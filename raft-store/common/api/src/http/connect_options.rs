@@ -1,21 +1,31 @@
 //! Fields of a connect that the released types lack. Programs may build or destructure a [`super::ConnectRequest`] or
 //! [`ConnectResponse`], so a new field there would break them. In JSON these fields stand beside the released ones.
 
-use super::{ConnectRequest, ConnectResponse};
+use super::{ConnectRequest, ConnectResponse, LiveCheck};
 use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::lease::BACKEND_TTL_MS_MIN;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use std::ops::RangeInclusive;
 use utoipa::ToSchema;
 
+/// Values of `token_ttl_ms`: a second to a year.
+pub const TOKEN_TTL_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 60 * 60 * 1_000;
+
 /// More fields of a [`ConnectRequest`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct ConnectOptions {
     /// More fields of its `spawn_config`.
     #[serde(default)]
+    #[schema(ignore, value_type = Object)]
     pub spawn_config: Option<SpawnOptions>,
+    /// Ours: how long the connection token is valid, in milliseconds; by default an hour. A longer life needs format level 2.
+    /// Refused if the backend has a static token.
+    #[serde(default)]
+    #[schema(minimum = 1000, maximum = 31_622_400_000_u64)]
+    pub token_ttl_ms: Option<u64>,
 }
 
 /// More fields of a [`super::SpawnConfig`].
@@ -27,6 +37,9 @@ pub struct SpawnOptions {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::BackendTtlMs>)]
     pub ttl_ms: Option<u64>,
+    /// Ours: a ready backend that fails this check is ended. Drones of 1f9606c ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live: Option<LiveCheck>,
 }
 
 impl ConnectOptions {
@@ -37,20 +50,53 @@ impl ConnectOptions {
         self
     }
 
+    /// Gives a new backend this liveness check.
+    #[must_use]
+    pub fn with_live(mut self, live: Option<LiveCheck>) -> Self {
+        self.spawn_config.get_or_insert_default().live = live;
+        self
+    }
+
+    /// Gives the connection token this life, in milliseconds.
+    #[must_use]
+    pub fn with_token_ttl_ms(mut self, token_ttl_ms: Option<u64>) -> Self {
+        self.token_ttl_ms = token_ttl_ms;
+        self
+    }
+
     /// The ttl that is asked for.
     pub fn ttl_ms(&self) -> Option<u64> {
         self.spawn_config.as_ref()?.ttl_ms
     }
 
+    /// The liveness check that is asked for.
+    pub fn live(&self) -> Option<&LiveCheck> {
+        self.spawn_config.as_ref()?.live.as_ref()
+    }
+
+    /// The name of a field that these options add to `request`, if there is any.
+    pub fn field_added_to(&self, request: &ConnectRequest) -> Option<&'static str> {
+        let spawns = request.spawn_config.is_some();
+        [
+            ("spawn_config.ttl_ms", spawns && self.ttl_ms().is_some()),
+            ("spawn_config.live", spawns && self.live().is_some()),
+            ("token_ttl_ms", self.token_ttl_ms.is_some()),
+        ]
+        .into_iter()
+        .find_map(|(field, is_added)| is_added.then_some(field))
+    }
+
     /// Checks every field.
     pub fn check(&self) -> Result<(), FieldError> {
-        match self.ttl_ms() {
-            Some(ttl_ms) if ttl_ms < BACKEND_TTL_MS_MIN => Err(FieldError::new(
-                "spawn_config.ttl_ms",
-                format!("must be at least {BACKEND_TTL_MS_MIN}, got {ttl_ms}"),
-            )),
-            _ => Ok(()),
+        if let Some(ttl_ms) = self.ttl_ms().filter(|ttl_ms| *ttl_ms < BACKEND_TTL_MS_MIN) {
+            let problem = format!("must be at least {BACKEND_TTL_MS_MIN}, got {ttl_ms}");
+            return Err(FieldError::new("spawn_config.ttl_ms", problem));
         }
+        if let Some(ttl_ms) = self.token_ttl_ms.filter(|ttl_ms| !TOKEN_TTL_MS.contains(ttl_ms)) {
+            let problem = format!("must be {TOKEN_TTL_MS:?} (a second to a year), got {ttl_ms}");
+            return Err(FieldError::new("token_ttl_ms", problem));
+        }
+        self.live().map_or(Ok(()), LiveCheck::check)
     }
 
     /// The body of a connect. Without a `spawn_config` in the request, options of it are left out.
@@ -60,6 +106,9 @@ impl ConnectOptions {
             (body.get_mut("spawn_config"), serde_json::to_value(&self.spawn_config)?)
         {
             released.extend(more);
+        }
+        if let (Value::Object(released), Some(ttl_ms)) = (&mut body, self.token_ttl_ms) {
+            released.insert("token_ttl_ms".to_owned(), ttl_ms.into());
         }
         Ok(body)
     }
@@ -73,13 +122,16 @@ pub struct Connected {
     #[serde(flatten)]
     pub backend: ConnectResponse,
     /// Ours: the ttl of the key in milliseconds, as the connect that started the backend has set it. Controllers of 1f9606c omit
-    /// it, and ignore the ttl of a request.
+    /// it, and ignore `ttl_ms`, `live` and `token_ttl_ms` in a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
+    /// Ours: when the connection token expires, cluster time in milliseconds. Absent for a static token, which does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_expires_at_ms: Option<u64>,
 }
 
 impl From<ConnectResponse> for Connected {
     fn from(backend: ConnectResponse) -> Self {
-        Self { backend, ttl_ms: None }
+        Self { backend, ttl_ms: None, token_expires_at_ms: None }
     }
 }
