@@ -11,25 +11,29 @@
 //! This replica's own state, which may lag, only chooses the cheaper of the two ways. Answers come from the outcome of
 //! the proposal or from a linearizable read.
 
+mod idle;
+mod visitor;
+
 use crate::app::{App, Consistency};
 use crate::drones::schedule::DroneList;
 use crate::error::Failure;
 use crate::secrets::ids;
 use crate::secrets::token;
 use crate::wakeups::{Subscription, Topic};
-use holdfast_api::http::{ConnectOptions, ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
+use holdfast_api::http::{self, ConnectOptions, ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS};
 use holdfast_core::command::{Acquire, Command, Idempotency, Spawn};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
 use holdfast_core::view::View;
 use holdfast_raft_store::{ReadPoint, StateHandle};
-use serde_json::{Map, Value};
+use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
+use visitor::{Issued, Visitor};
 
 /// Longest executable, in bytes of the JSON that is kept and sent. That can be longer than the JSON of the request:
 /// `1e15` becomes `1000000000000000.0`.
@@ -49,11 +53,12 @@ struct Plan {
     key: KeyConfig,
     /// Whether the key's name was generated here.
     key_is_generated: bool,
+    /// Whether the names that the caller chooses must leave other namespaces alone.
+    is_confined: bool,
     spawn: Option<PlannedSpawn>,
     /// The ttl of a new backend's key, unless it gets the cluster's timeline.
     own_ttl_ms: Option<u64>,
-    user: Option<String>,
-    auth: Map<String, Value>,
+    visitor: Visitor,
     wait: Duration,
 }
 
@@ -67,18 +72,15 @@ struct PlannedSpawn {
 impl Plan {
     fn new(
         request: ConnectRequest,
+        options: &ConnectOptions,
         default_cluster: Option<&str>,
         request_id: Option<&str>,
     ) -> Result<Self, Failure> {
         request.check()?;
+        options.check()?;
         let wait = Duration::from_millis(request.capped_wait_ms());
-        let auth_bytes = serde_json::to_string(&request.auth).map_or(usize::MAX, |text| text.len());
-        if auth_bytes > token::AUTH_BYTES_MAX {
-            return Err(Failure::invalid(
-                "auth",
-                format!("is {auth_bytes} bytes of JSON, at most {} are allowed", token::AUTH_BYTES_MAX),
-            ));
-        }
+        let visitor = Visitor { user: request.user, auth: request.auth, token_ttl_ms: options.token_ttl_ms };
+        visitor.check()?;
         let spawn = request.spawn_config.map(|config| {
             let cluster =
                 config.cluster.clone().or_else(|| default_cluster.map(str::to_owned)).ok_or_else(|| {
@@ -87,18 +89,25 @@ impl Plan {
                         "spawn_config.cluster is missing, and this controller has no --default-cluster",
                     )
                 })?;
-            let options = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
-            let executable_json = executable_json(&options.with(config.executable.clone()))?;
+            if config.use_static_token {
+                visitor.check_static()?;
+            }
+            let run = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
+            let mut executable = run.with(config.executable.clone());
+            if let Some(live) = options.live() {
+                RunOptions::add_live(&mut executable, live);
+            }
+            let executable_json = executable_json(&executable)?;
             Ok::<_, Failure>(PlannedSpawn { config, cluster, executable_json })
         });
         let key_is_generated = request.key.is_none();
         Ok(Self {
             key: request.key.unwrap_or_else(|| KeyConfig { name: ids::key_name(), ..KeyConfig::default() }),
             key_is_generated,
+            is_confined: false,
             spawn: spawn.transpose()?,
             own_ttl_ms: None,
-            user: request.user,
-            auth: request.auth,
+            visitor,
             wait,
         })
     }
@@ -144,6 +153,7 @@ impl Plan {
         });
         let acquire = Box::new(Acquire { key: self.key.clone(), is_generated: self.key_is_generated, spawn });
         match self.own_ttl_ms {
+            ttl_ms if self.is_confined => Command::AcquireConfined { acquire, ttl_ms },
             Some(ttl_ms) => Command::AcquireFor { acquire, ttl_ms },
             None => Command::Acquire(acquire),
         }
@@ -222,40 +232,47 @@ fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<Step>, Failure> {
 
 #[derive(Debug)]
 pub struct Connected {
-    pub response: ConnectResponse,
-    /// That of the key.
-    pub ttl_ms: u64,
+    pub body: http::Connected,
     /// Whether this is the recorded answer of an earlier request.
     pub replayed: bool,
 }
 
-/// `generated_namespace` is that of the key if the request names none.
+/// `confined_to` is the only namespace that the caller may use, if there is one. A generated key is made in it.
 pub async fn connect(
     app: &App,
     (request, options): (ConnectRequest, ConnectOptions),
-    generated_namespace: &str,
+    confined_to: Option<&str>,
     idempotency: Option<Idempotency>,
     request_id: Option<&str>,
 ) -> Result<Connected, Failure> {
-    let mut plan = Plan::new(request, app.settings.default_cluster.as_deref(), request_id)?;
+    let mut plan = Plan::new(request, &options, app.settings.default_cluster.as_deref(), request_id)?;
     if plan.key_is_generated {
-        generated_namespace.clone_into(&mut plan.key.namespace);
+        confined_to.unwrap_or_default().clone_into(&mut plan.key.namespace);
     }
-    options.check()?;
+    plan.is_confined =
+        confined_to.is_some() && app.store.local().view.format_level()? >= FORMAT_LEVEL_TENANTS;
+    if options.token_ttl_ms.is_some_and(|ttl_ms| ttl_ms > CONNECTION_TOKEN_VALID_MS) {
+        // Below that level a revocation is forgotten before such a token expires.
+        app.require_level(FORMAT_LEVEL_TENANTS).await?;
+    }
     if options.ttl_ms().is_some() {
         app.require_level(FORMAT_LEVEL_OWN_LEASES).await?;
         plan.own_ttl_ms = app.cluster().await?.own_ttl_ms(options.ttl_ms());
     }
     let deadline = Instant::now() + plan.wait;
+    if !plan.key_is_generated {
+        idle::restart(app, &plan.key).await?;
+    }
     let mut waiting_for: Option<(String, [Subscription; 2])> = None;
     loop {
         match round(app, &plan, idempotency.as_ref(), deadline).await? {
             Step::Done { holder, spawned, own_ttl_ms, now_ms, index, replayed } => {
                 let cluster = app.cluster().await?;
-                let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
-                let token = issue_token(&plan, &cluster.token_secret, &holder, spawned, (now_ms, index))?;
-                let response = respond(&app.settings.advertise_url, *holder, spawned, token);
-                return Ok(Connected { response, ttl_ms, replayed });
+                let issued =
+                    plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, (now_ms, index))?;
+                let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued);
+                body.ttl_ms = Some(own_ttl_ms.unwrap_or(cluster.lease.expiry_ms));
+                return Ok(Connected { body, replayed });
             }
             Step::Leaving(holder) => match &mut waiting_for {
                 Some((id, subscriptions)) if *id == holder.backend_id => {
@@ -416,38 +433,9 @@ fn local_state(app: &App) -> (View<StateHandle>, u64) {
     (local.view, local.now_ms)
 }
 
-/// The token of this connect, with its secret. A static one belongs to the backend and has none.
-fn issue_token(
-    plan: &Plan,
-    key: &[u8; 32],
-    holder: &Holder,
-    spawned: bool,
-    (now_ms, index): (u64, u64),
-) -> Result<(String, Option<String>), Failure> {
-    if let Some(token) = &holder.static_token {
-        return Ok((token.clone(), None));
-    }
-    let payload = token::Payload {
-        backend_id: holder.backend_id.clone(),
-        user: plan.user.clone(),
-        auth: plan.auth.clone(),
-        // The connect that started the backend has the secret of its record, so a repetition of it gets the same one.
-        secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
-        expires_at_ms: now_ms.saturating_add(CONNECTION_TOKEN_VALID_MS),
-        issued_index: index,
-    };
-    let token =
-        token::issue(key, &payload).map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
-    Ok((token, Some(payload.secret)))
-}
-
-fn respond(
-    advertise_url: &str,
-    holder: Holder,
-    spawned: bool,
-    (token, secret_token): (String, Option<String>),
-) -> ConnectResponse {
-    ConnectResponse {
+fn respond(advertise_url: &str, holder: Holder, spawned: bool, issued: Issued) -> http::Connected {
+    let Issued { token, secret: secret_token, expires_at_ms } = issued;
+    let mut body = http::Connected::from(ConnectResponse {
         spawned,
         status: holder.state.status(),
         url: url(&holder.cluster, holder.subdomain.as_deref(), &token),
@@ -463,7 +451,9 @@ fn respond(
             _ => None,
         },
         backend_id: holder.backend_id,
-    }
+    });
+    body.token_expires_at_ms = expires_at_ms;
+    body
 }
 
 /// The URL at which a proxy serves a backend: `https` if the cluster has no port or port 443.

@@ -27,6 +27,8 @@ mod guard;
 mod guard_faults;
 mod intentions;
 mod isolation;
+mod liveness;
+mod mounts;
 mod newer;
 mod output;
 mod readiness;

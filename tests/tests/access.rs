@@ -103,7 +103,7 @@ async fn no_secret_is_in_logs_metrics_listings_errors_or_arguments() {
     secrets.extend([variable, auth, wrong].map(str::to_owned));
     for (key, is_static) in [("issued", false), ("static", true)] {
         let mut request = cluster.backend().request(key);
-        request.auth.insert("session".to_owned(), json!(auth));
+        request.auth.extend((!is_static).then(|| ("session".to_owned(), json!(auth))));
         let spawn = request.spawn_config.as_mut().unwrap();
         spawn.executable["env"]["PASSWORD"] = json!(variable);
         spawn.use_static_token = is_static;

@@ -23,8 +23,8 @@ fn holder(tag: &str, state: BackendState) -> Holder {
     }
 }
 
-fn request(value: Value) -> ConnectRequest {
-    serde_json::from_value(value).unwrap()
+fn planned(request: Value, default_cluster: Option<&str>) -> Result<Plan, Failure> {
+    Plan::new(serde_json::from_value(request).unwrap(), &ConnectOptions::default(), default_cluster, None)
 }
 
 #[test]
@@ -49,12 +49,12 @@ fn a_held_key_is_found_waited_for_or_refused() {
 #[test]
 fn a_missing_key_is_generated_and_a_missing_cluster_is_the_default() {
     let spawn = json!({"spawn_config": {"executable": {"command": ["x"]}}});
-    let plan = Plan::new(request(spawn.clone()), Some("c:1"), None).unwrap();
+    let plan = planned(spawn.clone(), Some("c:1")).unwrap();
     assert!(plan.key.name.starts_with("lk-") && plan.key_is_generated);
     assert_eq!(plan.spawn.as_ref().unwrap().cluster, "c:1");
-    let failure = Plan::new(request(spawn), None, None).unwrap_err();
+    let failure = planned(spawn, None).unwrap_err();
     assert_eq!(failure.kind, ApiErrorKind::NoClusterProvided);
-    assert!(Plan::new(request(json!({"key": {"name": "k"}})), None, None).unwrap().spawn.is_none());
+    assert!(planned(json!({"key": {"name": "k"}}), None).unwrap().spawn.is_none());
 }
 
 fn spawning(executable: Value) -> Value {
@@ -78,7 +78,7 @@ fn the_largest_spawn_reaches_the_drone() {
         let quotes = |count| "\"".repeat(count);
         value["key"] = json!({"name": quotes(KEY_NAME_BYTES_MAX), "namespace": quotes(KEY_NAMESPACE_BYTES_MAX),
                               "tag": quotes(KEY_TAG_BYTES_MAX)});
-        let plan = Plan::new(request(value), Some("c:1"), None).unwrap();
+        let plan = planned(value, Some("c:1")).unwrap();
         let spawn = plan.spawn.unwrap();
         let deadlines =
             Deadlines { renew_at: i64::MIN, soft_terminate_at: i64::MIN, hard_terminate_at: i64::MIN };
@@ -102,7 +102,7 @@ fn the_largest_spawn_reaches_the_drone() {
 
 #[test]
 fn a_longer_wait_is_capped() {
-    let wait = |value| Plan::new(request(value), None, None).unwrap().wait;
+    let wait = |value| planned(value, None).unwrap().wait;
     assert_eq!(wait(json!({"wait_ms": u64::MAX})), Duration::from_millis(WAIT_MS_MAX));
     assert_eq!(wait(json!({"wait_ms": 7})), Duration::from_millis(7));
     assert_eq!(wait(json!({})), Duration::from_millis(WAIT_MS_DEFAULT));
@@ -123,7 +123,7 @@ fn bad_fields_are_named() {
         (spawning(nested(EXECUTABLE_DEPTH_MAX)), "spawn_config.executable"),
         (json!({"spawn_config": {"executable": {}}}), "spawn_config.executable"),
     ] {
-        let failure = Plan::new(request(value), Some("c:1"), None).unwrap_err();
+        let failure = planned(value, Some("c:1")).unwrap_err();
         assert_eq!(failure.kind, ApiErrorKind::InvalidRequest);
         assert!(failure.message.starts_with(named), "{}", failure.message);
     }
@@ -140,7 +140,8 @@ fn urls_are_https_unless_the_cluster_has_another_port() {
 #[test]
 fn only_a_ready_backend_has_an_address_in_the_answer() {
     let address = "127.0.0.1:80".parse().unwrap();
-    let answer = |state| respond("http://c1", holder("", state), false, ("t".into(), None));
+    let issued = || Issued { token: "t".into(), secret: None, expires_at_ms: None };
+    let answer = |state| respond("http://c1", holder("", state), false, issued()).backend;
     let waiting = answer(BackendState::Waiting { address });
     assert_eq!((waiting.address, waiting.status), (None, BackendStatus::Waiting));
     let ready = answer(BackendState::Ready { address });
@@ -151,15 +152,18 @@ fn only_a_ready_backend_has_an_address_in_the_answer() {
 
 #[test]
 fn each_connect_gets_a_token_and_a_secret_of_its_own_unless_it_is_static() {
-    let plan = Plan::new(request(json!({"key": {"name": "k"}, "user": "ann"})), None, None).unwrap();
+    let plan = planned(json!({"key": {"name": "k"}, "user": "ann"}), None).unwrap();
     let found = holder("", BackendState::Loading);
-    let issue = |holder: &Holder| issue_token(&plan, &[1; 32], holder, false, (5, 9)).unwrap();
-    let ((one, secret), (other, other_secret)) = (issue(&found), issue(&found));
+    let issue = |plan: &Plan, holder: &Holder| {
+        let issued = plan.visitor.issue_token(&[1; 32], holder, false, (5, 9)).unwrap();
+        (issued.token, issued.secret)
+    };
+    let ((one, secret), (other, other_secret)) = (issue(&plan, &found), issue(&plan, &found));
     assert!(one != other && secret != other_secret);
     let Some(token::Token::Issued(payload)) = token::read(&[1; 32], &one) else { panic!("{one}") };
     assert_eq!((payload.backend_id.as_str(), payload.user.as_deref()), ("ba-1", Some("ann")));
     assert_eq!((Some(payload.secret), payload.issued_index), (secret, 9));
     assert_eq!(payload.expires_at_ms, 5 + 60 * 60 * 1000);
     let fixed = Holder { static_token: Some("s.fixed".into()), ..found };
-    assert_eq!(issue(&fixed), ("s.fixed".to_owned(), None));
+    assert_eq!(issue(&planned(json!({}), None).unwrap(), &fixed), ("s.fixed".to_owned(), None));
 }

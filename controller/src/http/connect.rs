@@ -11,8 +11,16 @@ use crate::limits::log_budget;
 use crate::reporting::metrics::HolderKind;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::{ConnectRequest, ConnectResponse, Connected};
+use holdfast_api::http::{ConnectRequest, ConnectResponse, Connected, check_auth_numbers};
+use serde_json::value::RawValue;
 use std::time::Instant;
+
+/// The text of a connect's `auth`.
+#[derive(serde::Deserialize)]
+struct RawAuth<'a> {
+    #[serde(borrow)]
+    auth: &'a RawValue,
+}
 
 pub async fn connect(
     State(app): State<App>,
@@ -24,39 +32,40 @@ pub async fn connect(
 ) -> Result<Replayable<Json<Connected>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
     let mut request: ConnectRequest = write.json()?;
+    if !request.auth.is_empty()
+        && let Ok(RawAuth { auth }) = serde_json::from_slice(&write.body)
+    {
+        check_auth_numbers(auth.get())?;
+    }
     request.wait_ms = Some(waited.share_of(request.capped_wait_ms()));
     if let Some(key) = &request.key {
         caller.check_namespace(&key.namespace)?;
     }
-    // A key without a name of its own is made in the caller's namespace.
-    let namespace = caller.namespace().unwrap_or_default();
     let connecting = crate::connect::connect(
         &app,
         (request, write.json()?),
-        namespace,
+        caller.namespace(),
         write.idempotency,
         request_id.as_deref(),
     );
     let began = Instant::now();
     let connected = tokio::select! {
         connected = connecting => {
-            let spawned = connected.as_ref().ok().map(|connected| connected.response.spawned);
+            let spawned = connected.as_ref().ok().map(|connected| connected.body.backend.spawned);
             app.metrics.connected(spawned, began.elapsed());
             connected?
         }
         // It may wait for long, and must not start anything for someone who was locked out meanwhile.
         () = caller.withdrawn(&app) => return Err(Failure::withdrawn()),
     };
-    if connected.response.spawned && !connected.replayed {
+    if connected.body.backend.spawned && !connected.replayed {
         app.metrics.acquired(HolderKind::Backend);
     }
     if let Some(request_id) = &request_id
         && log_budget::take_line()
     {
-        let ConnectResponse { backend_id: backend, spawned, .. } = &connected.response;
+        let ConnectResponse { backend_id: backend, spawned, .. } = &connected.body.backend;
         tracing::info!(target: "holdfast::request", request_id, backend, spawned, "connected");
     }
-    let mut body = Connected::from(connected.response);
-    body.ttl_ms = Some(connected.ttl_ms);
-    Ok(Replayable { body: Json(body), replayed: connected.replayed })
+    Ok(Replayable { body: Json(connected.body), replayed: connected.replayed })
 }

@@ -1,0 +1,45 @@
+//! A connect counts as use of the backend that it finds, so that its URL still works when a browser opens it.
+
+use crate::app::App;
+use crate::error::Failure;
+use holdfast_api::{BackendStatus, KeyConfig};
+use holdfast_core::command::Command;
+use holdfast_core::records::BackendRecord;
+use std::time::Duration;
+
+/// The idle time is restarted once this fraction of the limit has passed, which bounds the log entries for a popular key.
+const RESTARTS_PER_LIMIT: u64 = 10;
+/// Longest that a connect is delayed by it. Reads can work while writes do not.
+const RESTART_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// Restarts the idle time of the key's backend. Call it before the key is read: the backend is then either ending, which the
+/// read shows, or has nine tenths of its limit left.
+pub(super) async fn restart(app: &App, key: &KeyConfig) -> Result<(), Failure> {
+    let id = {
+        let local = app.store.local();
+        let held = local.view.key(&key.namespace, &key.name)?.filter(|held| held.tag == key.tag);
+        let Some(id) = held.as_ref().and_then(|held| held.backend_id()) else { return Ok(()) };
+        if !local.view.backend(id)?.is_some_and(|backend| is_due(&backend, local.now_ms)) {
+            return Ok(());
+        }
+        id.to_owned()
+    };
+    let restarting = app.propose(Command::KeepAlives(vec![id.clone()]), None);
+    if !matches!(tokio::time::timeout(RESTART_WAIT_MAX, restarting).await, Ok(Ok(_))) {
+        app.proposals.keep_alive(id);
+    }
+    Ok(())
+}
+
+fn is_due(backend: &BackendRecord, now_ms: u64) -> bool {
+    let Some(limit_seconds) = backend.limits.max_idle_seconds else { return false };
+    // The idle time begins when the backend is ready.
+    let Some((ready_at_ms, _)) =
+        backend.history.iter().find(|(_, state)| state.status() == BackendStatus::Ready)
+    else {
+        return false;
+    };
+    let restarted_at_ms = backend.activity.as_ref().and_then(|activity| activity.kept_alive_at_ms);
+    let passed_ms = now_ms.saturating_sub(restarted_at_ms.unwrap_or(0).max(*ready_at_ms));
+    !backend.is_ending() && passed_ms > u64::from(limit_seconds) * 1000 / RESTARTS_PER_LIMIT
+}

@@ -1,0 +1,88 @@
+//! Whom a connect is for, and the token that says so. A backend learns exactly what the connect said, or the connect is refused.
+
+use super::is_deeper;
+use crate::error::Failure;
+use crate::secrets::{ids, token};
+use holdfast_api::ApiErrorKind;
+use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
+use holdfast_core::outcome::Holder;
+use serde_json::{Map, Value};
+
+/// Most levels of objects and lists in `auth`. JSON readers stop at 127, and the message that carries it to a proxy adds some.
+const AUTH_DEPTH_MAX: usize = 100;
+
+/// What a connect's token holds besides its backend.
+#[derive(Debug)]
+pub(super) struct Visitor {
+    pub(super) user: Option<String>,
+    pub(super) auth: Map<String, Value>,
+    pub(super) token_ttl_ms: Option<u64>,
+}
+
+/// The token of a connect. A static one has neither secret nor expiry.
+pub(super) struct Issued {
+    pub(super) token: String,
+    pub(super) secret: Option<String>,
+    pub(super) expires_at_ms: Option<u64>,
+}
+
+impl Visitor {
+    pub(super) fn check(&self) -> Result<(), Failure> {
+        if self.user.as_ref().is_some_and(|user| user.trim() != user) {
+            let problem = "must not begin or end with whitespace, which an HTTP header would lose";
+            return Err(Failure::invalid("user", problem));
+        }
+        if self.auth.values().any(|value| is_deeper(value, AUTH_DEPTH_MAX - 1)) {
+            return Err(Failure::invalid("auth", format!("has more than {AUTH_DEPTH_MAX} levels")));
+        }
+        let auth_bytes = serde_json::to_string(&self.auth).map_or(usize::MAX, |text| text.len());
+        if auth_bytes > token::AUTH_BYTES_MAX {
+            return Err(Failure::invalid(
+                "auth",
+                format!("is {auth_bytes} bytes of JSON, at most {} are allowed", token::AUTH_BYTES_MAX),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Refuses what a static token cannot carry.
+    pub(super) fn check_static(&self) -> Result<(), Failure> {
+        let given = [
+            ("user", self.user.as_ref().is_some_and(|user| !user.is_empty())),
+            ("auth", !self.auth.is_empty()),
+            ("token_ttl_ms", self.token_ttl_ms.is_some()),
+        ];
+        let problem = "cannot be used with a static token, which all clients share until the backend ends; omit it, or \
+                       start the backend without use_static_token";
+        given
+            .into_iter()
+            .find(|(_, given)| *given)
+            .map_or(Ok(()), |(field, _)| Err(Failure::invalid(field, problem)))
+    }
+
+    /// `at` is the cluster time and the log index as of which `holder` holds the key.
+    pub(super) fn issue_token(
+        &self,
+        key: &[u8; 32],
+        holder: &Holder,
+        spawned: bool,
+        (now_ms, index): (u64, u64),
+    ) -> Result<Issued, Failure> {
+        if let Some(token) = &holder.static_token {
+            self.check_static()?;
+            return Ok(Issued { token: token.clone(), secret: None, expires_at_ms: None });
+        }
+        let payload = token::Payload {
+            backend_id: holder.backend_id.clone(),
+            user: self.user.clone(),
+            auth: self.auth.clone(),
+            // The connect that started the backend has the secret of its record, so a repetition of it gets the same one.
+            secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
+            expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
+            issued_index: index,
+        };
+        let token = token::issue(key, &payload)
+            .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+        Ok(Issued { token, secret: Some(payload.secret), expires_at_ms: Some(payload.expires_at_ms) })
+    }
+}
