@@ -8,6 +8,7 @@ use crate::spawn_args::SpawnArgs;
 use crate::tokens::TokensCommand;
 use clap::{Args, Parser, Subcommand};
 use holdfast_client::api::address::check_host_port;
+use holdfast_client::api::http::{TOKEN_TTL_MS, check_auth_numbers};
 use holdfast_client::api::names::check_cluster;
 use holdfast_client::api::watch::KeyPosition;
 use holdfast_client::api::{ControllerUrl, FieldError, LeaseConfig, request_id};
@@ -174,20 +175,15 @@ pub(crate) struct ConnectArgs {
     /// Pool of drones to start the backend in
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) pool: String,
-    /// Cluster to start the backend in; if omitted, the controllers' default cluster
-    #[arg(long, value_name = "HOST:PORT", value_parser = checked("cluster", check_cluster))]
-    pub(crate) cluster: Option<String>,
     /// User to issue the connection token to
     #[arg(long)]
     pub(crate) user: Option<String>,
     /// Data about the user that proxies pass to the backend with each request
     #[arg(long, value_name = "JSON", value_parser = json_object)]
     pub(crate) auth: Option<Map<String, Value>>,
-    #[command(flatten)]
-    pub(crate) spawn: SpawnArgs,
-    /// Environment variable of the backend; may be repeated
-    #[arg(long, value_name = "NAME=VALUE", value_parser = name_and_value)]
-    pub(crate) env: Vec<(String, String)>,
+    /// How long the URL is valid; by default 1h
+    #[arg(long = "token-ttl", value_name = "DURATION", value_parser = duration_ms("token-ttl", TOKEN_TTL_MS))]
+    pub(crate) token_ttl_ms: Option<u64>,
     /// Wait until the backend is ready, and print its address
     #[arg(long)]
     pub(crate) wait: bool,
@@ -205,12 +201,8 @@ pub(crate) struct ConnectArgs {
     /// How long to wait for a key whose backend is terminating; if omitted, the controllers' default
     #[arg(long = "wait-for-key", value_name = "DURATION", value_parser = duration_ms("wait-for-key", ANY_MS))]
     pub(crate) wait_for_key_ms: Option<u64>,
-    /// Container image to start
-    #[arg(long, conflicts_with = "command")]
-    pub(crate) image: Option<String>,
-    /// Command to start; it must listen on $PORT
-    #[arg(last = true, value_name = "COMMAND")]
-    pub(crate) command: Vec<String>,
+    #[command(flatten)]
+    pub(crate) spawn: SpawnArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -485,16 +477,10 @@ pub(crate) fn read(
 }
 
 fn json_object(text: &str) -> Result<Map<String, Value>, FieldError> {
-    serde_json::from_str(text).map_err(|error| {
+    let object = serde_json::from_str(text).map_err(|error| {
         FieldError::new("auth", format!("must be a JSON object such as {{\"role\":\"editor\"}}: {error}"))
-    })
-}
-
-fn name_and_value(text: &str) -> Result<(String, String), String> {
-    match text.split_once('=') {
-        Some((name, value)) if !name.is_empty() => Ok((name.to_owned(), value.to_owned())),
-        _ => Err("must be NAME=VALUE".to_owned()),
-    }
+    })?;
+    check_auth_numbers(text).map(|()| object)
 }
 
 #[cfg(test)]
@@ -522,8 +508,8 @@ mod tests {
     #[test]
     fn arguments_after_two_dashes_belong_to_the_backend() {
         let args = connect(&["--key", "k", "--env", "A=b=c", "--", "sh", "-c", "--wait"]).unwrap();
-        assert_eq!(args.command, ["sh", "-c", "--wait"]);
-        assert_eq!(args.env, [("A".to_owned(), "b=c".to_owned())]);
+        let executable = args.spawn.config("").unwrap().unwrap().executable;
+        assert_eq!(executable, serde_json::json!({"command": ["sh", "-c", "--wait"], "env": {"A": "b=c"}}));
         assert!(!args.wait);
     }
 

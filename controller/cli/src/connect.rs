@@ -6,12 +6,9 @@ use crate::error::CliError;
 use crate::format::{clean, duration, key, yes_no};
 use crate::output::{Out, fields};
 use futures::{Stream, TryStreamExt};
-use holdfast_client::api::http::{
-    BackendStatusMessage, ConnectOptions, ConnectRequest, ConnectResponse, SpawnConfig,
-};
+use holdfast_client::api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse};
 use holdfast_client::api::{BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
-use serde_json::{Map, json};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
@@ -21,10 +18,10 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
     let request = request(&args)?;
     let client = client
         .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
-    let options = ConnectOptions::default().with_ttl_ms(args.spawn.ttl_ms);
+    let options = args.spawn.options().with_token_ttl_ms(args.token_ttl_ms);
     let mut response = client.connect_with(&request, &options).await?;
     if let Some((asked_ms, ttl_ms)) =
-        args.spawn.ttl_ms.zip(response.ttl_ms).filter(|(asked, got)| asked != got)
+        options.ttl_ms().zip(response.ttl_ms).filter(|(asked, got)| asked != got)
     {
         let why =
             if response.backend.spawned { "the cluster's longest" } else { "the one it was acquired with" };
@@ -47,18 +44,7 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
 }
 
 fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
-    let env: Map<_, _> = args.env.iter().map(|(name, value)| (name.clone(), json!(value))).collect();
-    let executable = match &args.image {
-        _ if !args.command.is_empty() => Some(json!({ "command": args.command, "env": env })),
-        Some(image) => {
-            let mut container = json!({ "image": image, "env": env });
-            if let Some(path) = &args.spawn.mount {
-                container["mount"] = if path.is_empty() { json!(true) } else { json!(path) };
-            }
-            Some(container)
-        }
-        None => None,
-    };
+    let spawn_config = args.spawn.config(&args.pool)?;
     let named = !args.namespace.is_empty() || !args.tag.is_empty();
     let key = match &args.key {
         Some(name) => Some(name.clone()),
@@ -66,34 +52,18 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
         None if named => Some(format!("lk-{:032x}", rand::random::<u128>())),
         None => None,
     };
-    if executable.is_none() {
+    if spawn_config.is_none() {
         if args.key.is_none() {
             let problem = "give a --key to connect to, or an --image or -- COMMAND to start";
             return Err(CliError::Usage(problem.to_owned()));
         }
-        let unused = [
-            ("--env", !args.env.is_empty()),
-            ("--pool", !args.pool.is_empty()),
-            ("--cluster", args.cluster.is_some()),
-        ];
-        let unused = unused.into_iter().find_map(|(flag, given)| given.then_some(flag));
-        if let Some(flag) = unused.or(args.spawn.given()) {
-            return Err(CliError::Usage(format!("{flag} needs an --image or -- COMMAND to start")));
+        if !args.pool.is_empty() {
+            return Err(CliError::Usage("--pool needs an --image or -- COMMAND to start".to_owned()));
         }
     }
     Ok(ConnectRequest {
         key: key.map(|name| KeyConfig { name, namespace: args.namespace.clone(), tag: args.tag.clone() }),
-        spawn_config: executable.map(|executable| SpawnConfig {
-            id: args.spawn.id.clone(),
-            cluster: args.cluster.clone(),
-            pool: args.pool.clone(),
-            executable,
-            lifetime_limit_seconds: args.spawn.lifetime_seconds,
-            max_idle_seconds: args.spawn.max_idle_seconds,
-            use_static_token: args.spawn.static_token,
-            subdomain: args.spawn.subdomain.clone(),
-            ..SpawnConfig::default()
-        }),
+        spawn_config,
         user: args.user.clone(),
         auth: args.auth.clone().unwrap_or_default(),
         wait_ms: args.wait_for_key_ms,
@@ -211,12 +181,52 @@ mod tests {
     use crate::spawn_args::seconds;
     use clap::Parser;
     use holdfast_client::api::{TerminationKind, TerminationReason};
+    use serde_json::json;
 
-    fn parsed(argv: &[&str]) -> Result<ConnectRequest, CliError> {
-        match Cli::parse_from(["holdfast", "connect"].iter().chain(argv)).command {
-            Command::Connect(args) => request(&args),
+    fn arguments(argv: &[&str]) -> Result<ConnectArgs, CliError> {
+        let cli = Cli::try_parse_from(["holdfast", "connect"].iter().chain(argv));
+        match cli.map_err(|error| CliError::Usage(error.to_string()))?.command {
+            Command::Connect(args) => Ok(*args),
             other => panic!("{other:?}"),
         }
+    }
+
+    fn parsed(argv: &[&str]) -> Result<ConnectRequest, CliError> {
+        request(&arguments(argv)?)
+    }
+
+    #[test]
+    fn every_field_of_a_process_and_of_a_container_has_a_flag() {
+        let dir = tempfile::tempdir().unwrap();
+        let (env, auth) = (dir.path().join("env"), dir.path().join("auth"));
+        std::fs::write(&env, "\u{feff}A=file\r\nB=2\r\n").unwrap();
+        std::fs::write(&auth, "me:s:? \n").unwrap();
+        let spawn = |flags: String| {
+            let args = arguments(&flags.split_whitespace().collect::<Vec<_>>()).unwrap();
+            args.spawn.options().body(&request(&args).unwrap()).unwrap()["spawn_config"].take()
+        };
+        let process = spawn(format!(
+            "--env A=1 --env-file {} --label gpu=a --grace 5s --ready /up --ready-timeout 1m --live /ok --live-every 2s \
+             --live-failures 4 --mount --memory 1GiB --cpu-percent 50 --cwd /srv --run-as app --max-processes 9 -- sh",
+            env.display()
+        ));
+        let expected = json!({
+            "labels": {"gpu": "a"}, "grace_seconds": 5, "ready": {"http": "/up"}, "ready_timeout_seconds": 60,
+            "live": {"http": "/ok", "every_seconds": 2, "failures": 4},
+            "executable": {"command": ["sh"], "env": {"A": "1", "B": "2"}, "mount": true, "cwd": "/srv", "user": "app",
+                "resource_limits": {"memory_limit_bytes": 1 << 30, "cpu_percent": 50, "processes_max": 9}}});
+        for (field, value) in expected.as_object().unwrap() {
+            assert_eq!(process[field], *value, "{field}");
+        }
+        let container = spawn(format!(
+            "--image app --pull Never --network net --registry-auth-file {} --disk 1GiB --cpu-percent 50 --cpu-time 1m \
+             --cpu-period 50ms",
+            auth.display()
+        ));
+        let expected = json!({"image": "app", "env": {}, "pull_policy": "Never", "network_name": "net",
+            "credentials": {"username": "me", "password": "s:? "}, "resource_limits":
+                {"disk_limit_bytes": 1 << 30, "cpu_period_percent": 50, "cpu_time_limit": 60, "cpu_period": 50_000}});
+        assert_eq!(container["executable"], expected);
     }
 
     #[test]
@@ -299,6 +309,9 @@ mod tests {
             &["--key", "k", "--env", "A=1"],
             &["--key", "k", "--pool", "p"],
             &["--key", "k", "--static-token"],
+            &["--image", "app", "--cwd", "/"],
+            &["--image", "app", "--", "sh"],
+            &["--pull", "Never", "--", "sh"],
         ] {
             assert!(matches!(parsed(bad), Err(CliError::Usage(_))), "{bad:?}");
         }

@@ -28,12 +28,14 @@ mod doctor;
 #[cfg(test)]
 mod documented;
 mod drones;
+mod env_file;
 mod error;
 mod format;
 mod keys;
 mod listing;
 mod lock;
 mod logs;
+mod mount_bases;
 mod output;
 mod programs;
 mod progress;
