@@ -114,6 +114,8 @@ pub struct Session {
     timed_out_after: Mutex<Duration>,
     /// The least time that any key leaves for a renewal, in milliseconds.
     renewal_room: watch::Receiver<Option<u64>>,
+    /// The cluster's ceiling for ttls, as the latest controller has given it.
+    max_ttl_ms: watch::Sender<Option<u64>>,
 }
 
 impl Session {
@@ -123,10 +125,32 @@ impl Session {
         clock: DroneClock,
         discovery: Discovery,
         inputs: mpsc::Sender<Event>,
-        renewal_room: watch::Receiver<Option<u64>>,
     ) -> Self {
-        let (renewal_wait, timed_out_after) = Default::default();
-        Self { identity, clock, discovery, inputs, session: 0, renewal_wait, timed_out_after, renewal_room }
+        let (renewal_wait, timed_out_after, max_ttl_ms) = Default::default();
+        let (_, renewal_room) = watch::channel(None);
+        Self {
+            identity,
+            clock,
+            discovery,
+            inputs,
+            session: 0,
+            renewal_wait,
+            timed_out_after,
+            renewal_room,
+            max_ttl_ms,
+        }
+    }
+
+    /// Fits the session's timeouts to the least time that any key leaves for a renewal, in milliseconds.
+    #[must_use]
+    pub fn with_renewal_room(self, renewal_room: watch::Receiver<Option<u64>>) -> Self {
+        Self { renewal_room, ..self }
+    }
+
+    /// Publishes the cluster's ceiling for ttls there, in milliseconds, before each [`SessionEvent::Connected`].
+    #[must_use]
+    pub fn with_max_ttl(self, max_ttl_ms: watch::Sender<Option<u64>>) -> Self {
+        Self { max_ttl_ms, ..self }
     }
 
     fn room_ms(&self) -> Option<u64> {
@@ -171,7 +195,7 @@ impl Session {
                     }
                     // No session began, so the list is still fresh: try the next candidate at once.
                     _ if self.session == previous_session => {
-                        info!(controller = url, "{end}");
+                        self.discovery.log_failure(&url, &end);
                         self.discovery.avoid(&url);
                         continue;
                     }
@@ -211,7 +235,8 @@ impl Session {
             self.session += 1;
             self.renewal_wait.lock().new_session(self.clock.now_ms());
             let session = self.session;
-            if !self.tell(SessionEvent::Connected { session, hello, sender }).await {
+            self.max_ttl_ms.send_replace(hello.max_ttl_ms);
+            if !self.tell(SessionEvent::Connected { session, handshake: hello.handshake, sender }).await {
                 return (url, End::Stopping);
             }
             let (sink, stream) = socket.split();

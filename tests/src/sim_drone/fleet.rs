@@ -78,7 +78,7 @@ impl Fleet {
             let tls = ClientTls::new(None, None).expect("TLS");
             let discovery = Discovery::new(given, tls).expect("an HTTP client");
             let (room, renewal_room) = tokio::sync::watch::channel(None);
-            let session = Session::new(identity, clock, discovery, inputs, renewal_room);
+            let session = Session::new(identity, clock, discovery, inputs).with_renewal_room(renewal_room);
             let drone = Drone {
                 number,
                 room,
@@ -146,11 +146,11 @@ impl Drone {
 
     fn session(&mut self, event: SessionEvent) {
         match event {
-            SessionEvent::Connected { sender, hello, .. } => {
+            SessionEvent::Connected { sender, handshake, .. } => {
                 self.arrivals.lock().push(Arrival { drone: self.number, boot_ms: boot_ms() });
                 self.stats.connected.fetch_add(1, Ordering::Relaxed);
                 self.session = Some(sender);
-                self.behaviour.begin_session(&hello.handshake);
+                self.behaviour.begin_session(&handshake);
             }
             SessionEvent::Lost { .. } => {
                 self.stats.connected.fetch_sub(1, Ordering::Relaxed);
