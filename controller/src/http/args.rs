@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use holdfast_api::limits::{BODY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 use holdfast_api::names::check_name;
-use holdfast_api::{ApiErrorKind, FieldError};
+use holdfast_api::{ApiErrorKind, FieldError, whole_numbers};
 use holdfast_core::command::Idempotency;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -61,8 +61,9 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for PathArg
     }
 }
 
-/// Those for whom a request counts, where each may have only so many open: the holder of its access token, and its address.
-pub struct Clients(pub Vec<Client>);
+/// For whom a request counts, where each may have only so many open: the holder of its access token, or else its address. All
+/// clients behind a reverse proxy have the same address.
+pub struct Clients(pub Option<Client>);
 
 impl<S: Send + Sync> FromRequestParts<S> for Clients {
     type Rejection = Infallible;
@@ -72,7 +73,7 @@ impl<S: Send + Sync> FromRequestParts<S> for Clients {
         let by_token = token.map(|token| Client::AccessToken(token.name.clone()));
         let connection = parts.extensions.get::<ConnectInfo<SocketAddr>>();
         let by_address = connection.map(|ConnectInfo(from)| Client::at(from.ip()));
-        Ok(Self(by_token.into_iter().chain(by_address).collect()))
+        Ok(Self(by_token.or(by_address)))
     }
 }
 
@@ -267,7 +268,8 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
             "body is not JSON: it begins with a byte-order mark; send UTF-8 without one".to_owned(),
         ));
     }
-    let mut json = serde_json::Deserializer::from_slice(body);
+    let body = whole_numbers::as_integers(body);
+    let mut json = serde_json::Deserializer::from_slice(&body);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let path = error.path().to_string();
         let problem = error.into_inner();
@@ -333,6 +335,7 @@ mod tests {
                 "spawn_config.lifetime_limit_seconds",
             ),
             (r#"{"wait_ms":-1}"#, "wait_ms"),
+            (r#"{"wait_ms":300.5}"#, "wait_ms: invalid type: floating point `300.5`"),
             ("[]", "body"),
             ("{", "body is not JSON"),
             ("{} x", "body is not JSON"),

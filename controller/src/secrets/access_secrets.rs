@@ -1,7 +1,7 @@
 //! The secrets of access tokens: how they are stored, and the one that an operator chooses.
 
+use holdfast_api::written::{bare_token, read_text};
 use sha2::{Digest, Sha256};
-use std::io::Read;
 use std::path::Path;
 
 /// Longest secret, in bytes.
@@ -18,10 +18,9 @@ pub fn digest(secret: &str) -> String {
 /// Reads the file of `--bootstrap-token-file`. The error says what is wrong with it, without anything of its content. May wait
 /// for a disk.
 pub fn read(file: &Path) -> Result<String, String> {
-    let mut text = String::new();
-    let opened = std::fs::File::open(file).and_then(|opened| opened.take(4096).read_to_string(&mut text));
-    opened.map_err(|error| format!("{} can't be read: {error}", file.display()))?;
-    let secret = text.trim();
+    let text = std::fs::File::open(file).and_then(|opened| read_text(opened, 4096));
+    let text = text.map_err(|error| format!("{} can't be read: {error}", file.display()))?;
+    let secret = bare_token(&text);
     let is_sound = (CHOSEN_SECRET_LENGTH_MIN..=SECRET_BYTES_MAX).contains(&secret.len())
         && secret.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-._~+/=".contains(&byte));
     if !is_sound {
@@ -46,6 +45,7 @@ mod tests {
             read(file.path())
         };
         let good = "0123456789abcdef".repeat(4);
+        assert_eq!(read(&format!("\u{feff}\"{good}\"\r\n")), Ok(good.clone()));
         assert_eq!(read(&format!("{good}\n")), Ok(good));
         for bad in ["", "hunter2", &"s3cret ".repeat(10), &"s3cret".repeat(100)] {
             let problem = read(bad).unwrap_err();

@@ -29,6 +29,7 @@ pub mod request_id;
 mod run_options;
 pub mod schemas;
 pub mod watch;
+pub mod whole_numbers;
 
 pub use error::{ApiError, ApiErrorKind};
 #[doc(hidden)]
@@ -36,5 +37,5 @@ pub use holdfast_types::backoff;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     FieldError, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason, address, backend,
-    lease, names, offer,
+    lease, names, offer, written,
 };

@@ -2,6 +2,7 @@
 
 use crate::address::url;
 use crate::field_error::FieldError;
+use crate::written::bare_token;
 use std::fmt;
 
 /// Longest access token, in bytes. It is part of the head of each request.
@@ -12,19 +13,23 @@ const TOKEN_BYTES_MAX: usize = 4096;
 pub struct AccessToken(String);
 
 impl AccessToken {
-    /// Checks a token.
+    /// Checks a token. It may stand in quotes or after `Bearer `.
     pub fn parse(field: &'static str, text: &str) -> Result<Self, FieldError> {
-        let text = text.trim();
+        let text = bare_token(text);
         // Errors are logged, so none of them shows the token.
         if text.is_empty() || text.len() > TOKEN_BYTES_MAX {
             let problem = format!("must be a token of 1 to {TOKEN_BYTES_MAX} bytes, got {}", text.len());
             return Err(FieldError::new(field, problem));
         }
-        if !text.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(FieldError::new(
-                field,
-                "must be a token of printable ASCII characters without spaces",
-            ));
+        if let Some(wrong) = text.chars().find(|c| !c.is_ascii_graphic()) {
+            let what = match wrong {
+                '\r' | '\n' => "several lines".to_owned(),
+                ' ' => "several words".to_owned(),
+                _ => format!("the character U+{:04X}", u32::from(wrong)),
+            };
+            let problem =
+                format!("must be a token of printable ASCII characters without spaces, but has {what}");
+            return Err(FieldError::new(field, problem));
         }
         Ok(Self(text.to_owned()))
     }

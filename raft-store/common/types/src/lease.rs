@@ -7,6 +7,8 @@ use std::fmt;
 use std::str::FromStr;
 use utoipa::ToSchema;
 
+pub use crate::quantity::parse_duration_ms;
+
 /// By how much the rate of a clock may be off (ρ).
 pub const CLOCK_RATE_TOLERANCE_PERCENT: u64 = 5;
 /// How long a kill can take. For an expiry below 40 s, a twentieth of the expiry is allowed instead.
@@ -155,28 +157,6 @@ impl fmt::Display for LeaseConfig {
             d(self.expiry_ms)
         )
     }
-}
-
-/// Parses a duration with a unit: `250ms`, `30s`, `2m`, `1h`. Returns milliseconds.
-pub fn parse_duration_ms(field: &'static str, text: &str) -> Result<u64, FieldError> {
-    let text = text.trim();
-    let digits_end = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (digits, unit) = text.split_at(digits_end);
-    let scale = match unit {
-        "ms" => 1,
-        "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        _ => {
-            return Err(FieldError::new(
-                field,
-                format!("has {text:?}, which is not a duration like 250ms, 30s or 2m"),
-            ));
-        }
-    };
-    digits.parse::<u64>().ok().and_then(|n| n.checked_mul(scale)).ok_or_else(|| {
-        FieldError::new(field, format!("has {text:?}, which is not a duration like 250ms, 30s or 2m"))
-    })
 }
 
 impl FromStr for LeaseConfig {

@@ -18,7 +18,9 @@ pub mod names;
 pub mod offer;
 #[doc(hidden)]
 pub mod planted;
+pub mod quantity;
 pub mod schemas;
+pub mod written;
 
 pub use access::{AccessGrant, AccessRole};
 pub use backend::{BackendState, BackendStatus, ListedBackend, TerminationKind, TerminationReason};

@@ -2,12 +2,12 @@
 
 use clap::Args;
 use holdfast_tls::ClientTls;
+use holdfast_types::written::read_text;
 use holdfast_types::{AccessToken, ControllerUrl, FieldError};
 use std::fs::File;
-use std::io::Read;
 use std::path::{Path, PathBuf};
 
-/// Most bytes that are read of a token's file: more than the longest token has.
+/// Largest file with a token, in bytes: more than the longest token has.
 const TOKEN_FILE_BYTES_MAX: u64 = 64 * 1024;
 
 /// How to connect to controllers. To be flattened into the flags of a program.
@@ -50,10 +50,8 @@ impl ControllerAccess {
 }
 
 fn read_token(path: &Path) -> Result<AccessToken, FieldError> {
-    let mut text = String::new();
-    let read = File::open(path).and_then(|file| file.take(TOKEN_FILE_BYTES_MAX).read_to_string(&mut text));
-    match read {
-        Ok(_) => AccessToken::parse("token-file", &text),
+    match File::open(path).and_then(|file| read_text(file, TOKEN_FILE_BYTES_MAX)) {
+        Ok(text) => AccessToken::parse("token-file", &text),
         Err(error) => Err(FieldError::new("token-file", format!("{}: {error}", path.display()))),
     }
 }

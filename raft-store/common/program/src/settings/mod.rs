@@ -15,11 +15,14 @@ use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Command, CommandFactory, Error, FromArgMatches};
 use holdfast_logging::Filter;
+use holdfast_types::quantity::whole_number;
+use holdfast_types::written::read_text;
 use holdfast_types::{Build, FieldError};
+use std::any::TypeId;
 use std::error::Error as _;
 use std::ffi::OsString;
-use std::io::Read;
-use std::path::Path;
+use std::fs::File;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use toml::{Table, Value};
 
@@ -143,12 +146,8 @@ fn config_flag(args: &[OsString]) -> Option<OsString> {
 }
 
 fn read_table(file: &Path) -> Result<Table, String> {
-    let mut text = String::new();
-    let file = std::fs::File::open(file).map_err(|error| error.to_string())?;
-    file.take(FILE_BYTES_MAX + 1).read_to_string(&mut text).map_err(|error| error.to_string())?;
-    if text.len() as u64 > FILE_BYTES_MAX {
-        return Err(format!("must be at most {FILE_BYTES_MAX} bytes"));
-    }
+    let text = File::open(file).and_then(|file| read_text(file, FILE_BYTES_MAX));
+    let text = text.map_err(|error| error.to_string())?;
     text.parse().map_err(|error: toml::de::Error| {
         // The error's own text quotes the line, which may hold an access token.
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
@@ -178,10 +177,10 @@ fn with_defaults(
         if matches!(arg.get_action(), ArgAction::SetTrue) {
             arg = arg.value_parser(BoolishValueParser::new());
         }
-        let in_file = take(&mut file, &long).map(|value| texts(&value));
+        let in_file = take(&mut file, &long).map(|value| texts(&value, &arg));
         let in_env = env(&variable(prefix, &long)).map(|value| vec![value]);
         let values = match (in_env, in_file) {
-            (Some(values), _) | (None, Some(Some(values))) => values,
+            (Some(values), _) | (None, Some(Ok(values))) => values,
             (None, None) => {
                 let second = second.and_then(|name| Some((env(&name)?, name)));
                 match second.filter(|(value, name)| name != RUST_LOG || is_log_filter(value)) {
@@ -189,9 +188,8 @@ fn with_defaults(
                     None => return arg,
                 }
             }
-            (None, Some(None)) => {
-                problem =
-                    Some(format!("{path}{long} must be a string, a number, a boolean, or an array of them"));
+            (None, Some(Err(wrong))) => {
+                problem = Some(format!("{path}{long} {wrong}"));
                 return arg;
             }
         };
@@ -246,17 +244,28 @@ fn take(table: &mut Table, name: &str) -> Option<Value> {
     table.remove(name).or_else(|| table.remove(&name.replace('-', "_")))
 }
 
-/// The value as it would be written on the command line.
-fn texts(value: &Value) -> Option<Vec<OsString>> {
-    match value {
-        Value::String(text) => Some(vec![text.into()]),
-        Value::Integer(number) => Some(vec![number.to_string().into()]),
-        Value::Boolean(truth) => Some(vec![truth.to_string().into()]),
-        Value::Array(values) => {
-            values.iter().map(texts).collect::<Option<Vec<_>>>().map(|values| values.concat())
+/// The value as it would be written on the command line, or what is wrong with it.
+fn texts(value: &Value, arg: &Arg) -> Result<Vec<OsString>, String> {
+    let text = match value {
+        Value::String(text) => text.clone(),
+        Value::Integer(number) => number.to_string(),
+        Value::Boolean(truth) => truth.to_string(),
+        Value::Float(float) => {
+            // `pool = 1.0` must not name the pool "1".
+            let parsed = arg.get_value_parser().type_id();
+            if parsed == TypeId::of::<String>() || parsed == TypeId::of::<PathBuf>() {
+                return Err("must be a string: put it in quotes".to_owned());
+            }
+            let wrong = || format!("must be a whole number, or a string with a unit, got {float:?}");
+            whole_number(*float).ok_or_else(wrong)?.to_string()
         }
-        _ => None,
-    }
+        Value::Array(values) => {
+            let all = values.iter().map(|value| texts(value, arg)).collect::<Result<Vec<_>, _>>()?;
+            return Ok(all.concat());
+        }
+        _ => return Err("must be a string, a number, a boolean, or an array of them".to_owned()),
+    };
+    Ok(vec![text.into()])
 }
 
 #[cfg(test)]
@@ -346,13 +355,27 @@ mod tests {
     }
 
     #[test]
+    fn the_file_may_have_a_byte_order_mark_and_whole_floats() {
+        for rows in ["30.0", "3e1"] {
+            let file = format!("\u{feff}data-dir = 'd'\r\npause = '1.5 s'\r\n[list]\r\nrows = {rows}");
+            let program = parse(&["list"], &[], &file).unwrap();
+            assert_eq!(program.pause, 1_500);
+            assert!(matches!(program.command, Some(Sub::List(List { rows: 30 }))));
+        }
+    }
+
+    #[test]
     fn a_mistake_in_the_file_is_named() {
         for (file, message) in [
             ("colour = 1", "colour is not a setting"),
             ("config = \"x\"", "config is not a setting"),
             ("[list]\nrow = 1", "list.row is not a setting"),
             ("list = 1", "list must be a table"),
-            ("pause = 1.5", "pause must be a string, a number"),
+            ("pause = {}", "pause must be a string, a number"),
+            ("pause = 1.5", "pause must be a whole number, or a string with a unit, got 1.5"),
+            ("pause = 300.0", "a number has no unit"),
+            ("url = [1.0]", "url must be a string: put it in quotes"),
+            ("[list]\nrows = 7.5", "list.rows must be a whole number"),
             ("pause", "expected"),
             ("\ntoken = hf-secret", "line 2: string values must be quoted"),
             ("pause = \"20ms\"", "pause must be 50..=2000 ms, got 20 ms"),

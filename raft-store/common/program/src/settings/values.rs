@@ -2,7 +2,7 @@
 
 use holdfast_types::FieldError;
 use holdfast_types::address::check_host_port;
-use holdfast_types::lease::parse_duration_ms;
+use holdfast_types::quantity::{parse_duration_ms, parse_size_bytes};
 use std::fmt::Debug;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
@@ -24,13 +24,16 @@ pub fn number<T: FromStr + PartialOrd + Debug + Clone>(
     flag: &'static str,
     bounds: RangeInclusive<T>,
 ) -> impl Fn(&str) -> Result<T, FieldError> + Clone {
-    move |text| match text.parse() {
+    move |text| match text.trim().parse() {
         Ok(number) if bounds.contains(&number) => Ok(number),
+        Err(_) if text.contains(|c: char| !c.is_ascii_digit() && c != '-') => {
+            Err(FieldError::new(flag, format!("must be {bounds:?}, got {text}: write it with digits only")))
+        }
         _ => Err(FieldError::new(flag, format!("must be {bounds:?}, got {text}"))),
     }
 }
 
-/// A duration such as `200ms` or `1h` within `bounds_ms`, in milliseconds.
+/// A duration such as `200ms` or `1h30m` within `bounds_ms`, in milliseconds.
 pub fn duration_ms(
     flag: &'static str,
     bounds_ms: RangeInclusive<u64>,
@@ -41,20 +44,15 @@ pub fn duration_ms(
     }
 }
 
-/// A size such as `1048576`, `1024KiB` or `1MiB`, in bytes; at most `bytes_max`.
+/// A size such as `1048576`, `1024KiB` or `1.5MiB`, in bytes; at most `bytes_max`.
 pub fn size_bytes(flag: &'static str, bytes_max: u64) -> impl Fn(&str) -> Result<u64, FieldError> + Clone {
     move |text| {
-        let bytes = SIZE_UNITS.iter().find_map(|(unit, bytes)| {
-            let number = text.trim().strip_suffix(unit)?.trim_end();
-            number.parse::<u64>().ok()?.checked_mul(*bytes)
-        });
-        bytes.filter(|bytes| *bytes <= bytes_max).ok_or_else(|| {
-            let most = size_text(bytes_max);
-            FieldError::new(
-                flag,
-                format!("must be a number of bytes or a size like 64MiB, at most {most}, got {text}"),
-            )
-        })
+        let problem = match parse_size_bytes(text) {
+            Ok(bytes) if bytes <= bytes_max => return Ok(bytes),
+            Ok(_) => format!("must be at most {}, got {text}", size_text(bytes_max)),
+            Err(why) => format!("must be a number of bytes or a size like 64MiB, got {text}: {why}"),
+        };
+        Err(FieldError::new(flag, problem))
     }
 }
 

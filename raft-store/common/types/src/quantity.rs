@@ -1,0 +1,177 @@
+//! Durations, sizes and whole numbers as people write them. Every flag, variable and setting is parsed here.
+
+use crate::field_error::FieldError;
+
+/// The spellings of each unit and its milliseconds, largest first. Case matters: elsewhere `M` means months.
+const DURATION_UNITS: [(&[&str], u64); 5] = [
+    (&["d", "day", "days"], 86_400_000),
+    (&["h", "hr", "hrs", "hour", "hours"], 3_600_000),
+    (&["m", "min", "mins", "minute", "minutes"], 60_000),
+    (&["s", "sec", "secs", "second", "seconds"], 1_000),
+    (&["ms", "msec", "millisecond", "milliseconds"], 1),
+];
+/// Below this an `f64` tells every whole number from its neighbours and from their fractions.
+const EXACT_MAX: f64 = 1e15;
+
+/// Parses a duration such as `250ms`, `1.5s`, `5 s` or `1h 30m`. Returns milliseconds.
+pub fn parse_duration_ms(field: &'static str, text: &str) -> Result<u64, FieldError> {
+    let text = text.trim();
+    duration_ms(text).map_err(|why| {
+        FieldError::new(
+            field,
+            format!("has {text:?}, which is not a duration like 250ms, 30s or 1h30m: {why}"),
+        )
+    })
+}
+
+fn duration_ms(text: &str) -> Result<u64, &'static str> {
+    if text == "0" {
+        return Ok(0);
+    }
+    let (mut rest, mut total_ms, mut previous_scale) = (text, 0_u64, u64::MAX);
+    loop {
+        let (number, unit, after) = split_term(rest)?;
+        let scale = match DURATION_UNITS.iter().find(|(names, _)| names.contains(&unit)) {
+            Some((_, scale)) if *scale < previous_scale => *scale,
+            Some(_) => return Err("each unit must be smaller than the one before it"),
+            None if unit.is_empty() => return Err("a number has no unit"),
+            None => return Err("the units are ms, s, m, h and d"),
+        };
+        let (ms, is_exact) = scaled(number, scale)?;
+        if !is_exact {
+            return Err("it has a fraction of a millisecond");
+        }
+        total_ms = total_ms.checked_add(ms).ok_or(TOO_LARGE)?;
+        if after.is_empty() {
+            return Ok(total_ms);
+        }
+        (rest, previous_scale) = (after, scale);
+    }
+}
+
+/// Parses a size such as `1048576`, `64MiB`, `64Mi` or `1.5 GiB`. Returns bytes, rounded down, or why it is not a size.
+pub fn parse_size_bytes(text: &str) -> Result<u64, &'static str> {
+    let (number, unit, after) = split_term(text.trim())?;
+    let shift = match (unit.to_ascii_lowercase().as_str(), after) {
+        ("" | "b" | "bytes", "") if number.contains('.') => return Err("bytes must be a whole number"),
+        ("" | "b" | "bytes", "") => 0,
+        ("kib" | "ki", "") => 10,
+        ("mib" | "mi", "") => 20,
+        ("gib" | "gi", "") => 30,
+        ("tib" | "ti", "") => 40,
+        // Docker reads these as powers of 1024, Kubernetes as powers of 1000.
+        ("k" | "kb" | "m" | "mb" | "g" | "gb" | "t" | "tb", "") => {
+            return Err("its unit could be a power of 1000 or of 1024, so write KiB, MiB, GiB or TiB");
+        }
+        _ => return Err("it must be one number and one of the units KiB, MiB, GiB and TiB"),
+    };
+    Ok(scaled(number, 1 << shift)?.0)
+}
+
+/// The whole number that a float such as `300.0` stands for. None if it has a fraction or is too large to be exact.
+pub fn whole_number(float: f64) -> Option<i64> {
+    (float.fract() == 0.0 && float.abs() < EXACT_MAX).then_some(float as i64)
+}
+
+const TOO_LARGE: &str = "a number has too many digits";
+
+/// Splits a text into its leading decimal number, the letters that follow, and the rest.
+fn split_term(text: &str) -> Result<(&str, &str, &str), &'static str> {
+    let after_number = text.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
+    let number = &text[..text.len() - after_number.len()];
+    if matches!(number, "" | ".") || number.matches('.').count() > 1 || after_number.starts_with(',') {
+        return Err("a number must be digits, with at most one decimal point and no sign or comma");
+    }
+    let from_unit = after_number.trim_start();
+    let rest = from_unit.trim_start_matches(char::is_alphabetic);
+    Ok((number, &from_unit[..from_unit.len() - rest.len()], rest.trim_start()))
+}
+
+/// A decimal `number` times `scale`, rounded down, and whether that is exact. Floats would make 1.001 s 1000.99… ms.
+fn scaled(number: &str, scale: u64) -> Result<(u64, bool), &'static str> {
+    let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
+    let multiply = || {
+        let product = format!("{whole}{fraction}").parse::<u128>().ok()?.checked_mul(scale.into())?;
+        let divisor = 10_u128.checked_pow(fraction.len().try_into().ok()?)?;
+        Some(((product / divisor).try_into().ok()?, product.is_multiple_of(divisor)))
+    };
+    multiply().ok_or(TOO_LARGE)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_duration_may_have_fractions_spaces_and_several_units() {
+        for (text, ms) in [
+            ("0", 0),
+            ("250ms", 250),
+            ("1m30s", 90_000),
+            ("1.5s", 1_500),
+            ("1.001s", 1_001),
+            (".5h", 1_800_000),
+            (" 5 s\r", 5_000),
+            ("5\u{a0}min", 300_000),
+            ("1d 2h 3m 4s 5ms", 93_784_005),
+            ("2 hours 30 minutes", 9_000_000),
+            ("18446744073709551615ms", u64::MAX),
+        ] {
+            assert_eq!(parse_duration_ms("wait", text), Ok(ms), "{text}");
+        }
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_duration_is_named() {
+        for (text, why) in [
+            ("30", "no unit"),
+            ("1m30", "no unit"),
+            ("1 500ms", "no unit"),
+            ("1M", "the units are"),
+            ("5µs", "the units are"),
+            ("30s1m", "smaller than"),
+            ("1s1s", "smaller than"),
+            ("0.5ms", "fraction of a millisecond"),
+            ("1,5s", "comma"),
+            ("-1s", "sign"),
+            ("1.2.3s", "one decimal point"),
+            ("", "must be digits"),
+            ("s", "must be digits"),
+            ("1s18446744073709551615ms", "too many digits"),
+            ("99999999999999999999d", "too many digits"),
+        ] {
+            let error = parse_duration_ms("wait", text).unwrap_err().to_string();
+            assert!(error.starts_with(&format!("wait has {text:?}")) && error.contains(why), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_size_is_read_unless_it_is_ambiguous() {
+        for (text, bytes) in [
+            ("5", 5),
+            ("5 B", 5),
+            ("64Mi", 64 << 20),
+            ("1.5 GiB", 3 << 29),
+            ("1tib", 1 << 40),
+            ("0.1KiB", 102),
+        ] {
+            assert_eq!(parse_size_bytes(text), Ok(bytes), "{text}");
+        }
+        for (text, why) in [
+            ("64MB", "1000 or of 1024"),
+            ("1g", "1000 or of 1024"),
+            ("1.024", "whole number"),
+            ("1,024KiB", "comma"),
+            ("1 024", "one number"),
+            ("1GiB1MiB", "one number"),
+        ] {
+            assert!(parse_size_bytes(text).unwrap_err().contains(why), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_an_exact_float_is_a_whole_number() {
+        assert_eq!([300.0, -0.0, -2.0].map(whole_number), [Some(300), Some(0), Some(-2)]);
+        assert_eq!([300.5, 9_007_199_254_740_992.0, f64::NAN, f64::INFINITY].map(whole_number), [None; 4]);
+    }
+}
