@@ -40,7 +40,7 @@ impl ClientTls {
             None => builder.with_no_client_auth(),
             Some(path) => builder
                 .with_client_auth_cert(read_chain(path)?, read_key(path)?)
-                .map_err(|error| TlsError::unusable(path, &error))?,
+                .map_err(|error| TlsError::with_key(path, &error))?,
         };
         Ok(Self(Arc::new(config)))
     }

@@ -2,8 +2,11 @@
 
 use std::io;
 use std::path::PathBuf;
-use tokio_rustls::rustls::pki_types::pem;
-use tokio_rustls::rustls::{self, AlertDescription, CertificateError, Error};
+use tokio_rustls::rustls::{self, AlertDescription, CertificateError, Error, InconsistentKeys};
+
+/// How to get a certificate that is accepted.
+const REISSUE: &str = "create one with `holdfast certs`, or with `openssl req -x509 -addext basicConstraints=CA:FALSE \
+                       -addext subjectAltName=DNS:HOST,IP:ADDRESS` and give that file as the CA too";
 
 /// Why certificates can't be used.
 #[derive(Debug, thiserror::Error)]
@@ -27,13 +30,19 @@ pub enum TlsError {
 }
 
 impl TlsError {
-    pub(crate) fn file(path: impl Into<PathBuf>, error: pem::Error) -> Self {
-        let problem = match error {
-            pem::Error::Io(error) => error.to_string(),
-            pem::Error::NoItemsFound => "it contains none of the expected PEM sections".to_owned(),
-            error => format!("it is not a PEM file: {error}"),
-        };
+    pub(crate) fn file(path: impl Into<PathBuf>, problem: String) -> Self {
         Self::File { path: path.into(), problem }
+    }
+
+    /// For a certificate that rustls does not take together with its key.
+    pub(crate) fn with_key(path: impl Into<PathBuf>, error: &Error) -> Self {
+        let problem = match error {
+            Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => {
+                "the private key does not belong to the first certificate in the file".to_owned()
+            }
+            error => text(error),
+        };
+        Self::Unusable { path: path.into(), problem }
     }
 
     pub(crate) fn unusable(path: impl Into<PathBuf>, error: &impl ToString) -> Self {
@@ -85,12 +94,23 @@ fn certificate(error: &CertificateError) -> String {
         E::Expired | E::ExpiredContext { .. } => "its certificate has expired".to_owned(),
         E::NotValidYet | E::NotValidYetContext { .. } => "its certificate is not valid yet".to_owned(),
         E::UnknownIssuer => "its certificate was not issued by a trusted CA".to_owned(),
+        E::NotValidForNameContext { expected, presented } if presented.is_empty() => format!(
+            "its certificate has no subjectAltName for {}, and a common name (CN) does not count: {REISSUE}",
+            expected.to_str()
+        ),
         E::NotValidForNameContext { expected, .. } => {
             let names = issued_for(error).join(", ");
             format!("its certificate is issued for [{names}], and not for {}", expected.to_str())
         }
         E::InvalidPurpose | E::InvalidPurposeContext { .. } => {
             "its certificate is not issued for this use (extended key usage)".to_owned()
+        }
+        // rustls passes these on as errors of webpki, which it does not export.
+        E::Other(other) if other.to_string() == "CaUsedAsEndEntity" => {
+            format!("its certificate is a CA's (CA:TRUE), as self-signed ones are by default: {REISSUE}")
+        }
+        E::Other(other) if other.to_string() == "UnsupportedCertVersion" => {
+            format!("its certificate is of X.509 version 1, which has no subjectAltName: {REISSUE}")
         }
         other => format!("its certificate is not valid: {other}"),
     }

@@ -1,6 +1,8 @@
 //! Reads certificates and keys.
 
 use crate::error::TlsError;
+use holdfast_types::written::{BYTE_ORDER_MARK, read_bytes};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -20,6 +22,8 @@ const SYSTEM_ROOTS: [&str; 4] = [
 ];
 /// The variable that names another such file, as for OpenSSL.
 const SYSTEM_ROOTS_VARIABLE: &str = "SSL_CERT_FILE";
+/// Largest PEM file, in bytes. A system's bundle of CAs has less than 1 MiB.
+const FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 
 /// The cryptography of all connections.
 pub(crate) fn provider() -> Arc<CryptoProvider> {
@@ -31,14 +35,54 @@ pub(crate) fn provider() -> Arc<CryptoProvider> {
     PROVIDER.get_or_init(|| Arc::new(ring::default_provider())).clone()
 }
 
+/// The text of a PEM file, with each `-----BEGIN` at the start of its line. The parser would silently skip a section that is
+/// indented, or that `cat` has put behind a byte-order mark or behind a file without a final newline.
+fn read_pem(path: &Path) -> Result<String, TlsError> {
+    let bytes = File::open(path).and_then(|file| read_bytes(file, FILE_BYTES_MAX));
+    let bytes = bytes.map_err(|error| TlsError::file(path, error.to_string()))?;
+    // Comments between sections may be in any encoding.
+    let text = String::from_utf8_lossy(&bytes).replace(BYTE_ORDER_MARK, "");
+    let text = text.replace("----------BEGIN ", "-----\n-----BEGIN ");
+    Ok(text.split(['\n', '\r']).flat_map(|line| [line.trim(), "\n"]).collect())
+}
+
+/// Why the `wanted` section can't be read from `text`. The parser's own messages may quote a private key.
+fn problem(text: &str, wanted: &str, error: &pem::Error) -> String {
+    let found =
+        ["CERTIFICATE REQUEST", "CERTIFICATE", "OPENSSH PRIVATE KEY", "PRIVATE KEY", "PUBLIC KEY", "PKCS7"]
+            .into_iter()
+            .find(|label| text.contains(&format!(" {label}-----")));
+    // PKCS #8, and OpenSSL's older form, whose headers also keep a certificate in the same file from being read.
+    let is_encrypted = (wanted == "PRIVATE KEY" && text.contains("-----BEGIN ENCRYPTED PRIVATE KEY"))
+        || text.contains("Proc-Type: 4,ENCRYPTED");
+    match (error, found) {
+        _ if is_encrypted => {
+            "its private key is encrypted, and Holdfast takes no passphrase: decrypt it with \
+                              `openssl pkey -in FILE -out NEW_FILE`"
+                .to_owned()
+        }
+        (pem::Error::NoItemsFound, _) if text.trim().is_empty() => "it is empty".to_owned(),
+        (pem::Error::NoItemsFound, Some(found)) if found != wanted => {
+            format!("it holds {found}, but no {wanted}")
+        }
+        (pem::Error::NoItemsFound, _) => format!(
+            "it has no line -----BEGIN {wanted}-----; if it is DER, PKCS #12 or base64, convert it to PEM"
+        ),
+        (pem::Error::MissingSectionEnd { .. }, _) => "it is cut off: an -----END line is missing".to_owned(),
+        (pem::Error::IllegalSectionStart { .. }, _) => {
+            "a -----BEGIN line does not end with five dashes; its line breaks may have been lost".to_owned()
+        }
+        _ => "the text between a -----BEGIN and an -----END line is not valid base64".to_owned(),
+    }
+}
+
 /// The certificates of a file, in their order. There is at least one.
 pub(crate) fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-    let read = CertificateDer::pem_file_iter(path).and_then(|certificates| certificates.collect());
-    match read {
-        Ok(chain) if Vec::is_empty(&chain) => Err(TlsError::file(path, pem::Error::NoItemsFound)),
-        Ok(chain) => Ok(chain),
-        Err(error) => Err(TlsError::file(path, error)),
-    }
+    let text = read_pem(path)?;
+    let chain = CertificateDer::pem_slice_iter(text.as_bytes()).collect::<Result<Vec<_>, _>>();
+    chain
+        .and_then(|chain| if chain.is_empty() { Err(pem::Error::NoItemsFound) } else { Ok(chain) })
+        .map_err(|error| TlsError::file(path, problem(&text, "CERTIFICATE", &error)))
 }
 
 /// When the first certificate of a file expires; none if that can't be found out.
@@ -58,7 +102,9 @@ pub(crate) fn expiry(path: &Path) -> Option<SystemTime> {
 
 /// The first key of a file.
 pub(crate) fn read_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
-    PrivateKeyDer::from_pem_file(path).map_err(|error| TlsError::file(path, error))
+    let text = read_pem(path)?;
+    PrivateKeyDer::from_pem_slice(text.as_bytes())
+        .map_err(|error| TlsError::file(path, problem(&text, "PRIVATE KEY", &error)))
 }
 
 /// The CAs of a file.
@@ -80,4 +126,68 @@ pub(crate) fn system_roots() -> RootCertStore {
         roots.add_parsable_certificates(certificates);
     }
     roots
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::authority::{Authority, Issued};
+
+    fn issued() -> Issued {
+        Authority::create(SystemTime::now()).unwrap().1
+    }
+
+    fn read<T>(bytes: impl AsRef<[u8]>, reader: fn(&Path) -> Result<T, TlsError>) -> Result<T, String> {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(&file, bytes).unwrap();
+        reader(file.path()).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn no_section_is_lost_however_the_file_was_saved_or_joined() {
+        let (first, second) = (issued(), issued());
+        let parts = [&first.certificate, &second.certificate, &first.key];
+        let joined = |change: fn(&str) -> String| parts.map(|part| change(part)).concat();
+        let plain = joined(str::to_owned);
+        let key = read(&plain, read_key).unwrap();
+        for bytes in [
+            joined(|part| format!("\u{feff}{}", part.replace('\n', "\r\n"))).into_bytes(),
+            joined(|part| part.trim_end().to_owned()).into_bytes(),
+            joined(|part| format!("\u{feff}{}", part.trim_end())).into_bytes(),
+            joined(|part| format!("    {}", part.replace('\n', " \n    "))).into_bytes(),
+            format!("\u{feff}{plain}").encode_utf16().flat_map(u16::to_le_bytes).collect(),
+            [b"friendlyName: M\xfcller\n", plain.as_bytes()].concat(),
+        ] {
+            assert_eq!(
+                read(&bytes, read_chain).unwrap(),
+                [first.der.clone().into(), second.der.clone().into()]
+            );
+            assert_eq!(read(&bytes, read_key).unwrap(), key);
+        }
+        let disabled = format!("#{}{}", first.certificate, second.certificate);
+        assert_eq!(read(disabled, read_chain).unwrap(), [second.der.into()]);
+    }
+
+    #[test]
+    fn what_is_wrong_with_a_key_is_named_and_the_key_is_not_shown() {
+        let Issued { certificate, der, key } = issued();
+        let headers = "-----\nProc-Type: 4,ENCRYPTED\nDEK-Info: AES-256-CBC,00\n\n";
+        for (bytes, problem) in [
+            (key.replace("PRIVATE", "ENCRYPTED PRIVATE").into_bytes(), "is encrypted"),
+            (
+                key.replace("PRIVATE", "RSA PRIVATE").replacen("-----\n", headers, 1).into_bytes(),
+                "is encrypted",
+            ),
+            (key.replace("PRIVATE", "OPENSSH PRIVATE").into_bytes(), "holds OPENSSH PRIVATE KEY"),
+            (key.replace('\n', "\\n").into_bytes(), "line breaks"),
+            (key.as_bytes()[..100].to_vec(), "cut off"),
+            (key.replacen("-----\n", "-----\n!", 1).into_bytes(), "not valid base64"),
+            (certificate.into_bytes(), "holds CERTIFICATE, but no PRIVATE KEY"),
+            (der, "DER"),
+            (Vec::new(), "empty"),
+        ] {
+            let error = read(bytes, read_key).unwrap_err();
+            assert!(error.contains(problem) && error.len() < 250, "{problem}: {error}");
+        }
+    }
 }

@@ -93,7 +93,7 @@ fn sides(files: &PeerFiles) -> Result<Sides, TlsError> {
     let server =
         ServerFiles { certificate: certificate.clone(), key: key.clone(), client_ca: Some(ca.clone()) };
     let roots = read_roots(ca)?;
-    let unusable = |error: &rustls::Error| TlsError::unusable(certificate, error);
+    let unusable = |error: &rustls::Error| TlsError::with_key(certificate, error);
     let mut client = ClientConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&version::TLS13])
         .map_err(|error| unusable(&error))?
@@ -188,6 +188,7 @@ mod tests {
     use crate::authority::{Authority, Issued};
     use crate::client::ClientTls;
     use crate::error::explain;
+    use rcgen::{BasicConstraints, CertificateParams, IsCa, KeyPair};
     use std::path::Path;
     use std::time::{Duration, SystemTime};
     use tokio::io::{AsyncReadExt, AsyncWriteExt, duplex};
@@ -285,6 +286,36 @@ mod tests {
             heard[0].contains("it requires a certificate") && heard[1].contains("presented no certificate"),
             "{heard:?}"
         );
+    }
+
+    #[tokio::test]
+    async fn a_self_signed_certificate_works_or_says_how_to_make_one_that_does() {
+        let dir = tempfile::tempdir().unwrap();
+        let self_signed = |is_ca, names: &[String]| {
+            let (mut params, key) = (CertificateParams::new(names).unwrap(), KeyPair::generate().unwrap());
+            params.is_ca = is_ca;
+            let certificate = params.self_signed(&key).unwrap().pem();
+            Issued { certificate, der: Vec::new(), key: key.serialize_pem() }
+        };
+        let names = ["10.0.0.2".to_owned()];
+        for (own, advice) in [
+            (self_signed(IsCa::ExplicitNoCa, &names), None),
+            (self_signed(IsCa::Ca(BasicConstraints::Unconstrained), &names), Some("(CA:TRUE)")),
+            (self_signed(IsCa::ExplicitNoCa, &[]), Some("has no subjectAltName for 10.0.0.2")),
+        ] {
+            let tls = PeerTls::load(files(dir.path(), "own", &own, &own)).unwrap();
+            let heard =
+                say(async |near| exchange(tls.connect(names.to_vec(), near).await?).await, &tls).await;
+            match advice {
+                None => assert_eq!(heard, ["", ""]),
+                Some(advice) => {
+                    assert!(heard[0].contains(advice) && heard[0].contains("CA:FALSE"), "{heard:?}")
+                }
+            }
+        }
+        let mixed = Issued { key: self_signed(IsCa::NoCa, &names).key, ..self_signed(IsCa::NoCa, &names) };
+        let error = PeerTls::load(files(dir.path(), "mixed", &mixed, &mixed)).unwrap_err().to_string();
+        assert!(error.contains("the private key does not belong"), "{error}");
     }
 
     #[test]

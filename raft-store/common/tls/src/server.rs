@@ -10,8 +10,8 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use tokio_rustls::rustls::{Error, ServerConfig};
 
 /// PEM files of a server.
 #[derive(Debug, Clone)]
@@ -61,7 +61,7 @@ impl ServerTls {
 
 /// Also for controllers among themselves.
 pub(crate) fn config(files: &ServerFiles) -> Result<ServerConfig, TlsError> {
-    let unusable = |error: &dyn fmt::Display| TlsError::unusable(&files.certificate, &error.to_string());
+    let unusable = |error: &Error| TlsError::with_key(&files.certificate, error);
     let (chain, key) = (read_chain(&files.certificate)?, read_key(&files.key)?);
     let builder = ServerConfig::builder_with_provider(provider())
         .with_safe_default_protocol_versions()
