@@ -4,11 +4,13 @@
 //! only if it answers this program itself, and one that has failed comes last, even if the others name it as their leader.
 
 mod avoided;
+mod complaints;
 mod socket;
 
 pub use socket::{Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, send};
 
 use avoided::Avoided;
+use complaints::Complaints;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_api::ControllerUrl;
@@ -19,9 +21,10 @@ use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::{RequestBuilder, StatusCode};
 use std::collections::BTreeSet;
+use std::fmt::Display;
 use std::time::Duration;
 use tokio::time::Instant;
-use tracing::debug;
+use tracing::{debug, info, warn};
 
 /// Most controllers that are remembered.
 pub const CONTROLLERS_MAX: usize = 32;
@@ -42,6 +45,7 @@ pub struct Discovery {
     /// The latest that was named as leader.
     leader: Option<String>,
     avoided: Mutex<Avoided>,
+    complaints: Mutex<Complaints>,
     /// Longest wait for a better controller once an avoided one has answered.
     patience: Mutex<Duration>,
     learned: Mutex<Learned>,
@@ -90,6 +94,7 @@ impl Discovery {
             configured: given.iter().map(|url| url.as_str().to_owned()).collect(),
             leader: None,
             avoided: Mutex::default(),
+            complaints: Mutex::default(),
             patience: Mutex::new(2 * ANSWER_TIMEOUT),
             learned: Mutex::new(learned),
         })
@@ -107,6 +112,15 @@ impl Discovery {
     /// Records that a controller has failed. Others are preferred for a while, and for longer if it fails again.
     pub fn avoid(&self, url: &str) {
         self.avoided.lock().failed(url, Instant::now());
+    }
+
+    /// Logs why no session with a controller began. A refusal that has its own error line is not repeated.
+    pub fn log_failure(&self, url: &str, failure: &impl Display) {
+        if self.complaints.lock().covers(url, &failure.to_string()) {
+            debug!(controller = url, "{failure}");
+        } else {
+            info!(controller = url, "{failure}");
+        }
     }
 
     /// Limits the wait for a better controller once an avoided one has answered: a short lease would end meanwhile.
@@ -177,8 +191,15 @@ impl Discovery {
                 Some(named.filter(|named| self.learned.lock().credentials.follow(url, named)))
             }
             Err(e) => {
-                let why = holdfast_tls::explain(&e).unwrap_or_else(|| e.to_string());
-                debug!(controller = url, "does not answer: {why}");
+                match holdfast_tls::explain(&e) {
+                    // Unlike an outage, this does not pass until someone changes a certificate or a flag.
+                    Some(why) if self.complaints.lock().is_due(url, &why, Instant::now()) => {
+                        warn!(controller = url, "no TLS connection to the controller: {why}");
+                    }
+                    why => {
+                        debug!(controller = url, "does not answer: {}", why.unwrap_or_else(|| e.to_string()))
+                    }
+                }
                 None
             }
         }

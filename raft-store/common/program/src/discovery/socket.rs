@@ -3,21 +3,21 @@
 use crate::discovery::Discovery;
 use futures::{Sink, SinkExt, Stream, StreamExt};
 use holdfast_api::drone::ControllerHello;
-use holdfast_api::message;
+use holdfast_api::{ApiError, message};
 use holdfast_tls::explain;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
-use reqwest::Url;
+use reqwest::{StatusCode, Url};
 use serde::Serialize;
 use std::time::Duration;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::http::HeaderValue;
 use tokio_tungstenite::tungstenite::http::header::AUTHORIZATION;
 use tokio_tungstenite::tungstenite::protocol::{CloseFrame, WebSocketConfig};
 use tokio_tungstenite::tungstenite::{self, Utf8Bytes};
 use tokio_tungstenite::{WebSocketStream, client_async_with_config};
-use tracing::warn;
+use tracing::{error, warn};
 
 pub use tokio_tungstenite::tungstenite::Message;
 
@@ -31,6 +31,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const SEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// Bytes that one read of the socket asks for: the library fills as much with zeroes before each read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
+/// Most characters that are logged of a controller's reason for a refusal.
+const REASON_CHARS_MAX: usize = 512;
 
 /// A socket to a controller.
 pub type Socket = WebSocketStream<holdfast_tls::Stream<TcpStream>>;
@@ -152,8 +154,43 @@ impl Discovery {
         config.read_buffer_size = READ_BUFFER_BYTES;
         match client_async_with_config(request, stream, Some(config)).await {
             Ok((socket, _)) => Ok(socket),
+            Err(tungstenite::Error::Http(response))
+                if matches!(response.status(), StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN) =>
+            {
+                let body = response.body().as_deref().unwrap_or_default();
+                Err(self.report_refusal(controller, purpose, response.status(), body))
+            }
             Err(error) => Err(explain(&error).unwrap_or_else(|| text(&error))),
         }
+    }
+
+    /// Logs that a controller refuses this program, and returns the controller's reason. The program keeps trying: its backends
+    /// or connections may still run, and a `--forward-auth` service can change its mind.
+    fn report_refusal(
+        &self,
+        controller: &str,
+        purpose: Purpose<'_>,
+        status: StatusCode,
+        body: &[u8],
+    ) -> String {
+        // The body is missing if it did not arrive together with the head.
+        let reason = match serde_json::from_slice::<ApiError>(body) {
+            Ok(error) => format!("HTTP {status}: {:.REASON_CHARS_MAX$}", error.message),
+            Err(_) => format!("HTTP {status}"),
+        };
+        if self.complaints.lock().is_due(controller, &reason, Instant::now()) {
+            let refused = match self.learned.lock().credentials.token(controller) {
+                Some(_) => "this program with the access token from --token-file, HOLDFAST_TOKEN or its URL",
+                None => "this program, which has no access token",
+            };
+            let role = if purpose.socket.starts_with("drone") { "drone --drone DRONE_NAME" } else { "proxy" };
+            error!(
+                controller,
+                "the controller refuses {refused} ({reason}). If the token is the cause, run `holdfast tokens create NAME \
+                 --role {role} > FILE` and restart with `--token-file FILE`"
+            );
+        }
+        reason
     }
 }
 
