@@ -8,6 +8,7 @@
 //! A request never waits for it: a thread of its own writes the file. What can't be written there goes to the controller's log
 //! (invariant 9). A controller that stops waits for that thread; one that is killed loses the lines that still wait.
 
+use holdfast_logging::clean_json;
 use parking_lot::Mutex;
 use serde::Serialize;
 use serde_json::Value;
@@ -114,7 +115,7 @@ impl AuditLog {
         }
         let time_ms = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
         let line = match serde_json::to_string(&Line { time_ms, act }) {
-            Ok(line) => line,
+            Ok(line) => clean_json(&line).into_owned(),
             Err(error) => return tracing::error!(%error, ?act, "an audit line can't be written as JSON"),
         };
         match &self.0 {
@@ -172,6 +173,16 @@ mod tests {
         log.record(&act("bob"));
         assert_eq!(line(&file)["who"], "bob");
         assert_eq!(line(&moved)["who"], "alice");
+    }
+
+    #[test]
+    fn hidden_characters_are_escaped_in_the_file_and_keep_their_values() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let who = "a\u{202e}b\u{2028}c\u{9b}";
+        AuditLog::to_file(file.path().to_owned(), Duration::from_secs(60)).record(&act(who));
+        let line = std::fs::read_to_string(&file).unwrap();
+        assert!(line.contains(r#""a\u202eb\u2028c\u009b""#), "{line:?}");
+        assert_eq!(serde_json::from_str::<Value>(&line).unwrap()["who"], who);
     }
 
     #[test]
