@@ -92,7 +92,9 @@ async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
     sign_in(&mut page, "wrong").await;
     page.wait("document.querySelector('.problem').textContent !== ''").await;
     page.assert_controls_are_named().await;
-    sign_in(&mut page, cluster.token.as_ref().unwrap()).await;
+    sign_in(&mut page, "hf-…").await;
+    page.wait_text("only printable ASCII").await;
+    sign_in(&mut page, &format!("Bearer \"{}\"", cluster.token.as_ref().unwrap())).await;
 
     page.choose("Keys").await;
     page.choose("Connect…").await;
@@ -123,7 +125,18 @@ async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
     page.visit("drones", "dr-0").await;
     page.choose("dr-0").await;
     page.choose("Drain…").await;
+    page.run("document.querySelector('[name=deadline]').value = '1h 30'").await;
     page.choose("Drain drone").await;
+    page.wait_text("1h 30 is not a duration").await;
+    // The field's value must reach the controller in milliseconds.
+    page.run(
+        "document.querySelector('[name=deadline]').value = '1h 30.5 min';
+        const send = fetch;
+        window.fetch = (path, options) => ((window.sent = options.body ?? window.sent), send(path, options)); 0",
+    )
+    .await;
+    page.choose("Drain drone").await;
+    page.wait("window.sent === '{\"deadline_ms\":5430000}'").await;
     page.wait_text("Accept backends again…").await;
     close_dialogs(&mut page).await;
 

@@ -21,6 +21,12 @@ export function splitUrl(text) {
   return { url: url.origin + url.pathname.replace(/\/+$/, ""), token: url.username || undefined };
 }
 
+/** An access token without what gets copied along with it: white space, a byte-order mark, quotes and `Bearer `. */
+function bareToken(text) {
+  const unquoted = (part) => (/^(".*"|'.*'|`.*`|“.*”|‘.*’)$/s.test(part) ? part.slice(1, -1).trim() : part);
+  return unquoted(unquoted(text.trim()).replace(/^bearer\s+/i, ""));
+}
+
 /**
  * The controllers that a client knows.
  *
@@ -33,7 +39,11 @@ export class Controllers {
   #leader;
   #avoidedUntilMs = new Map();
 
-  constructor(urls, token) {
+  constructor(urls, givenToken) {
+    const token = bareToken(String(givenToken || ""));
+    if (/[^ -~]/.test(token)) {
+      throw new TypeError("the access token must be one line of printable ASCII; check the encoding of its file");
+    }
     for (const { url, token: ownToken = token } of urls.map(splitUrl)) {
       if (!this.#given.includes(url)) this.#given.push(url);
       if (ownToken) this.#tokens.set(url, ownToken);

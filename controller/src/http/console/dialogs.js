@@ -118,15 +118,15 @@ const askToDrain = (drone) =>
     fields: [
       field(
         "Terminate the remaining backends after",
-        h("input", { name: "minutes", type: "number", min: 0, max: 43200, inputmode: "numeric" }),
-        "In minutes. Leave empty to let them run until they exit.",
+        h("input", { name: "deadline", autocomplete: "off", spellcheck: "false" }),
+        "For example 90s or 1h30m; a bare number is minutes. Leave empty to let them run until they exit.",
       ),
     ],
     verb: "Drain drone",
     isHarmful: true,
     does: async (form, waits) => {
-      const minutes = form.get("minutes");
-      const { remaining } = await act(dronePath(drone), minutes ? { deadline_ms: Math.round(minutes * MINUTE) } : {}, { waits });
+      const deadline = form.get("deadline").trim();
+      const { remaining } = await act(dronePath(drone), deadline ? { deadline_ms: parseDuration(deadline) } : {}, { waits });
       return `${drone.name} accepts no new backends; ${number(remaining ?? 0)} remain`;
     },
   });
@@ -193,7 +193,10 @@ function signInForm(message) {
       class: "sign-in",
       onsubmit: (event) => {
         event.preventDefault();
-        setToken(secret.value.trim());
+        const given = bareToken(secret.value);
+        // A browser refuses to send such a header, which would look like a controller that does not respond.
+        if (/[^ -~]/.test(given)) return signIn("an access token has only printable ASCII characters; copy it again");
+        setToken(given);
         start();
       },
     },

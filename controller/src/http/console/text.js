@@ -36,6 +36,29 @@ function duration(ms) {
   return two(floor(ms / DAY), "d", floor((ms % DAY) / HOUR), "h");
 }
 
+const DURATION_UNITS = [
+  [/^(d|days?)$/, DAY],
+  [/^(h|hrs?|hours?)$/, HOUR],
+  [/^(m|mins?|minutes?)$/, MINUTE],
+  [/^(s|secs?|seconds?)$/, SECOND],
+  [/^(ms|msec|milliseconds?)$/, 1],
+];
+
+/** The milliseconds of a duration as the command line takes it, such as 1h30m or 1.5 s. A bare number is minutes. */
+function parseDuration(text) {
+  const wrong = new Error(`${clean(text)} is not a duration like 90s, 10m or 1h30m`);
+  let [rest, total, previous] = [/^[\d.]+$/.test(text) ? `${text}m` : text, 0, Infinity];
+  while (rest) {
+    const [term, amount, unit] = rest.match(/^(\d+\.?\d*|\.\d+)\s*([a-z]+)\s*/) ?? [];
+    const scale = term && DURATION_UNITS.find(([names]) => names.test(unit))?.[1];
+    if (!scale || scale >= previous) throw wrong;
+    [rest, total, previous] = [rest.slice(term.length), total + amount * scale, scale];
+  }
+  // JSON would turn an infinite number into null, which means no deadline.
+  if (!Number.isSafeInteger(Math.round(total))) throw wrong;
+  return Math.round(total);
+}
+
 /** As `duration`, with a decimal below ten seconds. */
 const exactDuration = (ms) => (ms >= SECOND && ms < 10 * SECOND ? `${(ms / SECOND).toFixed(1)}s` : duration(ms));
 

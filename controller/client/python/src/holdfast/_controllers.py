@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
@@ -9,6 +10,23 @@ from urllib.parse import urlsplit
 URLS_MAX = 64
 #: How long a controller that could not be reached is asked last, in seconds.
 AVOID_S = 5.0
+#: What gets copied along with an access token: white space, a byte-order mark, and pairs of quotes.
+BLANKS = " \t\r\n\v\f\u00a0\ufeff"
+QUOTES = ('""', "''", "``", "\u201c\u201d", "\u2018\u2019")
+
+
+def _unquoted(text: str) -> str:
+    text = text.strip(BLANKS)
+    return text[1:-1].strip(BLANKS) if len(text) > 1 and text[0] + text[-1] in QUOTES else text
+
+
+def bare_token(text: str) -> str:
+    """Returns an access token without white space, a byte-order mark, quotes and `Bearer ` around it."""
+    token = _unquoted(re.sub(r"(?i)^bearer\s", "", _unquoted(text)))
+    if not (token.isascii() and token.isprintable()):
+        # Without the value, which the error of `http.client` would show.
+        raise ValueError("the access token must be one line of printable ASCII; check the encoding of its file")
+    return token
 
 
 def split_url(text: str) -> tuple[str, str | None]:
@@ -38,12 +56,13 @@ class Controllers:
     def __init__(self, urls: Sequence[str], token: str | None = None) -> None:
         self._given: list[str] = []
         self._tokens: dict[str, str] = {}
+        token = bare_token(token or "")
         for text in urls:
             url, own_token = split_url(text)
             if url not in self._given:
                 self._given.append(url)
             if own_token or token:
-                self._tokens[url] = own_token or token or ""
+                self._tokens[url] = own_token or token
         if not 1 <= len(self._given) <= URLS_MAX:
             raise ValueError(f"1 to {URLS_MAX} controllers must be given, got {len(self._given)}")
         self._leader: str | None = None
