@@ -72,9 +72,25 @@ pub struct Config {
         value_parser = |path: &str| absolute("docker-socket", path)
     )]
     pub docker_socket: PathBuf,
-    /// With --runtime docker: directory under which backends may mount directories; by default mounts are disabled
+    /// Directory below which backends get their `mount`; must be the same storage on all drones of a pool. By default mounts are
+    /// disabled
     #[arg(long, value_name = "DIR", value_parser = |path: &str| absolute("mount-base", path))]
     pub mount_base: Option<PathBuf>,
+    /// Run every backend as this user of this machine, by name or number; a request cannot choose another
+    #[arg(long, value_name = "USER[:GROUP]")]
+    pub backend_user: Option<String>,
+    /// With --runtime docker: keep containers from reaching each other
+    #[arg(
+        long,
+        value_name = "BOOL",
+        action = ArgAction::Set,
+        num_args = 0..=1,
+        default_missing_value = "true",
+        default_value = "false",
+        hide_possible_values = true,
+        value_parser = BoolishValueParser::new()
+    )]
+    pub isolate_containers: bool,
     /// With --runtime docker: OCI runtime for containers, such as runsc; if omitted, the engine's default
     #[arg(long, value_name = "NAME")]
     pub docker_runtime: Option<String>,

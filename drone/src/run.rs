@@ -6,15 +6,17 @@ use crate::data_id::{self, Machine};
 use crate::event::Event;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
 use crate::metrics;
-use crate::runtime::Runtime;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::supervised::Supervised;
+use crate::runtime::{Runtime, mount_base, own_ip};
 use crate::session::{Identity, Session, random_id};
 use holdfast_agent::{Boot, DroneClock};
 use holdfast_api::Offer;
+use holdfast_api::drone::MOUNT_BASE_LABEL;
+use holdfast_api::limits::LABELS_MAX;
 use holdfast_guard::open_files::{self, OpenFiles};
-use holdfast_guard::{probe, processes};
+use holdfast_guard::{Credentials, probe, processes};
 use holdfast_program::discovery::Discovery;
 use std::io;
 use std::process::ExitCode;
@@ -27,6 +29,10 @@ use tracing::{error, info, warn};
 
 /// Longest time to close the session with the controllers.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
+/// Longest wait for `--mount-base` at the start.
+const MOUNT_BASE_WAIT: Duration = Duration::from_secs(10);
+/// The same while backends wait to be adopted: the shortest lease leaves 3 s for a restart.
+const MOUNT_BASE_WAIT_ADOPTING: Duration = Duration::from_secs(1);
 /// Something failed while it ran.
 const EXIT_FAILED: u8 = 1;
 /// What `--shared-user` gives up.
@@ -42,7 +48,7 @@ const NAME_DIGITS: usize = 12;
 const EXIT_USAGE: u8 = 2;
 
 /// Runs a drone until a signal ends it, or it fails. `clock` is that of this process.
-pub fn run(config: Config, clock: DroneClock) -> ExitCode {
+pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
     let data_dir = match DataDir::open(&config.data_dir) {
         Ok(data_dir) => data_dir.with_output_bytes_max(config.output_bytes_max),
         Err(e) => return usage(&e),
@@ -83,20 +89,35 @@ pub fn run(config: Config, clock: DroneClock) -> ExitCode {
         }
         warn!("--engine-kills, since this drone cannot end containers itself: {ENGINE_KILLS_LOSS}");
     }
-    let docker = match config.runtime {
-        RuntimeKind::Process => None,
-        RuntimeKind::Docker => {
-            match DockerConfig::new(config.docker_socket.clone(), config.mount_base.clone()) {
-                Ok(docker) => Some(DockerConfig {
-                    runtime: config.docker_runtime.clone(),
-                    log: config.log_driver.clone().map(|driver| (driver, config.log_opt.clone())),
-                    prune_after: config.prune_after_ms.map(Duration::from_millis),
-                    ..docker
-                }),
-                Err(e) => return usage(&e),
-            }
-        }
+    if own_ip(config.ip).is_unspecified() {
+        warn!(
+            "--ip {} is not an address of this machine: assuming NAT, backends listen on all addresses, so restrict ports \
+             20000-29999 with a firewall",
+            config.ip
+        );
+    }
+    if config.runtime == RuntimeKind::Docker && config.isolate_containers && !config.ip.is_loopback() {
+        warn!(
+            "--isolate-containers: containers still reach ports published on --ip, unless the firewall rules of \
+             docs/operating/containers.md are in place"
+        );
+    }
+    let backend_user = match config.backend_user.as_deref().map(Credentials::find).transpose() {
+        Ok(user) => user,
+        Err(e) => return usage(&format!("--backend-user: {e}")),
     };
+    if let Err(e) = examine_mount_base(&mut config, &data_dir) {
+        return usage(&e);
+    }
+    let docker = (config.runtime == RuntimeKind::Docker).then(|| DockerConfig {
+        runtime: config.docker_runtime.clone(),
+        log: config.log_driver.clone().map(|driver| (driver, config.log_opt.clone())),
+        prune_after: config.prune_after_ms.map(Duration::from_millis),
+        isolate: config.isolate_containers,
+        // The engine would look a name up in the image, which the request chooses.
+        backend_user: backend_user.map(|user| user.numbers()),
+        ..DockerConfig::new(config.docker_socket.clone(), config.mount_base.clone())
+    });
     // What a killed guard leaves comes to us, and can be reaped: it is gone only then.
     if let Err(e) = nix::sys::prctl::set_child_subreaper(true) {
         warn!("cannot become a child subreaper: {e}");
@@ -150,6 +171,34 @@ pub fn run(config: Config, clock: DroneClock) -> ExitCode {
     }
 }
 
+/// Resolves the links in `--mount-base`, and adds the label that identifies its storage.
+fn examine_mount_base(config: &mut Config, data_dir: &DataDir) -> Result<(), String> {
+    let Some(given) = config.mount_base.take() else { return Ok(()) };
+    let is_adopting = data_dir.backends().has_unfinished().unwrap_or(true);
+    let wait = if is_adopting { MOUNT_BASE_WAIT_ADOPTING } else { MOUNT_BASE_WAIT };
+    let (base, id) = match mount_base::examine(&given, wait) {
+        Ok(examined) => examined,
+        Err(e) if config.runtime == RuntimeKind::Docker => {
+            return Err(format!("--mount-base {}: {e}", given.display()));
+        }
+        // Released drones of processes ignore the flag, so it must not keep one from starting.
+        Err(e) => (given, Err(e)),
+    };
+    if config.runtime == RuntimeKind::Process && data_dir.path().starts_with(&base) {
+        warn!("mounts are disabled: --mount-base {} contains --data-dir", base.display());
+        return Ok(());
+    }
+    if let Err(e) = &id {
+        warn!("cannot tell whether other drones share --mount-base {}: {e}", base.display());
+    }
+    // With one label too many the controllers would refuse this drone.
+    if config.labels.len() < LABELS_MAX {
+        config.labels.push((MOUNT_BASE_LABEL.to_owned(), mount_base::label(id)));
+    }
+    config.mount_base = Some(base);
+    Ok(())
+}
+
 fn usage(problem: &dyn std::fmt::Display) -> ExitCode {
     holdfast_logging::line(&format!("holdfast-drone: {problem}"));
     ExitCode::from(EXIT_USAGE)
@@ -184,8 +233,10 @@ async fn run_on(
     let (inputs, waiting) = mpsc::channel(EVENTS_MAX);
     let backends: Arc<dyn Runtime> = match docker {
         None => {
-            let mut backends =
-                ProcessRuntime::new(clock, data_dir.backends())?.with_sibling_cgroups(config.sibling_cgroups);
+            let mut backends = ProcessRuntime::new(clock, data_dir.backends())?
+                .with_sibling_cgroups(config.sibling_cgroups)
+                .with_mount_base(config.mount_base)
+                .with_backend_user(config.backend_user);
             if let Some(open_files) = backends_open_files {
                 backends = backends.with_open_files(open_files);
             }
@@ -209,7 +260,7 @@ async fn run_on(
     }
     let controllers = config.access.authorise(config.controllers)?;
     let discovery = Discovery::new(controllers, config.access.tls()?)?;
-    let session = Session::new(identity, clock, discovery, inputs.clone(), event_loop.renewal_room());
+    let session = event_loop.attach(Session::new(identity, clock, discovery, inputs.clone()));
     let stop = CancellationToken::new();
     let signals = tokio::spawn(pass_on_signals(inputs)?);
     let mut session = tokio::spawn(session.run(stop.clone()));

@@ -1,26 +1,34 @@
-//! What a backend sees of the file system: everything but the drone's data directory, of which it sees its own working
-//! directory alone, at its usual place. So it can neither remove the drone's control files nor connect to a guard.
+//! What a backend sees of the file system: everything but the drone's data directory and mount base, of which it sees its own
+//! directories alone, at their usual places. So it can neither remove the drone's control files, nor connect to a guard, nor
+//! read the files of other keys.
 //!
 //! ```text
 //!   DATA_DIR (tmpfs, read-only)/backends/<id>/work ──▶ the real one, writable
+//!   MOUNT_BASE (tmpfs, read-only)/<its mount>      ──▶ the real one, writable
 //! ```
 //!
 //! This is done in the backend's own mount namespace, between fork and exec, so every step is a system call alone. A backend
 //! that runs as root loses the rights with which it could undo its mounts, or go round them through its namespace's init,
 //! which has the machine's: see [`WITHHELD`]. The guard also listens to nothing in its backend's PID namespace.
 
+use crate::Confinement;
+use crate::start_error::Step;
 use nix::errno::Errno;
+use nix::fcntl::{OFlag, open, openat};
+use nix::sys::stat::{Mode, umask};
 use std::ffi::{CStr, CString};
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Of the file system that hides the data directory: room for the three directories that lead to a working directory.
-const HIDING_OPTIONS: &CStr = c"size=64k,nr_inodes=16,mode=0755";
-/// `open_tree(2)`: a copy of the mount; closed on exec (`O_CLOEXEC`).
-const OPEN_TREE_FLAGS: libc::c_uint = 1 | libc::O_CLOEXEC as libc::c_uint;
+/// Of a file system that hides a directory: room for the directories that lead to the backend's own.
+const HIDING_OPTIONS: &CStr = c"size=64k,nr_inodes=1024,mode=0755";
+const HIDING_FLAGS: libc::c_ulong = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
+/// `open_tree(2)`: a copy of the mount at a descriptor; closed on exec.
+const OPEN_TREE_FLAGS: libc::c_uint = 1 | (libc::O_CLOEXEC | libc::AT_EMPTY_PATH) as libc::c_uint;
 /// `move_mount(2)`: the source is the descriptor itself.
 const MOVE_MOUNT_F_EMPTY_PATH: libc::c_uint = 4;
 
@@ -49,48 +57,126 @@ struct Capabilities {
 /// The mounts to make for one backend.
 #[derive(Debug)]
 pub(super) struct Isolation {
+    data_dir: CString,
+    work: Shown,
+    /// Absent if it is below the data directory.
+    mount_base: Option<CString>,
+    /// Whether the backend may start while there is no mount base to hide. It would see one that appears later.
+    may_lack_base: bool,
+    mount: Option<Shown>,
+}
+
+/// A directory that stays visible below a hidden one.
+#[derive(Debug)]
+struct Shown {
     hidden: CString,
-    work: CString,
-    /// The directories from `hidden` (not included) down to `work`.
-    below: Vec<CString>,
+    /// The names on the way from `hidden`.
+    names: Vec<CString>,
+    /// Its path and that of each directory above it, the outermost first.
+    paths: Vec<CString>,
+}
+
+fn text(path: impl AsRef<Path>) -> io::Result<CString> {
+    CString::new(path.as_ref().as_os_str().as_bytes()).map_err(io::Error::other)
+}
+
+impl Shown {
+    fn new(hidden: &Path, path: &Path) -> io::Result<Self> {
+        let names = path.strip_prefix(hidden).map_err(io::Error::other)?.iter().map(text);
+        let mut paths = path.ancestors().map(text).collect::<io::Result<Vec<_>>>()?;
+        paths.reverse();
+        Ok(Self { hidden: text(hidden)?, names: names.collect::<io::Result<_>>()?, paths })
+    }
+
+    /// Takes a copy of the directory's mount. No link is followed: since the drone checked the path, a backend that has one of
+    /// these directories mounted may have replaced the next by a link to anywhere.
+    fn detach(&self) -> io::Result<libc::c_long> {
+        let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_CLOEXEC;
+        let mut directory = open(self.hidden.as_c_str(), flags, Mode::empty())?;
+        for name in &self.names {
+            directory = openat(&directory, name.as_c_str(), flags | OFlag::O_NOFOLLOW, Mode::empty())?;
+        }
+        // SAFETY: an open descriptor and a valid C string; returns a new descriptor or -1.
+        check(unsafe {
+            libc::syscall(libc::SYS_open_tree, directory.as_raw_fd(), c"".as_ptr(), OPEN_TREE_FLAGS)
+        })
+    }
+
+    /// Puts the copy at the directory's path, once the original is hidden.
+    fn attach(&self, tree: libc::c_long) -> io::Result<()> {
+        let mut place = c"";
+        for path in &self.paths {
+            match nix::unistd::mkdir(path.as_c_str(), Mode::from_bits_truncate(0o755)) {
+                Ok(()) | Err(Errno::EEXIST) => place = path,
+                Err(e) => return Err(e.into()),
+            }
+        }
+        // SAFETY: an open descriptor and valid C strings.
+        check(unsafe {
+            let (empty, place) = (c"".as_ptr(), place.as_ptr());
+            libc::syscall(libc::SYS_move_mount, tree, empty, libc::AT_FDCWD, place, MOVE_MOUNT_F_EMPTY_PATH)
+        })
+        .map(drop)
+    }
 }
 
 impl Isolation {
-    /// Hides the directory `hidden` but for `work`, which is below it.
-    pub(super) fn new(hidden: &Path, work: &Path) -> io::Result<Self> {
-        let text = |path: &Path| CString::new(path.as_os_str().as_bytes()).map_err(io::Error::other);
-        let inner = work.strip_prefix(hidden).map_err(io::Error::other)?;
-        let mut below = Vec::new();
-        let mut path = hidden.to_owned();
-        for part in inner.components() {
-            path.push(part);
-            below.push(text(&path)?);
-        }
-        Ok(Self { hidden: text(hidden)?, work: text(work)?, below })
+    /// Hides `data_dir` but for `work`, which is below it, and likewise the mount base, which must not contain `data_dir`.
+    pub(super) fn new(data_dir: &Path, work: &Path, confinement: &Confinement) -> io::Result<Self> {
+        let base = confinement.mount_base.as_deref();
+        let mount = base.zip(confinement.mount.as_deref());
+        Ok(Self {
+            data_dir: text(data_dir)?,
+            work: Shown::new(data_dir, work)?,
+            mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
+            may_lack_base: mount.is_none() && !confinement.is_user_forced,
+            mount: mount.map(|(base, mount)| Shown::new(base, mount)).transpose()?,
+        })
     }
 
     /// Makes the mounts, in a mount namespace of this process's own, and gives up the right to undo them. Async-signal-safe.
     pub(super) fn enter(&self) -> io::Result<()> {
         own_mounts()?;
         mount_proc()?;
-        // SAFETY: a valid C string; returns a new descriptor or -1.
-        let tree = check(unsafe {
-            libc::syscall(libc::SYS_open_tree, libc::AT_FDCWD, self.work.as_ptr(), OPEN_TREE_FLAGS)
-        })?;
-        let hiding = libc::MS_NOSUID | libc::MS_NODEV | libc::MS_NOEXEC;
-        mount(Some(c"holdfast"), &self.hidden, Some(c"tmpfs"), hiding, Some(HIDING_OPTIONS))?;
-        for dir in &self.below {
-            // SAFETY: a valid C string.
-            check(unsafe { libc::mkdir(dir.as_ptr(), 0o755) }.into())?;
+        let work = self.work.detach()?;
+        let own_mount = self.mount.as_ref().map(Shown::detach);
+        let own_mount = Step::MountBase.mark(own_mount.transpose())?;
+        let hide = |path| mount(Some(c"holdfast"), path, Some(c"tmpfs"), HIDING_FLAGS, Some(HIDING_OPTIONS));
+        hide(&self.data_dir)?;
+        let base = match self.mount_base.as_deref().map(|base| hide(base).map(|()| base)).transpose() {
+            Err(e) if e.kind() == io::ErrorKind::NotFound && self.may_lack_base => None,
+            hidden => Step::MountBase.mark(hidden)?,
+        };
+        // Any user must be able to pass through the directories that are made.
+        let mask = umask(Mode::empty());
+        self.work.attach(work)?;
+        if let Some((shown, tree)) = self.mount.as_ref().zip(own_mount) {
+            shown.attach(tree)?;
         }
-        // SAFETY: an open descriptor and valid C strings.
-        check(unsafe {
-            let (empty, work) = (c"".as_ptr(), self.work.as_ptr());
-            libc::syscall(libc::SYS_move_mount, tree, empty, libc::AT_FDCWD, work, MOVE_MOUNT_F_EMPTY_PATH)
-        })?;
-        mount(None, &self.hidden, None, libc::MS_REMOUNT | libc::MS_BIND | libc::MS_RDONLY | hiding, None)?;
+        umask(mask);
+        for hidden in base.into_iter().chain([self.data_dir.as_c_str()]) {
+            mount(
+                None,
+                hidden,
+                None,
+                libc::MS_REMOUNT | libc::MS_BIND | libc::MS_RDONLY | HIDING_FLAGS,
+                None,
+            )?;
+        }
+        // The drone's working directory may be a hidden one, and a `cwd` of `/proc/self/cwd` would keep it.
+        change_dir(c"/")?;
         give_up_capabilities()
     }
+}
+
+/// Gives up all capabilities, and the rights that setuid programs and file capabilities give. A change of user alone keeps the
+/// ambient capabilities of a drone that is not root. Async-signal-safe.
+pub(super) fn give_up_privileges() -> io::Result<()> {
+    nix::sys::prctl::set_no_new_privs()?;
+    let mut header = CapabilityHeader { version: CAPABILITY_VERSION, pid: 0 };
+    let none = [Capabilities::default(); 2];
+    // SAFETY: a header, and as many sets as its version has.
+    check(unsafe { libc::syscall(libc::SYS_capset, &raw mut header, none.as_ptr()) }).map(drop)
 }
 
 /// Gives up what is [`WITHHELD`], for this process and all that it executes.
@@ -174,7 +260,7 @@ fn check(rc: libc::c_long) -> io::Result<libc::c_long> {
 /// Whether backends can be kept from the drone's files below `data_dir`: tries it, in a process that ends at once. `shown` is
 /// any directory below it. Nothing is written, since the disk may be full.
 pub fn probe(data_dir: &Path, shown: &Path) -> io::Result<()> {
-    let isolation = Isolation::new(data_dir, shown)?;
+    let isolation = Isolation::new(data_dir, shown, &Confinement::default())?;
     let mut command = Command::new("/proc/self/exe");
     // A guard without anything to do.
     command.arg(crate::GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null());

@@ -68,6 +68,7 @@ pub use job::{Job, Method};
 pub use process::main;
 pub use resource_limits::{ResourceLimits, lift_cpu_limit, remove_groups};
 pub use timeline::{Step as TimelineStep, Timeline};
+pub use user::Credentials;
 pub use watchdog::WATCHDOG_NAME;
 
 use open_files::OpenFiles;
@@ -142,6 +143,19 @@ pub struct Arm {
     pub container: Option<ContainerTarget>,
     /// The deadlines.
     pub update: Update,
+}
+
+/// More fields of the first line, beside those of [`Arm`], which is a released type.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+#[non_exhaustive]
+pub struct Confinement {
+    /// The operator has chosen [`Arm::user`], so the backend must gain no other rights, not even through a setuid program.
+    pub is_user_forced: bool,
+    /// With [`Arm::hide`], another directory that the backend is not to see, but for its `mount`.
+    pub mount_base: Option<PathBuf>,
+    /// The backend's directory below `mount_base`.
+    pub mount: Option<PathBuf>,
 }
 
 /// A container that was created and not started.

@@ -6,7 +6,7 @@ use crate::container;
 use crate::control_group;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
-use crate::isolation::{Isolation, change_dir, show_own_processes};
+use crate::isolation::{Isolation, change_dir, give_up_privileges, show_own_processes};
 use crate::log::log_line;
 use crate::output::{Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
@@ -15,12 +15,13 @@ use crate::resource_limits::{lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::timeline::{Step, Timeline};
 use crate::user::Credentials;
-use crate::{Arm, Containment, Job, Method, Report, Streams, tracer};
+use crate::{Arm, Confinement, Containment, Job, Method, Report, Streams, tracer};
 use holdfast_types::lease::KILL_MS_MAX;
 use nix::errno::Errno;
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, SigmaskHow, Signal, sigprocmask};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
+use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::{Pid, setsid};
 use std::ffi::CString;
 use std::fs::File;
@@ -64,6 +65,7 @@ fn run(streams: Streams) -> io::Result<()> {
     let mut input = Input::new()?;
     let Some(first) = input.first_line() else { return Ok(()) };
     let mut arm: Arm = serde_json::from_slice(&first).map_err(io::Error::other)?;
+    let confinement = serde_json::from_slice(&first).map_err(io::Error::other)?;
     let job: Option<Job> = match streams {
         Streams::Logged => None,
         Streams::Passed => {
@@ -109,6 +111,7 @@ fn run(streams: Streams) -> io::Result<()> {
     })?;
     let guard = Guard {
         arm,
+        confinement,
         job,
         method,
         grace_until: None,
@@ -126,6 +129,7 @@ fn run(streams: Streams) -> io::Result<()> {
 
 struct Guard {
     arm: Arm,
+    confinement: Confinement,
     /// Only the guard of `holdfast run` has one.
     job: Option<Job>,
     /// What contains the job.
@@ -254,7 +258,9 @@ impl Guard {
         let mut command = self.command(output).map_err(NotStarted::from_io)?;
         let work = self.arm.work();
         let isolation = match (&self.arm.hide, &work) {
-            (Some(hidden), Some(work)) => Some(Isolation::new(hidden, work).map_err(NotStarted::from_io)?),
+            (Some(hidden), Some(work)) => {
+                Some(Isolation::new(hidden, work, &self.confinement).map_err(NotStarted::from_io)?)
+            }
             (Some(_), None) => {
                 return Err(NotStarted::from_io(io::Error::other(
                     "a directory is to be hidden, and there is no log",
@@ -262,8 +268,11 @@ impl Guard {
             }
             (None, _) => None,
         };
-        let cwd =
-            CString::new(self.arm.cwd.as_os_str().as_bytes()).map_err(|e| NotStarted::from_io(e.into()))?;
+        // Isolation leaves the guard's working directory, at which a relative path starts.
+        let cwd = std::path::absolute(&self.arm.cwd).unwrap_or_default();
+        let starts_in_own = work.as_ref() == Some(&cwd);
+        let cwd = CString::new(cwd.as_os_str().as_bytes()).map_err(|e| NotStarted::from_io(e.into()))?;
+        let is_user_forced = self.confinement.is_user_forced;
         let user = match &self.arm.user {
             Some(user) => {
                 let user = Credentials::find(user).map_err(NotStarted::from_io)?;
@@ -286,12 +295,21 @@ impl Guard {
                     None if parent.is_none() => show_own_processes(),
                     None => {}
                 }
+                // Where the data directory is not hidden, another user cannot pass through it.
+                if starts_in_own {
+                    start_error::Step::WorkingDirectory.mark(change_dir(&cwd))?;
+                }
                 if let Some(user) = &user {
                     start_error::Step::User.mark(user.enter())?;
                     // The kernel has forgotten it.
                     die_with(parent)?;
                 }
-                start_error::Step::WorkingDirectory.mark(change_dir(&cwd))?;
+                if is_user_forced {
+                    start_error::Step::User.mark(give_up_privileges())?;
+                }
+                if !starts_in_own {
+                    start_error::Step::WorkingDirectory.mark(change_dir(&cwd))?;
+                }
                 for number in 1..=libc::SIGRTMAX() {
                     libc::signal(number, libc::SIG_DFL);
                 }
@@ -308,6 +326,9 @@ impl Guard {
         // held by the namespace's init or the watchdog; their kill ends this wait too.
         let child = command.spawn().map_err(|e| match e.raw_os_error() {
             Some(libc::ETIME) => late(),
+            _ if is_user_forced => {
+                NotStarted { late: false, problem: start_error::describe_blindly(&self.arm, &e) }
+            }
             _ => NotStarted { late: false, problem: start_error::describe(&self.arm, &e) },
         })?;
         // `child` is reaped by number, with everything else; dropping it does nothing.
@@ -326,6 +347,10 @@ impl Guard {
         let mut command = Command::new(program);
         command.args(arguments).env_clear().stdin(Stdio::null()).stdout(Stdio::null());
         if let Some(output) = output {
+            if self.arm.user.is_some() {
+                // Otherwise it could not open `/dev/stdout`.
+                fchmod(&output, Mode::S_IRUSR | Mode::S_IWUSR | Mode::S_IWGRP | Mode::S_IWOTH)?;
+            }
             let (stdout, stderr) = both(output)?;
             command.stdout(stdout).stderr(stderr);
         }

@@ -23,13 +23,15 @@ pub(crate) enum Step {
     WorkingDirectory = 2,
     User = 3,
     ControlGroup = 4,
+    MountBase = 5,
 }
 
 impl Step {
-    /// Marks an error as that of this step. Async-signal-safe.
+    /// Marks an error as that of this step, unless a step within it has marked it. Async-signal-safe.
     pub(crate) fn mark<T>(self, done: io::Result<T>) -> io::Result<T> {
         done.map_err(|e| {
-            io::Error::from_raw_os_error(e.raw_os_error().unwrap_or(libc::EIO) + MARK * self as i32)
+            let number = e.raw_os_error().unwrap_or(libc::EIO);
+            io::Error::from_raw_os_error(if number < MARK { number + MARK * self as i32 } else { number })
         })
     }
 }
@@ -40,6 +42,7 @@ pub(crate) fn describe(arm: &Arm, error: &io::Error) -> String {
     let problem = Errno::from_raw(number % MARK).desc();
     match number / MARK {
         step if step == Step::Isolation as i32 => format!("its mounts cannot be made: {problem}"),
+        step if step == Step::MountBase as i32 => format!("the drone's --mount-base: {problem}"),
         step if step == Step::WorkingDirectory as i32 => {
             format!("cwd {}: {problem}", shown(&arm.cwd.to_string_lossy()))
         }
@@ -51,11 +54,21 @@ pub(crate) fn describe(arm: &Arm, error: &io::Error) -> String {
         }
         _ => {
             let program = shown(arm.command.first().map_or("", String::as_str));
-            match missing_part(arm).filter(|_| number == libc::ENOENT) {
+            match (number == libc::ENOENT).then(|| missing_part(arm)).flatten() {
                 Some(part) => format!("{program}: {part}"),
                 None => format!("{program}: {problem}"),
             }
         }
+    }
+}
+
+/// As [`describe`], but opens no file: the guard can read files that this backend must learn nothing about.
+pub(crate) fn describe_blindly(arm: &Arm, error: &io::Error) -> String {
+    match arm.command.first().filter(|_| error.raw_os_error() == Some(libc::ENOENT)) {
+        Some(program) => {
+            format!("{}: No such file or directory (the program, or its interpreter)", shown(program))
+        }
+        None => describe(arm, error),
     }
 }
 

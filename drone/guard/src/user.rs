@@ -1,14 +1,17 @@
 //! The user that a backend runs as, if not the drone's.
 
 use nix::errno::Errno;
-use nix::unistd::{Gid, Group, Uid, User, getgrouplist};
+use nix::fcntl::AtFlags;
+use nix::sys::stat::fstat;
+use nix::unistd::{Gid, Group, Uid, User, fchownat, getgrouplist};
 use std::ffi::CString;
 use std::io;
+use std::os::fd::AsFd;
 use std::path::Path;
 
 /// Numbers of a user and its groups.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Credentials {
+pub struct Credentials {
     uid: Uid,
     gid: Gid,
     groups: Vec<libc::gid_t>,
@@ -16,7 +19,7 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     /// Looks up `USER` or `USER:GROUP`, names or numbers.
-    pub(crate) fn find(text: &str) -> io::Result<Self> {
+    pub fn find(text: &str) -> io::Result<Self> {
         let unknown =
             |what: &str| io::Error::other(format!("user {text}: there is no such {what} on this machine"));
         let (user, group) = match text.split_once(':') {
@@ -50,6 +53,21 @@ impl Credentials {
     /// Gives it the backend's own directory.
     pub(crate) fn own(&self, work: &Path) -> io::Result<()> {
         std::os::unix::fs::chown(work, Some(self.uid.as_raw()), Some(self.gid.as_raw()))
+    }
+
+    /// `UID:GID`.
+    pub fn numbers(&self) -> String {
+        format!("{}:{}", self.uid, self.gid)
+    }
+
+    /// Makes it the owner of a directory, unless it can write there already.
+    pub fn let_write(&self, directory: impl AsFd) -> nix::Result<()> {
+        let found = fstat(&directory)?;
+        let bit = if self.groups.contains(&found.st_gid) { libc::S_IWGRP } else { libc::S_IWOTH };
+        if self.uid.is_root() || found.st_uid == self.uid.as_raw() || found.st_mode & bit != 0 {
+            return Ok(());
+        }
+        fchownat(directory, "", Some(self.uid), Some(self.gid), AtFlags::AT_EMPTY_PATH)
     }
 
     /// Becomes this user, for good. The kernel forgets what the process has asked for at its parent's death. Async-signal-safe.

@@ -3,7 +3,8 @@
 use super::leftovers::{Family, KnownGuard};
 use crate::adopt::{AdoptedProcess, Link};
 use crate::data_dir::{BackendPaths, BackendsDir};
-use holdfast_guard::{Arm, GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
+use holdfast_guard::{GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
+use serde::Serialize;
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -76,7 +77,7 @@ impl Guard {
         program: &Path,
         backend: &str,
         log: File,
-        arm: &Arm,
+        arm: &impl Serialize,
     ) -> io::Result<Self> {
         let arm_line = line(arm)?;
         let mut command = Command::new(program);

@@ -3,7 +3,8 @@
 pub mod docker;
 mod guard_process;
 mod leftovers;
-pub mod mount;
+mod mount;
+pub mod mount_base;
 pub mod process;
 pub mod supervised;
 mod watcher;
@@ -53,7 +54,7 @@ impl BackendSpec {
 }
 
 /// The address to listen on so as to be reached at `ip`: any, if it is one that this machine does not have (NAT).
-fn own_ip(ip: IpAddr) -> IpAddr {
+pub(crate) fn own_ip(ip: IpAddr) -> IpAddr {
     match TcpListener::bind((ip, 0)) {
         Err(e) if e.kind() == io::ErrorKind::AddrNotAvailable => match ip {
             IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),

@@ -1,4 +1,4 @@
-//! The directory that is mounted into a container, below the drone's `--mount-base`.
+//! The directory of a backend's `mount`, below the drone's `--mount-base`.
 //!
 //! ```text
 //!   BASE/<key>                 mount: true, a key without a namespace (as Plane has it)
@@ -11,11 +11,11 @@
 //! begins with `@`. A path is taken as it is, and refused if it is absolute, holds `..`, begins with `@`, or leads over a
 //! symbolic link, wherever that leads: each directory is opened below the one before it, and links are not followed.
 //!
-//! The engine goes the same way again when the container starts. A backend that has `a` mounted can put a link in the
-//! place of `a/b` in between; so who hands out paths should not hand out one inside another to backends that do not trust
-//! each other.
+//! The path is resolved again when the backend starts, and a backend that has `a` mounted can put a link in the place of `a/b` in
+//! between. A guard follows no link either, but a container engine does: see [`MountField::check_is_flat`].
 
 use holdfast_api::{FieldError, KeyConfig};
+use holdfast_guard::Credentials;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::{Mode, mkdirat};
@@ -23,6 +23,9 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
 
 const FIELD: &str = "executable.mount";
 /// Longest path that may be asked for, in bytes.
@@ -33,6 +36,11 @@ const NAME_BYTES_MAX: usize = 200;
 const NAME_BYTES_KEPT: usize = 64;
 /// Of directories that are made.
 const DIRECTORY_MODE: Mode = Mode::from_bits_truncate(0o755);
+/// Longest wait for the base's file system.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// One permit for each thread that may wait for the base. If it hangs, the drone needs the other threads for its own disk.
+static THREADS: Semaphore = Semaphore::const_new(16);
 
 /// What to mount.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,6 +53,19 @@ pub(super) enum MountField {
     Path(String),
 }
 
+impl MountField {
+    /// Refuses a nested path. The directory above any other is the base or a namespace's, which no backend can change.
+    pub(super) fn check_is_flat(&self) -> Result<(), FieldError> {
+        match self {
+            Self::Path(path) if path.trim_end_matches('/').contains('/') => Err(FieldError::new(
+                FIELD,
+                "must be a single name without '/' on a drone with --isolate-containers",
+            )),
+            _ => Ok(()),
+        }
+    }
+}
+
 /// Reads `executable.mount`.
 pub(super) fn field(value: Option<&Value>) -> Result<MountField, FieldError> {
     match value {
@@ -55,17 +76,29 @@ pub(super) fn field(value: Option<&Value>) -> Result<MountField, FieldError> {
     }
 }
 
-/// Makes sure of the directory to mount, if any, and names it. `base` is the drone's own, without links in it.
-pub(super) fn directory(
+/// Creates the directory to mount, if any, lets `user` write in it, and returns its path. `base` has no links in it.
+pub(super) async fn directory(
     base: Option<&Path>,
     mount: &MountField,
     key: &KeyConfig,
+    user: Option<&str>,
 ) -> Result<Option<PathBuf>, FieldError> {
     let Some(names) = names(mount, key)? else { return Ok(None) };
     let Some(base) = base else {
         return Err(FieldError::new(FIELD, "is not possible on this drone, which has no --mount-base"));
     };
-    open_or_make(base, &names).map(Some)
+    let (owned_base, user) = (base.to_owned(), user.map(str::to_owned));
+    let made = async {
+        // It is never closed.
+        let permit = THREADS.acquire().await;
+        let make = move || {
+            let _permit = permit;
+            open_or_make(&owned_base, &names, user.as_deref())
+        };
+        spawn_blocking(make).await.map_err(|e| FieldError::new(FIELD, e.to_string()))?
+    };
+    let hangs = |_| FieldError::new(FIELD, format!("{}: no response within {WAIT_MAX:?}", base.display()));
+    tokio::time::timeout(WAIT_MAX, made).await.map_err(hangs)?.map(Some)
 }
 
 /// The names of the directories on the way from the base.
@@ -127,7 +160,9 @@ fn encode(text: &str) -> String {
     name
 }
 
-fn open_or_make(base: &Path, names: &[String]) -> Result<PathBuf, FieldError> {
+fn open_or_make(base: &Path, names: &[String], user: Option<&str>) -> Result<PathBuf, FieldError> {
+    let user =
+        user.map(Credentials::find).transpose().map_err(|e| FieldError::new(FIELD, format!("is for {e}")))?;
     let flags = OFlag::O_PATH | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
     let mut path = base.to_owned();
     let problem = |path: &Path, e: Errno| match e {
@@ -150,7 +185,13 @@ fn open_or_make(base: &Path, names: &[String]) -> Result<PathBuf, FieldError> {
         };
         directory = opened.map_err(|e| problem(&path, e))?;
     }
-    Ok(path)
+    match user.map_or(Ok(()), |user| user.let_write(&directory)) {
+        Ok(()) | Err(Errno::EROFS) => Ok(path),
+        Err(e) => Err(FieldError::new(
+            FIELD,
+            format!("{} cannot be given to the backend's user: {e}", path.display()),
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -165,6 +206,21 @@ mod tests {
 
     fn path(path: &str) -> MountField {
         MountField::Path(path.to_owned())
+    }
+
+    fn directory(
+        base: Option<&Path>,
+        mount: &MountField,
+        key: &KeyConfig,
+    ) -> Result<Option<PathBuf>, FieldError> {
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
+        runtime.block_on(super::directory(base, mount, key, None))
+    }
+
+    #[test]
+    fn only_a_path_of_several_names_is_nested() {
+        let all = [MountField::None, MountField::OfKey, path("a"), path("a/"), path("a/b")];
+        assert_eq!(all.map(|mount| mount.check_is_flat().is_ok()), [true, true, true, true, false]);
     }
 
     #[test]

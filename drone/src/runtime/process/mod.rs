@@ -4,6 +4,7 @@ mod held;
 
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
+use super::mount;
 use super::watcher::{GUARD_DIED, Watcher, end_desired, tell};
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
@@ -11,10 +12,12 @@ use crate::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
 use crate::output_reader::{self, Output};
 use futures::future::BoxFuture;
 use held::HeldProcesses;
-use holdfast_agent::{Content, Desired, DroneClock, Left, Observation, Record};
+use holdfast_agent::{Content, Desired, DroneClock, Left, Observation, RecordExtras};
 use holdfast_api::http::{Executable, ProcessExecutable};
+use holdfast_api::{FieldError, KeyConfig};
 use holdfast_guard::open_files::OpenFiles;
-use holdfast_guard::{Arm, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
+use holdfast_guard::{Arm, Confinement, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
+use serde::Serialize;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -25,6 +28,17 @@ use tracing::warn;
 
 /// `PATH` of a backend if the drone has none.
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// Names the directory of a backend's `mount` in its environment.
+const ENV_MOUNT_DIR: &str = "HOLDFAST_MOUNT_DIR";
+
+/// The first line to a guard.
+#[derive(Serialize)]
+struct FirstLine {
+    #[serde(flatten)]
+    arm: Arm,
+    #[serde(flatten)]
+    confinement: Confinement,
+}
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -39,6 +53,8 @@ pub struct ProcessRuntime {
     hidden: Option<PathBuf>,
     contains: bool,
     sibling_cgroups: bool,
+    mount_base: Option<PathBuf>,
+    backend_user: Option<String>,
 }
 
 impl ProcessRuntime {
@@ -53,6 +69,8 @@ impl ProcessRuntime {
             hidden: None,
             contains: false,
             sibling_cgroups: false,
+            mount_base: None,
+            backend_user: None,
         })
     }
 
@@ -76,6 +94,18 @@ impl ProcessRuntime {
         self
     }
 
+    /// Gives backends their `mount` below this directory, and hides the rest of it where the data directory is hidden.
+    pub(crate) fn with_mount_base(mut self, base: Option<PathBuf>) -> Self {
+        self.mount_base = base;
+        self
+    }
+
+    /// Runs every backend as this `USER[:GROUP]`.
+    pub(crate) fn with_backend_user(mut self, user: Option<String>) -> Self {
+        self.backend_user = user;
+        self
+    }
+
     /// Uses another program as guard: for tests, which run inside a program that is none.
     pub fn with_guard_program(mut self, program: PathBuf) -> Self {
         self.guard_program = program;
@@ -88,10 +118,28 @@ impl ProcessRuntime {
         format!("holdfast-{backend}-{place:016x}")
     }
 
+    /// Sets the user that the process runs as, and returns the directory of its `mount`.
+    async fn prepare(
+        &self,
+        process: &mut ProcessExecutable,
+        key: &KeyConfig,
+    ) -> Result<Option<PathBuf>, FieldError> {
+        if let Some(forced) = &self.backend_user
+            && let Some(asked) = process.user.replace(forced.clone()).filter(|asked| asked != forced)
+        {
+            let problem =
+                format!("cannot be {asked:?}: this drone runs every backend as {forced:?} (--backend-user)");
+            return Err(FieldError::new("executable.user", problem));
+        }
+        let wanted = mount::field(process.take_mount().as_ref())?;
+        mount::directory(self.mount_base.as_deref(), &wanted, key, process.user.as_deref()).await
+    }
+
     fn start_guard(
         &self,
         spec: &BackendSpec,
         process: &ProcessExecutable,
+        mount: Option<PathBuf>,
         desired: Desired,
         (paths, guard_log): (BackendPaths, File),
     ) -> io::Result<Guard> {
@@ -108,10 +156,21 @@ impl ProcessRuntime {
         env.extend(process.env.clone());
         env.extend(spec.session_env());
         env.insert(ENV_BACKEND_DIR.to_owned(), paths.work.to_string_lossy().into_owned());
+        env.extend(mount.iter().map(|dir| (ENV_MOUNT_DIR.to_owned(), dir.to_string_lossy().into_owned())));
+        let cwd = match (&mount, &process.cwd) {
+            (Some(mount), Some(cwd)) => mount.join(cwd),
+            (Some(mount), None) => mount.clone(),
+            (None, Some(cwd)) => cwd.into(),
+            (None, None) => paths.work,
+        };
+        let mut confinement = Confinement::default();
+        confinement.is_user_forced = self.backend_user.is_some();
+        confinement.mount_base = self.mount_base.clone();
+        confinement.mount = mount;
         let arm = Arm {
             command: process.command.clone(),
             env,
-            cwd: process.cwd.as_ref().map_or(paths.work, PathBuf::from),
+            cwd,
             user: process.user.clone(),
             log: Some(paths.output_log),
             containment: if self.hidden.is_some() { Containment::Namespace } else { Containment::OfDrone },
@@ -127,7 +186,7 @@ impl ProcessRuntime {
             container: None,
             update: desired.update(self.clock),
         };
-        Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)
+        Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &FirstLine { arm, confinement })
     }
 
     async fn run_backend(
@@ -149,18 +208,25 @@ impl ProcessRuntime {
             return;
         }
         tell(&observations, Observation::Starting).await;
-        let opened = tokio::select! {
-            opened = open_guard_log(&self.dirs, &spec.id) => opened,
+        let mut process = process.clone();
+        let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
+        let prepared = async {
+            let mount = self.prepare(&mut process, &spec.key).await.map_err(|e| e.to_string())?;
+            Ok((mount, open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?))
+        };
+        let prepared = tokio::select! {
+            prepared = prepared => prepared,
             // The disk may hang.
             () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         };
         let first = *desired.borrow();
-        let left = match opened.and_then(|opened| self.start_guard(&spec, process, first, opened)) {
+        let start =
+            |(mount, opened)| self.start_guard(&spec, &process, mount, first, opened).map_err(no_guard);
+        let left = match prepared.and_then(start) {
             Ok(guard) => self.watch(&spec.id, guard, desired, first, &observations).await,
-            Err(e) => {
-                warn!(backend = %spec.id, "cannot start a guard: {e}");
-                tell(&observations, Observation::Failed(format!("the drone cannot start a guard: {e}")))
-                    .await;
+            Err(problem) => {
+                warn!(backend = %spec.id, "not started: {problem}");
+                tell(&observations, Observation::Failed(problem)).await;
                 Left::Nothing
             }
         };
@@ -227,7 +293,9 @@ impl Runtime for ProcessRuntime {
             remove_groups(&group);
             // Without a PID namespace, a process that has changed its environment is not found.
             match tokio::task::spawn_blocking(move || dirs.look(&id).map(|found| found.journal)).await {
-                Ok(Ok(Content::Bytes(journal))) if Record::decode(&journal).is_ok_and(|it| it.contained) => {
+                Ok(Ok(Content::Bytes(journal)))
+                    if RecordExtras::decode(&journal).is_ok_and(|it| it.contained) =>
+                {
                     Left::Nothing
                 }
                 _ => Left::Unknown,

@@ -16,6 +16,10 @@ pub const CLOSE_DECLARED_LOST: u16 = 4410;
 pub const CLOSE_BAD_MESSAGE: u16 = 4400;
 /// Close code of a controller that is shutting down or cannot reach a leader. The drone connects to another one.
 pub const CLOSE_GO_ELSEWHERE: u16 = 4503;
+/// The label of a drone with a `--mount-base`. Drones that share the storage have the same value.
+pub const MOUNT_BASE_LABEL: &str = "holdfast.mount-base";
+/// Begins the value of [`MOUNT_BASE_LABEL`] if the drone could not identify the storage. The reason follows.
+pub const MOUNT_BASE_UNKNOWN: &str = "unknown: ";
 
 /// `{version, git_hash}`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -13,6 +13,11 @@ const FIELD: &str = "spawn_config.executable";
 const COMMAND: &str = "spawn_config.executable.command";
 const ENV: &str = "spawn_config.executable.env";
 const LIMITS: &str = "spawn_config.executable.resource_limits";
+/// Where [`Executable::of_spawn`] keeps a process's `mount`, for which the released type has no field: among its variables, under
+/// a name that no request may use.
+const MOUNT_VARIABLE: &str = "=mount";
+/// The same for a container's `user`, which a drone with `--backend-user` must not ignore.
+const USER_VARIABLE: &str = "=user";
 /// A process with one of these is refused: its caller would rely on a limit that nothing enforces.
 const LIMITS_OF_CONTAINERS: [&str; 4] =
     ["cpu_period", "cpu_period_percent", "cpu_time_limit", "disk_limit_bytes"];
@@ -36,11 +41,12 @@ pub struct ProcessExecutable {
     #[serde(default)]
     #[schema(value_type = schemas::Environment)]
     pub env: BTreeMap<String, String>,
-    /// Working directory; the backend's own directory if absent.
+    /// Working directory; if absent, its `mount` or else the backend's own directory.
     #[serde(default)]
     #[schema(value_type = Option<schemas::Argument>)]
     pub cwd: Option<String>,
-    /// `USER` or `USER:GROUP` to run as, names or numbers of the drone's machine; the drone's user if absent.
+    /// `USER` or `USER:GROUP` to run as, names or numbers of the drone's machine; the drone's user if absent. A drone with
+    /// `--backend-user` uses that user, and refuses any other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
@@ -104,6 +110,12 @@ impl Executable {
         };
         if object.contains_key("command") {
             check_limits(&value["resource_limits"])?;
+            if !matches!(value["mount"], Value::Null | Value::Bool(_) | Value::String(_)) {
+                return Err(FieldError::new(
+                    "spawn_config.executable.mount",
+                    "must be true, false or a path",
+                ));
+            }
             let process: ProcessExecutable = serde_json::from_value(value.clone())
                 .map_err(|e| FieldError::new(FIELD, format!("is not a process: {e}")))?;
             process.check()?;
@@ -120,9 +132,37 @@ impl Executable {
             Err(FieldError::new(FIELD, "must have a command (process) or an image (container)"))
         }
     }
+
+    /// As [`Self::parse`], for a drone, which then calls [`ProcessExecutable::take_mount`] or [`DockerExecutable::take_user`].
+    #[doc(hidden)]
+    pub fn of_spawn(value: &Value) -> Result<Self, FieldError> {
+        let mut executable = Self::parse(value)?;
+        let (env, variable, kept) = match &mut executable {
+            Self::Process(process) => (&mut process.env, MOUNT_VARIABLE, &value["mount"]),
+            Self::Docker(docker) => (&mut docker.env, USER_VARIABLE, &value["user"]),
+        };
+        if !kept.is_null() {
+            env.insert(variable.to_owned(), kept.to_string());
+        }
+        Ok(executable)
+    }
+}
+
+impl DockerExecutable {
+    /// Removes and returns the `user` that [`Executable::of_spawn`] has kept, as JSON.
+    #[doc(hidden)]
+    pub fn take_user(&mut self) -> Option<String> {
+        self.env.remove(USER_VARIABLE)
+    }
 }
 
 impl ProcessExecutable {
+    /// Removes and returns the `mount` that [`Executable::of_spawn`] has kept.
+    #[doc(hidden)]
+    pub fn take_mount(&mut self) -> Option<Value> {
+        serde_json::from_str(&self.env.remove(MOUNT_VARIABLE)?).ok()
+    }
+
     fn check(&self) -> Result<(), FieldError> {
         match self.command.first() {
             None => return Err(FieldError::new(COMMAND, "must contain at least a program")),
@@ -228,6 +268,21 @@ mod tests {
             let refused = parse(json!({name: value})).unwrap_err();
             assert!(refused.field == LIMITS && refused.to_string().contains(name), "{refused}");
         }
+    }
+
+    #[test]
+    fn a_process_has_its_mount_only_for_a_drone() {
+        let process = |value| match value {
+            Ok(Executable::Process(process)) => process,
+            other => panic!("{other:?}"),
+        };
+        let asked = json!({"command": ["a"], "mount": "a/b"});
+        let mut spawned = process(Executable::of_spawn(&asked));
+        assert_eq!(spawned.take_mount(), Some(json!("a/b")));
+        assert_eq!(spawned, process(Executable::parse(&asked)));
+        let field = |executable| Executable::of_spawn(&executable).unwrap_err().field;
+        assert_eq!(field(json!({"command": ["a"], "mount": 1})), "spawn_config.executable.mount");
+        assert_eq!(field(json!({"command": ["a"], "env": {MOUNT_VARIABLE: "true"}})), ENV);
     }
 
     /// Linux would refuse the exec each time (`MAX_ARG_STRLEN`).

@@ -16,3 +16,11 @@ pub enum Executable {
     /// A container.
     Docker(DockerExecutable),
 }
+
+/// More fields of a [`ProcessExecutable`].
+#[derive(Debug, ToSchema)]
+pub struct ProcessOptions {
+    /// `true` or a path under the drone's mount base. The process starts there, and `HOLDFAST_MOUNT_DIR` names it.
+    #[schema(value_type = Option<Mount>)]
+    pub mount: Option<serde_json::Value>,
+}

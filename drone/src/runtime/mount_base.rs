@@ -1,0 +1,122 @@
+//! Identifies the storage behind `--mount-base`, so that operators learn when the drones of a pool do not share it.
+//!
+//! The first drone writes a random id into a marker file in the base, and each drone registers with the id that it reads there as
+//! a label. Controllers of every version store and list labels, and the command line compares them.
+
+use crate::session::random_id;
+use crate::small_files;
+use holdfast_agent::Content;
+use holdfast_api::drone::MOUNT_BASE_UNKNOWN;
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Write};
+use std::path::{Path, PathBuf};
+use std::sync::mpsc;
+use std::thread;
+use std::time::{Duration, Instant};
+
+/// No `mount` leads here: a path cannot begin with `@`, nor an encoded namespace with `.`.
+const MARKER: &str = "@.holdfast-id";
+/// Hexadecimal digits of an id.
+const ID_DIGITS: usize = 32;
+/// Time between two reads of a marker that another drone has created and not yet written.
+const REREAD_EVERY: Duration = Duration::from_millis(20);
+
+/// The base without links in it, and the id of its storage. Fails if the base is no directory. It is never created: it may be on
+/// a network file system that is not mounted. Returns within `wait` even if the file system hangs.
+pub fn examine(base: &Path, wait: Duration) -> io::Result<(PathBuf, io::Result<String>)> {
+    let (given, reread_until) = (base.to_owned(), Instant::now() + wait / 2);
+    let examined = within(wait, move || {
+        let base = given.canonicalize()?;
+        if !base.is_dir() {
+            return Err(ErrorKind::NotADirectory.into());
+        }
+        let id = id(&base.join(MARKER), reread_until);
+        Ok((base, id))
+    });
+    examined.unwrap_or_else(|e| Ok((base.to_owned(), Err(e))))
+}
+
+/// The value of the drone's label.
+pub fn label(id: io::Result<String>) -> String {
+    id.unwrap_or_else(|e| format!("{MOUNT_BASE_UNKNOWN}{e}"))
+}
+
+/// Does `work` on a thread that is left behind if it takes longer than `wait`.
+fn within<T: Send + 'static>(wait: Duration, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    let (sender, done) = mpsc::channel();
+    thread::Builder::new().spawn(move || sender.send(work()).is_ok())?;
+    done.recv_timeout(wait).map_err(|_| io::Error::other(format!("no response within {wait:?}")))
+}
+
+/// Reads the marker, after creating it if there is none. Creation is exclusive, so drones that start together read the same id.
+fn id(marker: &Path, reread_until: Instant) -> io::Result<String> {
+    let created = File::create_new(marker).and_then(|mut file| {
+        let written = file.write_all(format!("{}\n", random_id()).as_bytes()).and_then(|()| file.sync_all());
+        // An empty marker would stay empty.
+        written.inspect_err(|_| drop(fs::remove_file(marker)))
+    });
+    loop {
+        match (small_files::read(marker, 2 * ID_DIGITS as u64)?, &created) {
+            (Content::Bytes(bytes), _) => {
+                let id = bytes.trim_ascii();
+                if id.len() == ID_DIGITS && id.iter().all(u8::is_ascii_hexdigit) {
+                    return Ok(String::from_utf8_lossy(id).into_owned());
+                }
+            }
+            (Content::None, Err(e)) if e.kind() != ErrorKind::AlreadyExists => {
+                return Err(io::Error::other(format!("{MARKER} cannot be created: {e}")));
+            }
+            _ => {}
+        }
+        if Instant::now() >= reread_until {
+            return Err(io::Error::other(format!("{MARKER} holds no id and should be removed")));
+        }
+        thread::sleep(REREAD_EVERY);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::sync::Barrier;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    fn label_of(base: &Path) -> String {
+        label(examine(base, PATIENCE).unwrap().1)
+    }
+
+    #[test]
+    fn drones_that_start_together_agree_on_one_id_for_each_base() {
+        let (base, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let together = Barrier::new(8);
+        let start = || {
+            together.wait();
+            label_of(base.path())
+        };
+        let ids =
+            thread::scope(|scope| [(); 8].map(|()| scope.spawn(start)).map(|drone| drone.join().unwrap()));
+        assert!(ids.iter().all(|id| *id == ids[0] && id.len() == ID_DIGITS), "{ids:?}");
+        assert_ne!(label_of(other.path()), ids[0]);
+    }
+
+    #[test]
+    fn a_base_that_cannot_be_identified_says_why() {
+        let base = tempfile::tempdir().unwrap();
+        let missing = base.path().join("not-mounted");
+        assert_eq!(examine(&missing, PATIENCE).unwrap_err().kind(), ErrorKind::NotFound);
+        assert!(!missing.exists());
+        // Not even root can create a file there.
+        assert!(label_of(Path::new("/proc")).starts_with("unknown: @.holdfast-id cannot be created: "));
+        let marker = base.path().join(MARKER);
+        fs::write(&marker, "").unwrap();
+        assert!(label(id(&marker, Instant::now())).ends_with("holds no id and should be removed"));
+    }
+
+    #[test]
+    fn a_base_that_hangs_is_not_waited_for() {
+        let (_held, never) = mpsc::channel::<()>();
+        let waited = within(Duration::from_millis(10), move || never.recv());
+        assert_eq!(waited.unwrap_err().to_string(), "no response within 10ms");
+    }
+}

@@ -1,0 +1,212 @@
+//! `mount` and `--backend-user` for processes, and the label that identifies a drone's `--mount-base`.
+
+use crate::common::{Conn, Drone, Fake, lease};
+use holdfast_api::BackendState;
+use holdfast_api::drone::{Action, MOUNT_BASE_LABEL};
+use holdfast_guard::{Containment, GUARD_ARGUMENT, Update, boot_ms};
+use serde_json::{Value, json};
+use std::fs;
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::fs::{PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
+use tempfile::TempDir;
+
+const AS_USER: [&str; 2] = ["--backend-user", "54321"];
+
+fn lacks_root() -> bool {
+    let lacks = !nix::unistd::geteuid().is_root();
+    if lacks {
+        eprintln!("skipped: only root can mount, and give a backend another user");
+    }
+    lacks
+}
+
+/// A directory that any user can pass through, and its path without links.
+fn public_dir() -> (TempDir, PathBuf) {
+    let dir = tempfile::tempdir().unwrap();
+    fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
+    let path = dir.path().canonicalize().unwrap();
+    (dir, path)
+}
+
+/// A drone, and its session.
+struct Site {
+    drone: Drone,
+    conn: Conn,
+    _fake: Fake,
+}
+
+impl Site {
+    /// The drone's working directory is the base, if there is one.
+    async fn start(data_dir: &Path, base: &Path, flags: &[&str]) -> Self {
+        let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+        let mut command = Drone::command(&fake.url, data_dir);
+        command.arg("--mount-base").arg(base).args(flags).current_dir(if base.exists() {
+            base
+        } else {
+            "/".as_ref()
+        });
+        let drone = Drone { process: command.spawn().unwrap(), data_dir: data_dir.to_owned() };
+        let mut conn = fake.conn().await;
+        conn.heartbeat().await;
+        Self { drone, conn, _fake: fake }
+    }
+
+    fn label(&self) -> Option<&str> {
+        self.conn.handshake.offer.labels.get(MOUNT_BASE_LABEL).map(String::as_str)
+    }
+
+    /// Runs a script for the key `room` of a namespace, with more fields in its executable. Returns its output, or why it failed.
+    async fn run(&mut self, namespace: &str, script: &str, fields: Value) -> Result<String, String> {
+        let backend = format!("ba-{}", holdfast_drone::random_id());
+        let mut spawn = self.conn.spawn_action(script, self.conn.latest_heartbeat);
+        let Action::Spawn { executable, key, .. } = &mut spawn else { unreachable!() };
+        executable.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+        key.key.namespace = namespace.to_owned();
+        self.conn.act(&backend, &backend, spawn);
+        loop {
+            let event = self.conn.event().await;
+            if let BackendState::Terminated { message, exit_code, .. } = event.state
+                && event.backend_id == backend
+            {
+                return exit_code.map(|_| self.drone.output(&backend)).ok_or(message.unwrap_or_default());
+            }
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_process_finds_the_files_of_its_key_on_another_drone_of_the_same_base() {
+    let ((_dir, dir), (_base, base)) = (public_dir(), public_dir());
+    let mut first = Site::start(&dir.join("first"), &base, &[]).await;
+    let mut second = Site::start(&dir.join("second"), &base, &[]).await;
+    let wrote = first
+        .run("a", "mkdir sub; echo kept >sub/file; echo $HOLDFAST_MOUNT_DIR", json!({"mount": true}))
+        .await;
+    assert_eq!(wrote.unwrap(), format!("{}/@a/room\n", base.display()));
+    assert_eq!(second.run("a", "cat file", json!({"mount": true, "cwd": "sub"})).await.unwrap(), "kept\n");
+    assert_eq!(second.run("a", "cat file", json!({"mount": "room/sub"})).await.unwrap(), "kept\n");
+    assert_eq!(second.run("b", "ls", json!({"mount": true})).await.unwrap(), "");
+    for path in ["../@a/room", "@a/room", "@.holdfast-id"] {
+        let refused = second.run("", "ls", json!({"mount": path})).await.unwrap_err();
+        assert!(refused.starts_with("executable.mount must"), "{refused}");
+    }
+    assert!(first.label().is_some_and(|id| id.len() == 32) && first.label() == second.label());
+}
+
+#[tokio::test]
+async fn a_missing_base_is_reported_and_not_created() {
+    let (_dir, dir) = public_dir();
+    let base = dir.join("not-mounted");
+    let mut site = Site::start(&dir.join("data"), &base, &[]).await;
+    assert!(site.label().unwrap().starts_with("unknown: No such file"), "{:?}", site.label());
+    assert_eq!(site.run("", "echo runs", json!({})).await.unwrap(), "runs\n");
+    assert!(site.run("", "true", json!({"mount": true})).await.unwrap_err().contains("not-mounted"));
+    assert!(!base.exists());
+    if lacks_root() {
+        return;
+    }
+    // It would see the base once that appears.
+    let mut confined = Site::start(&dir.join("confined"), &base, &AS_USER).await;
+    let refused = confined.run("", "true", json!({})).await.unwrap_err();
+    assert_eq!(refused, "the drone's --mount-base: No such file or directory");
+}
+
+#[tokio::test]
+async fn a_base_that_contains_the_data_directory_is_not_used() {
+    let (_dir, dir) = public_dir();
+    let mut site = Site::start(&dir.join("data"), &dir, &[]).await;
+    assert!(site.run("", "ls", json!({"mount": "data"})).await.unwrap_err().contains("--mount-base"));
+}
+
+#[tokio::test]
+async fn a_process_sees_nothing_of_the_base_but_its_own_mount() {
+    if lacks_root() {
+        return;
+    }
+    for base in ["base", "data/base"] {
+        let (_dir, dir) = public_dir();
+        let base = dir.join(base);
+        fs::create_dir_all(base.join("@other/room")).unwrap();
+        let mut site = Site::start(&dir.join("data"), &base, &AS_USER).await;
+        let script = format!("touch mine; cd {} 2>/dev/null && find . -mindepth 1", base.display());
+        let seen = site.run("a", &script, json!({"mount": true})).await.unwrap();
+        assert_eq!(seen, "./@a\n./@a/room\n./@a/room/mine\n");
+        assert_eq!(site.run("a", &script, json!({})).await.unwrap(), "");
+        // The drone's own working directory is the base.
+        for cwd in [".", "/proc/self/cwd"] {
+            let seen = site.run("a", "ls", json!({"cwd": cwd})).await.unwrap_or_default();
+            assert!(!seen.contains("@other"), "{cwd}: {seen}");
+        }
+    }
+}
+
+/// As if a backend with `a` had replaced `a/b` after the drone's check.
+#[test]
+fn a_guard_follows_no_link_to_a_mount() {
+    if lacks_root() {
+        return;
+    }
+    let (_dir, dir) = public_dir();
+    for made in ["data/work", "base/a", "base/@other"] {
+        fs::create_dir_all(dir.join(made)).unwrap();
+    }
+    symlink("../@other", dir.join("base/a/b")).unwrap();
+    let deadline = boot_ms() + 60_000;
+    let update = Update { soft_boot_ms: deadline, hard_boot_ms: deadline, ..Update::default() };
+    let mut arm = crate::common::arm(&dir.join("data"), update);
+    (arm.command, arm.hide, arm.containment) =
+        (vec!["/bin/true".into()], Some(dir.join("data")), Containment::Namespace);
+    let mut line = json!(arm);
+    line["mount_base"] = json!(dir.join("base"));
+    line["mount"] = json!(dir.join("base/a/b"));
+    let mut guard = Command::new(env!("CARGO_BIN_EXE_holdfast-drone"));
+    let mut guard = guard.arg(GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    writeln!(guard.stdin.as_ref().unwrap(), "{line}").unwrap();
+    let reports: String = BufReader::new(guard.stdout.take().unwrap()).lines().map(Result::unwrap).collect();
+    guard.wait().unwrap();
+    assert!(reports.contains("the drone's --mount-base: Not a directory"), "{reports}");
+}
+
+#[tokio::test]
+async fn no_request_gets_another_user_than_the_backend_user() {
+    if lacks_root() {
+        return;
+    }
+    let ((_dir, dir), (_base, base)) = (public_dir(), public_dir());
+    let mut site = Site::start(&dir.join("data"), &base, &AS_USER).await;
+    let script = "touch \"$HOME/mine\" && id -G >/dev/stdout && id -u; grep -E 'CapPrm|CapAmb|NoNewPrivs' /proc/self/status";
+    for fields in [json!({}), json!({"user": "54321"})] {
+        assert_eq!(
+            site.run("", script, fields).await.unwrap(),
+            "54321\n54321\nCapPrm:\t0000000000000000\nCapAmb:\t0000000000000000\nNoNewPrivs:\t1\n"
+        );
+    }
+    for user in ["root", "0", "54321:0"] {
+        let refused = site.run("", "true", json!({"user": user})).await.unwrap_err();
+        assert!(
+            refused.ends_with("this drone runs every backend as \"54321\" (--backend-user)"),
+            "{refused}"
+        );
+    }
+    // The guard reads no file for it, and enters no directory.
+    fs::write(base.join("script"), "#!/secret\n").unwrap();
+    let refused = site.run("", "", json!({"command": [base.join("script")]})).await.unwrap_err();
+    assert!(refused.ends_with("(the program, or its interpreter)"), "{refused}");
+    let private = tempfile::Builder::new().permissions(PermissionsExt::from_mode(0o700)).tempdir().unwrap();
+    let refused = site.run("", "ls", json!({"cwd": private.path()})).await.unwrap_err();
+    assert!(refused.ends_with("Permission denied"), "{refused}");
+}
+
+#[test]
+fn a_drone_does_not_start_with_an_unknown_backend_user() {
+    let dir = tempfile::tempdir().unwrap();
+    let output =
+        Drone::command("http://127.0.0.1:9", dir.path()).arg("--backend-user=no-such-user").output().unwrap();
+    let message = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        output.status.code() == Some(2) && message.contains("--backend-user: user no-such-user"),
+        "{message}"
+    );
+}
