@@ -2,6 +2,7 @@
 
 use crate::error::CliError;
 use crate::format::{clean, count, duration, time, yes_no};
+use crate::mount_bases;
 use crate::output::{Column, Out, fields, table};
 use futures::future::join_all;
 use holdfast_client::api::ControllerUrl;
@@ -112,10 +113,7 @@ async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliErro
     }
     let drones = match source {
         Some(_) => None,
-        None => {
-            let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
-            brief(client).drones_page(&filter, None).await.ok().map(|page| page.drones)
-        }
+        None => first_drones(client).await,
     };
     let problems = problems(&view, &views, source.as_deref(), drones.as_deref().unwrap_or_default());
     let notes = (voters(&view.info).count() == 2).then(|| TWO_VOTERS.to_owned()).into_iter().collect();
@@ -128,6 +126,12 @@ async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliErro
         views,
         drones,
     })
+}
+
+/// The first page of the drones; `None` if they cannot be listed.
+pub(crate) async fn first_drones(client: &Client) -> Option<Vec<DroneInfo>> {
+    let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
+    brief(client).drones_page(&filter, None).await.ok().map(|page| page.drones)
 }
 
 fn brief(client: &Client) -> Client {
@@ -335,6 +339,7 @@ fn problems(
             drone.name,
         ));
     }
+    problems.extend(mount_bases::problems(drones));
     problems
 }
 

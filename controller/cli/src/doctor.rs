@@ -1,7 +1,9 @@
 //! `holdfast doctor`: what would go wrong with controllers, drones or clients on this machine, before it does.
 
+use crate::cluster_status::first_drones;
 use crate::error::CliError;
 use crate::format::count;
+use crate::mount_bases;
 use crate::output::{Column, Out, table};
 use crate::programs::beside_this;
 use clap::Args;
@@ -109,6 +111,8 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
     findings.push(versions(info, Build::current().version));
     findings.extend(peers(info).await);
     findings.extend(clock(client).await);
+    let unshared = mount_bases::problems(&first_drones(client).await.unwrap_or_default());
+    findings.extend(unshared.into_iter().map(|says| finding("mount base", Grade::Warn, says)));
     findings
 }
 

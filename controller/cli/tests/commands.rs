@@ -455,6 +455,32 @@ async fn cluster_status_says_what_to_do_about_a_member() {
 }
 
 #[tokio::test]
+async fn status_and_doctor_report_a_pool_without_a_shared_mount_base() {
+    let leader = Fake::start(|_, asked| {
+        let drone = |name: &str, id: &str| {
+            value!({"id": 1, "name": name, "cluster": "c", "pool": "gpu", "ready": true, "draining": false,
+                "backend_count": 0, "version": "1", "labels": {"holdfast.mount-base": id}})
+        };
+        let body = if asked.line.starts_with("GET /ctrl/drones") {
+            value!({"drones": [drone("dr-a", "1"), drone("dr-b", "2")]})
+        } else {
+            value!({"cluster_id": "cl-1", "leader": 1, "term": 2, "cluster_time": 1000, "lease": null, "members": [],
+                "checksum": {"index": 8, "value": "ff"}, "checksum_agreement": {"state": "agrees", "index": 8}})
+        };
+        json(&body.to_string())
+    })
+    .await;
+    let problem = "the drones of pool gpu in c are not known to share one --mount-base";
+    let status = run(&leader.url, &["cluster", "status"]).await;
+    assert!(stdout(&status).starts_with(&format!("NOT HEALTHY\n- {problem}")), "{status:?}");
+    let doctor = run(&leader.url, &["doctor"]).await;
+    assert!(
+        stdout(&doctor).lines().any(|line| line.starts_with("WARN") && line.contains(problem)),
+        "{doctor:?}"
+    );
+}
+
+#[tokio::test]
 async fn accept_checksum_checks_the_value_before_it_is_sent() {
     let controller = Fake::start(|_, _| json(r#"{"updated":true}"#)).await;
     let output = run(&controller.url, &["cluster", "accept-checksum", "8", "00000000000000fe"]).await;
