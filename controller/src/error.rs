@@ -130,6 +130,7 @@ impl From<Refusal> for Failure {
             Refusal::NoDrone => ApiErrorKind::NoDroneAvailable,
             Refusal::BacksOff { .. } => ApiErrorKind::BackendFailing,
             Refusal::BackendIdUsed(_) => ApiErrorKind::BackendIdUsed,
+            Refusal::SubdomainTaken(_) => ApiErrorKind::Forbidden,
             Refusal::NoSuchKey
             | Refusal::NoSuchBackend(_)
             | Refusal::NoSuchDrone(_)

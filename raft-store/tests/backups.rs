@@ -2,8 +2,10 @@
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
 use holdfast_core::command::{Command, FromDrone, Renew, RenewKey};
+use holdfast_core::kv::Table;
 use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
+use holdfast_core::records::SubdomainRecord;
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
 use holdfast_types::{AccessGrant, AccessRole, BackendStatus};
@@ -289,6 +291,33 @@ async fn two_restores_of_one_backup_never_mix_and_added_members_agree() {
         assert_eq!(rows.len(), all[0].1.len());
     }
     new.stop_all().await;
+}
+
+/// A ceiling puts the first restored cluster at format level 2, although its backup has level 1.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_backends_and_subdomains_with_their_namespace() {
+    let mut old = Cluster::start(10_000).await;
+    let drone_id = drone(old.store(1), "s1").await;
+    let Command::Acquire(mut shop) = acquire("k", "ba-shop", drone_id, 10) else { unreachable!() };
+    shop.key.namespace = "a".into();
+    shop.spawn.as_mut().unwrap().subdomain = Some("shop".into());
+    take(old.store(1), drone_id, "s1", Command::Acquire(shop)).await;
+    let (file, leader) = (old.dir.path().join("backup"), old.leader().await);
+    assert_eq!(save(old.store(leader), &file).await.format_level, 1);
+    old.stop_all().await;
+    for _ in 0..2 {
+        let mut new = Cluster::plan(10_000);
+        restore(&RestoreOptions { max_ttl_ms: Some(3_600_000), ..options(&file, &new) }).await.unwrap();
+        new.open(1).await;
+        drone(new.store(1), "s2").await;
+        let (listed, _) = new.store(1).local().view.backends_of("a", "", None, 10).unwrap().unwrap();
+        assert_eq!(listed.len(), 1);
+        save(new.store(1), &file).await;
+        new.stop_all().await;
+        let subdomain = rows(&file).into_iter().find(|row| row.table == Table::SuppliedIds).unwrap();
+        let record: SubdomainRecord = holdfast_core::codec::decode(&subdomain.value).unwrap();
+        assert_eq!((&subdomain.key[..], &*record.namespace, record.backends), (&b"shop.c"[..], "a", 1));
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -18,15 +18,13 @@ use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReaso
 use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::{BackendRecord, DroneRecord};
-use holdfast_core::view::View;
+use holdfast_core::view::{BackendRows, View};
 use std::time::Duration;
 
-/// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page of the backends of one namespace.
+/// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page of one namespace's backends without their index.
 const PAGES_READ_MAX: usize = 10;
 /// How long the controller with a drone's session may take. After that a backend is shown without its use.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Backends with their ids, and the id after which the next page begins, if there is one.
-type Rows = (Vec<(String, BackendRecord)>, Option<String>);
 
 /// How and why a backend in this state ends, if it does.
 fn termination(state: &BackendState) -> (Option<TerminationKind>, Option<TerminationReason>) {
@@ -98,15 +96,18 @@ pub async fn status(
     Ok(Json(status_message(*time_ms, state)))
 }
 
-/// A page of the backends of one namespace. It depends on no others, unless there are very many: then it can hold few or none
-/// although its own follow.
+/// A page of the backends of one namespace. Until they are indexed, at format level 2, it is filtered from those of all
+/// namespaces. If there are very many, it can then hold few or none although its own follow.
 fn of_namespace<R: ReadState>(
     view: &View<R>,
     namespace: &str,
     prefix: &str,
     mut cursor: Option<String>,
     limit: usize,
-) -> Result<Rows, StateError> {
+) -> Result<BackendRows, StateError> {
+    if let Some(rows) = view.backends_of(namespace, prefix, cursor.as_deref(), limit)? {
+        return Ok(rows);
+    }
     let mut found: Vec<(String, BackendRecord)> = Vec::new();
     for _ in 0..PAGES_READ_MAX {
         let (rows, next) = view.backends(prefix, cursor.as_deref(), LIST_LIMIT_MAX)?;
@@ -208,6 +209,12 @@ pub async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<J
     let request: RevokeRequest = write.json()?;
     check_name("backend_id", &request.backend_id)?;
     check_text("user", &request.user, USER_BYTES_MAX)?;
+    let backend = app.read(Consistency::Linearizable).await?.view.backend(&request.backend_id)?;
+    if backend.is_some_and(|backend| backend.access.static_token.is_some()) {
+        let problem =
+            "has one static token for all users, which cannot be revoked; terminate the backend instead";
+        return Err(Failure::invalid("backend_id", problem));
+    }
     let command = Command::RevokeTokens { backend_id: request.backend_id, user: request.user };
     Ok(update(&app, command, write).await?.with_body(Json("revoked")))
 }

@@ -45,6 +45,9 @@ pub const FORMAT_LEVEL_FIRST: u32 = 1;
 pub const FORMAT_LEVEL_CLAIMS: u32 = 2;
 /// From this level on, a key may have a timeline of its own, up to the cluster's ceiling.
 pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
+/// From this level on, backends are indexed by namespace, subdomains and `Idempotency-Key`s belong to namespaces, and the
+/// revocation of connection tokens never expires.
+pub const FORMAT_LEVEL_TENANTS: u32 = 2;
 /// The newest format level that this program knows. At level 2 the first members of a cluster may also choose their ids.
 pub const FORMAT_LEVEL_MAX: u32 = 2;
 

@@ -2,7 +2,9 @@
 //!
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
-use crate::codec::{FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, OneVersion};
+use crate::codec::{
+    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS, OneVersion,
+};
 use crate::records::ConnectedProxy;
 use bincode::{Decode, Encode};
 use holdfast_types::{
@@ -181,6 +183,12 @@ pub enum Command {
     },
     /// As [`Self::RegisterDrone`], for a drone that takes keys with timelines of their own.
     RegisterWithLeases(RegisterDrone),
+    /// As [`Self::Acquire`] or [`Self::AcquireFor`], for a caller that may use only the key's namespace. The backend shares its
+    /// subdomain with no other namespace.
+    AcquireConfined {
+        acquire: Box<Acquire>,
+        ttl_ms: Option<u64>,
+    },
 }
 
 impl Command {
@@ -217,6 +225,7 @@ impl Command {
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
             Self::AcquireFor { .. } | Self::RegisterWithLeases(_) => FORMAT_LEVEL_OWN_LEASES,
+            Self::AcquireConfined { .. } => FORMAT_LEVEL_TENANTS,
         }
     }
 
@@ -228,7 +237,9 @@ impl Command {
     /// The key that it acquires for a backend.
     pub fn acquire(&self) -> Option<&Acquire> {
         match self {
-            Self::Acquire(acquire) | Self::AcquireFor { acquire, .. } => Some(acquire),
+            Self::Acquire(acquire)
+            | Self::AcquireFor { acquire, .. }
+            | Self::AcquireConfined { acquire, .. } => Some(acquire),
             _ => None,
         }
     }

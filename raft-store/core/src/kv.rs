@@ -8,16 +8,17 @@
 //! | `backends` | `{backend id}` | `BackendRecord` |
 //! | `terminated` | `{terminated_at_ms: u64 BE}{backend id}` | empty |
 //! | `supplied_ids` | `{backend id}` | empty; there while the id cannot be used again |
+//! | | `{subdomain}.{host of the cluster}` | `SubdomainRecord` |
 //! | `drones` | `{drone id: u32 BE}` | `DroneRecord` |
 //! | `drone_names` | `{cluster}\0{name}` | drone id, u32 BE |
 //! | `actions` | `{drone id: u32 BE}{log index: u64 BE}{sub: u32 BE}` | `ActionRecord` |
-//! | `idempotency` | `{idempotency key}` | `IdempotencyRecord` |
-//! | `idempotency_expiry` | `{expires_at_ms: u64 BE}{idempotency key}` | empty |
+//! | `idempotency` | `{idempotency key}`, or `{namespace}\0{idempotency key}` | `IdempotencyRecord` |
+//! | `idempotency_expiry` | `{expires_at_ms: u64 BE}{key in idempotency}` | empty |
 //! | `backend_ends` | `{ends_at_ms: u64 BE}{backend id}` | empty; one for each backend that time alone will end |
 //! | `drain_ends` | `{drain_deadline_ms: u64 BE}{drone id: u32 BE}` | the last backend that was asked to end, or empty |
 //! | `drone_backends` | `{drone id: u32 BE}{backend id}` | token, u64 BE; one for each backend that has not terminated |
 //! | `drones_heard` | `{heard_filed_at_ms: u64 BE}{drone id: u32 BE}` | empty; one for each drone |
-//! | `supplied_ends` | `{forget_at_ms: u64 BE}{backend id}` | empty; one for each supplied id whose backend has ended |
+//! | `supplied_ends` | `{forget_at_ms: u64 BE}{key in supplied_ids}` | empty; one for each that is no longer in use |
 //! | `proxies` | `{member id: u64 BE}` | `ProxiesRecord` |
 //! | `certificates` | `{cluster}` | `CertificateRecord` |
 //! | `lost_drones` | `{cluster}\0{name}` | `LostDroneRecord` |
@@ -27,6 +28,7 @@
 //! | `key_events` | `{number modulo the number kept: u32 BE}` | `KeyEventRecord` |
 //! | `lease_pages` | `{drone id: u32 BE}{hash of the backend id modulo the number of pages: u8}` | `LeasePage` |
 //! | `page_expiry` | `{expires_at_ms: u64 BE}{key in lease_pages}` | empty; one for each page |
+//! | `namespace_backends` | `{namespace}\0{backend id}` | empty; one for each row of `backends`, from format level 2 on |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -69,11 +71,12 @@ pub enum Table {
     KeyEvents = 22,
     LeasePages = 23,
     PageExpiry = 24,
+    NamespaceBackends = 25,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 25] = [
+    pub const ALL: [Table; 26] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -99,6 +102,7 @@ impl Table {
         Table::KeyEvents,
         Table::LeasePages,
         Table::PageExpiry,
+        Table::NamespaceBackends,
     ];
 
     /// Name of the column family.
@@ -129,6 +133,7 @@ impl Table {
             Table::KeyEvents => "key_events",
             Table::LeasePages => "lease_pages",
             Table::PageExpiry => "page_expiry",
+            Table::NamespaceBackends => "namespace_backends",
         }
     }
 }
@@ -446,6 +451,15 @@ pub mod keys {
     pub const RESTORED: &[u8] = b"restored";
     pub const MEMBER_IDS: &[u8] = b"member_ids";
     pub const CHECKSUMS: &[u8] = b"checksums";
+    /// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.
+    pub const BACKFILL: &[u8] = b"backfill";
+
+    /// A backend's host name as browsers compare it for cookies: in lower case and without a port. No backend id has a dot.
+    pub fn host(subdomain: &str, cluster: &str) -> Vec<u8> {
+        let with_port = cluster.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+        let name = with_port.map_or(cluster, |(name, _)| name);
+        format!("{subdomain}.{name}").to_ascii_lowercase().into_bytes()
+    }
 
     /// `{a}\0{b}`, for `keys` (namespace, name), `drone_names` and `lost_drones` (cluster, name).
     pub fn pair(a: &str, b: &str) -> Vec<u8> {

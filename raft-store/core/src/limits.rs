@@ -21,10 +21,11 @@ pub const START_FAILS_MS: u64 = 10_000;
 pub const BACK_OFF_MS_MIN: u64 = 1_000;
 /// Longest time for which a key backs off.
 pub const BACK_OFF_MS_MAX: u64 = 60_000;
-/// Most backend ids supplied by callers that are remembered as used. Past it, each new one displaces the one whose backend
-/// ended first: tokens carry safety, not ids.
+/// Most backend ids and subdomains supplied by callers that are remembered as used. Past it, each new one displaces the one
+/// that has been out of use the longest: tokens carry safety, not ids.
 pub const SUPPLIED_IDS_MAX: u64 = 10_000_000;
-/// How long a supplied backend id is refused after its backend ended.
+/// How long a supplied backend id is refused after its backend ended, and a subdomain is kept from other namespaces after
+/// the record of its last backend was deleted.
 pub const SUPPLIED_ID_KEEP_MS: u64 = 30 * DAY_MS;
 /// How long the record of a silent drone without backends is kept.
 pub const DRONE_KEEP_MS: u64 = DAY_MS;
@@ -36,10 +37,11 @@ pub const HEARD_REFILE_MS: u64 = 10_000;
 /// How long a drone's name stays with a session that was heard of, against another incarnation that does not take it over;
 /// with short leases half of `renew` if that is less.
 pub const NAME_HELD_MS: u64 = 5_000;
-/// How long a connection token is valid, unless it is static or revoked.
+/// How long a connection token is valid by default, and at most at format level 1.
 pub const CONNECTION_TOKEN_VALID_MS: u64 = HOUR_MS;
-/// How long the revocation of a user's tokens is remembered. Longer than the tokens are valid: their expiry is counted on
-/// a leader's live clock, which may be ahead of the log, and thus of the next leader's.
+/// How long the revocation of a user's tokens is remembered at format level 1. Later levels may merge it with others after this
+/// time. Longer than tokens are valid by default: their expiry is counted on a leader's live clock, which may be ahead of the
+/// log, and thus of the next leader's.
 pub const REVOCATION_KEEP_MS: u64 = 2 * CONNECTION_TOKEN_VALID_MS;
 /// Most users whose tokens are revoked for one backend.
 pub const REVOKED_USERS_MAX: usize = 1000;

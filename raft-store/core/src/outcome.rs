@@ -180,6 +180,8 @@ pub enum Refusal {
         /// Of the last one, for people.
         cause: String,
     },
+    #[error("spawn_config.subdomain {0:?} belongs to another namespace; choose another subdomain")]
+    SubdomainTaken(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

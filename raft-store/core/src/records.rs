@@ -35,6 +35,7 @@ impl OneVersion for ProxiesRecord {}
 impl OneVersion for CertificateRecord {}
 impl OneVersion for LostDroneRecord {}
 impl OneVersion for AccessTokenRecord {}
+impl OneVersion for SubdomainRecord {}
 
 /// `meta/cluster`: written when the cluster is formed.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -86,7 +87,7 @@ pub struct ProgressRecord {
     pub keys_held: u64,
     /// How many idempotency records there are.
     pub idempotency_records: u64,
-    /// How many supplied backend ids are remembered as used.
+    /// How many supplied backend ids and subdomains are remembered as used.
     pub supplied_ids: u64,
     /// Drones are numbered from 1.
     pub last_drone_id: i32,
@@ -264,14 +265,18 @@ pub struct BackendAccess {
     /// Shows the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
-    /// Users whose tokens were revoked; at most [`crate::limits::REVOKED_USERS_MAX`].
+    /// Users whose tokens were revoked, oldest first; at most [`crate::limits::REVOKED_USERS_MAX`] and
+    /// [`Revocation::EVERY_USER`].
     pub revocations: Vec<Revocation>,
 }
 
 impl BackendAccess {
     /// Whether the tokens of a user that were issued at that log index are revoked.
     pub fn is_revoked(&self, user: &str, issued_index: u64) -> bool {
-        self.revocations.iter().any(|revocation| revocation.user == user && issued_index < revocation.index)
+        self.revocations.iter().any(|revocation| {
+            issued_index < revocation.index
+                && (revocation.user == user || revocation.user == Revocation::EVERY_USER)
+        })
     }
 }
 
@@ -357,6 +362,25 @@ pub struct Revocation {
     /// Log index of the revocation. Tokens that were issued later are valid.
     pub index: u64,
     pub at_ms: u64,
+}
+
+impl Revocation {
+    /// The user of a revocation that stands for older ones, which had no room. No real user has a control character.
+    pub const EVERY_USER: &str = "\0";
+}
+
+/// `supplied_ids/{subdomain}.{host}`: the namespace that a subdomain belongs to.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct SubdomainRecord {
+    pub namespace: String,
+    /// Fencing token of the first backend that had it.
+    pub first_token: u64,
+    /// Whether a caller that may use only that namespace has started a backend with it.
+    pub is_confined: bool,
+    /// How many records of backends have it.
+    pub backends: u64,
+    /// The time under which `supplied_ends` has it, while no backend does.
+    pub forget_at_ms: Option<u64>,
 }
 
 /// The last activity notice about a backend, and what proxies said.

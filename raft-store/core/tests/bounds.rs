@@ -1,14 +1,77 @@
 //! Bounds that are too large for a script.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, heartbeat, idempotent, key, plain, register, spawn, stamp,
+    LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, spawn, stamp,
+    with_ceiling,
 };
 use holdfast_core::codec::encode;
-use holdfast_core::command::{Command, Lock};
+use holdfast_core::command::{Command, Lock, Spawn, Sweep};
 use holdfast_core::kv::{Table, Writes, keys};
-use holdfast_core::limits::{IDEMPOTENCY_RECORDS_MAX, KEYS_HELD_FOR_LOCK_MAX};
+use holdfast_core::limits::{
+    IDEMPOTENCY_RECORDS_MAX, KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX,
+};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::ProgressRecord;
+use holdfast_types::KeyConfig;
+
+fn at_level_2() -> Replica {
+    let mut replica = Replica::default();
+    let drone = [register("d1", "i1", "s1", true), Command::Heartbeats(vec![heartbeat(1, "s1", 0)])];
+    for command in [with_ceiling(form(LEASE, 0), 600_000)].into_iter().chain(drone) {
+        replica.apply(1, stamp(0), &plain(command));
+    }
+    replica
+}
+
+#[test]
+fn a_full_list_of_revocations_lets_no_token_come_back() {
+    let mut replica = at_level_2();
+    replica.apply(1, stamp(0), &plain(acquire(key("k", ""), Some(spawn("b1", &[1])))));
+    let issued = replica.index;
+    let mut revoke = |user: usize, at_ms| {
+        let command = Command::RevokeTokens { backend_id: "b1".to_owned(), user: user.to_string() };
+        replica.apply(1, stamp(at_ms), &plain(command)).0.outcome
+    };
+    for user in 0..REVOKED_USERS_MAX {
+        assert_eq!(revoke(user, 0), Outcome::Updated(true));
+    }
+    // Widening the oldest now would end the valid tokens of other users.
+    assert!(matches!(revoke(REVOKED_USERS_MAX, REVOCATION_KEEP_MS - 1), Outcome::Refused(Refusal::Full(_))));
+    let users = REVOKED_USERS_MAX + 3;
+    for user in REVOKED_USERS_MAX..users {
+        assert_eq!(revoke(user, REVOCATION_KEEP_MS), Outcome::Updated(true));
+    }
+    let access = replica.view().backend("b1").unwrap().unwrap().access;
+    assert_eq!(access.revocations.len(), REVOKED_USERS_MAX + 1);
+    // Each user's last token before the revocation.
+    assert!((0..users).all(|user| access.is_revoked(&user.to_string(), issued + user as u64)));
+    assert!(!access.is_revoked("another", issued + 3));
+}
+
+#[test]
+fn past_the_bound_a_new_subdomain_displaces_one_that_is_out_of_use() {
+    let mut replica = at_level_2();
+    let start = |replica: &mut Replica, namespace: &str, subdomain: &str, at_ms| {
+        let id = format!("{namespace}-{subdomain}");
+        let key = KeyConfig { namespace: namespace.to_owned(), ..key(&id, "") };
+        let spawn = Spawn { subdomain: Some(subdomain.to_owned()), ..spawn(&id, &[1]) };
+        replica.apply(1, stamp(at_ms), &plain(Command::Heartbeats(vec![heartbeat(1, "s1", 0)])));
+        let outcome = replica.apply(1, stamp(at_ms), &plain(confined(acquire(key, Some(spawn))))).0.outcome;
+        matches!(outcome, Outcome::Acquired(_))
+    };
+    assert!(start(&mut replica, "a", "old", 0));
+    let now_ms = LEASE.expiry_ms;
+    let keys = replica.view().expired_candidates(now_ms, 10).unwrap();
+    replica.apply(1, stamp(now_ms), &plain(Command::Sweep(Sweep { keys, records: true })));
+    let progress = ProgressRecord { supplied_ids: SUPPLIED_IDS_MAX, ..replica.progress() };
+    replica.state.commit(Writes::from([((Table::Meta, keys::PROGRESS.to_vec()), Some(encode(&progress)))]));
+
+    assert!(!start(&mut replica, "b", "old", now_ms));
+    assert!(start(&mut replica, "a", "new", now_ms));
+    assert_eq!(replica.progress().supplied_ids, SUPPLIED_IDS_MAX);
+    assert!(start(&mut replica, "b", "old", now_ms));
+    assert!(!start(&mut replica, "b", "new", now_ms), "one that is in use is never displaced");
+}
 
 #[test]
 fn programs_acquire_no_key_past_a_bound_and_backends_still_do() {
@@ -31,13 +94,7 @@ fn programs_acquire_no_key_past_a_bound_and_backends_still_do() {
 /// One tenant can fill the table. The requests of all others must still be served, and be safe to repeat.
 #[test]
 fn a_full_table_of_idempotency_records_refuses_nothing_at_level_2() {
-    let mut replica = Replica::default();
-    let Command::FormCluster(mut form) = form(LEASE, 0) else { unreachable!() };
-    form.format_level = 2;
-    let drone = [register("d1", "i1", "s1", true), Command::Heartbeats(vec![heartbeat(1, "s1", 0)])];
-    for command in [Command::FormCluster(form)].into_iter().chain(drone) {
-        replica.apply(1, stamp(0), &plain(command));
-    }
+    let mut replica = at_level_2();
     let progress = ProgressRecord { idempotency_records: IDEMPOTENCY_RECORDS_MAX, ..replica.progress() };
     replica.state.commit(Writes::from([((Table::Meta, keys::PROGRESS.to_vec()), Some(encode(&progress)))]));
 

@@ -2,8 +2,8 @@
 //! later level writes. A new variant adds a line (`UPDATE_GOLDENFILES=1` writes it); no other line ever changes.
 
 use crate::common::{
-    LEASE, STATUSES, acquire, form, heartbeat, idempotent, plain, proxy, register, register_from, spawn,
-    state_of, with_ceiling, with_leases, with_ttl,
+    LEASE, STATUSES, acquire, confined, form, heartbeat, idempotent, plain, proxy, register, register_from,
+    spawn, state_of, with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
 use holdfast_core::codec::{Format, OneVersion, decode, encode, encode_at};
@@ -17,7 +17,7 @@ use holdfast_core::records::{
     BackendLimits, BackendRecord, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord,
     DroneRecord, DroneSession, HeartbeatRecord, IdempotencyRecord, KeyChange, KeyEventRecord, KeyHolder,
     KeyRecord, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence,
-    ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget,
+    ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget, SubdomainRecord,
 };
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Offer, TerminationKind,
@@ -59,6 +59,7 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
         ("acquire", plain(acquire(key(), Some(full)))),
         ("form_with_ceiling", plain(with_ceiling(form(LEASE, 3_600_000), 600_000))),
         ("acquire_for", plain(with_ttl(acquire(key(), None), 6_000))),
+        ("acquire_confined", plain(confined(with_ttl(acquire(key(), None), 6_000)))),
         ("register_with_leases", plain(with_leases(register_from("d1", "i1", "s1", false, Some("m1"), "")))),
         ("acquire_without_spawn", plain(acquire(key(), None))),
         (
@@ -248,6 +249,7 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         ("access_token_exists", refused(Refusal::AccessTokenExists(text("x")))),
         ("no_such_access_token", refused(Refusal::NoSuchAccessToken(text("x")))),
         ("last_admin", refused(Refusal::LastAdmin)),
+        ("subdomain_taken", refused(Refusal::SubdomainTaken(text("sub")))),
         (
             "renewed",
             Outcome::Renewed(vec![
@@ -532,6 +534,14 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         expires_at_ms: Some(61_000),
     };
     line(&mut out, "record", "access-token", &access_token);
+    let subdomain = SubdomainRecord {
+        namespace: "games".to_owned(),
+        first_token: 77,
+        is_confined: true,
+        backends: 0,
+        forget_at_ms: Some(1000),
+    };
+    line(&mut out, "record", "subdomain", &subdomain);
     let tag = "v2".to_owned();
     let backend = KeyHolder::Backend { id: "b1".to_owned(), drone_id: 3 };
     let program = KeyHolder::Program { name: "cron".to_owned(), expiry_ms: 60_000 };

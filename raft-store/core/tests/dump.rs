@@ -8,7 +8,7 @@ use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
     AccessTokenRecord, CertificateRecord, IdempotencyRecord, LeasePage, LostDroneRecord, MemberIdsRecord,
-    ProxiesRecord, Renewable,
+    ProxiesRecord, Renewable, SubdomainRecord,
 };
 use std::error::Error;
 use std::fmt::Write as _;
@@ -98,7 +98,15 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 let drone = keys::split_drone(drone).ok_or("a drone")?;
                 format!("{} drone={drone} looked up to {:?}", seconds(at), String::from_utf8_lossy(&value))
             }
-            Table::SuppliedIds => String::from_utf8_lossy(&key).into_owned(),
+            Table::SuppliedIds if value.is_empty() => String::from_utf8_lossy(&key).into_owned(),
+            Table::SuppliedIds => {
+                let SubdomainRecord { namespace, is_confined, backends, .. } = decode(&value)?;
+                format!(
+                    "{} of {namespace} confined={is_confined} backends={backends}",
+                    String::from_utf8_lossy(&key)
+                )
+            }
+            Table::NamespaceBackends => show_pair(&key),
             Table::Drones => show_drone(&key, &decode(&value)?),
             Table::DroneNames => {
                 format!("{} id={}", show_pair(&key), keys::split_drone(&value).ok_or("an id")?)
@@ -112,7 +120,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 let record: IdempotencyRecord = decode(&value)?;
                 format!(
                     "{} until={} index={} {}",
-                    String::from_utf8_lossy(&key),
+                    String::from_utf8_lossy(&key).replace('\0', "/"),
                     seconds(record.expires_at_ms),
                     record.index,
                     show_outcome(&record.outcome)

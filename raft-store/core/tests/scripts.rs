@@ -7,14 +7,14 @@
 //! it gives a data id) · `list DRONE [BACKEND[:STATUS]…]` (the whole list of its session) ·
 //! `listed DRONE SESSION BACKEND@TOKEN…` (one entry of a list) ·
 //! `heartbeat DRONE SESSION LOCAL_TIME` ·
-//! `acquire KEY [BACKEND DRONE…] [ns= tag= supplied= cluster= pool= labels= lifetime= max_idle=]` ·
+//! `acquire KEY [BACKEND DRONE…] [ns= tag= supplied= cluster= pool= labels= lifetime= max_idle= subdomain= confined=]` ·
 //! `renew DRONE BACKEND… [token=]` · `allow_renewal KEY` · `prevent_renewal KEY` · `revoke KEY` ·
 //! `report DRONE BACKEND STATUS|lost|failed… [token= data=]` · `ack DRONE ACTION…` · `terminate BACKEND [kind=]` ·
 //! `drain NAME [deadline=]` · `undrain NAME` · `lost NAME INCARNATION` · `undo_lost NAME` ·
 //! `stopping DRONE SESSION` · `enforce_time_limits` · `revoke_tokens BACKEND USER` ·
 //! `activity DRONE INCARNATION NUMBER BACKEND busy|IDLE_FOR [token=]` · `sweep [KEY INDEXED_AT TOKEN]` · `sweep_records` ·
 //! `lock KEY PROGRAM [expiry= claim= attempt=]` · `renew_lock KEY TOKEN` · `unlock KEY TOKEN` ·
-//! `withdraw KEY claim=|attempt= [record=]` · `create_token NAME HASH role= [ns= expires=]` · `revoke_token NAME` ·
+//! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role= [ns= expires=]` · `revoke_token NAME` ·
 //! `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` · `certificate CLUSTER PROXY lease ID|txt VALUE|release` ·
 //! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //!
@@ -187,6 +187,8 @@ impl World {
                 let cluster = args.lookup("cluster").map_or("c", |arg| &arg.value).to_owned();
                 let lifetime_limit_seconds = args.lookup_parse("lifetime")?;
                 let max_idle_seconds = args.lookup_parse("max_idle")?;
+                let subdomain = args.lookup("subdomain").map(|arg| arg.value.clone());
+                let is_confined = args.lookup_parse("confined")?.unwrap_or(false);
                 let spawn = match args.next_pos() {
                     None => None,
                     Some(id) => {
@@ -201,10 +203,12 @@ impl World {
                         spawn.cluster = cluster;
                         spawn.lifetime_limit_seconds = lifetime_limit_seconds;
                         spawn.max_idle_seconds = max_idle_seconds;
+                        spawn.subdomain = subdomain;
                         Some(spawn)
                     }
                 };
-                common::acquire(key, spawn)
+                let command = common::acquire(key, spawn);
+                if is_confined { common::confined(command) } else { command }
             }
             "renew" => {
                 let drone_id = next(args, "the drone")?.parse()?;
@@ -351,7 +355,7 @@ impl World {
                         recorded_as: args.lookup_parse("record")?,
                     },
                 };
-                Command::Withdraw { namespace: String::new(), name: next(args, "the key")?, what }
+                Command::Withdraw { namespace: text_arg(args, "ns"), name: next(args, "the key")?, what }
             }
             "renew_lock" | "unlock" => {
                 let namespace = text_arg(args, "ns");

@@ -320,7 +320,7 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 
 /// Which rows a new cluster gets, and what becomes of them.
 ///
-/// - Kept: terminated backends, supplied ids that were ever used, drones' names and numbers, draining, lost drones, access
+/// - Kept: terminated backends, supplied ids and subdomains, drones' names and numbers, draining, lost drones, access
 ///   tokens but those of administrators.
 /// - Changed: live backends are `terminated` (`lost`) as of the backup. Drones have no session, heartbeat or backends.
 /// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency records, cluster
@@ -410,6 +410,7 @@ impl<'a> Carry<'a> {
             Table::Terminated
             | Table::SuppliedIds
             | Table::SuppliedEnds
+            | Table::NamespaceBackends
             | Table::DroneNames
             | Table::LostDrones => kept.push((table, key, value)),
             Table::AccessTokens => {

@@ -32,6 +32,7 @@ impl Lane {
         match command {
             Command::Acquire(_)
             | Command::AcquireFor { .. }
+            | Command::AcquireConfined { .. }
             | Command::Lock(_)
             | Command::Claim { .. }
             | Command::Withdraw { .. }

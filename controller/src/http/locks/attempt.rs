@@ -92,8 +92,10 @@ fn has_acquired(app: &App, command: &Command, idempotency: Option<&Idempotency>)
     let is_claimed = matches!(command, Command::Claim { lock: Lock { key, .. }, claim, .. }
         if matches!(local.view.key(&key.namespace, &key.name), Ok(Some(held)) if held.is_claimed_by(*claim, local.now_ms)));
     is_claimed
-        || idempotency.is_some_and(|Idempotency { key, .. }| {
-            matches!(local.view.idempotency(key), Ok(Some(record)) if record.expires_at_ms > local.now_ms)
+        || idempotency.is_some_and(|idempotency| {
+            let recorded =
+                local.view.format_level().and_then(|level| local.view.recorded(command, idempotency, level));
+            matches!(recorded, Ok((_, Some(record))) if record.expires_at_ms > local.now_ms)
         })
 }
 

@@ -21,7 +21,12 @@ struct Chosen {
 }
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    pub(super) fn acquire(&mut self, request: &Acquire, ttl_ms: Option<u64>) -> Result<Outcome, StateError> {
+    pub(super) fn acquire(
+        &mut self,
+        request: &Acquire,
+        ttl_ms: Option<u64>,
+        is_confined: bool,
+    ) -> Result<Outcome, StateError> {
         let key = &request.key;
         let expired = match self.view().key(&key.namespace, &key.name)? {
             Some(held) if held.expires_at_ms > self.now_ms => return self.view().held_by(key, held),
@@ -39,6 +44,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if self.backend_id_used(&spawn.backend_id)? {
             // A generated one too: the proposer tries again with another.
             return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
+        }
+        if let Some(refusal) = self.check_subdomain(&key.namespace, spawn, is_confined)? {
+            return refused(refusal);
         }
         let own_ttl_ms = self.cluster()?.own_ttl_ms(ttl_ms);
         let demand = Demand::new(self.cluster()?.lease, self.format_level).with_own_ttl(own_ttl_ms);
@@ -59,7 +67,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.delete(Table::FailedStarts, keys::pair(&key.namespace, &key.name));
         }
         let failed_starts = failed.map_or(0, |failed| failed.failed_starts);
-        self.take(key, expired, spawn, own_ttl_ms, drone, failed_starts)
+        let backend = self.take(key, expired, spawn, own_ttl_ms, drone, failed_starts)?;
+        self.index_backend(&spawn.backend_id, &backend, is_confined)?;
+        Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
     }
 
     /// Why no free key can be acquired now, whichever it is.
@@ -141,7 +151,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         own_ttl_ms: Option<u64>,
         Chosen { drone_id, mut drone, heartbeat }: Chosen,
         failed_starts: u32,
-    ) -> Result<Outcome, StateError> {
+    ) -> Result<BackendRecord, StateError> {
         let lease = self.cluster()?.lease.or_ttl(own_ttl_ms);
         let holder = KeyHolder::Backend { id: spawn.backend_id.clone(), drone_id };
         let expiry_ms =
@@ -207,6 +217,6 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         };
         let action = ActionRecord { backend_id: spawn.backend_id.clone(), action };
         self.put_action(drone_id, (token, SPAWN_SUB), &action);
-        Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
+        Ok(backend)
     }
 }

@@ -5,7 +5,7 @@
 //! a drone gets actions in the order of the log, and a `Terminate` never overtakes the `Spawn` of its backend.
 
 use super::step::{SPAWN_SUB, Step};
-use crate::codec::decode;
+use crate::codec::{FORMAT_LEVEL_TENANTS, decode};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{REVOCATION_KEEP_MS, REVOKED_USERS_MAX};
 use crate::outcome::{Outcome, Refusal, Wakeup};
@@ -118,16 +118,26 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let Some(mut backend) = self.view().backend(backend_id)? else {
             return Ok(Outcome::Refused(Refusal::NoSuchBackend(backend_id.to_owned())));
         };
+        let revocations = &mut backend.access.revocations;
+        let is_recent =
+            |revocation: &Revocation| self.now_ms.saturating_sub(revocation.at_ms) < REVOCATION_KEEP_MS;
+        let keeps_old = self.format_level >= FORMAT_LEVEL_TENANTS;
         // The user may have got tokens since the last revocation, which this one replaces.
-        backend.access.revocations.retain(|revocation| {
-            revocation.user != user && self.now_ms.saturating_sub(revocation.at_ms) < REVOCATION_KEEP_MS
-        });
-        if backend.access.revocations.len() >= REVOKED_USERS_MAX {
-            let what = "the number of revoked users of this backend".to_owned();
-            return Ok(Outcome::Refused(Refusal::Full(what)));
+        revocations.retain(|revocation| revocation.user != user && (keeps_old || is_recent(revocation)));
+        let oldest =
+            usize::from(revocations.first().is_some_and(|first| first.user == Revocation::EVERY_USER));
+        if revocations.len() - oldest >= REVOKED_USERS_MAX {
+            if is_recent(&revocations[oldest]) {
+                let what = "the number of revoked users of this backend".to_owned();
+                return Ok(Outcome::Refused(Refusal::Full(what)));
+            }
+            // Forgetting the oldest would make its tokens valid again, so it is widened to all users. Of the tokens that they got
+            // before it, those with the default life have expired anyway.
+            revocations.drain(..oldest);
+            Revocation::EVERY_USER.clone_into(&mut revocations[0].user);
         }
         let (index, at_ms) = (self.at.index, self.now_ms);
-        backend.access.revocations.push(Revocation { user: user.to_owned(), index, at_ms });
+        revocations.push(Revocation { user: user.to_owned(), index, at_ms });
         self.put_backend(backend_id, &mut backend);
         Ok(Outcome::Updated(true))
     }

@@ -10,6 +10,7 @@ use crate::kv::{ReadState, StateError};
 use crate::limits::IDEMPOTENCY_RECORDS_MAX;
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{Claim, KeyHolder, KeyRecord};
+use crate::view::record_name;
 
 /// The idempotency record that marks a claim as withdrawn. No caller's `Idempotency-Key` contains a space.
 fn tombstone(claim: u128) -> String {
@@ -51,7 +52,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         match what {
             // A retry then acquires the key afresh, instead of being told that it has lost it.
-            Withdrawal::Attempt { recorded_as: Some(record), .. } if held.is_some() => self.forget(record)?,
+            Withdrawal::Attempt { recorded_as: Some(record), .. } if held.is_some() => {
+                self.forget(&record_name(namespace, record))?
+            }
             // An attempt may still be on its way, or wait behind a proxy that hides the closed connection.
             Withdrawal::Claim(id) if self.progress.idempotency_records < IDEMPOTENCY_RECORDS_MAX => {
                 self.remember(&tombstone(*id), [0; 16], &Outcome::Done)?;

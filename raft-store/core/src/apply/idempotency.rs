@@ -15,14 +15,14 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Runs a command unless an answer is recorded under its key.
     pub(super) fn run_once(
         &mut self,
-        Idempotency { key, body_digest }: &Idempotency,
+        idempotency: &Idempotency,
         command: &Command,
     ) -> Result<Outcome, StateError> {
         let refused = |refusal| Ok(Outcome::Refused(refusal));
-        let known = self.view().idempotency(key)?;
+        let (name, known) = self.view().recorded(command, idempotency, self.format_level)?;
         let is_full = known.is_none() && self.progress.idempotency_records >= IDEMPOTENCY_RECORDS_MAX;
         if let Some(record) = known.filter(|record| record.expires_at_ms > self.now_ms) {
-            if record.body_digest != *body_digest {
+            if record.body_digest != idempotency.body_digest {
                 return refused(Refusal::IdempotencyMismatch);
             }
             if !self.is_still_held(command, &record.outcome)? && !planted(Bug::LostLockIsReplayed) {
@@ -40,7 +40,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let outcome = self.run(command)?;
         // A request that was refused or has to wait may get another answer when it is repeated.
         if (needs_record || !is_full) && !matches!(outcome, Outcome::Refused(_) | Outcome::Leaving(_)) {
-            self.remember(key, *body_digest, &outcome)?;
+            self.remember(&name, idempotency.body_digest, &outcome)?;
         }
         Ok(outcome)
     }

@@ -24,6 +24,7 @@ mod lease_pages;
 mod listed;
 mod lock;
 mod lost_drones;
+mod namespaces;
 mod proxies;
 mod raise_format_level;
 mod release;
@@ -156,8 +157,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         match command {
             Command::FormCluster(form) => self.form_cluster(form, None),
             Command::FormWithCeiling { form, max_ttl_ms } => self.form_cluster(form, Some(*max_ttl_ms)),
-            Command::Acquire(acquire) => self.acquire(acquire, None),
-            Command::AcquireFor { acquire, ttl_ms } => self.acquire(acquire, Some(*ttl_ms)),
+            Command::Acquire(acquire) => self.acquire(acquire, None, false),
+            Command::AcquireFor { acquire, ttl_ms } => self.acquire(acquire, Some(*ttl_ms), false),
+            Command::AcquireConfined { acquire, ttl_ms } => self.acquire(acquire, *ttl_ms, true),
             Command::SetAllowRenew { namespace, name, allow } => {
                 self.set_allow_renew(namespace, name, *allow)
             }

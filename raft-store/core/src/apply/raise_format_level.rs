@@ -1,7 +1,7 @@
 //! The format level in force ([`crate::codec`]).
 
 use super::step::Step;
-use crate::codec::check_level;
+use crate::codec::{FORMAT_LEVEL_TENANTS, check_level};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::outcome::{Outcome, Refusal};
 
@@ -11,6 +11,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         check_level(level, || format!("the log sets the format level {level}"))?;
         self.txn.put(Table::Meta, keys::FORMAT.to_vec(), level.to_be_bytes().to_vec());
         self.format_level = level;
+        if level >= FORMAT_LEVEL_TENANTS {
+            self.backfill(None)?;
+        }
         Ok(())
     }
 

@@ -20,6 +20,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.forget_supplied_ids(self.now_ms, SWEEP_RECORDS_MAX)?;
             self.sweep_drones()?;
             self.sweep_access_tokens()?;
+            if let Some(id) = self.view().backfilled_to()? {
+                self.backfill(Some(&id))?;
+            }
         }
         Ok(Outcome::Done)
     }
@@ -66,6 +69,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         for id in self.take_due(Table::Terminated, until_ms, SWEEP_RECORDS_MAX)? {
             let backend = self.view().known_backend(&id)?;
             self.delete_actions_of(&backend)?;
+            self.unindex_backend(&id, &backend)?;
             if backend.failed_starts > 0 {
                 let key = keys::pair(&backend.key.namespace, &backend.key.name);
                 if self.txn.get(Table::FailedStarts, &key)?.as_deref() == Some(id.as_bytes()) {

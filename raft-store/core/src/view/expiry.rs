@@ -60,7 +60,7 @@ impl<R: ReadState> View<R> {
         rows.into_iter().map(|row| candidate(row).ok_or_else(|| damaged("an entry of key_expiry"))).collect()
     }
 
-    /// Whether a sweep at `now_ms` would find records to delete.
+    /// Whether a sweep at `now_ms` would find records to delete or to index.
     pub fn has_old_records(&self, now_ms: u64) -> Result<bool, StateError> {
         let Some(cluster) = self.cluster()? else { return Ok(false) };
         for (table, keep_ms) in [
@@ -76,6 +76,6 @@ impl<R: ReadState> View<R> {
                 return Ok(true);
             }
         }
-        Ok(false)
+        Ok(self.backfilled_to()?.is_some())
     }
 }

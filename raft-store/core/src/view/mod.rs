@@ -4,9 +4,12 @@ mod due_actions;
 mod eligible;
 mod expiry;
 mod key_events;
+mod namespaces;
 
 pub use due_actions::DueAction;
 pub use eligible::{Demand, is_eligible};
+pub use namespaces::BackendRows;
+pub(crate) use namespaces::record_name;
 
 use crate::codec::{Format, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, drone_of, each_row, format_level, keys, name_of};
@@ -258,13 +261,12 @@ impl<R: ReadState> View<R> {
 
     /// Up to `limit` backends whose ids begin with `prefix`, after the id `cursor`. Returns them with the cursor for the next
     /// page, if there is one.
-    #[allow(clippy::type_complexity)]
     pub fn backends(
         &self,
         prefix: &str,
         cursor: Option<&str>,
         limit: usize,
-    ) -> Result<(Vec<(String, BackendRecord)>, Option<String>), StateError> {
+    ) -> Result<BackendRows, StateError> {
         let mut start = prefix.as_bytes().to_vec();
         if let Some(cursor) = cursor {
             start = start.max(keys::after(cursor.as_bytes().to_vec()));

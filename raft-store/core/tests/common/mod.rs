@@ -12,7 +12,7 @@ use holdfast_core::listing::{Differences, Listing};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{
     ActionRecord, BackendRecord, ConnectedProxy, DroneRecord, IdempotencyRecord, KeyHolder, KeyRecord,
-    LeasePage, PendingAction, Presence, ProgressRecord, Renewable,
+    LeasePage, PendingAction, Presence, ProgressRecord, Renewable, SubdomainRecord,
 };
 use holdfast_core::view::View;
 use holdfast_types::ListedBackend;
@@ -143,6 +143,15 @@ pub fn with_ceiling(form: Command, max_ttl_ms: u64) -> Command {
 pub fn with_ttl(acquire: Command, ttl_ms: u64) -> Command {
     let Command::Acquire(acquire) = acquire else { panic!("{acquire:?}") };
     Command::AcquireFor { acquire, ttl_ms }
+}
+
+/// The same acquisition, by a caller that may use only the key's namespace.
+pub fn confined(command: Command) -> Command {
+    match command {
+        Command::Acquire(acquire) => Command::AcquireConfined { acquire, ttl_ms: None },
+        Command::AcquireFor { acquire, ttl_ms } => Command::AcquireConfined { acquire, ttl_ms: Some(ttl_ms) },
+        other => panic!("{other:?}"),
+    }
 }
 
 pub fn with_leases(register: Command) -> Command {
@@ -348,6 +357,33 @@ pub fn tables_agree(state: &MemState) {
     let filed: BTreeMap<Vec<u8>, Vec<u8>> =
         table(Table::DroneBackends).iter().map(|(key, token)| (key.to_vec(), token.to_vec())).collect();
     assert_eq!(filed, of_drones);
+    // From level 2 on the index of namespaces has every backend, once the backfill is over.
+    let of_namespaces = table(Table::NamespaceBackends);
+    let indexed = |(id, backend): &(&String, &BackendRecord)| {
+        of_namespaces.contains_key(&keys::pair(&backend.key.namespace, id)[..])
+    };
+    let indexed: Vec<_> = backends.iter().filter(indexed).map(|(_, backend)| backend).collect();
+    assert_eq!(indexed.len(), of_namespaces.len());
+    if !table(Table::Meta).contains_key(keys::BACKFILL) {
+        assert_eq!(indexed.len(), if View(state).format_level().unwrap() < 2 { 0 } else { backends.len() });
+    }
+    // A subdomain counts its backends, and has a time to be forgotten only without any.
+    let mut hosts: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+    for backend in indexed {
+        if let Some(subdomain) = &backend.access.subdomain {
+            *hosts.entry(keys::host(subdomain, &backend.cluster)).or_default() += 1;
+        }
+    }
+    for (host, bytes) in table(Table::SuppliedIds).into_iter().filter(|(_, bytes)| !bytes.is_empty()) {
+        let record: SubdomainRecord = decode(bytes).unwrap();
+        assert_eq!(record.backends, hosts.remove(host).unwrap_or(0));
+        assert_eq!(record.backends == 0, record.forget_at_ms.is_some());
+        match record.forget_at_ms {
+            Some(at_ms) => assert!(table(Table::SuppliedEnds).contains_key(&keys::timed(at_ms, host)[..])),
+            None => assert!(supplied.insert(host)),
+        }
+    }
+    assert_eq!(hosts, BTreeMap::new());
     // A supplied id is forgotten after its backend ended, and only then.
     let forgotten: BTreeSet<&[u8]> =
         table(Table::SuppliedEnds).into_keys().map(|entry| keys::split_timed(entry).unwrap().1).collect();

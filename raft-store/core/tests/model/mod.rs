@@ -14,6 +14,7 @@ mod drone;
 mod invariants;
 mod ops;
 mod sim;
+mod tenants;
 
 use ops::{Faults, Op, Stats};
 use proptest::prelude::*;
