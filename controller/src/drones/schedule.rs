@@ -9,7 +9,6 @@ use holdfast_core::view::{Demand, View, is_eligible};
 use parking_lot::RwLock;
 use rand::Rng;
 use rand::seq::IndexedRandom;
-use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,25 +22,38 @@ const LIST_VALID: Duration = Duration::from_millis(100);
 const LIST_VALID_PER_DRONE: Duration = Duration::from_millis(1);
 /// But no longer than this, so that a new drone soon gets backends.
 const LIST_VALID_MAX: Duration = Duration::from_secs(2);
+/// Drones that a pick draws at random. It walks the list only if too few of them are good.
+const SAMPLE_DRONES: usize = 16;
 
-/// The drones that could take a backend at some moment, by (cluster, pool).
+/// The drones that could take a backend at some moment, or [may soon](may_soon), by (cluster, pool).
 #[derive(Debug, Clone, Default)]
 pub struct DroneList {
-    /// Empty if no drone of the pool can take one, but some [may soon](may_soon).
-    pools: HashMap<(String, String), Vec<Fit>>,
-    /// Again, each drone that offers what not every drone does.
-    special: Vec<Special>,
+    pools: HashMap<(String, String), Pool>,
     /// What a key with the cluster's timeline demands; `None` before the cluster is formed.
     demand: Option<Demand>,
 }
 
-#[derive(Debug, Clone)]
-struct Special {
-    pool: (String, String),
+#[derive(Debug, Clone, Default)]
+struct Pool {
+    drones: Vec<Arc<ListedDrone>>,
+    /// The same drones, by name and value of each of their labels.
+    by_label: HashMap<(String, String), Vec<Arc<ListedDrone>>>,
+}
+
+#[derive(Debug)]
+struct ListedDrone {
     offer: Offer,
     own_leases: bool,
     /// Missing if it may only soon take a backend.
     fit: Option<Fit>,
+}
+
+/// The drones of a list that suit one request.
+#[derive(Debug)]
+pub struct SuitableDrones<'a> {
+    list: &'a DroneList,
+    labels: &'a Labels,
+    own_ttl_ms: Option<u64>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -67,37 +79,25 @@ impl DroneList {
         });
         if fit.is_some() || may_soon(&drone, now_ms, demand) {
             let DroneRecord { cluster, pool, offer, own_leases, .. } = drone;
-            let pool = (cluster, pool);
-            if own_leases || !offer.labels.is_empty() {
-                self.special.push(Special { pool: pool.clone(), offer, own_leases, fit });
+            let pool = self.pools.entry((cluster, pool)).or_default();
+            let drone = Arc::new(ListedDrone { offer, own_leases, fit });
+            for label in drone.offer.labels.clone() {
+                pool.by_label.entry(label).or_default().push(Arc::clone(&drone));
             }
-            self.pools.entry(pool).or_default().extend(fit);
+            pool.drones.push(drone);
         }
     }
 
     /// How long it is used while its drones take backends. A refusal has a newer one read.
     fn valid_for(&self) -> Duration {
-        let drones = u32::try_from(self.pools.values().map(Vec::len).sum::<usize>()).unwrap_or(u32::MAX);
+        let drones: usize = self.pools.values().map(|pool| pool.drones.len()).sum();
+        let drones = u32::try_from(drones).unwrap_or(u32::MAX);
         LIST_VALID_PER_DRONE.saturating_mul(drones).clamp(LIST_VALID, LIST_VALID_MAX)
     }
 
     /// The drones that have all of these labels, and can take a key with this ttl of its own.
-    pub fn having(&self, labels: &Labels, own_ttl_ms: Option<u64>) -> Cow<'_, Self> {
-        if labels.is_empty() && own_ttl_ms.is_none() {
-            return Cow::Borrowed(self);
-        }
-        let age_ms_max =
-            self.demand.map_or(u64::MAX, |demand| demand.with_own_ttl(own_ttl_ms).any_heartbeat_age_ms_max());
-        let mut list = Self::default();
-        let suits = |drone: &&Special| drone.offer.has(labels) && (drone.own_leases || own_ttl_ms.is_none());
-        for drone in self.special.iter().filter(suits) {
-            let fit = drone.fit.filter(|fit| fit.heartbeat_age_ms <= age_ms_max);
-            match list.pools.get_mut(&drone.pool) {
-                Some(pool) => pool.extend(fit),
-                None => drop(list.pools.insert(drone.pool.clone(), Vec::from_iter(fit))),
-            }
-        }
-        Cow::Owned(list)
+    pub fn having<'a>(&'a self, labels: &'a Labels, own_ttl_ms: Option<u64>) -> SuitableDrones<'a> {
+        SuitableDrones { list: self, labels, own_ttl_ms }
     }
 
     /// Reads only the drones that were heard of lately, so dead drones cost nothing. None is eligible before the
@@ -109,6 +109,21 @@ impl DroneList {
             view.each_drone_heard(since_ms, |id, drone| list.add(id, drone, now_ms, &demand))?;
         }
         Ok(list)
+    }
+}
+
+impl SuitableDrones<'_> {
+    /// The shortest list that has all of them in this cluster and pool.
+    fn among(&self, cluster: &str, pool: &str) -> &[Arc<ListedDrone>] {
+        let Some(pool) = self.list.pools.get(&(cluster.to_owned(), pool.to_owned())) else { return &[] };
+        let with = |(name, value): (&String, &String)| {
+            pool.by_label.get(&(name.clone(), value.clone())).map_or(&[][..], Vec::as_slice)
+        };
+        self.labels.iter().map(with).min_by_key(|drones| drones.len()).unwrap_or(&pool.drones)
+    }
+
+    fn suits(&self, drone: &ListedDrone) -> bool {
+        drone.offer.has(self.labels) && (drone.own_leases || self.own_ttl_ms.is_none())
     }
 
     /// Picks up to [`CANDIDATES_MAX`] different drones of a cluster and pool. With `own_term` it picks only those whose last
@@ -127,13 +142,19 @@ impl DroneList {
         (now_ms, has_closed): (u64, impl Fn(i32) -> bool),
         rng: &mut impl Rng,
     ) -> Vec<i32> {
-        let Some(all) = self.pools.get(&(cluster.to_owned(), pool.to_owned())) else { return Vec::new() };
-        let is_of_term = |drone: &&Fit| own_term.is_none_or(|term| drone.heartbeat_term >= term);
-        let is_present = |drone: &&Fit| now_ms <= drone.silent_at_ms && !has_closed(drone.drone_id);
-        // Mostly the first choice is good, and the list is not walked.
-        let mut picked: Vec<&Fit> = all.choose_multiple(rng, CANDIDATES_MAX).collect();
-        if !picked.iter().all(|drone| is_of_term(drone) && is_present(drone)) {
-            let (present, away): (Vec<_>, Vec<_>) = all.iter().filter(is_of_term).partition(is_present);
+        let demand = self.list.demand.map(|demand| demand.with_own_ttl(self.own_ttl_ms));
+        let age_ms_max = demand.map_or(u64::MAX, |demand| demand.any_heartbeat_age_ms_max());
+        let usable = |drone: &Arc<ListedDrone>| {
+            let is_of_term = |fit: &Fit| own_term.is_none_or(|term| fit.heartbeat_term >= term);
+            drone.fit.filter(|fit| self.suits(drone) && fit.heartbeat_age_ms <= age_ms_max && is_of_term(fit))
+        };
+        let is_present = |drone: &Fit| now_ms <= drone.silent_at_ms && !has_closed(drone.drone_id);
+        let all = self.among(cluster, pool);
+        let sample = all.choose_multiple(rng, SAMPLE_DRONES);
+        let mut picked: Vec<Fit> =
+            sample.filter_map(usable).filter(is_present).take(CANDIDATES_MAX).collect();
+        if picked.len() < CANDIDATES_MAX {
+            let (present, away): (Vec<_>, Vec<_>) = all.iter().filter_map(usable).partition(is_present);
             let from = if present.is_empty() { away } else { present };
             picked = from.choose_multiple(rng, CANDIDATES_MAX).copied().collect();
         }
@@ -142,7 +163,7 @@ impl DroneList {
 
     /// Whether it is worth waiting for a drone of that cluster and pool if none can be picked.
     pub fn expects(&self, cluster: &str, pool: &str) -> bool {
-        self.pools.contains_key(&(cluster.to_owned(), pool.to_owned()))
+        self.among(cluster, pool).iter().any(|drone| self.suits(drone))
     }
 }
 
@@ -251,6 +272,14 @@ mod tests {
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicU32, Ordering};
 
+    static NO_LABELS: Labels = Labels::new();
+
+    impl DroneList {
+        fn any(&self) -> SuitableDrones<'_> {
+            self.having(&NO_LABELS, None)
+        }
+    }
+
     fn drone(pool: &str, heartbeat_at_ms: Option<u64>, draining: bool) -> DroneRecord {
         DroneRecord {
             pool: pool.into(),
@@ -309,7 +338,7 @@ mod tests {
             assert_eq!(seen, read);
             let list = DroneList::read(&view, now_ms).unwrap();
             for _ in 0..100 {
-                assert_eq!(list.pick("c:1", "", None, &mut rand::rng()), [SILENT + 1]);
+                assert_eq!(list.any().pick("c:1", "", None, &mut rand::rng()), [SILENT + 1]);
             }
         }
         let early = DroneList::read(&View(MemState::default()), 100).unwrap();
@@ -348,13 +377,9 @@ mod tests {
             let before = reads();
             let ask = || cache.newer_than(Instant::now(), (View(counted.clone()), 100));
             let lists = futures::future::join_all((0..50).map(|_| ask())).await;
-            assert!(
-                lists.iter().all(|list| !list
-                    .as_ref()
-                    .unwrap()
-                    .pick("c:1", "", None, &mut rand::rng())
-                    .is_empty())
-            );
+            assert!(lists.iter().all(|list| {
+                !list.as_ref().unwrap().any().pick("c:1", "", None, &mut rand::rng()).is_empty()
+            }));
             assert!(reads() > before, "a list that is older than the request is read again");
             assert!(reads() <= most(), "{}", reads());
         }
@@ -375,10 +400,10 @@ mod tests {
         ];
         let list = collected(drones);
         let mut rng = rand::rng();
-        assert_eq!(list.pick("c:1", "", None, &mut rng), vec![1]);
-        assert_eq!(list.pick("c:1", "gpu", None, &mut rng), vec![4]);
-        assert!(list.pick("c:1", "other", None, &mut rng).is_empty());
-        assert!(list.pick("c:2", "", None, &mut rng).is_empty());
+        assert_eq!(list.any().pick("c:1", "", None, &mut rng), vec![1]);
+        assert_eq!(list.any().pick("c:1", "gpu", None, &mut rng), vec![4]);
+        assert!(list.any().pick("c:1", "other", None, &mut rng).is_empty());
+        assert!(list.any().pick("c:2", "", None, &mut rng).is_empty());
     }
 
     #[test]
@@ -387,8 +412,9 @@ mod tests {
         let list =
             collected([(1, 60), (2, 90), (3, 90)].map(|(id, at_ms)| (id, drone("", Some(at_ms), false))));
         let pick = |closed: &[i32]| {
-            let picked =
-                || list.pick_present("c:1", "", None, (100, |id| closed.contains(&id)), &mut rand::rng());
+            let picked = || {
+                list.any().pick_present("c:1", "", None, (100, |id| closed.contains(&id)), &mut rand::rng())
+            };
             BTreeSet::from_iter(std::iter::repeat_with(picked).take(100).flatten())
         };
         assert_eq!([pick(&[]), pick(&[2]), pick(&[2, 3])], [[2, 3].into(), [3].into(), [1, 2, 3].into()]);
@@ -420,9 +446,25 @@ mod tests {
         {
             list.add(id, DroneRecord { own_leases, ..drone(pool, Some(at_ms), false) }, 10_000, &demand);
         }
-        let short = list.having(&Labels::new(), Some(6_000));
+        let short = list.having(&NO_LABELS, Some(6_000));
         assert_eq!(short.pick("c:1", "", None, &mut rand::rng()), [3]);
         assert!(short.expects("c:1", "") && !short.expects("c:1", "old"));
+    }
+
+    #[test]
+    fn a_pick_looks_at_few_drones_however_many_there_are() {
+        let labels = |zone: i32| Labels::from([("zone".to_owned(), zone.to_string())]);
+        let list = collected((1..=2_000).map(|id| {
+            let offer = Offer { labels: labels(id / 10), max_backends: None };
+            (id, DroneRecord { offer, own_leases: true, ..drone("", Some(90), false) })
+        }));
+        assert_eq!(list.having(&labels(7), None).among("c:1", "").len(), 10);
+        let asked = AtomicU32::new(0);
+        // The first three that are drawn have closed their sockets.
+        let has_closed = |_| asked.fetch_add(1, Ordering::SeqCst) < 3;
+        let drones = list.having(&NO_LABELS, Some(6_000));
+        assert_eq!(drones.pick_present("c:1", "", None, (100, has_closed), &mut rand::rng()).len(), 2);
+        assert_eq!(asked.into_inner(), 5);
     }
 
     #[test]
@@ -430,7 +472,7 @@ mod tests {
         let list = collected((1..=5).map(|id| (id, drone("", Some(90), false))));
         let mut seen = BTreeSet::new();
         for _ in 0..200 {
-            let picked = list.pick("c:1", "", None, &mut rand::rng());
+            let picked = list.any().pick("c:1", "", None, &mut rand::rng());
             assert_eq!(picked.len(), 2);
             assert_ne!(picked[0], picked[1]);
             seen.extend(picked);
@@ -442,9 +484,9 @@ mod tests {
     fn only_drones_heard_of_in_the_own_term_are_picked_if_it_is_given() {
         let drones = [(1, drone("", Some(80), false)), (2, drone("", Some(90), false))];
         let list = collected(drones);
-        assert_eq!(list.pick("c:1", "", Some(9), &mut rand::rng()), vec![2]);
-        assert!(list.pick("c:1", "", Some(77), &mut rand::rng()).is_empty());
-        assert!(list.expects("c:1", ""), "their next heartbeats will be of the present term");
+        assert_eq!(list.any().pick("c:1", "", Some(9), &mut rand::rng()), vec![2]);
+        assert!(list.any().pick("c:1", "", Some(77), &mut rand::rng()).is_empty());
+        assert!(list.any().expects("c:1", ""), "their next heartbeats will be of the present term");
     }
 
     #[test]
@@ -463,16 +505,16 @@ mod tests {
             (false, DroneRecord { stopping: true, ..connecting(90) }),
         ] {
             let list = collected([(1, drone.clone())]);
-            assert!(list.pick("c:1", "", None, &mut rand::rng()).is_empty(), "{drone:?}");
-            assert_eq!(list.expects("c:1", ""), expected, "{drone:?}");
-            assert!(!list.expects("c:1", "gpu"));
+            assert!(list.any().pick("c:1", "", None, &mut rand::rng()).is_empty(), "{drone:?}");
+            assert_eq!(list.any().expects("c:1", ""), expected, "{drone:?}");
+            assert!(!list.any().expects("c:1", "gpu"));
         }
     }
 
     #[tokio::test]
     async fn no_request_waits_for_a_list_that_is_read_ahead() {
         let cache = Arc::new(DroneCache::default());
-        let drones = |list: &DroneList| list.pools.values().flatten().count();
+        let drones = |list: &DroneList| list.pools.values().flat_map(|pool| &pool.drones).count();
         cache.get(|| (View(state(1)), 100)).await.unwrap();
         let mut aged = cache.known().unwrap();
         (aged.at, aged.valid_for) = (Instant::now() - Duration::from_secs(40), Duration::from_secs(52));
