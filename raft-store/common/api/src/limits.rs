@@ -17,6 +17,10 @@ pub const GRACE_SECONDS_MAX: u32 = 60 * 60;
 pub const READY_TIMEOUT_SECONDS_MAX: u32 = 24 * 60 * 60;
 /// Longest path that shows whether a backend is ready, in bytes.
 pub const READY_PATH_BYTES_MAX: usize = 1024;
+/// Longest time between two liveness probes, in seconds.
+pub(crate) const LIVE_EVERY_SECONDS_MAX: u32 = 60 * 60;
+/// Most consecutive liveness probes that a backend can be allowed to fail.
+pub(crate) const LIVE_FAILURES_MAX: u32 = 1000;
 /// Longest `Idempotency-Key` header, in bytes.
 pub const IDEMPOTENCY_KEY_BYTES_MAX: usize = 128;
 /// Longest user name of a connection token, in bytes.
@@ -28,8 +32,8 @@ pub const WAIT_MS_MAX: u64 = 120_000;
 /// Longest wait of one attempt that says how long its client has waited, in milliseconds. It is well below the default timeouts
 /// of nginx and HAProxy.
 pub const WAIT_SLICE_MS: u64 = 20_000;
-/// `wait_ms` of a connect request that gives none, in milliseconds.
-pub const WAIT_MS_DEFAULT: u64 = 30_000;
+/// `wait_ms` of a connect request that gives none, in milliseconds. It outlasts the default grace period of a backend.
+pub const WAIT_MS_DEFAULT: u64 = 40_000;
 /// Most keys in one `RenewKeys` message.
 pub const RENEW_KEYS_MAX: usize = 4096;
 /// Most backends in one `BackendActivity` message.

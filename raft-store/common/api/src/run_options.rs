@@ -1,6 +1,9 @@
 //! How a drone watches and ends a backend: what `spawn_config` says beside the executable.
 
-use crate::limits::{GRACE_SECONDS_MAX, READY_PATH_BYTES_MAX, READY_TIMEOUT_SECONDS_MAX};
+use crate::limits::{
+    GRACE_SECONDS_MAX, LIVE_EVERY_SECONDS_MAX, LIVE_FAILURES_MAX, READY_PATH_BYTES_MAX,
+    READY_TIMEOUT_SECONDS_MAX,
+};
 use crate::schemas;
 use holdfast_types::names::check_text;
 use holdfast_types::{FieldError, LeaseConfig};
@@ -15,6 +18,10 @@ const KEY: &str = "run_options";
 const GRACE_SECONDS_DEFAULT: u32 = 30;
 /// [`RunOptions::ready_timeout_seconds`] if there are none.
 const READY_TIMEOUT_SECONDS_DEFAULT: u32 = 300;
+/// The default of [`LiveCheck::every_seconds`].
+const LIVE_EVERY_SECONDS_DEFAULT: u32 = 10;
+/// The default of [`LiveCheck::failures`].
+const LIVE_FAILURES_DEFAULT: u32 = 3;
 
 /// See the module.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -46,6 +53,74 @@ pub enum ReadyCheck {
     None,
 }
 
+/// A liveness check: the drone probes a ready backend, and terminates it once it has failed enough probes in a row.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct LiveCheck {
+    /// A probe succeeds if `GET` of this path is answered with a status below 500.
+    #[schema(value_type = schemas::LivePath)]
+    pub http: String,
+    /// Time between two probes, which is also the timeout of each; by default 10.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::LiveSeconds>)]
+    pub every_seconds: Option<u32>,
+    /// The backend is terminated after this many failed probes in a row; by default 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::LiveFailures>)]
+    pub failures: Option<u32>,
+}
+
+impl LiveCheck {
+    /// A check of this path, with the default interval and number of failures.
+    pub fn new(http: impl Into<String>) -> Self {
+        Self { http: http.into(), ..Self::default() }
+    }
+
+    /// Checks every field.
+    pub fn check(&self) -> Result<(), FieldError> {
+        for (field, value, max) in [
+            ("spawn_config.live.every_seconds", self.every_seconds, LIVE_EVERY_SECONDS_MAX),
+            ("spawn_config.live.failures", self.failures, LIVE_FAILURES_MAX),
+        ] {
+            if let Some(value) = value.filter(|value| !(1..=max).contains(value)) {
+                return Err(FieldError::new(field, format!("must be 1..={max}, got {value}")));
+            }
+        }
+        check_path("spawn_config.live.http", &self.http)
+    }
+
+    /// The time between two probes, and the timeout of each.
+    pub fn interval(&self) -> Duration {
+        Duration::from_secs(self.every_seconds.unwrap_or(LIVE_EVERY_SECONDS_DEFAULT).into())
+    }
+
+    /// The number of consecutive failed probes that terminates the backend.
+    pub fn failures_max(&self) -> u32 {
+        self.failures.unwrap_or(LIVE_FAILURES_DEFAULT)
+    }
+}
+
+/// Checks a path that the drone puts into a request line.
+fn check_path(field: &'static str, path: &str) -> Result<(), FieldError> {
+    check_text(field, path, READY_PATH_BYTES_MAX)?;
+    if !path.starts_with('/') || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
+        return Err(FieldError::new(
+            field,
+            "must begin with '/' and contain only printable ASCII without spaces",
+        ));
+    }
+    Ok(())
+}
+
+/// Adds an option for which [`RunOptions`] has no field.
+fn add(executable: &mut Value, name: &str, value: Value) {
+    if let Some(fields) = executable.as_object_mut()
+        && let Value::Object(options) = fields.entry(KEY).or_insert_with(|| serde_json::json!({}))
+    {
+        options.insert(name.to_owned(), value);
+    }
+}
+
 impl RunOptions {
     /// Checks every field.
     pub fn check(&self) -> Result<(), FieldError> {
@@ -58,15 +133,7 @@ impl RunOptions {
             }
         }
         let Some(ReadyCheck::Http(path)) = &self.ready else { return Ok(()) };
-        const PATH: &str = "spawn_config.ready.http";
-        check_text(PATH, path, READY_PATH_BYTES_MAX)?;
-        if !path.starts_with('/') || !path.bytes().all(|byte| byte.is_ascii_graphic()) {
-            return Err(FieldError::new(
-                PATH,
-                "must begin with '/' and contain only printable ASCII without spaces",
-            ));
-        }
-        Ok(())
+        check_path("spawn_config.ready.http", path)
     }
 
     /// The options that came with an executable.
@@ -89,11 +156,21 @@ impl RunOptions {
 
     /// Adds a key's own timeline to an executable that [`Self::with`] has made.
     pub fn add_lease(executable: &mut Value, lease: LeaseConfig) {
-        if let Some(fields) = executable.as_object_mut()
-            && let Value::Object(options) = fields.entry(KEY).or_insert_with(|| serde_json::json!({}))
-        {
-            options.insert("lease".to_owned(), serde_json::json!(lease));
-        }
+        add(executable, "lease", serde_json::json!(lease));
+    }
+
+    /// The liveness check that came with an executable. An error if there is one that cannot be carried out.
+    pub fn live_of(executable: &Value) -> Result<Option<LiveCheck>, FieldError> {
+        let Some(live) = executable.get(KEY).and_then(|options| options.get("live")) else { return Ok(None) };
+        let live = LiveCheck::deserialize(live).map_err(|e| {
+            FieldError::new("spawn_config.live", format!("is not understood by this drone: {e}"))
+        })?;
+        live.check().map(|()| Some(live))
+    }
+
+    /// Adds a liveness check to an executable that [`Self::with`] has made. Drones that know of none ignore it.
+    pub fn add_live(executable: &mut Value, live: &LiveCheck) {
+        add(executable, "live", serde_json::json!(live));
     }
 
     /// The executable with these options, for a drone.
@@ -151,6 +228,33 @@ mod tests {
         );
         for path in ["", "up", "/a b", "/\r\n", "/é"] {
             assert_eq!(field(json!({"ready": {"http": path}})), Some("spawn_config.ready.http"), "{path:?}");
+        }
+    }
+
+    #[test]
+    fn a_liveness_check_travels_beside_the_released_options() {
+        let options = RunOptions { grace_seconds: Some(1), ..RunOptions::default() };
+        let mut sent = options.with(json!({"image": "app"}));
+        assert_eq!(RunOptions::live_of(&sent), Ok(None));
+        RunOptions::add_live(&mut sent, &LiveCheck::new("/up"));
+        assert_eq!(sent["run_options"], json!({"grace_seconds": 1, "live": {"http": "/up"}}));
+        assert_eq!(RunOptions::of(&sent), Ok(options));
+        let live = RunOptions::live_of(&sent).unwrap().unwrap();
+        assert_eq!((live.interval(), live.failures_max()), (Duration::from_secs(10), 3));
+    }
+
+    #[test]
+    fn each_wrong_field_of_a_liveness_check_is_named() {
+        let field = |live: Value| RunOptions::live_of(&json!({KEY: {"live": live}})).err().map(|e| e.field);
+        assert_eq!(field(json!({"http": "/a?b", "every_seconds": 1, "failures": LIVE_FAILURES_MAX})), None);
+        for (live, expected) in [
+            (json!({"tcp": true}), "spawn_config.live"),
+            (json!({"http": "/a b"}), "spawn_config.live.http"),
+            (json!({"http": "/", "every_seconds": 0}), "spawn_config.live.every_seconds"),
+            (json!({"http": "/", "every_seconds": 3601}), "spawn_config.live.every_seconds"),
+            (json!({"http": "/", "failures": 0}), "spawn_config.live.failures"),
+        ] {
+            assert_eq!(field(live), Some(expected));
         }
     }
 }
