@@ -7,7 +7,9 @@
 
 use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, has_guard, is_over};
 use crate::small_files::{read, write_synced};
-use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
+use holdfast_agent::{
+    Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record, RecordExtras,
+};
 use holdfast_guard::{OUTCOME, SOCKET};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
@@ -55,13 +57,18 @@ impl BackendsDir {
 
     /// Makes a backend and its record durable. After an error its directory is removed again, as far as the disk allows.
     pub fn create_backend(&self, record: &Record) -> Result<(), CreateError> {
+        self.create_backend_with(record, &RecordExtras::default())
+    }
+
+    /// Like [`Self::create_backend`], with the newer fields of the journal.
+    pub fn create_backend_with(&self, record: &Record, extras: &RecordExtras) -> Result<(), CreateError> {
         let aside = self.path().join(format!("{ASIDE}{}", record.backend));
         remove_any(&aside)?;
         let dir = self.path().join(&record.backend);
         if lstat(&dir)?.is_some() {
             return Err(CreateError::Exists);
         }
-        let made = make_aside(&aside, record)
+        let made = make_aside(&aside, record, extras)
             .map_err(Into::into)
             .and_then(|()| put_in_place(&aside, &dir))
             .and_then(|()| Ok(File::open(self.path())?.sync_all()?));
@@ -107,10 +114,12 @@ impl BackendsDir {
     }
 
     /// A backend's record, also after its end was acknowledged: proxies may still have a route to its port.
-    pub(crate) fn last_record(&self, backend: &str) -> Option<Record> {
+    pub(crate) fn last_record(&self, backend: &str) -> Option<(Record, RecordExtras)> {
         [JOURNAL, FINISHED].into_iter().find_map(|name| {
             match read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX) {
-                Ok(Content::Bytes(bytes)) => Record::decode(&bytes).ok(),
+                Ok(Content::Bytes(bytes)) => {
+                    Record::decode(&bytes).ok().zip(RecordExtras::decode(&bytes).ok())
+                }
                 _ => None,
             }
         })
@@ -127,9 +136,9 @@ impl BackendsDir {
     }
 }
 
-fn make_aside(aside: &Path, record: &Record) -> io::Result<()> {
+fn make_aside(aside: &Path, record: &Record, extras: &RecordExtras) -> io::Result<()> {
     fs::create_dir(aside)?;
-    write_synced(&aside.join(JOURNAL), &record.encode().map_err(io::Error::other)?)?;
+    write_synced(&aside.join(JOURNAL), &record.encode_with(extras).map_err(io::Error::other)?)?;
     File::open(aside)?.sync_all()
 }
 
@@ -185,8 +194,6 @@ mod tests {
             soft_boot_ms: 1,
             hard_boot_ms: 2,
             options: Default::default(),
-            contained: false,
-            lease: None,
         }
     }
 

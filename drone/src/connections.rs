@@ -1,22 +1,29 @@
-//! Looks at the TCP connections of backends, in the kernel's tables.
+//! Polls the TCP connections of backends in the kernel's tables. [`crate::usage`] decides which of them count.
 //!
-//! A connection counts while either side may still speak: established, or closed by the client alone. One that was opened
-//! and closed between two looks is seen by what it leaves behind if the backend's side (or a client on this machine)
-//! closed it first; otherwise it is missed. A backend that never closes what its clients have closed is never idle.
+//! A connection that was opened and closed between two polls is seen by what it leaves behind if the backend's side closed it
+//! first; otherwise it is missed.
 //!
 //! Containers: a published port of this machine is served by `docker-proxy` for clients on this machine alone; others come
 //! by the kernel's address translation and are in no table of this machine. So for a container the tables of its own
 //! network namespace are read (`/proc/{pid of its first process}/net`), by its inner port. With a network of the machine
 //! itself (`host`) that is the same table. What another proxy inside the container's namespace keeps open counts.
+//!
+//! To list one namespace's connections, the kernel walks a hash table that all namespaces share, which takes milliseconds even
+//! if it is empty. So a container's tables are scanned only when its TCP counters, which take microseconds, show a change.
 
+use crate::usage::{ProbeLog, Socket, Usage};
 use holdfast_agent::{Place, Seen};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead, BufReader, ErrorKind};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tracing::debug;
 
-/// How often connections are looked at.
+/// How often connections are polled.
 pub const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// Most rows of one table that are looked at. A machine with more has given nothing to be judged by.
 const ROWS_MAX: usize = 4_000_000;
@@ -24,34 +31,36 @@ const ROWS_MAX: usize = 4_000_000;
 const TIME_WAIT_MS: u64 = 60_000;
 /// Length of the ticks that the kernel's tables count in, in milliseconds (`USER_HZ` is 100 everywhere).
 const TICK_MS: u64 = 10;
+/// With this much unread input the receive window may be full, and then a client's FIN never arrives.
+const UNREAD_BYTES_STALLED: u64 = 16 * 1024;
 
 const ESTABLISHED: u8 = 0x01;
 const TIME_WAIT: u8 = 0x06;
 const CLOSE_WAIT: u8 = 0x08;
 const LISTEN: u8 = 0x0A;
 
-/// A row of the kernel's table that says something.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Row {
-    Open { port: u16 },
-    Closed { port: u16, ago_ms: u64 },
-}
-
-/// Reads a row of `/proc/net/tcp` or `tcp6`: `sl local_address rem_address st tx:rx tr:when …`. `None` for the heading, for
-/// listening sockets and for connections that are being opened or closed.
-fn row(line: &str) -> Option<Row> {
+/// Reads a row of `/proc/net/tcp` or `tcp6`, `sl local_address rem_address st tx:rx tr:when …`, with its local port. `None` for
+/// the heading and for listening sockets.
+fn row(line: &str) -> Option<(u16, Socket)> {
+    let hex = |text| u64::from_str_radix(text, 16).ok();
     let mut fields = line.split_ascii_whitespace().skip(1);
-    let (_, port) = fields.next()?.rsplit_once(':')?;
-    let port = u16::from_str_radix(port, 16).ok()?;
-    match u8::from_str_radix(fields.nth(1)?, 16).ok()? {
-        ESTABLISHED | CLOSE_WAIT => Some(Row::Open { port }),
+    let port = u16::from_str_radix(fields.next()?.rsplit_once(':')?.1, 16).ok()?;
+    let (peer, state) = (fields.next()?, u8::from_str_radix(fields.next()?, 16).ok()?);
+    let (unsent, unread) = fields.next()?.split_once(':')?;
+    let id = |unread: Option<&str>| BuildHasherDefault::<DefaultHasher>::new().hash_one((peer, unread));
+    let socket = match state {
+        ESTABLISHED | CLOSE_WAIT if hex(unsent)? > 0 => Socket::Open(id(None)),
+        ESTABLISHED if hex(unread)? < UNREAD_BYTES_STALLED => Socket::Open(id(None)),
+        ESTABLISHED | CLOSE_WAIT => Socket::Stalled(id(Some(unread))),
         TIME_WAIT => {
-            let (_, left) = fields.nth(1)?.split_once(':')?;
-            let left_ms = u64::from_str_radix(left, 16).ok()?.saturating_mul(TICK_MS);
-            Some(Row::Closed { port, ago_ms: TIME_WAIT_MS.saturating_sub(left_ms) })
+            // The kernel's timer may fire seconds late, and meanwhile the row no longer tells its age.
+            let left = hex(fields.next()?.split_once(':')?.1).filter(|left| *left > 0)?;
+            Socket::Closed { ago_ms: TIME_WAIT_MS.saturating_sub(left.saturating_mul(TICK_MS)) }
         }
-        _ => None,
-    }
+        LISTEN => return None,
+        _ => Socket::Changing,
+    };
+    Some((port, socket))
 }
 
 /// The address of a listening socket in a row of a table, if it has this port.
@@ -72,7 +81,7 @@ fn listener(line: &str, port: u16) -> Option<IpAddr> {
     <[u8; 16]>::try_from(words.as_flattened()).ok().map(|bytes| IpAddr::from(bytes).to_canonical())
 }
 
-/// The addresses on which something listens on a place's port. Blocks: see [`look`].
+/// The addresses on which something listens on a place's port. Blocks: see [`scan`].
 pub fn listeners(place: Place) -> io::Result<Vec<IpAddr>> {
     let mut found = Vec::new();
     for table in ["tcp", "tcp6"] {
@@ -92,64 +101,114 @@ fn net_of(pid: Option<i32>) -> PathBuf {
     pid.map_or_else(|| PathBuf::from("/proc/net"), |pid| format!("/proc/{pid}/net").into())
 }
 
-/// Adds up a table for the ports that are asked for.
-fn add(table: impl BufRead, seen: &mut HashMap<u16, Seen>) -> io::Result<()> {
-    let mut table = table;
+/// Collects a table's sockets on the ports that are asked for.
+fn add(mut table: impl BufRead, sockets: &mut HashMap<u16, Vec<Socket>>) -> io::Result<()> {
     let mut line = String::new();
     for _ in 0..ROWS_MAX {
         line.clear();
         if table.read_line(&mut line)? == 0 {
             return Ok(());
         }
-        match row(&line) {
-            Some(Row::Open { port }) => {
-                if let Some(seen) = seen.get_mut(&port) {
-                    seen.open += 1;
-                }
-            }
-            Some(Row::Closed { port, ago_ms }) => {
-                if let Some(seen) = seen.get_mut(&port) {
-                    seen.closed_ago_ms = Some(seen.closed_ago_ms.map_or(ago_ms, |before| before.min(ago_ms)));
-                }
-            }
-            None => {}
+        if let Some((port, socket)) = row(&line)
+            && let Some(sockets) = sockets.get_mut(&port)
+        {
+            sockets.push(socket);
         }
     }
     Err(io::Error::other(format!("more than {ROWS_MAX} connections")))
 }
 
 /// Reads both tables of a network namespace (`/proc/net`, `/proc/{pid}/net`) once, for all of these ports. It blocks for
-/// as long as the kernel takes to write the tables: milliseconds for thousands of connections.
-fn look(net: &Path, ports: impl IntoIterator<Item = u16>) -> io::Result<HashMap<u16, Seen>> {
-    let mut seen = ports.into_iter().map(|port| (port, Seen::default())).collect();
-    add(BufReader::new(std::fs::File::open(net.join("tcp"))?), &mut seen)?;
+/// milliseconds.
+fn scan(net: &Path, ports: impl Iterator<Item = u16>) -> io::Result<HashMap<u16, Vec<Socket>>> {
+    let mut sockets = ports.map(|port| (port, Vec::new())).collect();
+    add(BufReader::new(std::fs::File::open(net.join("tcp"))?), &mut sockets)?;
     match std::fs::File::open(net.join("tcp6")) {
-        Ok(table) => add(BufReader::new(table), &mut seen)?,
+        Ok(table) => add(BufReader::new(table), &mut sockets)?,
         // A kernel without IPv6.
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
     }
-    Ok(seen)
+    Ok(sockets)
 }
 
-/// Looks at all places, with one read of the tables for each network namespace. A place whose tables can't be read is
-/// missing from the answer, and the reason is given. Blocks: see [`look`].
-pub fn look_at(places: impl IntoIterator<Item = Place>) -> (BTreeMap<Place, Seen>, Vec<io::Error>) {
-    let mut ports: BTreeMap<Option<i32>, Vec<u16>> = BTreeMap::new();
-    for place in places {
-        ports.entry(place.pid).or_default().push(place.port);
+/// A network namespace's TCP counters, for IPv4 and IPv6 together.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Counters {
+    /// Connections that have come in so far.
+    accepted: u64,
+    /// Connections that are established now, in either direction.
+    established: u64,
+}
+
+impl Counters {
+    /// Parses `net/snmp`, which has a line of names and a line of values for each protocol.
+    fn parse(snmp: &str) -> Option<Self> {
+        let mut lines = snmp.lines().filter_map(|line| line.strip_prefix("Tcp: "));
+        let columns = lines.next()?.split(' ').zip(lines.next()?.split(' '));
+        let value = |name| columns.clone().find(|(column, _)| *column == name)?.1.parse().ok();
+        Some(Self { accepted: value("PassiveOpens")?, established: value("CurrEstab")? })
     }
-    let (mut seen, mut errors) = (BTreeMap::new(), Vec::new());
-    for (pid, ports) in ports {
-        let net = net_of(pid);
-        match look(&net, ports) {
-            Ok(found) => {
-                seen.extend(found.into_iter().map(|(port, seen)| (Place { pid, port }, seen)));
+}
+
+/// A backend whose connections are polled.
+#[derive(Debug)]
+pub struct Polled {
+    token: u64,
+    place: Place,
+    /// The drone's own connections to it.
+    pub probes: ProbeLog,
+    /// The counters before the last scan, not counting probes, and that scan's result.
+    last: Mutex<(Option<Counters>, Usage)>,
+}
+
+impl Polled {
+    /// A backend with this fencing token, which has not been polled yet.
+    pub fn new(token: u64, place: Place) -> Self {
+        Self { token, place, probes: ProbeLog::default(), last: Mutex::default() }
+    }
+
+    /// The result of the last scan, if it still holds.
+    fn unchanged(&self, counters: Counters) -> Option<Seen> {
+        let (last, usage) = &*self.last.lock();
+        usage.unchanged(Instant::now()).filter(|_| *last == Some(counters))
+    }
+}
+
+/// Polls these backends, with at most one scan for each network namespace. Returns what [`holdfast_agent::Input::Connections`]
+/// holds. Blocks: see [`scan`].
+pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Option<Seen>)> {
+    let mut namespaces: BTreeMap<Option<i32>, Vec<(&String, &Polled)>> = BTreeMap::new();
+    for (id, polled) in backends {
+        namespaces.entry(polled.place.pid).or_default().push((id, polled));
+    }
+    let mut found = Vec::with_capacity(backends.len());
+    for (pid, backends) in namespaces {
+        let (net, mut counters) = (net_of(pid), None);
+        // The machine's own counters change all the time, and one scan serves all processes.
+        if let (Some(_), [(id, polled)]) = (pid, backends.as_slice()) {
+            let read = std::fs::read_to_string(net.join("snmp")).ok().and_then(|snmp| Counters::parse(&snmp));
+            counters = read
+                .map(|all| Counters { accepted: all.accepted.wrapping_sub(polled.probes.count()), ..all });
+            if let Some(seen) = counters.and_then(|counters| polled.unchanged(counters)) {
+                found.push(((*id).clone(), polled.token, Some(seen)));
+                continue;
             }
-            Err(error) => errors.push(io::Error::new(error.kind(), format!("{}: {error}", net.display()))),
+        }
+        let begun = Instant::now();
+        let scanned = scan(&net, backends.iter().map(|(_, polled)| polled.place.port))
+            .inspect_err(|error| debug!("cannot scan the connections in {}: {error}", net.display()))
+            .ok();
+        let during = begun..Instant::now();
+        for (id, polled) in backends {
+            let sockets = scanned.as_ref().and_then(|scanned| scanned.get(&polled.place.port));
+            let (last, usage) = &mut *polled.last.lock();
+            *last = sockets.and(counters);
+            let seen = sockets.map(|sockets| usage.scanned(sockets, &during, &polled.probes.recent()));
+            found.push((id.clone(), polled.token, seen));
         }
     }
-    (seen, errors)
+    found
 }
 
 #[cfg(test)]
@@ -175,25 +234,91 @@ mod tests {
    1: 00000000000000000000000001000000:4E23 00000000000000000000000001000000:D441 01 00000000:00000000 00:00000000 00000000     0        0 1 1 0000000000000000 20 4 30 10 -1
 ";
 
-    fn seen(open: u64, closed_ago_ms: Option<u64>) -> Seen {
-        Seen { open, closed_ago_ms }
+    fn polled(places: &[Place]) -> BTreeMap<String, Arc<Polled>> {
+        places
+            .iter()
+            .enumerate()
+            .map(|(n, place)| (format!("ba-{n}"), Arc::new(Polled::new(1, *place))))
+            .collect()
     }
 
     #[test]
-    fn connections_are_counted_by_the_backends_port_on_its_own_side() {
-        let mut ports = (0x4E20..=0x4E24).map(|port| (port, Seen::default())).collect();
+    fn connections_are_found_by_the_backends_port_on_its_own_side() {
+        let mut ports = (0x4E20..=0x4E24).map(|port| (port, Vec::new())).collect();
         for table in
-            [TABLE, TABLE6, "", "garbage\n\u{0}\n 1: x:y 2 01\n 1: 0:4E20", " 1: 0:4E20 0:0 06 0 03:zz"]
+            [TABLE, TABLE6, "", "garbage\n\u{0}\n 1: x:y 2 01\n 1: 0:4E20", " 1: 0:4E20 0:0 06 0:0 03:zz"]
         {
             add(table.as_bytes(), &mut ports).unwrap();
         }
-        assert_eq!(ports[&0x4E20], seen(2, None), "one of them closed by the client alone");
+        assert!(matches!(ports[&0x4E20][..], [Socket::Open(_), Socket::Stalled(_)]));
         // 60 s less the 50 and 30 s that are left.
-        assert_eq!(ports[&0x4E21], seen(0, Some(10_000)));
-        assert_eq!(ports[&0x4E22], seen(0, None), "being closed by the backend, and being opened");
-        assert_eq!(ports[&0x4E23], seen(2, None), "an IPv4 one on an IPv6 socket, and an IPv6 one");
-        assert_eq!(ports[&0x4E24], seen(0, None));
+        assert_eq!(ports[&0x4E21], [10_000, 30_000].map(|ago_ms| Socket::Closed { ago_ms }));
+        assert_eq!(ports[&0x4E22], [Socket::Changing; 2], "being closed by the backend, and being opened");
+        assert!(matches!(ports[&0x4E23][..], [Socket::Open(v4), Socket::Open(v6)] if v4 != v6));
+        assert_eq!(ports[&0x4E24], []);
         assert_eq!(ports.len(), 5, "only the ports that were asked for");
+    }
+
+    #[test]
+    fn a_connection_is_stalled_if_the_backend_neither_reads_nor_answers() {
+        let socket =
+            |rest: &str| row(&format!("1: 0100007F:4E20 0100007F:D431 {rest}")).map(|(_, socket)| socket);
+        for sends in ["08 00000100:00000000", "01 00000100:00010000", "01 00000000:00000100"] {
+            assert_eq!(socket(sends), socket("01 00000000:00000000"), "{sends}");
+        }
+        let (full, reading) = (socket("01 00000000:00010000"), socket("01 00000000:0000F000"));
+        assert!(matches!((full, reading), (Some(Socket::Stalled(a)), Some(Socket::Stalled(b))) if a != b));
+        assert_eq!(socket("06 00000000:00000000 03:00000000"), None, "its age is not known");
+    }
+
+    /// In a network namespace of its own, where only this test changes the counters.
+    #[test]
+    fn a_container_is_scanned_only_after_someone_but_the_drone_has_connected() {
+        let in_namespace = std::thread::spawn(|| {
+            if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+                let _ = writeln!(io::stderr(), "SKIP: no right to make a network namespace");
+                return;
+            }
+            let any = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
+            // SAFETY: all zeros are a valid `ifreq`, and the descriptor is open.
+            let loopback_up = unsafe {
+                let mut request: libc::ifreq = std::mem::zeroed();
+                request.ifr_name[..2].copy_from_slice(&b"lo".map(|byte| byte as libc::c_char));
+                request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
+                libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(&any), libc::SIOCSIFFLAGS, &request)
+            };
+            assert_eq!(loopback_up, 0);
+            let listener = TcpListener::bind("127.0.0.1:8080").unwrap();
+            let backends = polled(&[Place { pid: Some(nix::unistd::gettid().as_raw()), port: 8080 }]);
+            let backend = &backends["ba-0"];
+            // What a poll finds, and whether it has scanned for that.
+            let look = || {
+                let before = backend.last.lock().1.scanned_at;
+                let seen = poll(&backends)[0].2.unwrap();
+                (seen.open, seen.closed_ago_ms.is_some(), backend.last.lock().1.scanned_at != before)
+            };
+            let connect = || (TcpStream::connect("127.0.0.1:8080").unwrap(), listener.accept().unwrap().0);
+            let close = |(mut client, server): (TcpStream, TcpStream)| {
+                drop(server);
+                client.read_to_end(&mut Vec::new()).unwrap();
+            };
+            assert_eq!([look(), look()], [(0, false, true), (0, false, false)]);
+            backend.probes.begin();
+            close(connect());
+            backend.probes.end(true);
+            assert_eq!(look(), (0, false, false), "a probe");
+            let user = connect();
+            // At first it may be the probe, which has only just ended.
+            while look().0 == 0 {
+                assert!(backend.probes.recent()[0].begun.elapsed() < Duration::from_secs(20));
+            }
+            assert_eq!(look(), (1, false, false));
+            close(user);
+            assert_eq!([look(), look()], [(0, true, true), (0, false, false)]);
+            close(connect());
+            assert_eq!(look(), (0, true, true), "between two polls");
+        });
+        in_namespace.join().unwrap();
     }
 
     #[test]
@@ -211,7 +336,7 @@ mod tests {
 
     #[test]
     fn what_is_no_text_is_an_error_and_no_panic() {
-        let mut ports = HashMap::from([(1, Seen::default())]);
+        let mut ports = HashMap::from([(1, Vec::new())]);
         assert!(add(&b"\xff\xfe\n"[..], &mut ports).is_err());
     }
 
@@ -220,15 +345,8 @@ mod tests {
     fn a_real_connection_is_seen_while_it_is_open_and_its_end_is_remembered() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        let own = i32::try_from(std::process::id()).unwrap();
-        let look = || {
-            let places = [Place { pid: None, port }, Place { pid: Some(own), port }];
-            let (seen, errors) = look_at(places);
-            assert!(errors.is_empty(), "{errors:?}");
-            // The same namespace; a tick may pass between the two.
-            assert_eq!(seen[&places[0]].open, seen[&places[1]].open);
-            seen[&places[0]]
-        };
+        let backends = polled(&[Place { pid: None, port }]);
+        let look = || poll(&backends)[0].2.unwrap();
         // The kernel may still be busy with the last packets.
         let until = |what: &str, holds: &dyn Fn(Seen) -> bool| {
             let end = std::time::Instant::now() + Duration::from_secs(10);
@@ -261,8 +379,7 @@ mod tests {
     #[test]
     fn a_namespace_that_is_gone_is_said_and_leaves_the_others() {
         let (here, gone) = (Place { pid: None, port: 1 }, Place { pid: Some(i32::MAX), port: 1 });
-        let (seen, errors) = look_at([here, gone]);
-        assert_eq!((seen.len(), errors.len()), (1, 1));
-        assert!(seen.contains_key(&here));
+        let found = poll(&polled(&[here, gone]));
+        assert_eq!(found.iter().map(|(_, _, seen)| seen.is_some()).collect::<Vec<_>>(), [true, false]);
     }
 }

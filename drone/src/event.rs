@@ -2,7 +2,7 @@
 
 use crate::adopt::Link;
 use holdfast_agent::{CreateFailure, Input, Load};
-use holdfast_api::drone::{ControllerHello, MessageFromDrone, MessageToDrone};
+use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone};
 use std::net::SocketAddr;
 use tokio::sync::{mpsc, oneshot};
 
@@ -33,7 +33,7 @@ pub enum SessionEvent {
         /// The number of the session; each has a larger one.
         session: u64,
         /// What it said.
-        hello: ControllerHello,
+        handshake: ControllerHandshake,
         /// Takes messages for it.
         sender: mpsc::Sender<MessageFromDrone>,
     },

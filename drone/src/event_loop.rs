@@ -6,21 +6,22 @@ use crate::adopt::{Link, reach};
 use crate::backend_store::CreateError;
 use crate::boot_timer::AsyncBootTimer;
 use crate::clock::ReadClock;
-use crate::connections::{LOOK_EVERY, look_at};
+use crate::connections::{LOOK_EVERY, Polled, poll};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::disk_tasks::DiskTasks;
 use crate::event::{Event, SessionEvent};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
-use crate::readiness;
 use crate::runtime::{BackendSpec, Runtime};
+use crate::session::Session;
+use crate::{liveness, orphans, readiness};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use holdfast_agent::{
-    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Observation, Place, Record,
-    Spawn, Start, judge,
+    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Judged, Observation, Place,
+    Record, RecordExtras, Spawn, Start, judge,
 };
-use holdfast_api::drone::{ControllerHello, MessageFromDrone, MessageToDrone, ReadLogs};
+use holdfast_api::drone::{MessageFromDrone, MessageToDrone, ReadLogs};
 use holdfast_api::http::RunOptions;
 use holdfast_api::names::check_name;
 use std::collections::{BTreeMap, HashMap};
@@ -29,7 +30,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, watch};
-use tokio::task::AbortHandle;
+use tokio::task::{AbortHandle, JoinSet};
 use tracing::{debug, warn};
 
 /// Events that wait for the loop; the sender of one more waits.
@@ -50,6 +51,34 @@ pub enum EventLoopError {
     List(io::Error),
 }
 
+/// What one of the loop's own tasks has found out. [`Event`] is released and cannot get variants.
+enum Finding {
+    /// The directory of an earlier drone's backend was read. `judged` is missing if that failed.
+    Directory {
+        backend: String,
+        judged: Option<(Box<Judged>, RecordExtras)>,
+        last: Option<Box<(Record, RecordExtras)>>,
+    },
+    /// A backend has failed its liveness check.
+    NotLive { backend: String, problem: String },
+}
+
+/// A backend that may be running, until it is released.
+struct Running {
+    address: SocketAddr,
+    extras: RecordExtras,
+    /// The task that probes it, from when it is ready until it begins to end.
+    prober: Option<AbortHandle>,
+}
+
+impl Running {
+    fn stop_probing(&mut self) {
+        if let Some(prober) = self.prober.take() {
+            prober.abort();
+        }
+    }
+}
+
 /// The loop's side of the world.
 pub struct EventLoop {
     clock: DroneClock,
@@ -62,10 +91,12 @@ pub struct EventLoop {
     first: Vec<Effect>,
     boot: Boot,
     ports: Ports,
-    /// Records of earlier drones' backends that were read, and whose ports do not rest yet.
-    earlier: Arc<parking_lot::Mutex<Vec<Record>>>,
+    findings: JoinSet<Finding>,
+    running: HashMap<String, Running>,
     /// [`Agent::renewal_room_ms`], for the session.
     renewal_room: watch::Sender<Option<u64>>,
+    /// The cluster's ceiling for ttls, from the session.
+    max_ttl_ms: watch::Sender<Option<u64>>,
     /// To the controller, while there is a session.
     session: Option<mpsc::Sender<MessageFromDrone>>,
     /// What is wanted of each backend that is watched.
@@ -74,8 +105,8 @@ pub struct EventLoop {
     connecting: HashMap<String, AbortHandle>,
     /// Guards that have greeted.
     links: HashMap<String, Link>,
-    /// The backends whose connections are looked for, with their tokens.
-    places: BTreeMap<String, (u64, Place)>,
+    /// The backends whose connections are polled.
+    places: BTreeMap<String, Arc<Polled>>,
     /// Connections are being looked at.
     looking: bool,
     disk: DiskTasks,
@@ -107,7 +138,8 @@ impl EventLoop {
             found: dirs.names().map_err(EventLoopError::List)?,
             seed: rand::random(),
         };
-        let (agent, first) = Agent::new(start, clock.now_ms());
+        let (mut agent, first) = Agent::new(start, clock.now_ms());
+        agent.require_acknowledgements();
         Ok(Self {
             clock,
             data_dir,
@@ -120,8 +152,10 @@ impl EventLoop {
             first,
             boot,
             ports: Ports::new(ip),
-            earlier: Arc::default(),
+            findings: JoinSet::new(),
+            running: HashMap::new(),
             renewal_room: watch::Sender::new(None),
+            max_ttl_ms: watch::Sender::new(None),
             session: None,
             desired: HashMap::new(),
             connecting: HashMap::new(),
@@ -132,9 +166,9 @@ impl EventLoop {
         })
     }
 
-    /// The least time that any key leaves for a renewal, in milliseconds.
-    pub fn renewal_room(&self) -> watch::Receiver<Option<u64>> {
-        self.renewal_room.subscribe()
+    /// Connects the session to what this loop knows and needs to know about leases.
+    pub fn attach(&self, session: Session) -> Session {
+        session.with_renewal_room(self.renewal_room.subscribe()).with_max_ttl(self.max_ttl_ms.clone())
     }
 
     /// Runs until it was told to stop and has ended its backends, or to leave.
@@ -144,6 +178,7 @@ impl EventLoop {
         tidy.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        tokio::spawn(orphans::reap_forever());
         for effect in std::mem::take(&mut self.first) {
             self.carry_out(effect);
         }
@@ -158,6 +193,12 @@ impl EventLoop {
                     Some(event) => self.take(event),
                     None => return Ok(()),
                 },
+                Some(finding) = self.findings.join_next() => {
+                    // An error is a prober that was aborted.
+                    if let Ok(finding) = finding {
+                        self.found(finding);
+                    }
+                }
                 fired = timer.fired() => fired?,
                 _ = tidy.tick() => self.tidy(),
                 _ = looks.tick() => self.look_for_connections(),
@@ -167,21 +208,46 @@ impl EventLoop {
 
     fn step(&mut self, input: Input) {
         let effects = self.agent.step(input, self.clock.now_ms());
+        self.stepped(effects);
+    }
+
+    fn stepped(&mut self, effects: Vec<Effect>) {
         self.renewal_room.send_replace(self.agent.renewal_room_ms());
         for effect in effects {
             self.carry_out(effect);
         }
     }
 
+    fn found(&mut self, finding: Finding) {
+        match finding {
+            Finding::Directory { backend, judged, last } => {
+                if let Some((record, extras)) = last.map(|last| *last) {
+                    // When it ended is not known, so its port rests from now. The agent has those of running ones kept.
+                    self.ports.rest(record.address, extras.lease);
+                }
+                let judged = judged.map(|(judged, extras)| {
+                    self.agent.found_extras(&backend, extras);
+                    judged
+                });
+                self.step(Input::Looked { backend, judged });
+            }
+            Finding::NotLive { backend, problem } => {
+                warn!(backend, "{problem}");
+                let effects = self.agent.not_live(&backend, problem, self.clock.now_ms());
+                self.stepped(effects);
+            }
+        }
+    }
+
     fn take(&mut self, event: Event) {
         let input = match event {
-            Event::Session(SessionEvent::Connected { session, hello, sender }) => {
-                let ControllerHello { handshake, max_ttl_ms } = hello;
+            Event::Session(SessionEvent::Connected { session, handshake, sender }) => {
+                self.agent.set_max_ttl_ms(*self.max_ttl_ms.borrow());
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
                 }
-                Input::Connected { session, handshake, max_ttl_ms }
+                Input::Connected { session, handshake }
             }
             Event::Session(SessionEvent::Message { message: MessageToDrone::ReadLogs(request), .. }) => {
                 return self.read_logs(request);
@@ -217,12 +283,6 @@ impl EventLoop {
                 if let Input::Connections(_) = input {
                     self.looking = false;
                 }
-                if let Input::Looked { .. } = input {
-                    // When they ended is not known, so their ports rest from now. The agent has those of running ones kept.
-                    for record in self.earlier.lock().drain(..) {
-                        self.ports.rest(record.address, record.lease);
-                    }
-                }
                 input
             }
         };
@@ -250,6 +310,9 @@ impl EventLoop {
                 if let Some(sender) = self.desired.get(&backend) {
                     sender.send_replace(desired);
                 }
+                if let Some(running) = self.running.get_mut(&backend).filter(|_| desired.end.is_some()) {
+                    running.stop_probing();
+                }
             }
             Effect::NoteEnd { backend, note } => self.note_end(backend, note),
             Effect::Forget { backend } => {
@@ -264,24 +327,47 @@ impl EventLoop {
             Effect::Look { backend } => self.look(backend),
             Effect::Connect { backend, address } => {
                 self.ports.keep(address);
+                self.runs(&backend, address);
                 self.connect(backend);
             }
             Effect::Adopt { backend, desired, address, options } => {
                 self.adopt(backend, desired, (address, options));
             }
             Effect::EndLeft { backend } => self.end_left(backend),
-            Effect::Release { backend, address, lease } => {
+            Effect::Release { backend, address } => {
+                let lease = self.running.remove(&backend).and_then(|mut running| {
+                    running.stop_probing();
+                    running.extras.lease
+                });
                 self.desired.remove(&backend);
                 self.places.remove(&backend);
                 if let Some(address) = address {
                     self.ports.release_after(address, lease);
                 }
             }
-            Effect::WatchConnections { backend, token, place } => {
-                self.places.insert(backend, (token, place));
-            }
+            Effect::WatchConnections { backend, token, place } => self.watch_ready(backend, token, place),
             Effect::KeepClusterId(id) => self.keep_cluster_id(id),
         }
+    }
+
+    fn runs(&mut self, backend: &str, address: SocketAddr) {
+        self.running.insert(
+            backend.to_owned(),
+            Running { address, extras: self.agent.extras(backend), prober: None },
+        );
+    }
+
+    /// Polls the connections of a ready backend from now on, and probes it if it has a liveness check.
+    fn watch_ready(&mut self, backend: String, token: u64, place: Place) {
+        let polled = Arc::new(Polled::new(token, place));
+        self.places.insert(backend.clone(), Arc::clone(&polled));
+        let Some(running) = self.running.get_mut(&backend) else { return };
+        running.stop_probing();
+        let (address, Some(live)) = (running.address, running.extras.live.clone()) else { return };
+        running.prober = Some(self.findings.spawn(async move {
+            let problem = liveness::until_failed(&backend, address, &live, &polled.probes).await;
+            Finding::NotLive { backend, problem }
+        }));
     }
 
     fn send(&mut self, message: MessageFromDrone) {
@@ -324,13 +410,13 @@ impl EventLoop {
             soft_boot_ms: self.clock.to_boot_ms(spawn.deadlines.soft_terminate_at),
             hard_boot_ms: self.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
             options: spawn.options,
-            contained: self.runtime.contains(),
-            lease: spawn.lease,
         };
+        let mut extras = self.agent.extras(&backend);
+        extras.contained = self.runtime.contains();
         let panicked = CreateFailure::Failed { problem: "the disk's thread panicked".to_owned(), left: true };
         let panicked = Event::NotCreated(backend.clone(), address, panicked);
         let work = move |dirs: BackendsDir| {
-            let failure = match dirs.create_backend(&record) {
+            let failure = match dirs.create_backend_with(&record, &extras) {
                 Ok(()) => return Event::Learned(Input::Created { backend, result: Ok(address) }),
                 Err(CreateError::Exists) => CreateFailure::Exists,
                 Err(e) => {
@@ -354,22 +440,23 @@ impl EventLoop {
         self.ask_disk(work, failed);
     }
 
-    fn look(&self, backend: String) {
-        let (boot, earlier) = (self.boot.clone(), Arc::clone(&self.earlier));
-        let failed = Event::Learned(Input::Looked { backend: backend.clone(), judged: None });
-        let work = move |dirs: BackendsDir| {
+    fn look(&mut self, backend: String) {
+        let (boot, dirs, disk) = (self.boot.clone(), self.dirs.clone(), self.disk.clone());
+        let failed = Finding::Directory { backend: backend.clone(), judged: None, last: None };
+        let work = move || {
             let judged = match dirs.look(&backend) {
-                Ok(found) => Some(Box::new(judge(&backend, &found, &boot))),
+                Ok(found) => {
+                    Some((Box::new(judge(&backend, &found, &boot)), RecordExtras::of(&found.journal)))
+                }
                 Err(e) => {
                     warn!(backend, "its directory cannot be read: {e}; trying again");
                     None
                 }
             };
-            let record = dirs.last_record(&backend);
-            earlier.lock().extend(record);
-            Event::Learned(Input::Looked { backend, judged })
+            let last = dirs.last_record(&backend).map(Box::new);
+            Finding::Directory { backend, judged, last }
         };
-        self.ask_disk(work, failed);
+        self.findings.spawn(async move { disk.run(work).await.unwrap_or(failed) });
     }
 
     fn keep_cluster_id(&self, id: String) {
@@ -410,6 +497,7 @@ impl EventLoop {
 
     fn start(&mut self, spawn: Spawn, address: SocketAddr, desired: Desired) {
         let backend = spawn.backend.clone();
+        self.runs(&backend, address);
         let watched = (address, spawn.options);
         let spec = BackendSpec {
             id: spawn.backend,
@@ -469,19 +557,10 @@ impl EventLoop {
             return;
         }
         self.looking = true;
-        let places: Vec<(String, u64, Place)> =
-            self.places.iter().map(|(id, (token, place))| (id.clone(), *token, *place)).collect();
-        let events = self.events.clone();
-        // Not in line with what waits for the disk.
-        let look = move || {
-            let (seen, errors) = look_at(places.iter().map(|(_, _, place)| *place));
-            for error in errors {
-                debug!("connections cannot be looked at: {error}");
-            }
-            places.into_iter().map(|(id, token, place)| (id, token, seen.get(&place).copied())).collect()
-        };
+        let (places, events) = (self.places.clone(), self.events.clone());
         tokio::spawn(async move {
-            let found: Vec<_> = tokio::task::spawn_blocking(look).await.unwrap_or_default();
+            // Not in line with what waits for the disk.
+            let found = tokio::task::spawn_blocking(move || poll(&places)).await.unwrap_or_default();
             let _ = events.send(Event::Learned(Input::Connections(found))).await;
         });
     }
@@ -494,10 +573,9 @@ async fn pass_on(
     mut observations: mpsc::Receiver<Observation>,
     events: mpsc::Sender<Event>,
 ) {
-    let ready = readiness::gets_ready(address, &options).fuse();
+    let ready = Fuse::terminated();
     tokio::pin!(ready);
-    let mut asking = false;
-    // Where it listens, for the one that wonders why it is not ready.
+    // A container's place is observed before its start.
     let mut place = Place { pid: None, port: address.port() };
     loop {
         let observation = tokio::select! {
@@ -505,16 +583,14 @@ async fn pass_on(
                 Some(observation) => observation,
                 None => return,
             },
-            answered = &mut ready, if asking => {
-                asking = false;
+            answered = &mut ready => {
                 if answered { Observation::Ready } else { readiness::timed_out(address, &options, place).await }
             }
         };
         match observation {
-            Observation::Started => asking = true,
+            Observation::Started => ready.set(readiness::gets_ready(address, &options, place).fuse()),
             Observation::ConnectionsAt(at) => place = at,
             Observation::Ready | Observation::Exited { .. } | Observation::Killing => {
-                asking = false;
                 // With its connection, which would keep the backend busy.
                 ready.set(Fuse::terminated());
             }

@@ -41,8 +41,10 @@ mod data_id;
 mod disk_tasks;
 mod event;
 mod event_loop;
+mod liveness;
 mod log_readers;
 mod metrics;
+mod orphans;
 mod output_reader;
 mod ports;
 mod readiness;
@@ -50,6 +52,7 @@ mod run;
 mod runtime;
 mod session;
 mod small_files;
+mod usage;
 
 pub use check::{CHECK_ARGUMENT, check};
 pub use clock::ReadClock;

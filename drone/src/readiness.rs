@@ -16,18 +16,19 @@ const BACKOFF: Backoff = Backoff::from_ms(10, 250);
 /// Longest wait for one answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// How every HTTP/1 answer begins.
-const HTTP: &[u8] = b"HTTP/";
+const HTTP: &[u8; 5] = b"HTTP/";
 /// Length of the first line of such an answer up to its status: `HTTP/1.1 200`.
-const STATUS_BYTES: usize = 12;
+pub const STATUS_BYTES: usize = 12;
 
 /// Waits until the backend is ready; false if it does not get so in time.
-pub async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
+pub async fn gets_ready(address: SocketAddr, options: &RunOptions, place: Place) -> bool {
     let limit = options.ready_timeout();
     let end = Instant::now() + limit;
+    let patience = ANSWER_TIMEOUT.min(limit);
     let mut backoff = BACKOFF;
     loop {
-        let is_ready = is_ready(address, options.ready.as_ref());
-        if let Ok(Ok(true)) = timeout(ANSWER_TIMEOUT.min(limit), is_ready).await {
+        let is_ready = is_ready(address, options.ready.as_ref(), place, patience);
+        if let Ok(Ok(true)) = timeout(patience, is_ready).await {
             return true;
         }
         if Instant::now() >= end {
@@ -37,23 +38,42 @@ pub async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
     }
 }
 
-async fn is_ready(address: SocketAddr, check: Option<&ReadyCheck>) -> io::Result<bool> {
+async fn is_ready(
+    address: SocketAddr,
+    check: Option<&ReadyCheck>,
+    place: Place,
+    patience: Duration,
+) -> io::Result<bool> {
     match check {
         Some(ReadyCheck::None) => Ok(true),
-        Some(ReadyCheck::Tcp) => TcpStream::connect(address).await.map(|_| true),
+        Some(ReadyCheck::Tcp) => accepts(address, place, patience / 2).await,
         Some(ReadyCheck::Http(path)) => {
-            let start: [u8; STATUS_BYTES] = ask(address, "GET", path).await?;
-            Ok(start.starts_with(HTTP) && matches!(start.get(9..), Some([b'2' | b'3', _, _])))
+            let (start, _) = ask(address, "GET", path).await?;
+            Ok(matches!(status(&start), Some(200..400)))
         }
-        None => {
-            let start: [u8; HTTP.len()] = ask(address, "HEAD", "/").await?;
-            Ok(start == HTTP)
-        }
+        None => Ok(ask(address, "HEAD", "/").await?.0 == *HTTP),
     }
 }
 
-/// The first bytes of the answer to a request.
-async fn ask<const N: usize>(address: SocketAddr, method: &str, path: &str) -> io::Result<[u8; N]> {
+/// Whether the backend itself accepts connections. `docker-proxy` accepts on behalf of a container, and hangs up within
+/// `hang_up_max` if nothing listens in it.
+async fn accepts(address: SocketAddr, place: Place, hang_up_max: Duration) -> io::Result<bool> {
+    let mut stream = TcpStream::connect(address).await?;
+    if place.pid.is_none() {
+        return Ok(true);
+    }
+    let found = tokio::task::spawn_blocking(move || listeners(place)).await?.unwrap_or_default();
+    // gVisor has its own network stack, so its sockets are in no table.
+    Ok(found.iter().any(|ip| !ip.is_loopback())
+        || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
+}
+
+/// Sends a request. Returns the first bytes of the response, and the connection with the rest.
+pub async fn ask<const N: usize>(
+    address: SocketAddr,
+    method: &str,
+    path: &str,
+) -> io::Result<([u8; N], TcpStream)> {
     let mut stream = TcpStream::connect(address).await?;
     let request = format!(
         "{method} {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: holdfast-drone\r\nConnection: close\r\n\r\n"
@@ -61,7 +81,12 @@ async fn ask<const N: usize>(address: SocketAddr, method: &str, path: &str) -> i
     stream.write_all(request.as_bytes()).await?;
     let mut start = [0u8; N];
     stream.read_exact(&mut start).await?;
-    Ok(start)
+    Ok((start, stream))
+}
+
+/// The status of a response that begins with these bytes, if it is HTTP/1.
+pub fn status(start: &[u8; STATUS_BYTES]) -> Option<u16> {
+    std::str::from_utf8(start.strip_prefix(HTTP)?.last_chunk::<3>()?).ok()?.parse().ok()
 }
 
 /// What is reported of a backend that did not get ready: where it was looked for, and where it listens instead.
@@ -99,6 +124,10 @@ pub async fn timed_out(address: SocketAddr, options: &RunOptions, place: Place) 
 mod tests {
     use super::*;
     use tokio::net::TcpListener;
+
+    async fn gets_ready(address: SocketAddr, options: &RunOptions) -> bool {
+        super::gets_ready(address, options, Place { pid: None, port: address.port() }).await
+    }
 
     fn within(seconds: u32, ready: Option<ReadyCheck>) -> RunOptions {
         RunOptions { ready_timeout_seconds: Some(seconds), ready, ..RunOptions::default() }

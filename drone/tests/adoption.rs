@@ -474,8 +474,6 @@ async fn the_ports_of_an_earlier_drones_backends_rest() {
             soft_boot_ms: 1,
             hard_boot_ms: 2,
             options: Default::default(),
-            contained: false,
-            lease: None,
         };
         let journal = dirs.create(&record.backend).unwrap().dir.join(holdfast_agent::JOURNAL);
         std::fs::write(journal, record.encode().unwrap()).unwrap();

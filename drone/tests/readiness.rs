@@ -4,8 +4,10 @@ use crate::common::{Conn, Drone, Fake, TOKEN, alive, short_lease};
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 use serde_json::{Value, json};
+use std::net::SocketAddr;
 
-async fn spawn(conn: &mut Conn, backend: &str, script: &str, options: Value) {
+/// Spawns a script with these run options and brings it to `waiting`; returns its address.
+pub async fn spawn(conn: &mut Conn, backend: &str, script: &str, options: Value) -> SocketAddr {
     let local_time = conn.heartbeat().await;
     let mut spawn = conn.spawn_action(script, local_time);
     let Action::Spawn { executable, .. } = &mut spawn else { unreachable!("a spawn") };
@@ -13,7 +15,7 @@ async fn spawn(conn: &mut Conn, backend: &str, script: &str, options: Value) {
     conn.act(&format!("spawn-{backend}"), backend, spawn);
     conn.expect(backend, BackendStatus::Loading).await;
     conn.expect(backend, BackendStatus::Starting).await;
-    conn.expect(backend, BackendStatus::Waiting).await;
+    conn.expect(backend, BackendStatus::Waiting).await.address().unwrap()
 }
 
 #[tokio::test]

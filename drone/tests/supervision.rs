@@ -3,7 +3,7 @@
 use crate::common;
 use crate::common::{alive, populated, soon};
 use futures::future::BoxFuture;
-use holdfast_agent::{Desired, Left, Observation, Record};
+use holdfast_agent::{Desired, Left, Observation, Record, RecordExtras};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_api::{KeyConfig, TerminationKind};
 use holdfast_drone::{
@@ -136,10 +136,10 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
         soft_boot_ms: 0,
         hard_boot_ms: 0,
         options: Default::default(),
-        contained: runtime.contains(),
-        lease: None,
     };
-    data_dir.backends().create_backend(&record).unwrap();
+    let mut extras = RecordExtras::default();
+    extras.contained = runtime.contains();
+    data_dir.backends().create_backend_with(&record, &extras).unwrap();
     let task = tokio::spawn(runtime.run(spec, desired, sender));
     while soon("it starts", observations.recv()).await.unwrap() != Observation::Started {}
     populated(backend, 2).await;

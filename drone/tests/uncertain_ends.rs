@@ -178,8 +178,6 @@ async fn what_may_run_on_another_machine_is_listed_and_not_reported() {
         soft_boot_ms: i64::MAX - 1,
         hard_boot_ms: i64::MAX,
         options: Default::default(),
-        contained: false,
-        lease: None,
     };
     std::fs::create_dir_all(dir_of(dir.path(), backend)).unwrap();
     std::fs::write(dir_of(dir.path(), backend).join("journal"), record.encode().unwrap()).unwrap();

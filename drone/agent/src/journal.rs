@@ -22,7 +22,7 @@
 //!   the backend at its deadline, the key expires, and the id is never started again ([`Fate::Newer`]). Raise [`VERSION`],
 //!   and read the earlier versions too.
 
-use holdfast_api::http::RunOptions;
+use holdfast_api::http::{LiveCheck, RunOptions};
 use holdfast_api::{KeyConfig, LeaseConfig, TerminationKind, TerminationReason};
 use holdfast_types::guard::{OUTCOME_VERSION, OutcomeHead, Report};
 use serde::de::DeserializeOwned;
@@ -72,12 +72,21 @@ pub struct Record {
     /// How it is watched and ended.
     #[serde(default)]
     pub options: RunOptions,
+}
+
+/// The fields of the journal that were added after [`Record`] was released. They are stored in the same JSON object.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[non_exhaustive]
+pub struct RecordExtras {
     /// It was to be started only in a PID namespace or a container, so nothing of it can be overlooked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub contained: bool,
     /// The key's own timeline, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
+    /// The backend's liveness check, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live: Option<LiveCheck>,
 }
 
 /// Why a record cannot be used.
@@ -141,12 +150,40 @@ fn decode<T: DeserializeOwned>(head: &str, newest: u32, bytes: &[u8]) -> Result<
 impl Record {
     /// As it is kept.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
-        encode(HEAD, if self.lease.is_some() { VERSION } else { VERSION_FIRST }, self)
+        self.encode_with(&RecordExtras::default())
     }
 
-    /// Reads what was kept, exactly.
+    /// As it is kept, together with the newer fields.
+    pub fn encode_with(&self, extras: &RecordExtras) -> Result<Vec<u8>, serde_json::Error> {
+        #[derive(Serialize)]
+        struct Journal<'a> {
+            #[serde(flatten)]
+            record: &'a Record,
+            #[serde(flatten)]
+            extras: &'a RecordExtras,
+        }
+        let version = if extras.lease.is_some() { VERSION } else { VERSION_FIRST };
+        encode(HEAD, version, &Journal { record: self, extras })
+    }
+
+    /// Reads what was kept, exactly. A journal with unreadable [`RecordExtras`] is damaged too.
+    pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
+        RecordExtras::decode(bytes).and_then(|_| decode(HEAD, VERSION, bytes))
+    }
+}
+
+impl RecordExtras {
+    /// Reads these fields of a journal.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         decode(HEAD, VERSION, bytes)
+    }
+
+    /// These fields of a journal that was found; the defaults if it is missing or damaged.
+    pub fn of(journal: &Content) -> Self {
+        match journal {
+            Content::Bytes(bytes) => Self::decode(bytes).unwrap_or_default(),
+            Content::None | Content::NoFile => Self::default(),
+        }
     }
 }
 
@@ -306,17 +343,21 @@ mod tests {
             soft_boot_ms: -1,
             hard_boot_ms: i64::MAX,
             options: Default::default(),
-            contained: false,
-            lease: None,
         }
     }
 
     #[test]
     fn only_a_key_with_its_own_timeline_has_a_journal_that_released_drones_refuse() {
-        let own = Record { lease: Some(LeaseConfig::of_ttl(6_000)), ..record() };
-        assert!(record().encode().unwrap().starts_with(b"holdfast-journal 1 "));
-        assert!(own.encode().unwrap().starts_with(b"holdfast-journal 2 "));
-        assert_eq!(Record::decode(&own.encode().unwrap()), Ok(own));
+        let live = RecordExtras { live: Some(LiveCheck::new("/up")), contained: true, lease: None };
+        let own = RecordExtras { lease: Some(LeaseConfig::of_ttl(6_000)), ..live.clone() };
+        for (extras, head) in [(RecordExtras::default(), "1 "), (live, "1 "), (own, "2 ")] {
+            let journal = record().encode_with(&extras).unwrap();
+            assert!(journal.starts_with(format!("holdfast-journal {head}").as_bytes()));
+            assert_eq!(
+                (Record::decode(&journal), RecordExtras::decode(&journal)),
+                (Ok(record()), Ok(extras))
+            );
+        }
     }
 
     fn found(journal: Option<Vec<u8>>, guarded: bool, outcome: Option<&str>) -> Found {

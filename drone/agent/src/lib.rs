@@ -28,7 +28,7 @@ pub use backend_state::{Desired, Left, Observation};
 pub use clock::DroneClock;
 pub use journal::{
     Boot, Content, Damage, END, EndNote, Fate, Found, JOURNAL, JOURNAL_BYTES_MAX, Judged, OUTCOME_BYTES_MAX,
-    Record, judge,
+    Record, RecordExtras, judge,
 };
 pub use lease::{Duty, LeaseKeeper, Renewal};
 pub use outbox::Outbox;

@@ -4,6 +4,7 @@
 //! guard (and was not there before the drone: a shell may `exec` it) was left by a guard.
 
 use crate::data_dir::{BackendsDir, ENV_BACKEND_DIR};
+use crate::orphans::guards;
 use crate::ports::between_trials;
 use holdfast_agent::{Content, Record};
 use holdfast_guard::WATCHDOG_NAME;
@@ -12,7 +13,6 @@ use holdfast_guard::processes::{self, Process};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use parking_lot::{Mutex, MutexGuard};
 use std::collections::HashSet;
 use std::ffi::OsStr;
 use std::io;
@@ -35,15 +35,13 @@ static LOOKS: Semaphore = Semaphore::const_new(8);
 #[derive(Debug, Clone)]
 pub(super) struct Family {
     own_pid: i32,
-    /// Held while children are started, and while some are killed and reaped: so no number changes its meaning meanwhile.
-    /// Tokio's threads wait for it, so nothing that may take long is done under it.
-    known: Arc<Mutex<HashSet<i32>>>,
+    /// The children from before the start, each with its number and [`Process::started`].
+    inherited: Arc<HashSet<(i32, u64)>>,
 }
 
 /// A guard that counts as known until this is dropped, which has to be after it was reaped.
 #[derive(Debug)]
 pub(super) struct KnownGuard {
-    family: Family,
     pid: Option<i32>,
     /// When it was started, as [`Process::started`]; 0 if that is not known. Everything of its backend is younger.
     pub(super) started: u64,
@@ -52,7 +50,7 @@ pub(super) struct KnownGuard {
 impl Drop for KnownGuard {
     fn drop(&mut self) {
         if let Some(pid) = self.pid {
-            self.family.known().remove(&pid);
+            guards().remove(&pid);
         }
     }
 }
@@ -61,24 +59,21 @@ impl Family {
     /// With the children that are there already.
     pub(super) fn new() -> io::Result<Self> {
         let own_pid = Pid::this().as_raw();
-        let children = processes::all()?.into_iter().filter(|p| p.parent == own_pid).map(|p| p.pid);
-        Ok(Self { own_pid, known: Arc::new(Mutex::new(children.collect())) })
-    }
-
-    fn known(&self) -> MutexGuard<'_, HashSet<i32>> {
-        self.known.lock()
+        let children =
+            processes::all()?.into_iter().filter(|p| p.parent == own_pid).map(|p| (p.pid, p.started));
+        Ok(Self { own_pid, inherited: Arc::new(children.collect()) })
     }
 
     /// Starts a guard. `command` must not wait for the exec.
     pub(super) fn spawn(&self, command: &mut Command) -> io::Result<(Child, KnownGuard)> {
-        let mut known = self.known();
+        let mut known = guards();
         let child = between_trials(|| command.spawn())?;
         let pid = child.id().and_then(|pid| i32::try_from(pid).ok());
         known.extend(pid);
         drop(known);
         let guard = pid.and_then(|pid| processes::one(pid).ok().flatten());
         let started = guard.map_or(0, |guard| guard.started);
-        Ok((child, KnownGuard { family: self.clone(), pid, started }))
+        Ok((child, KnownGuard { pid, started }))
     }
 
     /// Reaps what was left and has ended. What cannot be looked at now is reaped the next time.
@@ -135,13 +130,14 @@ impl Family {
         if !prctl::get_child_subreaper()? {
             return Ok(Vec::new());
         }
-        let known = self.known();
-        Ok(all.iter().filter(|p| p.parent == self.own_pid && !known.contains(&p.pid)).copied().collect())
+        let known = guards();
+        let is_known = |p: &Process| known.contains(&p.pid) || self.inherited.contains(&(p.pid, p.started));
+        Ok(all.iter().filter(|p| p.parent == self.own_pid && !is_known(p)).copied().collect())
     }
 
     /// Does this to processes that were seen before, and reaps them, unless their numbers mean others by now.
     fn end(&self, processes: &[Process], how: impl Fn(Pid)) {
-        let _no_child_is_started = self.known();
+        let _no_child_is_started = guards();
         for process in processes {
             let now = processes::one(process.pid).ok().flatten();
             if now.is_some_and(|now| now.started == process.started) {
@@ -400,7 +396,7 @@ mod tests {
         let _alone = ONE_HUNTER.blocking_lock();
         let family = Family::new().unwrap();
         let mark_of = |_| {
-            assert!(family.known.try_lock().is_some());
+            assert!(crate::orphans::GUARDS.try_lock().is_some());
             Ok(None)
         };
         family.hunt_by(mark_of, OWN, 0).unwrap();

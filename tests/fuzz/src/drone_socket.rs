@@ -24,7 +24,9 @@ impl Drone {
     pub fn start(boot_id: String, found: Vec<String>) -> Self {
         let (clock, cluster_id) = (DroneClock::with_offset(START_MS), Some("c".to_owned()));
         let start = Start { clock, incarnation: "i1".into(), boot_id, cluster_id, found, seed: 1 };
-        Self { agent: Agent::new(start, START_MS).0, now_ms: START_MS }
+        let (mut agent, _) = Agent::new(start, START_MS);
+        agent.require_acknowledgements();
+        Self { agent, now_ms: START_MS }
     }
 
     pub fn step(&mut self, input: Input) {
@@ -76,7 +78,8 @@ pub fn to_drone(input: &[u8]) -> bool {
     let mut lines = std::str::from_utf8(input).unwrap_or_default().lines();
     let Some(Ok(ControllerHello { handshake, max_ttl_ms })) = lines.next().map(read) else { return false };
     let mut drone = Drone::start("boot".into(), Vec::new());
-    drone.step(Input::Connected { session: 1, handshake, max_ttl_ms });
+    drone.agent.set_max_ttl_ms(max_ttl_ms);
+    drone.step(Input::Connected { session: 1, handshake });
     for line in lines {
         match read(line) {
             Ok(message) => drone.step(Input::Message { session: 1, message }),

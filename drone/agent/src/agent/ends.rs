@@ -1,4 +1,4 @@
-//! Ends: asked for by controllers, by the lease, by the drone's own stop. An end that a controller asked for is made
+//! Ends: asked for by controllers, by the lease, by a liveness check, by the drone's own stop. An end that a controller asked for is made
 //! durable before it is acknowledged, and delivered to the guard at once, each time that it is asked for.
 
 use super::{ACTIONS_PER_BACKEND_MAX, Agent, Effect, End, Phase};
@@ -43,6 +43,23 @@ impl Agent {
             backend.end_acks.push((action_id, kind));
         }
         self.note_end(id, kind, reason, end.kill_at);
+    }
+
+    /// Like [`Self::step`], for a backend that has failed its liveness check: it is terminated with its grace period.
+    /// [`TerminationReason`] is released and has no variant for that, so `problem` becomes the message.
+    pub fn not_live(&mut self, id: &str, problem: String, now: i64) -> Vec<Effect> {
+        self.step_with(now, |agent| {
+            let watched =
+                agent.backends.get_mut(id).filter(|backend| matches!(backend.phase, Phase::Watched));
+            if watched.and_then(|backend| backend.lifecycle.as_mut()).is_some_and(|life| life.blame(problem))
+            {
+                let (kind, reason) = (TerminationKind::Soft, TerminationReason::InternalError);
+                let kill_at = agent.grace_until(id, now);
+                agent.end(id, End { kind, reason, kill_at }, now);
+                // Without the note, a drone that adopts it meanwhile would report that a client asked for the end.
+                agent.note_end(id, kind, reason, kill_at);
+            }
+        })
     }
 
     /// Makes an end durable, unless one is being made durable just now, or there is no directory for it yet.

@@ -3,7 +3,7 @@
 use super::guards::GUARD_PATIENCE_MS;
 use super::{Agent, Backend, Effect, End, Phase, RETRY_MS};
 use crate::backend_state::{Changes, Desired, Left, Lifecycle, Observation};
-use crate::journal::{Fate, Judged, Record};
+use crate::journal::{Fate, Judged, Record, RecordExtras};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_types::guard::{EndNow, Update};
@@ -17,6 +17,14 @@ impl Agent {
         self.backends.insert(id, Backend::new(Phase::Unread, true));
         self.alive += 1;
         self.unread += 1;
+    }
+
+    /// Takes the newer fields of a backend's journal. Call it before the [`super::Input::Looked`] of that journal.
+    pub fn found_extras(&mut self, id: &str, extras: RecordExtras) {
+        // A journal may be read again after its guard has ended, and be damaged by then.
+        if let Some(backend) = self.backends.get_mut(id).filter(|backend| backend.token.is_none()) {
+            (backend.lease, backend.live) = (extras.lease, extras.live);
+        }
     }
 
     /// A directory was read.
@@ -92,7 +100,6 @@ impl Agent {
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.token = Some(record.token);
         backend.options = record.options.clone();
-        backend.lease = record.lease;
         let lifecycle = backend.lifecycle.get_or_insert_with(|| Lifecycle::new(record.address));
         let states = backend.end.map(|end| lifecycle.end(end.kind, end.reason).states).unwrap_or_default();
         self.admission.adopted(id, deadlines.soft_terminate_at);
@@ -151,11 +158,7 @@ impl Agent {
         backend.phase = Phase::Unreported;
         backend.desired = None;
         backend.connections_watched = false;
-        self.effects.push(Effect::Release {
-            backend: id.to_owned(),
-            address: backend.address,
-            lease: backend.lease,
-        });
+        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
         self.keeper.ended(id);
         self.activity.forget(id);
         self.confirmed(id);

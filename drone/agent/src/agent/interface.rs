@@ -5,7 +5,7 @@ use crate::backend_state::{Desired, Left, Observation};
 use crate::journal::{EndNote, Judged};
 use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone};
 use holdfast_api::http::{Executable, RunOptions};
-use holdfast_api::{Deadlines, KeyConfig, LeaseConfig, TerminationKind};
+use holdfast_api::{Deadlines, KeyConfig, TerminationKind};
 use holdfast_types::guard::Update;
 use std::net::SocketAddr;
 
@@ -20,8 +20,6 @@ pub enum Input {
         session: u64,
         /// The controller's handshake.
         handshake: ControllerHandshake,
-        /// The cluster's ceiling in milliseconds, if it is above the expiry of the handshake's lease.
-        max_ttl_ms: Option<u64>,
     },
     /// A controller has sent something.
     Message {
@@ -124,8 +122,6 @@ pub struct Spawn {
     pub static_token: Option<String>,
     /// The deadlines, in drone time.
     pub deadlines: Deadlines,
-    /// The key's own timeline, if it has one.
-    pub lease: Option<LeaseConfig>,
     /// How it is watched and ended.
     pub options: RunOptions,
 }
@@ -199,8 +195,6 @@ pub enum Effect {
         backend: String,
         /// Its address, if it has one.
         address: Option<SocketAddr>,
-        /// Its key's own timeline, if it has one.
-        lease: Option<LeaseConfig>,
     },
     /// Look for connections to this backend from now on.
     WatchConnections {

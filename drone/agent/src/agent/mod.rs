@@ -31,7 +31,8 @@
 //! 6. **Only the newest session counts.** Nothing is sent to another one and nothing is done that another one asks for.
 //! 7. **An end is never taken back**, only made harder, and is delivered to the guard each time that it is asked for.
 //! 8. **Everything is bounded**: see `check`.
-//! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has acknowledged last.
+//! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has acknowledged last: see
+//!    [`Agent::require_acknowledgements`].
 
 mod backend;
 mod ends;
@@ -51,7 +52,7 @@ use crate::activity::{Place, Seen, Tracker};
 use crate::admission::Admission;
 use crate::backend_state::{Changes, Desired, Observation};
 use crate::clock::DroneClock;
-use crate::journal::Record;
+use crate::journal::{Record, RecordExtras};
 use crate::lease::{Duty, LeaseKeeper};
 use crate::outbox::Outbox;
 use crate::tables::{Schedule, Table};
@@ -152,8 +153,10 @@ pub struct Agent {
     listing: Option<Listing>,
     /// The timeline that the cluster was formed with.
     lease: Option<LeaseConfig>,
-    /// See [`Input::Connected`].
+    /// See [`Self::set_max_ttl_ms`].
     max_ttl_ms: Option<u64>,
+    /// See [`Self::require_acknowledgements`].
+    requires_acknowledgements: bool,
     cluster: Cluster,
     stopping: Option<Stopping>,
     left: bool,
@@ -187,6 +190,7 @@ impl Agent {
             listing: None,
             lease: None,
             max_ttl_ms: None,
+            requires_acknowledgements: false,
             cluster: Cluster {
                 known: cluster_id,
                 keeping: None,
@@ -208,19 +212,33 @@ impl Agent {
 
     /// Takes an input at a moment of drone time. Moments do not go back.
     pub fn step(&mut self, input: Input, now: i64) -> Vec<Effect> {
+        self.step_with(now, |agent| agent.take(input, now))
+    }
+
+    fn step_with(&mut self, now: i64, take: impl FnOnce(&mut Self)) -> Vec<Effect> {
         // Deadlines first: an answer that waited in the queue past its deadline is too late.
         self.due(now);
-        self.take(input, now);
+        take(self);
         self.say(now);
         std::mem::take(&mut self.effects)
+    }
+
+    /// Sets the cluster's ceiling for ttls, if it is above the expiry of the handshake's lease. Call it before each
+    /// [`Input::Connected`].
+    pub fn set_max_ttl_ms(&mut self, max_ttl_ms: Option<u64>) {
+        self.max_ttl_ms = max_ttl_ms;
+    }
+
+    /// What [`Effect::Create`] has to store besides the [`Spawn`]. Only the runtime knows `contained`.
+    pub fn extras(&self, id: &str) -> RecordExtras {
+        let Some(backend) = self.backends.get(id) else { return RecordExtras::default() };
+        RecordExtras { lease: backend.lease, live: backend.live.clone(), contained: false }
     }
 
     fn take(&mut self, input: Input, now: i64) {
         match input {
             Input::Tick => {}
-            Input::Connected { session, handshake, max_ttl_ms } => {
-                self.connected(session, handshake, max_ttl_ms, now)
-            }
+            Input::Connected { session, handshake } => self.connected(session, handshake, now),
             Input::Message { session, message } if self.session == Some(session) => {
                 self.message(*message, now);
             }
@@ -427,13 +445,18 @@ impl Agent {
     }
 
     fn set_desired(&mut self, id: &str, desired: Desired) {
+        if !self.requires_acknowledgements
+            && let Some(backend) = self.backends.get_mut(id)
+        {
+            backend.guarded_until = desired.deadlines.hard_terminate_at;
+        }
         self.effects.push(Effect::SetDesired { backend: id.to_owned(), desired });
     }
 
     /// Something was found out of a backend that is watched.
     fn observed(&mut self, id: &str, observation: Observation, now: i64) {
         let observation = match observation {
-            Observation::Metrics(metrics) => {
+            Observation::Metrics(metrics) if !metrics.is_i64() => {
                 self.send(MessageFromDrone::BackendMetrics(metrics));
                 return;
             }
@@ -451,7 +474,9 @@ impl Agent {
             }
             return;
         }
-        if let Observation::Holds(hard_boot_ms) = observation {
+        if let Observation::Metrics(holds) = &observation
+            && let Some(hard_boot_ms) = holds.as_i64()
+        {
             return self.guarded(id, self.clock.of_boot_ms(hard_boot_ms), now);
         }
         if observation == Observation::MayBeLeft {
@@ -513,11 +538,7 @@ impl Agent {
         backend.phase = Phase::Over;
         backend.desired = None;
         backend.connections_watched = false;
-        self.effects.push(Effect::Release {
-            backend: id.to_owned(),
-            address: backend.address,
-            lease: backend.lease,
-        });
+        self.effects.push(Effect::Release { backend: id.to_owned(), address: backend.address });
         // Carried out.
         let acks = std::mem::take(&mut backend.spawn_acks).into_iter();
         let acks: Vec<String> = acks.chain(backend.end_acks.drain(..).map(|(id, _)| id)).collect();

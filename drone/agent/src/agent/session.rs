@@ -33,13 +33,7 @@ struct Page {
 
 impl Agent {
     /// A controller has answered the handshake.
-    pub(super) fn connected(
-        &mut self,
-        session: u64,
-        handshake: ControllerHandshake,
-        max_ttl_ms: Option<u64>,
-        now: i64,
-    ) {
+    pub(super) fn connected(&mut self, session: u64, handshake: ControllerHandshake, now: i64) {
         if session <= self.newest_session {
             return;
         }
@@ -51,7 +45,7 @@ impl Agent {
         if self.stopping.is_some() {
             self.say_draining_at = Some(now);
         }
-        (self.lease, self.max_ttl_ms) = (handshake.lease, max_ttl_ms);
+        self.lease = handshake.lease;
         self.guard_patience_of_all(now);
         self.keeper.ask_again(now);
         self.cluster.session = handshake.cluster_id;

@@ -96,14 +96,19 @@ impl Agent {
             }
             Verdict::Ended(reason) => Some((reason, "its end was asked for before it came".to_owned())),
         };
-        let parsed = check_name("backend_id", id)
-            .and_then(|()| Ok((Executable::parse(&executable)?, RunOptions::of(&executable)?)));
+        let parsed = check_name("backend_id", id).and_then(|()| {
+            Ok((
+                Executable::of_spawn(&executable)?,
+                RunOptions::of(&executable)?,
+                RunOptions::live_of(&executable)?,
+            ))
+        });
         let parsed = match (refused, parsed) {
             (None, Ok(parsed)) => Ok(parsed),
             (None, Err(e)) => Err((TerminationReason::InternalError, e.to_string())),
             (Some(refused), _) => Err(refused),
         };
-        let (executable, options) = match parsed {
+        let (executable, options, live) = match parsed {
             Ok(parsed) => parsed,
             Err((reason, problem)) => {
                 let request_id = RunOptions::request_id_of(&executable);
@@ -119,13 +124,12 @@ impl Agent {
             token: key.token,
             static_token,
             deadlines: key.deadlines,
-            lease: own_lease,
             options: options.clone(),
         });
         let mut backend = Backend::new(Phase::Preparing { spawn: spawn.clone(), give_up_at: None }, true);
         backend.token = Some(spawn.token);
         backend.options = options;
-        backend.lease = own_lease;
+        (backend.lease, backend.live) = (own_lease, live);
         backend.spawn_acks.push(action_id);
         self.backends.insert(id.to_owned(), backend);
         self.alive += 1;
@@ -179,7 +183,7 @@ impl Agent {
                 // Its key does not have to wait for its expiry. The report also acknowledges an end that was asked for.
                 let reason = backend.end.map_or(TerminationReason::InternalError, |end| end.reason);
                 let token = spawn.token;
-                self.admission.gave_up(id, spawn.lease.or(self.lease), now);
+                self.admission.gave_up(id, backend.lease.or(self.lease), now);
                 let problem = format!("this drone's disk cannot take it: {problem}");
                 self.refuse(id, token, (reason, &problem), true, now);
                 self.alive -= 1;
@@ -239,8 +243,8 @@ impl Agent {
             ready: false,
             deliveries: 0,
         };
-        self.keeper.acquired_for(id, spawn.token, deadlines, spawn.lease);
         if let Some(backend) = self.backends.get_mut(id) {
+            self.keeper.acquired_for(id, spawn.token, deadlines, backend.lease);
             backend.phase = Phase::Watched;
             backend.desired = Some(desired);
         }

@@ -131,7 +131,9 @@ impl Decisions {
             cluster_id: Some(CLUSTER.to_owned()),
             lease: Some(self.formed),
         };
-        agent.step(Input::Connected { session: SESSION, handshake, max_ttl_ms: Some(self.max_ttl_ms) }, now);
+        agent.require_acknowledgements();
+        agent.set_max_ttl_ms(Some(self.max_ttl_ms));
+        agent.step(Input::Connected { session: SESSION, handshake }, now);
         agent
     }
 

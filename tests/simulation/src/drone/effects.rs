@@ -5,8 +5,8 @@ use super::{Directory, kill_ms};
 use crate::invariants::observe;
 use crate::world::{MS, Moment, World};
 use holdfast_agent::{
-    Boot, Content, CreateFailure, Desired, Effect, EndNote, Found, Input, Left, Observation, Record, Spawn,
-    judge,
+    Boot, Content, CreateFailure, Desired, Effect, EndNote, Found, Input, Left, Observation, Record,
+    RecordExtras, Spawn, judge,
 };
 use holdfast_api::drone::MessageFromDrone;
 use std::net::SocketAddr;
@@ -154,10 +154,10 @@ impl World {
                 soft_boot_ms: process.clock.to_boot_ms(spawn.deadlines.soft_terminate_at),
                 hard_boot_ms: process.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
                 options: Default::default(),
-                contained: true,
-                lease: spawn.lease,
             };
-            let journal = Some(record.encode().expect("it is JSON"));
+            let mut extras = process.agent.extras(&backend);
+            extras.contained = true;
+            let journal = Some(record.encode_with(&extras).expect("it is JSON"));
             it.directories.insert(backend.clone(), Directory { journal, ..Directory::default() });
             Ok(address)
         };
@@ -213,6 +213,9 @@ impl World {
         };
         let boot = Boot { id: it.boot_id.clone(), data_id: it.data_id.clone() };
         let judged = Some(Box::new(judge(&backend, &found, &boot)));
+        if let Some(drone) = self.machines[machine].drone(start) {
+            drone.agent.found_extras(&backend, RecordExtras::of(&found.journal));
+        }
         self.drone_learns(machine, start, Input::Looked { backend, judged });
     }
 

@@ -139,7 +139,7 @@ impl World {
 
     fn acknowledge(&mut self, machine: usize, backend: &str) {
         let Some(guard) = self.machines[machine].guards.get(backend) else { return };
-        self.tell_drone(machine, guard.drone, backend, Observation::Holds(guard.hard_at()));
+        self.tell_drone(machine, guard.drone, backend, Observation::holds(guard.hard_at()));
     }
 
     /// A backend may run until its guard has killed it, which begins at the hard deadline and not before `begins_ns`.

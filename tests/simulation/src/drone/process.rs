@@ -75,7 +75,8 @@ impl World {
             found: it.directories.keys().cloned().collect(),
             seed,
         };
-        let (agent, effects) = Agent::new(begin, clock.of_boot_ms(it.boot_ms(now_ns)));
+        let (mut agent, effects) = Agent::new(begin, clock.of_boot_ms(it.boot_ms(now_ns)));
+        agent.require_acknowledgements();
         it.process = Some(DroneProcess {
             start,
             is_released: it.is_released,
@@ -264,10 +265,10 @@ impl World {
             let session = drone.sessions;
             drone.session = Some((number, session));
             drone.renewal_wait.iter_mut().for_each(|wait| wait.new_session(now_ms));
-            let max_ttl_ms = max_ttl_ms.filter(|_| !drone.is_released);
+            drone.agent.set_max_ttl_ms(max_ttl_ms.filter(|_| !drone.is_released));
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
-            world.drone_learns(machine, start, Input::Connected { session, handshake, max_ttl_ms });
+            world.drone_learns(machine, start, Input::Connected { session, handshake });
             if world.options.lasting.is_some() {
                 world.follow_leader(machine, number);
             }

@@ -2,6 +2,7 @@
 //! restarts it, and a measurement of the work per input.
 
 mod guards;
+mod liveness;
 mod property;
 mod script;
 mod scripts;
@@ -24,6 +25,13 @@ pub(super) const LEASE: LeaseConfig =
     LeaseConfig { renew_ms: 30_000, soft_terminate_ms: 40_000, hard_terminate_ms: 50_000, expiry_ms: 60_000 };
 /// Drone time at the start of the tests.
 pub(super) const START: i64 = 1_000_000;
+
+/// An agent as the drone makes it.
+pub(super) fn new_agent(start: Start, now: i64) -> (Agent, Vec<Effect>) {
+    let (mut agent, effects) = Agent::new(start, now);
+    agent.require_acknowledgements();
+    (agent, effects)
+}
 
 pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
     ControllerHandshake {

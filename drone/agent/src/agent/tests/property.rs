@@ -14,6 +14,7 @@ enum Op {
     HappenAll,
     Deliver { n: u8 },
     Exit { n: u8 },
+    NotLive { n: u8 },
     GuardKilled { n: u8 },
     Stuck { n: u8, stuck: bool },
     Advance { ms: u16 },
@@ -38,6 +39,7 @@ fn op() -> impl Strategy<Value = Op> {
         3 => Just(Op::HappenAll),
         5 => n.clone().prop_map(|n| Op::Deliver { n }),
         2 => n.clone().prop_map(|n| Op::Exit { n }),
+        2 => n.clone().prop_map(|n| Op::NotLive { n }),
         1 => n.clone().prop_map(|n| Op::GuardKilled { n }),
         2 => (n.clone(), any::<bool>()).prop_map(|(n, stuck)| Op::Stuck { n, stuck }),
         6 => prop_oneof![0..200u16, 0..20_000u16].prop_map(|ms| Op::Advance { ms }),
@@ -71,6 +73,7 @@ fn apply(world: &mut World, op: Op) {
         }
         Op::Deliver { n } => world.deliver(&name(n)),
         Op::Exit { n } => world.exits(&name(n)),
+        Op::NotLive { n } => world.not_live(&name(n)),
         Op::GuardKilled { n } => world.dies(&name(n), Vec::new(), false),
         Op::Stuck { n, stuck } => {
             if let Some(guard) = world.guards.get_mut(&name(n)) {

@@ -22,12 +22,12 @@ impl Script {
             found: found.iter().map(|id| (*id).to_owned()).collect(),
             seed: 1,
         };
-        let (agent, effects) = Agent::new(start, START);
+        let (agent, effects) = new_agent(start, START);
         let mut script = Self { agent, now: START, effects };
         for id in found {
             assert!(script.effects.contains(&Effect::Look { backend: (*id).to_owned() }));
         }
-        script.step(Input::Connected { session: 1, handshake: handshake("c-1"), max_ttl_ms: None });
+        script.step(Input::Connected { session: 1, handshake: handshake("c-1") });
         if script.page().is_some() {
             script.step(message(1, MessageToDrone::AckBackends {}));
         }
@@ -147,8 +147,6 @@ pub(super) fn record(id: &str, key: &str) -> Record {
         soft_boot_ms: START + 20_000,
         hard_boot_ms: START + 30_000,
         options: Default::default(),
-        contained: false,
-        lease: None,
     }
 }
 

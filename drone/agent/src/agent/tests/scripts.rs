@@ -261,7 +261,7 @@ fn the_list_names_everything_page_by_page() {
     assert!(named.iter().map(|listed| &listed.backend).eq(&ids));
     assert_eq!((named[0].token, named[1].token), (None, Some(7)));
     // A page is sent once in a session, however long its acknowledgement takes.
-    script.step(Input::Connected { session: 2, handshake: handshake("c-1"), max_ttl_ms: None });
+    script.step(Input::Connected { session: 2, handshake: handshake("c-1") });
     assert_eq!(script.page().map(|page| page.backends.len()), Some(1_024));
     for _ in 0..60 {
         assert!(script.after(1_000).page().is_none());
@@ -274,7 +274,7 @@ fn the_list_names_everything_page_by_page() {
 fn only_the_newest_session_counts() {
     let mut script = Script::new(&[]);
     script.spawn("ba", "k").created("ba");
-    script.step(Input::Connected { session: 2, handshake: handshake("c-1"), max_ttl_ms: None });
+    script.step(Input::Connected { session: 2, handshake: handshake("c-1") });
     script.terminate("ba", Hard).does_nothing();
     script.step(Input::Lost { session: 1 }).does_nothing();
     script.step(action(2, "end", "ba", terminate_action(Hard)));
@@ -475,7 +475,7 @@ fn what_may_have_left_unmarked_processes_is_never_reported() {
 fn another_cluster_waits_for_the_end_of_the_old_ones_backends() {
     let mut script = Script::new(&[]);
     script.spawn("ba", "k").created("ba");
-    script.step(Input::Connected { session: 2, handshake: handshake("c-2"), max_ttl_ms: None });
+    script.step(Input::Connected { session: 2, handshake: handshake("c-2") });
     assert_eq!(script.wanted("ba").map(|desired| desired.end), Some(Some(Hard)));
     assert!(script.page().is_none(), "nothing is registered before");
     let spawn = spawn_action("k", 8, START, Some("in-2"));
@@ -495,10 +495,10 @@ fn another_cluster_waits_for_the_end_of_the_old_ones_backends() {
 fn a_remnant_delays_a_move_to_another_cluster_only_until_its_key_expires() {
     let mut script = Script::new(&["ba"]);
     script.looked("ba", Fate::Unguarded(record("ba", "k")), None);
-    script.step(Input::Connected { session: 2, handshake: handshake("c-2"), max_ttl_ms: None });
+    script.step(Input::Connected { session: 2, handshake: handshake("c-2") });
     // A later session does not make it longer.
     script.after(30_000);
-    script.step(Input::Connected { session: 3, handshake: handshake("c-2"), max_ttl_ms: None });
+    script.step(Input::Connected { session: 3, handshake: handshake("c-2") });
     let moves = Effect::KeepClusterId("c-2".into());
     assert!(!script.after(30_000).effects.contains(&moves));
     assert!(script.after(10_000).effects.contains(&moves), "{:?}", script.effects);

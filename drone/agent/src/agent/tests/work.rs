@@ -23,10 +23,10 @@ impl Drone {
             found: Vec::new(),
             seed: 1,
         };
-        let (agent, _) = Agent::new(start, START);
+        let (agent, _) = new_agent(start, START);
         let (events, cost) = (Vec::new(), BTreeMap::new());
         let mut drone = Self { agent, now: START, events, activity_id: 0, cost };
-        drone.step("connect", Input::Connected { session: 1, handshake: handshake("c-1"), max_ttl_ms: None });
+        drone.step("connect", Input::Connected { session: 1, handshake: handshake("c-1") });
         drone.step("page", message(1, MessageToDrone::AckBackends {}));
         for n in 0..backends {
             let id = format!("ba-{n}");

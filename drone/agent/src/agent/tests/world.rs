@@ -88,7 +88,7 @@ pub(super) struct World {
 impl World {
     pub(super) fn new() -> Self {
         let incarnation = "in-1".to_owned();
-        let (agent, _) = Agent::new(start(&incarnation, "boot-1", Vec::new()), START);
+        let (agent, _) = new_agent(start(&incarnation, "boot-1", Vec::new()), START);
         Self {
             now: START,
             disk: BTreeMap::new(),
@@ -263,11 +263,7 @@ impl World {
         (self.page_in_flight, self.listed) = (false, false);
         self.events.clear();
         self.renewals.clear();
-        self.step(Input::Connected {
-            session: self.sessions,
-            handshake: handshake(cluster),
-            max_ttl_ms: None,
-        });
+        self.step(Input::Connected { session: self.sessions, handshake: handshake(cluster) });
     }
 
     pub(super) fn disconnect(&mut self) {
@@ -284,11 +280,7 @@ impl World {
         let before = self.io.len();
         self.step(action(session - 1, "stale", backend, terminate_action(TerminationKind::Hard)));
         self.step(Input::Lost { session: session - 1 });
-        self.step(Input::Connected {
-            session: session - 1,
-            handshake: handshake("another cluster"),
-            max_ttl_ms: None,
-        });
+        self.step(Input::Connected { session: session - 1, handshake: handshake("another cluster") });
         assert_eq!(self.io.len(), before, "a session that was replaced still counts");
     }
 
@@ -351,7 +343,7 @@ impl World {
             guard.soft_at = guard.soft_at.max(desired.deadlines.soft_terminate_at);
             guard.hard_at = guard.hard_at.max(desired.deadlines.hard_terminate_at);
         }
-        let holds = Observation::Holds(guard.hard_at);
+        let holds = Observation::holds(guard.hard_at);
         match desired.end {
             Some(TerminationKind::Hard) => {
                 guard.end = Some(EndNow::Hard);
@@ -388,6 +380,12 @@ impl World {
         if connected {
             self.will_be_observed(backend, observations);
         }
+    }
+
+    pub(super) fn not_live(&mut self, backend: &str) {
+        let effects = self.agent.not_live(backend, "it hangs".into(), self.now);
+        self.take(effects);
+        self.agent.check();
     }
 
     pub(super) fn exits(&mut self, backend: &str) {
@@ -502,7 +500,7 @@ impl World {
         self.starts += 1;
         self.incarnation = format!("in-{}", self.starts);
         let found = self.disk.keys().cloned().collect();
-        let (agent, effects) = Agent::new(start(&self.incarnation, &self.boot_id(), found), self.now);
+        let (agent, effects) = new_agent(start(&self.incarnation, &self.boot_id(), found), self.now);
         self.agent = agent;
         self.take(effects);
         self.agent.check();

@@ -42,8 +42,6 @@ impl World {
                     soft_boot_ms: spawn.deadlines.soft_terminate_at,
                     hard_boot_ms: spawn.deadlines.hard_terminate_at,
                     options: Default::default(),
-                    contained: false,
-                    lease: None,
                 };
                 let left = self.now % 2 == 1;
                 if ok || left {

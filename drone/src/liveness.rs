@@ -1,0 +1,163 @@
+//! The liveness check: probes a ready backend until it has failed too many probes in a row.
+//!
+//! A failure must be the backend's. Time in which the drone did not run does not count towards a probe's timeout, and a probe
+//! that the drone could not send neither fails nor passes.
+
+use crate::readiness::{ask, status};
+use crate::usage::ProbeLog;
+use holdfast_api::http::LiveCheck;
+use std::io::{self, ErrorKind};
+use std::net::SocketAddr;
+use std::time::Duration;
+use tokio::io::AsyncReadExt;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep, timeout};
+use tracing::{info, warn};
+
+/// A probe's timeout is a series of sleeps of this length, so a stall of the drone uses up only one of them.
+const TIMEOUT_STEP: Duration = Duration::from_millis(100);
+/// The rest of a response is read within these bounds, so that the backend logs no broken pipe.
+const REST_BYTES_MAX: u64 = 1024 * 1024;
+const REST_WAIT_MAX: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum Verdict {
+    Passed,
+    Failed(String),
+    /// The drone lacks something, such as a file descriptor or a local port.
+    NotSent(String),
+}
+
+/// Returns once the backend has failed its check, with the message for its status.
+pub async fn until_failed(backend: &str, address: SocketAddr, live: &LiveCheck, log: &ProbeLog) -> String {
+    let (every, failures) = (live.interval(), live.failures_max());
+    let last = repeat(backend, every, failures, || probe(address, &live.http, every, log)).await;
+    // The path comes last: a long one is cut off.
+    format!("it failed its liveness check {failures} times in a row ({last}): GET {}", live.http)
+}
+
+/// Repeats a probe until it has failed `failures_max` times in a row, and returns the last failure.
+async fn repeat<F: Future<Output = Verdict>>(
+    backend: &str,
+    every: Duration,
+    failures_max: u32,
+    mut probe: impl FnMut() -> F,
+) -> String {
+    let mut ticks = interval_at(Instant::now() + every, every);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut failures = 0;
+    loop {
+        ticks.tick().await;
+        match probe().await {
+            Verdict::Passed => failures = 0,
+            Verdict::NotSent(problem) => warn!(backend, "cannot send a liveness probe: {problem}"),
+            Verdict::Failed(problem) => {
+                failures += 1;
+                if failures >= failures_max {
+                    return problem;
+                }
+                info!(backend, failures, "a liveness probe has failed: {problem}");
+            }
+        }
+    }
+}
+
+async fn probe(address: SocketAddr, path: &str, limit: Duration, log: &ProbeLog) -> Verdict {
+    let out_of_time = async {
+        for _ in 0..limit.as_millis().div_ceil(TIMEOUT_STEP.as_millis()) {
+            sleep(TIMEOUT_STEP).await;
+        }
+    };
+    log.begin();
+    let response = tokio::select! {
+        biased;
+        response = ask(address, "GET", path) => Some(response),
+        () = out_of_time => None,
+    };
+    let (verdict, is_closed) = match response {
+        None => (Verdict::Failed(format!("no response within {limit:?}")), false),
+        Some(Err(error)) => (of_error(&error), true),
+        Some(Ok((start, stream))) => {
+            let (mut rest, mut sink) = (stream.take(REST_BYTES_MAX), tokio::io::sink());
+            let is_closed = timeout(REST_WAIT_MAX, tokio::io::copy(&mut rest, &mut sink)).await.is_ok();
+            let verdict = match status(&start) {
+                Some(..500) => Verdict::Passed,
+                Some(status) => Verdict::Failed(format!("status {status}")),
+                None => Verdict::Failed("the response is not HTTP/1".to_owned()),
+            };
+            (verdict, is_closed)
+        }
+    };
+    log.end(is_closed);
+    verdict
+}
+
+fn of_error(error: &io::Error) -> Verdict {
+    match error.kind() {
+        ErrorKind::UnexpectedEof => Verdict::Failed("connection closed without a response".to_owned()),
+        ErrorKind::ConnectionRefused
+        | ErrorKind::ConnectionReset
+        | ErrorKind::BrokenPipe
+        | ErrorKind::HostUnreachable
+        | ErrorKind::TimedOut => Verdict::Failed(error.kind().to_string()),
+        _ => Verdict::NotSent(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::AsyncWriteExt;
+    use tokio::net::TcpListener;
+
+    fn failed(problem: &str) -> Verdict {
+        Verdict::Failed(problem.to_owned())
+    }
+
+    #[tokio::test]
+    async fn only_failures_in_a_row_end_a_backend() {
+        let not_sent = |errno| of_error(&io::Error::from_raw_os_error(errno));
+        let mut verdicts = [failed("a"), failed("b"), Verdict::Passed, failed("c")]
+            .into_iter()
+            .chain(
+                [libc::EMFILE, libc::ENFILE, libc::ENOBUFS, libc::ENOMEM, libc::EADDRNOTAVAIL].map(not_sent),
+            )
+            .chain([failed("d"), failed("e"), failed("f")]);
+        let probe = || std::future::ready(verdicts.next().unwrap());
+        assert_eq!(repeat("ba", Duration::from_millis(1), 3, probe).await, "e");
+    }
+
+    #[tokio::test]
+    async fn a_probe_passes_on_any_status_below_500() {
+        for (response, expected) in [
+            ("HTTP/1.1 200 OK\r\n\r\n", Verdict::Passed),
+            ("HTTP/1.0 404 Not Found\r\n\r\n", Verdict::Passed),
+            ("HTTP/1.1 503 Service Unavailable\r\n\r\n", failed("status 503")),
+            ("SSH-2.0-OpenSSH_200\r\n", failed("the response is not HTTP/1")),
+            ("", failed("connection closed without a response")),
+        ] {
+            let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+            let address = listener.local_addr().unwrap();
+            tokio::spawn(async move {
+                let (mut stream, _) = listener.accept().await.unwrap();
+                assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
+                stream.write_all(response.as_bytes()).await.unwrap();
+            });
+            assert_eq!(probe(address, "/", Duration::from_secs(20), &ProbeLog::default()).await, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn a_stall_of_the_drone_does_not_use_up_the_timeout() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let (address, limit) = (listener.local_addr().unwrap(), Duration::from_secs(1));
+        tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            // It blocks the only thread, and with it the probe.
+            std::thread::sleep(limit + TIMEOUT_STEP);
+            sleep(TIMEOUT_STEP).await;
+            stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
+            std::future::pending::<()>().await;
+        });
+        assert_eq!(probe(address, "/", limit, &ProbeLog::default()).await, Verdict::Passed);
+    }
+}

@@ -1,0 +1,243 @@
+//! Which of a backend's connections show that someone uses it. Pure: sockets and moments go in.
+//!
+//! The drone's liveness probes do not count. `docker-proxy` hides their source ports, so they are told by time: each probe
+//! accounts for at most one socket that appeared or closed while it lasted.
+
+use holdfast_agent::Seen;
+use parking_lot::Mutex;
+use std::collections::{HashMap, VecDeque};
+use std::ops::Range;
+use std::time::{Duration, Instant};
+
+/// How long a stalled connection counts. Its client may have left, or may still be waiting: the backend's side looks the same.
+const STALLED_MAX: Duration = Duration::from_secs(60);
+/// How long the result of a scan that found connections is reused. The counters do not show every change of a connection.
+const REUSE_MAX: Duration = Duration::from_secs(30);
+/// How much later than the drone the backend may see a probe's connection close.
+const PROBE_LAG: Duration = Duration::from_millis(500);
+/// Precision of the ages in the kernel's tables.
+const AGE_PRECISION: Duration = Duration::from_millis(20);
+/// Probes that are remembered: more than fit into the minute for which the kernel remembers a closed connection.
+const PROBES_MAX: usize = 64;
+
+/// A connection on a backend's port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Socket {
+    /// It is open. The number identifies it from scan to scan.
+    Open(u64),
+    /// The backend has nothing to send, and the client has closed its side or waits for the backend to read. The number changes
+    /// when the backend reads.
+    Stalled(u64),
+    /// It is being opened, or the backend has closed it and the client has not yet.
+    Changing,
+    /// It was closed this many milliseconds ago.
+    Closed { ago_ms: u64 },
+}
+
+/// The connection of a liveness probe.
+#[derive(Debug, Clone, Copy)]
+pub struct Probe {
+    /// Just before the drone connected.
+    pub begun: Instant,
+    /// When the drone closed its side.
+    ended: Option<Instant>,
+    /// The backend has closed its side, so no stalled socket is left.
+    is_closed: bool,
+}
+
+impl Probe {
+    /// Whether the backend may have seen it open at this moment or later.
+    fn lasted_until(&self, at: Instant) -> bool {
+        self.ended.is_none_or(|ended| ended + PROBE_LAG >= at)
+    }
+}
+
+/// The number of probes of one backend, and the latest ones, newest first.
+#[derive(Debug, Default)]
+pub struct ProbeLog(Mutex<(u64, VecDeque<Probe>)>);
+
+impl ProbeLog {
+    /// A probe is about to connect.
+    pub fn begin(&self) {
+        let (count, recent) = &mut *self.0.lock();
+        *count += 1;
+        recent.push_front(Probe { begun: Instant::now(), ended: None, is_closed: false });
+        recent.truncate(PROBES_MAX);
+    }
+
+    /// The probe has closed its connection. `is_closed`: so has the backend.
+    pub fn end(&self, is_closed: bool) {
+        if let Some(probe) = self.0.lock().1.front_mut() {
+            (probe.ended, probe.is_closed) = (Some(Instant::now()), is_closed);
+        }
+    }
+
+    /// How many probes have begun.
+    pub fn count(&self) -> u64 {
+        self.0.lock().0
+    }
+
+    /// The latest probes, newest first.
+    pub fn recent(&self) -> Vec<Probe> {
+        self.0.lock().1.iter().copied().collect()
+    }
+}
+
+/// Removes the first probe that fits, and returns whether there was one.
+fn take(probes: &mut Vec<&Probe>, fits: impl Fn(&Probe) -> bool) -> bool {
+    probes.iter().position(|probe| fits(probe)).map(|at| probes.remove(at)).is_some()
+}
+
+/// What the scans so far have shown of one backend.
+#[derive(Debug, Default)]
+pub struct Usage {
+    /// When the last scan began.
+    pub scanned_at: Option<Instant>,
+    /// When each socket of that scan was first seen. `None` for a stalled one that a probe has left.
+    first_seen: HashMap<u64, Option<Instant>>,
+    /// The connections that counted.
+    open: u64,
+    /// When to scan again even if the counters show no change.
+    rescan_at: Option<Instant>,
+}
+
+impl Usage {
+    /// What the last scan says now, given that the counters show no change; `None` if it is time for a scan anyway.
+    pub fn unchanged(&self, now: Instant) -> Option<Seen> {
+        self.rescan_at.is_none_or(|at| now < at).then_some(Seen { open: self.open, closed_ago_ms: None })
+    }
+
+    /// Takes the result of a scan that ran `during` that time.
+    pub fn scanned(&mut self, sockets: &[Socket], during: &Range<Instant>, probes: &[Probe]) -> Seen {
+        let (now, before) = (during.end, std::mem::take(&mut self.first_seen));
+        let last_scan = self.scanned_at.replace(during.start);
+        let mut in_flight: Vec<_> = probes.iter().filter(|probe| probe.lasted_until(during.start)).collect();
+        let is_abandoned =
+            |probe: &&Probe| !probe.is_closed && last_scan.is_none_or(|at| probe.lasted_until(at));
+        let mut abandoned: Vec<_> = probes.iter().filter(is_abandoned).collect();
+        let (mut open, mut is_certain, mut ages_ms) = (0, true, Vec::new());
+        for socket in sockets {
+            match *socket {
+                Socket::Open(id) => {
+                    let first = before.get(&id).copied().flatten().unwrap_or(now);
+                    self.first_seen.insert(id, Some(first));
+                    let is_probe = take(&mut in_flight, |probe| probe.begun <= first);
+                    open += u64::from(!is_probe);
+                    // It may be a user's that came at the same time. Then it outlasts the probe.
+                    is_certain &= !is_probe;
+                }
+                Socket::Stalled(id) => {
+                    let first =
+                        before.get(&id).copied().unwrap_or_else(|| abandoned.pop().is_none().then_some(now));
+                    self.first_seen.insert(id, first);
+                    open += u64::from(first.is_some_and(|first| now < first + STALLED_MAX));
+                }
+                Socket::Changing => is_certain = false,
+                Socket::Closed { ago_ms } => ages_ms.push(ago_ms),
+            }
+        }
+        ages_ms.sort_unstable();
+        let mut unmatched: Vec<_> = probes.iter().collect();
+        let closed_ago_ms = ages_ms.into_iter().find(|ago_ms| {
+            let ago = Duration::from_millis(*ago_ms);
+            let earliest = during.start.checked_sub(ago);
+            !take(&mut unmatched, |probe| {
+                probe.begun + ago <= now + AGE_PRECISION && earliest.is_none_or(|at| probe.lasted_until(at))
+            })
+        });
+        self.open = open;
+        self.rescan_at =
+            if is_certain { (!self.first_seen.is_empty()).then(|| now + REUSE_MAX) } else { Some(now) };
+        Seen { open, closed_ago_ms }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Socket::{Closed, Open, Stalled};
+
+    /// A backend whose moments are milliseconds since its start.
+    struct Backend {
+        start: Instant,
+        usage: Usage,
+        probes: Vec<Probe>,
+    }
+
+    impl Backend {
+        fn new() -> Self {
+            Self { start: Instant::now(), usage: Usage::default(), probes: Vec::new() }
+        }
+
+        fn at(&self, ms: u64) -> Instant {
+            self.start + Duration::from_millis(ms)
+        }
+
+        fn probe(&mut self, ms: Range<u64>, is_closed: bool) {
+            self.probes
+                .insert(0, Probe { begun: self.at(ms.start), ended: Some(self.at(ms.end)), is_closed });
+        }
+
+        fn scan(&mut self, ms: u64, sockets: &[Socket]) -> Seen {
+            self.usage.scanned(sockets, &(self.at(ms)..self.at(ms + 10)), &self.probes)
+        }
+
+        fn reuses(&self, ms: u64) -> Option<u64> {
+            self.usage.unchanged(self.at(ms)).map(|seen| seen.open)
+        }
+    }
+
+    #[test]
+    fn a_stalled_connection_counts_for_a_minute_from_its_last_progress() {
+        let mut backend = Backend::new();
+        let open = [0, 59_000, 60_000, 600_000].map(|ms| backend.scan(ms, &[Stalled(1), Open(2)]).open);
+        assert_eq!(open, [2, 2, 1, 1]);
+        // The backend has read from it.
+        assert_eq!([601_000, 661_000].map(|ms| backend.scan(ms, &[Stalled(3)]).open), [1, 0]);
+    }
+
+    #[test]
+    fn a_probe_in_flight_hides_no_connection_that_is_older_or_outlasts_it() {
+        let mut backend = Backend::new();
+        assert_eq!(backend.scan(0, &[Open(1)]).open, 1);
+        backend.probe(900..3_000, true);
+        assert_eq!(backend.scan(1_000, &[Open(1)]).open, 1, "the probe has not arrived yet");
+        assert_eq!(backend.scan(2_000, &[Open(1), Open(2), Open(3)]).open, 2);
+        assert_eq!(backend.scan(3_000, &[Open(2)]).open, 0);
+        assert_eq!(backend.reuses(3_100), None);
+        assert_eq!(backend.scan(4_000, &[Open(2)]).open, 1);
+    }
+
+    #[test]
+    fn each_probe_accounts_for_one_closed_connection_of_its_time() {
+        let mut backend = Backend::new();
+        (1..=3).for_each(|second| backend.probe(second * 1_000..second * 1_000 + 5, true));
+        let mut closed = |ages: &[u64]| {
+            let sockets: Vec<_> = ages.iter().map(|ago_ms| Closed { ago_ms: *ago_ms }).collect();
+            backend.scan(4_000, &sockets).closed_ago_ms
+        };
+        assert_eq!(closed(&[3_000, 1_000, 2_000]), None);
+        assert_eq!(closed(&[1_200, 2_000]), Some(1_200), "between two probes");
+        assert_eq!(closed(&[1_000, 2_000, 2_000, 3_000]), Some(2_000), "together with a probe");
+    }
+
+    #[test]
+    fn what_a_hung_backend_keeps_of_a_probe_never_counts() {
+        let mut backend = Backend::new();
+        backend.probe(0..1_000, false);
+        assert_eq!([2_000, 3_000].map(|ms| backend.scan(ms, &[Stalled(1)]).open), [0, 0]);
+        backend.probe(3_500..3_510, true);
+        assert_eq!(backend.scan(4_000, &[Stalled(1), Stalled(2)]).open, 1, "a client that has half-closed");
+    }
+
+    #[test]
+    fn a_scan_is_reused_forever_only_if_it_found_no_connection() {
+        let mut backend = Backend::new();
+        backend.scan(0, &[Closed { ago_ms: 5 }]);
+        assert_eq!(backend.reuses(1_000_000), Some(0));
+        backend.scan(1_000_000, &[Open(1)]);
+        assert_eq!([1_029_000, 1_031_000].map(|ms| backend.reuses(ms)), [Some(1), None]);
+        backend.scan(2_000_000, &[Socket::Changing]);
+        assert_eq!(backend.reuses(2_001_000), None);
+    }
+}
