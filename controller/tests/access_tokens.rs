@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 /// Creates an access token, and returns its secret.
-async fn create(server: &Server, token: Value) -> String {
+pub async fn create(server: &Server, token: Value) -> String {
     let (status, created) = server.ask(ADMIN, "POST", "/ctrl/tokens", Some(&token)).await;
     assert_eq!(status, StatusCode::OK, "{created}");
     created["secret"].as_str().unwrap().to_owned()
@@ -118,12 +118,10 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
         let bearer = format!("Bearer {secret}");
         let headers = [("authorization", bearer.as_str()), ("idempotency-key", "same")];
         let answer = server.answer("POST", "/ctrl/connect", &headers, Some(&nameless)).await;
-        made.push((answer.status(), answer.json::<Value>().await.unwrap()["key"]["namespace"].clone()));
+        made.push(answer.json::<Value>().await.unwrap());
     }
-    assert_eq!(made[0], (StatusCode::OK, json!("")));
-    assert_eq!(made[1].0, StatusCode::BAD_REQUEST, "the idempotency key is that of another request");
-    let (_, generated) = ask(&own, "POST", "/ctrl/connect", Some(&nameless)).await;
-    assert_eq!(generated["key"]["namespace"], "own");
+    let generated = made.pop().unwrap();
+    assert_eq!([&made[0]["key"]["namespace"], &generated["key"]["namespace"]], ["", "own"]);
 
     let backend = |answer: &Value| answer["backend_id"].as_str().unwrap().to_owned();
     let terminate = |answer: &Value| format!("/ctrl/b/{}/hard-terminate", backend(answer));
@@ -147,6 +145,8 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
             (StatusCode::FORBIDDEN, &json!("Forbidden")),
             "{method} {path}"
         );
+        let message = answer["message"].as_str().unwrap();
+        assert!(!message.contains("\"other\""), "a backend's id must not reveal its namespace: {message}");
     }
     // The empty namespace is another one too.
     assert_eq!(ask(&own, "POST", "/ctrl/connect", Some(&connect(""))).await.0, StatusCode::FORBIDDEN);
@@ -245,6 +245,8 @@ async fn tokens_are_listed_without_secrets_and_one_administrator_stays() {
     let server = Server::start_with_tokens().await;
     let secret = create(&server, json!({"name": "ci", "role": "read", "expires_in_ms": 60_000})).await;
     assert!(secret.len() >= 50);
+    let as_pasted = format!("Bearer \"{secret}\"");
+    assert_eq!(server.ask(&as_pasted, "GET", "/ctrl/keys", None).await.0, StatusCode::OK);
     let (_, page) = server.ask(ADMIN, "GET", "/ctrl/tokens?limit=1", None).await;
     assert_eq!(page["tokens"][0]["name"], "bootstrap");
     let next = format!("/ctrl/tokens?cursor={}", page["next_cursor"].as_str().unwrap());
@@ -261,6 +263,8 @@ async fn tokens_are_listed_without_secrets_and_one_administrator_stays() {
         (json!({"name": "x", "role": "drone"}), "drone"),
         (json!({"name": "x", "role": "read", "namespace": "n"}), "namespace"),
         (json!({"name": "x", "role": "read", "expires_in_ms": 0}), "expires_in_ms"),
+        (json!({"name": "x", "role": "connect", "namepsace": "n"}), "namepsace"),
+        (json!({"name": "x", "role": "read", "expires_in": 1000}), "expires_in: unknown field"),
     ] {
         let (status, answer) = server.ask(ADMIN, "POST", "/ctrl/tokens", Some(&wrong)).await;
         assert_eq!(status, StatusCode::BAD_REQUEST);

@@ -68,12 +68,12 @@ impl Caller {
         self.token()?.grant.drone.as_deref()
     }
 
-    /// Refuses another namespace than its own.
+    /// Refuses another namespace than its own. The refusal does not name it, since the caller may know only a backend's id.
     pub fn check_namespace(&self, namespace: &str) -> Result<(), Failure> {
         match self.namespace() {
             Some(own) if own != namespace => {
                 let message = format!(
-                    "this access token is restricted to the namespace {own:?}, and cannot use {namespace:?}"
+                    "this access token is restricted to the namespace {own:?}, and cannot use another"
                 );
                 Err(Failure::new(ApiErrorKind::Forbidden, message))
             }

@@ -37,7 +37,7 @@ const WAITING_MAX: usize = 64;
 pub async fn logs(
     State(app): State<App>,
     caller: Caller,
-    Clients(clients): Clients,
+    Clients(client): Clients,
     PathArgs(id): PathArgs<String>,
     query: QueryArgs,
     uri: Uri,
@@ -66,7 +66,7 @@ pub async fn logs(
         return answer.map(|answer| (UNBUFFERED, answer).into_response()).ok_or_else(|| no_answer(&drone));
     }
     // The address of a request that was passed on is that of a controller.
-    let client = clients.into_iter().next().filter(|_| caller.token().is_some() || !was_passed_on(&headers));
+    let client = client.filter(|_| caller.token().is_some() || !was_passed_on(&headers));
     let place =
         app.log_readers.begin(client.map(|client| Client::On(drone.name.clone(), Box::new(client))))?;
     let (to, mut lines) = mpsc::channel(WAITING_MAX);

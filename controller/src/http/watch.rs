@@ -121,7 +121,7 @@ fn start(query: &QueryArgs, headers: &HeaderMap) -> Result<Option<KeyPosition>, 
 pub async fn watch(
     State(app): State<App>,
     caller: Caller,
-    Clients(clients): Clients,
+    Clients(client): Clients,
     query: QueryArgs,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
@@ -138,8 +138,6 @@ pub async fn watch(
         Some(_) => return Err(Failure::invalid("renewals", "must be true or false")),
     };
     let from = start(&query, &headers)?;
-    // The access token if there is one: all clients behind a reverse proxy have the same address.
-    let client = clients.into_iter().next();
     let mut client_places = app.key_watches.begin(client.clone())?;
     client_places.extend(app.renewal_watches.begin(client.filter(|_| with_renewals))?);
     let places = (app.open.key_watches.take()?, client_places);

@@ -7,8 +7,9 @@ use holdfast_types::{AccessGrant, AccessRole, FieldError};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// POST `/ctrl/tokens`.
+/// POST `/ctrl/tokens`. An unknown field is refused: ignoring a misspelt limit would make a token without it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
 pub struct CreateAccessToken {
     /// Unique; for people and for the audit log.
     #[schema(value_type = schemas::AccessTokenName)]
