@@ -44,7 +44,7 @@ x-drone: &drone
   stop_grace_period: 45s
   # The guard of each backend is PID 1 of a PID namespace, so that its death ends all the backend started. Making one
   # takes root and this capability; without them the guard finds a backend's processes by ancestry and environment instead.
-  # Some hosts refuse mounts to containers all the same (AppArmor): then backends can reach the drone's own files.
+  # Some hosts refuse mounts to containers all the same (AppArmor): then backends can reach each other's files.
   user: root
   cap_add: [SYS_ADMIN]
   environment:
@@ -52,6 +52,9 @@ x-drone: &drone
     HOLDFAST_DATA_DIR: /var/lib/holdfast
     HOLDFAST_METRICS_LISTEN: 0.0.0.0:7180
     HOLDFAST_SHARED_USER: "true"
+    # Neither root nor the image's user, which owns the data directory.
+    HOLDFAST_BACKEND_USER: "65533:65533"
+    HOLDFAST_MOUNT_BASE: /mounts
 
 services:
   controller-1:
@@ -94,14 +97,14 @@ services:
   dr-a:
     <<: *drone
     command: [holdfast-drone, --name=dr-a, "--ip=${HOLDFAST_NET_PREFIX:-10.77.0}.21"]
-    volumes: ["dr-a:/var/lib/holdfast"]
+    volumes: ["dr-a:/var/lib/holdfast", "mounts:/mounts"]
     networks:
       holdfast: { ipv4_address: "${HOLDFAST_NET_PREFIX:-10.77.0}.21" }
 
   dr-b:
     <<: *drone
     command: [holdfast-drone, --name=dr-b, "--ip=${HOLDFAST_NET_PREFIX:-10.77.0}.22"]
-    volumes: ["dr-b:/var/lib/holdfast"]
+    volumes: ["dr-b:/var/lib/holdfast", "mounts:/mounts"]
     networks:
       holdfast: { ipv4_address: "${HOLDFAST_NET_PREFIX:-10.77.0}.22" }
 
@@ -134,6 +137,7 @@ volumes:
   controller-3:
   dr-a:
   dr-b:
+  mounts:
   prometheus:
 
 networks:

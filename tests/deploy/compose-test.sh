@@ -194,6 +194,11 @@ for ((i = 1; i <= KEYS; i++)); do
 done
 same_holders "at once"
 
+check "the drones share their mount base" "$(holdfast cluster status | grep -c -- --mount-base)" 0
+check "both have identified it" "$(holdfast drones list --json | grep -oE '"holdfast.mount-base": ?"[0-9a-f]{32}"' | wc -l)" "$DRONES"
+holdfast connect --key files --mount --wait -- /bin/sh -c 'id -u >uid && exec busybox httpd -f -p "$PORT"' >/dev/null
+check "a backend is not root, and writes to its mount" "$(docker exec "$(container dr-a)" cat /mounts/files/uid)" 65533
+
 say "3. Kill the leader's container"
 killed=$(leader)
 docker kill -s KILL "$(container "controller-$killed")" >/dev/null

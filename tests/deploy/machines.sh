@@ -108,6 +108,7 @@ mv "$work"/1/root/{drone,proxy}.env "$work/5/etc/holdfast/"
 follow 5 start/install "4. Start a drone and a proxy" 2
 follow 1 start/install "5. Kill the leader"
 said requests=2
+check "backends do not run as root" "$(on 5 'pgrep --count --uid holdfast-backend --full demo-backend.pl')" 1
 first=$(notes)
 follow 1 start/install "6. Back up every hour"
 on 1 'saved=$(ls /var/lib/holdfast/backups/* | tail -n 1); touch "${saved%-*}"{-{1970..2020},0-1970}0101T000000Z.backup'
