@@ -24,6 +24,14 @@ async fn route(proxy: &mut Client, token: &Value) -> Value {
     answered(proxy, token).await
 }
 
+/// Why the token has no route.
+async fn reason(proxy: &mut Client, token: &Value) -> Value {
+    proxy.send(&ask(token)).await;
+    let answer = proxy.read().await["RouteInfoResponse"].take();
+    assert_eq!((&answer["token"], &answer["route_info"]), (token, &Value::Null));
+    answer["reason"].clone()
+}
+
 async fn answered(proxy: &mut Client, token: &Value) -> Value {
     let answer = proxy.read().await;
     assert_eq!(answer["RouteInfoResponse"]["token"], *token, "{answer}");
@@ -57,7 +65,7 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     proxy.send(&ask(&first["token"])).await;
     proxy.send(&ask(&first["token"])).await;
     // What leads nowhere is answered meanwhile.
-    assert_eq!(route(&mut proxy, &json!("none")).await, Value::Null);
+    assert_eq!(reason(&mut proxy, &json!("none")).await, "unknown");
     report(&mut drone, 1, &first, json!({"status": "waiting", "address": "127.0.0.1:4000"})).await;
     assert_eq!(route(&mut proxy, &json!("s.none.x")).await, Value::Null);
     report(&mut drone, 2, &first, ready()).await;
@@ -75,7 +83,7 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     report(&mut drone, 3, &first, ended).await;
     let removed = json!({"BackendRemoved": {"backend": first["backend_id"]}});
     assert_eq!(proxy.read().await, removed);
-    assert_eq!(route(&mut proxy, &first["token"]).await, Value::Null);
+    assert_eq!(reason(&mut proxy, &first["token"]).await, "ended");
     proxy.send(&json!({"KeepAlive": first["backend_id"]})).await;
     assert_eq!(proxy.read().await, removed);
     proxy.send(&json!({"KeepAlive": "ba-none"})).await;
@@ -90,7 +98,7 @@ async fn a_static_token_leads_to_its_backend_without_a_user() {
     server.wait_for_drone("dr-a").await;
     let mut spawn = process();
     spawn["use_static_token"] = json!(true);
-    let body = json!({"key": {"name": "k"}, "spawn_config": spawn, "user": "ann"});
+    let body = json!({"key": {"name": "k"}, "spawn_config": spawn});
     let connected = connect(&server, body).await;
     let token = connected["token"].as_str().unwrap();
     assert!(token.starts_with("s.") && connected["secret_token"].is_null(), "{connected}");
@@ -121,7 +129,7 @@ async fn a_revocation_ends_the_tokens_that_were_issued_before_it() {
         let (status, _) = server.post("/ctrl/b/revoke", &of_ann).await;
         assert_eq!(status.as_u16(), 200);
         for token in [&ann["token"], &again["token"]] {
-            assert_eq!(route(&mut proxy, token).await, Value::Null, "round {round}");
+            assert_eq!(reason(&mut proxy, token).await, "revoked", "round {round}");
         }
     }
     assert_eq!(route(&mut proxy, &bob["token"]).await["user"], "bob");

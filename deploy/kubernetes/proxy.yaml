@@ -45,6 +45,9 @@ spec:
           command:
             - holdfast-proxy
             - --controller=http://holdfast:7101
+            # The Ingress, whose X-Forwarded-For and X-Forwarded-Proto reach the backends. Any address in these private ranges
+            # can forge them, so narrow the list to your Ingress. Remove it if your load balancer forwards plain TCP.
+            - --trusted-proxies=10.0.0.0/8,172.16.0.0/12,192.168.0.0/16,100.64.0.0/10,fc00::/7
             - --metrics-listen=0.0.0.0:7190
             - --log-format=json
           env:

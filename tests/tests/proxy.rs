@@ -47,6 +47,26 @@ async fn urls_open_without_the_leader_and_without_a_majority() {
     assert_opens(&cluster, address, &third).await;
 }
 
+/// The proxy recognises tokens by their shape, which must fit those that controllers issue.
+#[tokio::test]
+async fn a_link_that_leaves_the_token_is_led_back_or_told_that_there_is_no_such_address() {
+    let mut cluster = Cluster::builder().controllers(1).start().await;
+    let (_proxy, address) = cluster.start_proxy();
+    let http =
+        reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    wait_until("the proxy listens", LONG, async || tokio::net::TcpStream::connect(address).await.map(drop))
+        .await;
+    let stray = || http.get(format!("http://{address}/app.js")).header("host", &cluster.name);
+    for is_static in [false, true] {
+        let mut request = cluster.backend().request(&format!("static-{is_static}"));
+        request.spawn_config.as_mut().unwrap().use_static_token = is_static;
+        let connected = cluster.client().connect(&request).await.unwrap();
+        let answer = stray().header("referer", &connected.url).send().await.unwrap();
+        assert_eq!(answer.headers()["location"], format!("/{}/app.js", connected.token));
+    }
+    assert_eq!(stray().send().await.unwrap().status(), 404);
+}
+
 async fn connect_ready(cluster: &Cluster, key: &str, ttl_ms: u64) -> ConnectResponse {
     let options = ConnectOptions::default().with_ttl_ms(Some(ttl_ms));
     let connected = cluster.client().connect_with(&cluster.backend().request(key), &options).await.unwrap();

@@ -3,7 +3,6 @@
 
 use crate::access_log::Record;
 use crate::backend::{Connection, InUse};
-use crate::in_flight::InFlight;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;
@@ -11,11 +10,11 @@ use std::task::{Context, Poll, ready};
 
 /// The body of a response, with the log record that is written at its end.
 #[derive(Debug)]
-pub(crate) struct ResponseBody {
+pub(crate) struct ResponseBody<C> {
     content: Content,
     record: Record,
     /// Counts the request on its connection, until this is dropped.
-    _in_flight: Option<InFlight>,
+    _counted: C,
 }
 
 /// What a response holds.
@@ -37,6 +36,8 @@ impl Content {
 pub(crate) struct BackendBody {
     incoming: Incoming,
     has_ended: bool,
+    /// Reported one poll late: at an error the HTTP library drops what it has not sent yet, even the head.
+    error: Option<hyper::Error>,
     /// Returned to the backend at the end of the body, if it can take another request.
     connection: Option<Connection>,
     backend: InUse,
@@ -44,7 +45,7 @@ pub(crate) struct BackendBody {
 
 impl BackendBody {
     pub(crate) fn new(incoming: Incoming, connection: Option<Connection>, backend: InUse) -> Self {
-        Self { incoming, has_ended: false, connection, backend }
+        Self { incoming, has_ended: false, error: None, connection, backend }
     }
 }
 
@@ -59,18 +60,13 @@ impl Drop for BackendBody {
     }
 }
 
-impl ResponseBody {
-    pub(crate) fn new(content: Content, record: Record) -> Self {
-        Self { content, record, _in_flight: None }
-    }
-
-    /// The same body, at whose end the request is no longer in flight.
-    pub(crate) fn counted(self, in_flight: InFlight) -> Self {
-        Self { _in_flight: Some(in_flight), ..self }
+impl<C> ResponseBody<C> {
+    pub(crate) fn new(content: Content, record: Record, counted: C) -> Self {
+        Self { content, record, _counted: counted }
     }
 }
 
-impl Body for ResponseBody {
+impl<C: Unpin> Body for ResponseBody<C> {
     type Data = Bytes;
     type Error = hyper::Error;
 
@@ -81,9 +77,20 @@ impl Body for ResponseBody {
         let frame = match &mut self.content {
             Content::Own(text) => text.take().map(|text| Ok(Frame::data(text))),
             Content::Backend(body) => {
-                let frame = ready!(Pin::new(&mut body.incoming).poll_frame(cx));
-                body.has_ended = frame.is_none();
-                frame
+                if let Some(error) = body.error.take() {
+                    return Poll::Ready(Some(Err(error)));
+                }
+                match ready!(Pin::new(&mut body.incoming).poll_frame(cx)).transpose() {
+                    Ok(frame) => {
+                        body.has_ended = frame.as_ref().is_none_or(Frame::is_trailers);
+                        frame.map(Ok)
+                    }
+                    Err(error) => {
+                        body.error = Some(error);
+                        cx.waker().wake_by_ref();
+                        return Poll::Pending;
+                    }
+                }
             }
         };
         if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {

@@ -1,5 +1,6 @@
 //! The flags of `holdfast-proxy`.
 
+use crate::trusted::Network;
 use clap::Parser;
 use holdfast_api::names::{check_cluster, check_name};
 use holdfast_api::{ControllerUrl, FieldError};
@@ -50,6 +51,9 @@ pub struct Config {
     /// URL to redirect requests for "/" to
     #[arg(long, value_name = "URL", value_parser = redirect)]
     pub root_redirect_url: Option<HeaderValue>,
+    /// Addresses or CIDR ranges of load balancers whose X-Forwarded-For and X-Forwarded-Proto are passed to backends
+    #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = Network::parse)]
+    pub(crate) trusted_proxies: Vec<Network>,
     /// Address to serve /metrics and /ready on; disabled by default
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("metrics-listen"))]
     pub metrics_listen: Option<SocketAddr>,
@@ -125,6 +129,7 @@ mod tests {
     fn an_error_names_the_flag_what_is_allowed_and_what_was_given() {
         for (arg, message) in [
             ("--name=dr-a", "name must begin with 'px', got \"dr-a\""),
+            ("--trusted-proxies=::1,lb", "must list IP addresses or ranges such as 10.0.0.0/8, got \"lb\""),
             ("--tls-cert=c.pem", "tls-cert and tls-key must be given together"),
             ("--root-redirect-url=/x", "root-redirect-url must be http://… or https://…, got \"/x\""),
         ] {

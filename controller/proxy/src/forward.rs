@@ -7,6 +7,7 @@ use crate::backend::{Backend, Connection};
 use crate::limits::Limits;
 use crate::request_body::{BodyError, RequestBody};
 use crate::response::Own;
+use crate::socket::Socket;
 use futures::future::OptionFuture;
 use hyper::body::{Body, Incoming};
 use hyper::client::conn::http1;
@@ -19,6 +20,7 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Largest head of a response, and most bytes of a body that are read ahead of the client.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
@@ -69,7 +71,7 @@ pub(crate) async fn forward(
     }
     let is_repeatable = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
     while !has_body && let Some(mut connection) = backend.take_connection(is_repeatable) {
-        let copy = is_repeatable.then(|| copy(&request, limits));
+        let copy = is_repeatable.then(|| copy(&request));
         match answer(connection.try_send_request(request), None, limits).await? {
             Ok(response) => return Ok((response, Some(connection))),
             Err(mut error) => {
@@ -84,11 +86,21 @@ pub(crate) async fn forward(
         }
     }
     let progress = request.body_mut().watch_progress();
-    let (mut connection, request) = connect(backend, request, limits).await?;
-    match answer(connection.try_send_request(request), progress.as_deref(), limits).await? {
-        Ok(response) => Ok((response, Some(connection).filter(|_| !has_body))),
-        Err(error) => Err(error.into_error().into()),
-    }
+    let mut socket = match timeout(limits.connect, TcpStream::connect(backend.address)).await {
+        Ok(Ok(stream)) => Socket::new(stream, limits),
+        Ok(Err(error)) => return Err(ForwardError::NotConnected { error, request: Box::new(request) }),
+        Err(_) => return Err(ForwardError::ConnectTimedOut(limits.connect)),
+    };
+    socket.ignores_reset = has_body;
+    let mut builder = http1::Builder::new();
+    let (mut connection, driver) =
+        builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(socket)).await?;
+    // Its errors reach the request that they concern. If the request is given up, it would first wait to send the rest.
+    let driver = AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades()));
+    let sent = answer(connection.try_send_request(request), progress.as_deref(), limits).await?;
+    let response = sent.map_err(|error| error.into_error())?;
+    drop(driver.detach());
+    Ok((response, Some(connection).filter(|_| !has_body)))
 }
 
 /// Waits for the head of the response. The backend's time begins again with each part of the request's body that it takes.
@@ -109,30 +121,11 @@ async fn answer<T>(
 }
 
 /// The same request, which has no body.
-fn copy(request: &Request<RequestBody>, limits: &Limits) -> Request<RequestBody> {
-    let mut copy = Request::new(RequestBody::new(None, limits.client_silence));
+fn copy(request: &Request<RequestBody>) -> Request<RequestBody> {
+    let mut copy = Request::new(RequestBody::default());
     *copy.method_mut() = request.method().clone();
     *copy.uri_mut() = request.uri().clone();
     *copy.headers_mut() = request.headers().clone();
+    *copy.extensions_mut() = request.extensions().clone();
     copy
-}
-
-async fn connect(
-    backend: &Backend,
-    request: Request<RequestBody>,
-    limits: &Limits,
-) -> Result<(Connection, Request<RequestBody>), ForwardError> {
-    let stream = match timeout(limits.connect, TcpStream::connect(backend.address)).await {
-        Ok(Ok(stream)) => stream,
-        Ok(Err(error)) => return Err(ForwardError::NotConnected { error, request: Box::new(request) }),
-        Err(_) => return Err(ForwardError::ConnectTimedOut(limits.connect)),
-    };
-    crate::socket_options::set_options(&stream);
-    let mut builder = http1::Builder::new();
-    let (connection, driver) = builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(stream)).await?;
-    tokio::spawn(async move {
-        // Its errors reach the request that they concern.
-        let _ = driver.with_upgrades().await;
-    });
-    Ok((connection, request))
 }

@@ -20,12 +20,15 @@ mod access_log;
 mod backend;
 mod body;
 mod config;
+mod early_hints;
 mod forward;
+mod half_close;
 mod in_flight;
 mod limits;
 mod listener;
 mod metrics;
 mod page;
+mod prefix;
 mod proxy;
 mod request;
 mod request_body;
@@ -34,7 +37,8 @@ mod route;
 mod routes;
 mod server;
 mod session;
-mod socket_options;
+mod socket;
+mod trusted;
 mod tunnel;
 
 pub use config::Config;
@@ -44,12 +48,16 @@ pub use server::{Server, StartError};
 /// What reads the requests of clients, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
-    use crate::request;
+    use crate::{prefix, request};
     use hyper::http::{request::Parts, uri::PathAndQuery};
 
     /// Reads a head as the proxy does before it knows a route. Returns the token and the backend's target, unless it is refused.
     pub fn read_head(parts: &Parts) -> Option<(&str, PathAndQuery)> {
-        std::hint::black_box((request::is_navigation(parts), request::upgrade(parts)));
+        std::hint::black_box((
+            request::is_navigation(parts),
+            request::upgrade(parts),
+            prefix::back_under(parts),
+        ));
         request::host(parts).and(request::check_service_worker(parts)).ok()?;
         request::split_target(&parts.uri).ok()
     }

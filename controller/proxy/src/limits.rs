@@ -11,7 +11,7 @@ pub struct Limits {
     pub idle_connections: usize,
     /// How long a client may take for the head of a request, and leave a connection unused.
     pub head: Duration,
-    /// How long a client may send nothing of a body.
+    /// How long a client may send nothing of a body, and the machine of a client or a backend may answer no packet.
     pub client_silence: Duration,
     /// How long a request waits until its backend is ready.
     pub hold: Duration,

@@ -1,22 +1,20 @@
 //! Accepts connections of clients, within a bound, and serves HTTP/1.1 and HTTP/2 on them.
 
-use crate::body::ResponseBody;
+use crate::half_close::{HalfClose, Requests};
 use crate::in_flight::InFlight;
 use crate::proxy::Proxy;
 use crate::request::Origin;
-use crate::socket_options::{PROBE_AFTER, PROBE_EVERY, set_options};
+use crate::socket::Socket;
 use holdfast_tls::{ServerTls, Stream};
-use hyper::body::Incoming;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper::{Request, Response};
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
@@ -63,7 +61,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
             complain(&format_args!("{} are already open", proxy.limits.connections));
             continue;
         }
-        set_options(&stream);
+        let stream = Socket::new(stream, &proxy.limits);
         let origin = Origin { peer: from.ip().to_canonical(), is_tls: tls.is_some() };
         let (shared, tls) = (proxy.clone(), tls.clone());
         proxy.connections.spawn(async move {
@@ -101,10 +99,10 @@ async fn unused(requests: &watch::Sender<usize>, longest: Duration) -> Elapsed {
     }
 }
 
-async fn serve_plain(proxy: Arc<Proxy>, stream: TcpStream, origin: Origin) -> Result<(), ConnectionError> {
+async fn serve_plain(proxy: Arc<Proxy>, stream: Socket, origin: Origin) -> Result<(), ConnectionError> {
     let mut begun = [0; HTTP2_PREFACE.len()];
     let peeked = tokio::select! {
-        peeked = timeout(proxy.limits.head, stream.peek(&mut begun)) => peeked??,
+        peeked = timeout(proxy.limits.head, stream.stream.peek(&mut begun)) => peeked??,
         () = proxy.stopping.cancelled() => return Ok(()),
     };
     let stream = Stream::Plain(stream);
@@ -117,7 +115,7 @@ async fn serve_plain(proxy: Arc<Proxy>, stream: TcpStream, origin: Origin) -> Re
 
 async fn serve_tls(
     proxy: Arc<Proxy>,
-    stream: TcpStream,
+    stream: Socket,
     tls: &ServerTls,
     origin: Origin,
 ) -> Result<(), ConnectionError> {
@@ -129,20 +127,20 @@ async fn serve_tls(
     }
 }
 
-async fn answer(
-    proxy: Arc<Proxy>,
-    request: Request<Incoming>,
-    origin: Origin,
-) -> Result<Response<ResponseBody>, Infallible> {
-    Ok(proxy.answer(request, origin).await)
-}
-
 async fn serve_http1(
     proxy: Arc<Proxy>,
-    stream: Stream<TcpStream>,
+    stream: Stream<Socket>,
     origin: Origin,
 ) -> Result<(), ConnectionError> {
-    let service = service_fn(|request| answer(proxy.clone(), request, origin));
+    let (stream, requests) = HalfClose::new(stream);
+    let service = service_fn(|request| {
+        let (proxy, Requests { unanswered, unfinished }) = (proxy.clone(), requests.clone());
+        async move {
+            let response = proxy.answer(request, origin, unfinished).await;
+            drop(unanswered);
+            Ok::<_, Infallible>(response)
+        }
+    });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(proxy.limits.head).max_buf_size(BUFFER_BYTES_MAX);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service).with_upgrades());
@@ -155,14 +153,13 @@ async fn serve_http1(
 
 async fn serve_http2(
     proxy: Arc<Proxy>,
-    stream: Stream<TcpStream>,
+    stream: Stream<Socket>,
     origin: Origin,
 ) -> Result<(), ConnectionError> {
     let requests = Arc::new(watch::Sender::new(0));
     let service = service_fn(|request| {
-        let in_flight = InFlight::new(&requests);
-        let response = answer(proxy.clone(), request, origin);
-        async move { Ok::<_, Infallible>(response.await?.map(|body| body.counted(in_flight))) }
+        let (proxy, in_flight) = (proxy.clone(), InFlight::new(&requests));
+        async move { Ok::<_, Infallible>(proxy.answer(request, origin, in_flight).await) }
     });
     let mut http = http2::Builder::new(TokioExecutor::new());
     http.timer(TokioTimer::new())
@@ -170,9 +167,7 @@ async fn serve_http2(
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .max_header_list_size(BUFFER_BYTES_MAX as u32)
-        .max_send_buf_size(BUFFER_BYTES_MAX)
-        .keep_alive_interval(PROBE_AFTER)
-        .keep_alive_timeout(PROBE_EVERY);
+        .max_send_buf_size(BUFFER_BYTES_MAX);
     let mut serving = pin!(http.serve_connection(TokioIo::new(stream), service));
     tokio::select! {
         served = &mut serving => return Ok(served?),

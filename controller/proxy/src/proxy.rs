@@ -3,14 +3,17 @@
 use crate::access_log::{Record, request_id};
 use crate::backend::{Connection, InUse, Places};
 use crate::body::{BackendBody, Content, ResponseBody};
+use crate::early_hints::EarlyHints;
 use crate::forward::{ForwardError, forward};
 use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics, State};
+use crate::prefix::{self, Prefix};
 use crate::request::{self, Origin, REQUEST_ID};
 use crate::request_body::RequestBody;
 use crate::response::{self, Own};
 use crate::route::Route;
 use crate::routes::{Answer, Lookup, Routes};
+use crate::trusted::{self, Network};
 use crate::tunnel;
 use holdfast_program::metrics::Report;
 use hyper::body::{Body, Incoming};
@@ -32,6 +35,7 @@ pub(crate) struct Proxy {
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<Metrics>,
     root_redirect: Option<HeaderValue>,
+    trusted_proxies: Vec<Network>,
     routes: Mutex<Routes>,
     places: Arc<Places>,
     /// Notified when a controller must be asked about a token.
@@ -48,12 +52,17 @@ pub(crate) struct Proxy {
 }
 
 impl Proxy {
-    pub(crate) fn new(limits: Limits, root_redirect: Option<HeaderValue>) -> Self {
+    pub(crate) fn new(
+        limits: Limits,
+        root_redirect: Option<HeaderValue>,
+        trusted_proxies: Vec<Network>,
+    ) -> Self {
         Self {
             places: Arc::new(Places::new(&limits)),
             limits,
             metrics: Arc::default(),
             root_redirect,
+            trusted_proxies,
             routes: Mutex::new(Routes::new()),
             questions: Notify::new(),
             is_connected: AtomicBool::new(false),
@@ -90,14 +99,17 @@ impl Proxy {
         Report { metrics: self.metrics.registry(&state), is_ready: self.is_ready() }
     }
 
-    /// Answers one request of a client.
-    pub(crate) async fn answer(
+    /// Answers one request of a client. `counted` is dropped at the end of the response.
+    pub(crate) async fn answer<C>(
         self: Arc<Self>,
         request: Request<Incoming>,
         from: Origin,
-    ) -> Response<ResponseBody> {
+        counted: C,
+    ) -> Response<ResponseBody<C>> {
+        let from = trusted::origin(&self.trusted_proxies, from, request.headers());
         let id = request_id(request.headers().get(REQUEST_ID));
         let (parts, body) = request.into_parts();
+        let body = RequestBody::new(&parts, body, self.limits.client_silence);
         let metrics = self.metrics.clone();
         let mut record = Record::new(id, metrics, from.peer, parts.method.clone(), parts.uri.clone());
         let for_person = request::is_navigation(&parts);
@@ -105,24 +117,28 @@ impl Proxy {
         let mut response = answered.unwrap_or_else(|own| own.response(for_person).map(Content::own));
         record.answered(response.status());
         response::add_general_headers(response.headers_mut(), record.id.clone());
-        response.map(|content| ResponseBody::new(content, record))
+        response.map(|content| ResponseBody::new(content, record, counted))
     }
 
     async fn try_answer(
         self: &Arc<Self>,
         mut parts: Parts,
-        body: Incoming,
+        body: RequestBody,
         from: Origin,
         for_person: bool,
         record: &mut Record,
     ) -> Result<Response<Content>, Own> {
+        if let Some(to) = prefix::back_under(&parts) {
+            // This status keeps the method and the body.
+            return Ok(response::redirect(StatusCode::TEMPORARY_REDIRECT, to).map(Content::own));
+        }
         if parts.uri.path() == "/ready" {
             return Err(if self.is_ready() { Own::Ready } else { Own::NotReady });
         }
         if parts.uri.path() == "/"
             && let Some(to) = &self.root_redirect
         {
-            return Ok(response::redirect(to.clone()).map(Content::own));
+            return Ok(response::redirect(StatusCode::MOVED_PERMANENTLY, to.clone()).map(Content::own));
         }
         let host = request::host(&parts).map_err(Own::BadRequest)?;
         let uri = parts.uri.clone();
@@ -138,20 +154,19 @@ impl Proxy {
         // The backend is asked to close a connection on which it gets a body.
         let protocol = request::upgrade(&parts).filter(|_| body.is_end_stream());
         let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
-        request::prepare(&mut parts, &route, host, record.id.clone(), from);
+        request::prepare(&mut parts, &body, token, &route, host.clone(), record.id.clone(), from);
         if let Some(protocol) = protocol {
             add_upgrade(&mut parts.headers, protocol);
         }
-        // The HTTP library would send no body with a GET whose body has no known length.
-        if !body.is_end_stream() && body.size_hint().exact().is_none() {
-            parts.headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
-        }
         parts.uri = Uri::from(target);
         let method = parts.method.clone();
-        let request = Request::from_parts(parts, RequestBody::new(Some(body), self.limits.client_silence));
+        let mut request = Request::from_parts(parts, body);
+        let hints = EarlyHints::collect(&mut request);
         let in_use = InUse::new(route.backend.clone(), &self.places).ok_or(Own::Busy)?;
         let (response, connection) = self.forward(token, &route, hold, request).await?;
         let (mut parts, body) = response.into_parts();
+        hints.add_to(&mut parts.headers);
+        Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(&mut parts.headers);
         let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
             let backend = parts.extensions.remove::<OnUpgrade>();
             let protocol = parts.headers.get(header::UPGRADE).cloned();
@@ -189,7 +204,8 @@ impl Proxy {
             return Err(Own::Busy);
         }
         match timeout(hold, answers.wait_for(Option::is_some)).await {
-            Ok(Ok(answer)) => answer.clone().flatten().ok_or(Own::Gone),
+            Ok(Ok(answer)) => answer.clone().unwrap_or(Err(Own::Starting)),
+            Err(_) if !self.is_connected.load(Ordering::Relaxed) => Err(Own::NoController),
             // The second cannot happen: `_waiting` holds the sender.
             Err(_) | Ok(Err(_)) => Err(Own::Starting),
         }
@@ -209,7 +225,7 @@ impl Proxy {
             self.routes().forget(token);
             let again = self.route(token, hold).await?;
             if again.backend.id != route.backend.id {
-                return Err(Own::Gone);
+                return Err(Own::Ended);
             }
             sent = forward(&again.backend, *request, &self.limits).await;
         }

@@ -11,19 +11,21 @@
 
 use crate::route::Route;
 use holdfast_api::headers::{connection_options, remove_connection_headers};
+use hyper::body::Body;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
 use hyper::http::uri::{Authority, PathAndQuery};
 use hyper::{Method, Uri, Version};
 use std::net::IpAddr;
 
-const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
-const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
+pub(crate) const FORWARDED_FOR: HeaderName = HeaderName::from_static("x-forwarded-for");
+const FORWARDED_PREFIX: HeaderName = HeaderName::from_static("x-forwarded-prefix");
+pub(crate) const FORWARDED_PROTO: HeaderName = HeaderName::from_static("x-forwarded-proto");
 const VERIFIED_PATH: HeaderName = HeaderName::from_static("x-verified-path");
 /// Carries the id of a request, both ways.
 pub(crate) const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 /// A static token begins with this.
-const STATIC_TOKEN: &str = "s.";
+pub(crate) const STATIC_TOKEN: &str = "s.";
 
 /// Why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -117,7 +119,9 @@ pub(crate) fn host(parts: &Parts) -> Result<HeaderValue, Refusal> {
 }
 
 /// Whether a request to this host may follow the route: the host must be the cluster or a subdomain of it, and the route's
-/// subdomain if it has one. Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
+/// subdomain if it has one or [`Route::exact_host`] is set.
+///
+/// Clients leave out the port if the URL's scheme implies it: 80 if that is the cluster's, otherwise
 /// 443, since a cluster without a port is reached by HTTPS.
 pub(crate) fn is_allowed(host: &HeaderValue, route: &Route) -> bool {
     let Ok(host) = host.to_str() else { return false };
@@ -128,7 +132,7 @@ pub(crate) fn is_allowed(host: &HeaderValue, route: &Route) -> bool {
     match (before.strip_suffix('.'), &route.subdomain) {
         (None, None) => before.is_empty(),
         (None, Some(_)) => false,
-        (Some(_), None) => true,
+        (Some(_), None) => !route.exact_host,
         (Some(named), Some(subdomain)) => named.eq_ignore_ascii_case(subdomain),
     }
 }
@@ -175,6 +179,36 @@ fn is_reserved(name: &HeaderName) -> bool {
     RESERVED.iter().any(|reserved| letters().take(reserved.len()).eq(reserved.iter().copied()))
 }
 
+/// Removes the headers, or trailers, that only the proxy may set.
+pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
+    let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved(name)).cloned().collect();
+    for name in reserved {
+        headers.remove(name);
+    }
+}
+
+/// Removes the headers that concern one connection, but keeps `Trailer`: the HTTP library sends only the trailers named there.
+pub(crate) fn remove_hop_headers(headers: &mut HeaderMap) {
+    let trailers: Vec<HeaderValue> = headers.get_all(header::TRAILER).iter().cloned().collect();
+    remove_connection_headers(headers);
+    for names in trailers {
+        headers.append(header::TRAILER, names);
+    }
+}
+
+/// Tells the backend where the body ends, in the cases in which the HTTP library does not.
+fn frame(headers: &mut HeaderMap, had_length: bool, body: &impl Body) {
+    if body.is_end_stream() {
+        // Some servers refuse a POST without it.
+        if had_length {
+            headers.insert(header::CONTENT_LENGTH, HeaderValue::from_static("0"));
+        }
+    } else if body.size_hint().exact().is_none() || headers.contains_key(header::TRAILER) {
+        // The library would send no body with a GET of unknown length, and no trailers after a body of known length.
+        headers.insert(header::TRANSFER_ENCODING, HeaderValue::from_static("chunked"));
+    }
+}
+
 /// HTTP/2 allows a header for each cookie, HTTP/1.1 only one for all.
 fn join_cookies(headers: &mut HeaderMap) {
     let cookies: Vec<&[u8]> = headers.get_all(header::COOKIE).iter().map(HeaderValue::as_bytes).collect();
@@ -193,16 +227,27 @@ pub(crate) struct Origin {
 }
 
 /// Makes the headers for the backend from those of the client.
-pub(crate) fn prepare(parts: &mut Parts, route: &Route, host: HeaderValue, id: HeaderValue, from: Origin) {
+pub(crate) fn prepare(
+    parts: &mut Parts,
+    body: &impl Body,
+    token: &str,
+    route: &Route,
+    host: HeaderValue,
+    id: HeaderValue,
+    from: Origin,
+) {
     let path = HeaderValue::from_str(parts.uri.path());
     let headers = &mut parts.headers;
-    remove_connection_headers(headers);
-    // The HTTP library has answered it, and writes the length again.
+    let had_length = headers.contains_key(header::CONTENT_LENGTH);
+    let takes_trailers =
+        headers.get(header::TE).is_some_and(|te| te.to_str().is_ok_and(|te| te.contains("trailers")));
+    remove_hop_headers(headers);
+    // The HTTP library answers it.
     headers.remove(header::EXPECT);
-    headers.remove(header::CONTENT_LENGTH);
-    let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved(name)).cloned().collect();
-    for name in reserved {
-        headers.remove(name);
+    remove_reserved(headers);
+    frame(headers, had_length, body);
+    if takes_trailers {
+        headers.insert(header::TE, HeaderValue::from_static("trailers"));
     }
     join_cookies(headers);
     headers.insert(header::HOST, host);
@@ -211,6 +256,12 @@ pub(crate) fn prepare(parts: &mut Parts, route: &Route, host: HeaderValue, id: H
     }
     if let Ok(path) = path {
         headers.insert(VERIFIED_PATH, path);
+    }
+    // It names what was cut off the path. A backend that got it with a static token would add the token twice.
+    if !token.starts_with(STATIC_TOKEN)
+        && let Ok(prefix) = HeaderValue::try_from(["/", token].concat())
+    {
+        headers.insert(FORWARDED_PREFIX, prefix);
     }
     if let Ok(peer) = HeaderValue::from_str(&from.peer.to_string()) {
         headers.insert(FORWARDED_FOR, peer);
@@ -239,7 +290,7 @@ mod tests {
             subdomain: subdomain.map(str::to_owned),
         };
         let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
-        Route::new(info, backend)
+        Route::new(info, false, backend)
     }
 
     fn parts(uri: &str, headers: &[(&'static str, &'static str)]) -> Parts {
@@ -351,6 +402,13 @@ mod tests {
     }
 
     #[test]
+    fn a_tenants_backend_cannot_be_opened_under_the_subdomain_of_another() {
+        let route = Route { exact_host: true, ..route("c.example", None) };
+        let allows = |host| is_allowed(&HeaderValue::from_static(host), &route);
+        assert!(allows("c.example") && !allows("shop.c.example"));
+    }
+
+    #[test]
     fn verified_headers_are_the_proxys_own() {
         let mut parts = parts(
             "/t/a",
@@ -370,14 +428,15 @@ mod tests {
                 ("keep-alive", "timeout=5"),
                 ("transfer-encoding", "chunked"),
                 ("content-length", "5"),
-                ("te", "trailers"),
+                ("te", "gzip, trailers"),
+                ("x-forwarded-prefix", "/evil"),
                 ("cookie", "a=1"),
                 ("cookie", "b=2"),
             ],
         );
         let origin = Origin { peer: "::1".parse().unwrap(), is_tls: true };
         let (host, id) = (HeaderValue::from_static("c"), HeaderValue::from_static("7"));
-        prepare(&mut parts, &route("c", None), host, id, origin);
+        prepare(&mut parts, &String::from("hello"), "t", &route("c", None), host, id, origin);
         let mut headers: Vec<_> = parts
             .headers
             .iter()
@@ -389,7 +448,9 @@ mod tests {
             [
                 "cookie: a=1; b=2",
                 "host: c",
+                "te: trailers",
                 "x-forwarded-for: ::1",
+                "x-forwarded-prefix: /t",
                 "x-forwarded-proto: https",
                 "x-request-id: 7",
                 "x-verified-backend: ba-1",

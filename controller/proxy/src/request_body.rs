@@ -1,13 +1,21 @@
 //! The body of a request on its way to a backend. Each part is read when the backend has taken the one before.
 
+use crate::request::remove_reserved;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::http::request::Parts;
+use hyper::{Version, header};
+use std::future::poll_fn;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::runtime::Handle;
 use tokio::sync::Notify;
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
+
+/// How long a client may pause while the rest of its body is discarded.
+const DISCARD_SILENCE_MAX: Duration = Duration::from_secs(5);
 
 /// Why the body of a request has no end.
 #[derive(Debug, thiserror::Error)]
@@ -18,22 +26,33 @@ pub(crate) enum BodyError {
     Client(#[from] hyper::Error),
 }
 
-/// The body of a request. Trailers are dropped, since a backend could take them for headers.
-#[derive(Debug)]
+/// The body of a request. The default is empty.
+#[derive(Debug, Default)]
 pub(crate) struct RequestBody {
-    /// None for the repetition of a request that had no body.
+    /// None once it has ended or failed.
     incoming: Option<Incoming>,
     /// How long the client may send nothing.
     silence_max: Duration,
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
+    is_http2: bool,
+    /// Whether the client waits for `100 Continue`, which the first read sends.
+    is_withheld: bool,
     /// Notified when the backend takes a part.
     progress: Option<Arc<Notify>>,
 }
 
 impl RequestBody {
-    pub(crate) fn new(incoming: Option<Incoming>, silence_max: Duration) -> Self {
-        Self { incoming, silence_max, timer: None, is_waiting: false, progress: None }
+    pub(crate) fn new(head: &Parts, incoming: Incoming, silence_max: Duration) -> Self {
+        Self {
+            incoming: Some(incoming),
+            silence_max,
+            timer: None,
+            is_waiting: false,
+            is_http2: head.version == Version::HTTP_2,
+            is_withheld: head.headers.contains_key(header::EXPECT),
+            progress: None,
+        }
     }
 
     /// Returns what is notified of each part that is passed on; `None` if there is no body.
@@ -61,20 +80,28 @@ impl Body for RequestBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
+        self.is_withheld = false;
         let Some(incoming) = &mut self.incoming else { return Poll::Ready(None) };
         let Poll::Ready(frame) = Pin::new(incoming).poll_frame(cx) else {
             ready!(self.poll_silence(cx));
+            self.incoming = None;
             return Poll::Ready(Some(Err(BodyError::TooSlow(self.silence_max))));
         };
         self.is_waiting = false;
         if let Some(progress) = &self.progress {
             progress.notify_one();
         }
-        Poll::Ready(match frame {
-            Some(Ok(frame)) if frame.is_data() => Some(Ok(frame)),
-            Some(Err(error)) => Some(Err(error.into())),
-            Some(Ok(_)) | None => None,
-        })
+        if !matches!(&frame, Some(Ok(frame)) if frame.is_data()) {
+            self.incoming = None;
+        }
+        Poll::Ready(frame.map(|frame| {
+            let mut frame = frame?;
+            // Some backends merge trailers into the headers.
+            if let Some(trailers) = frame.trailers_mut() {
+                remove_reserved(trailers);
+            }
+            Ok(frame)
+        }))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -83,5 +110,22 @@ impl Body for RequestBody {
 
     fn size_hint(&self) -> SizeHint {
         self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint)
+    }
+}
+
+impl Drop for RequestBody {
+    /// Discards the rest of a refused upload for a while. Closing a connection with unread data resets it, and a client that is
+    /// still sending would get that error instead of the response. HTTP/2 ends just the stream.
+    fn drop(&mut self) {
+        if self.is_end_stream() || self.is_http2 || self.is_withheld {
+            return;
+        }
+        let (Some(mut rest), Ok(runtime)) = (self.incoming.take(), Handle::try_current()) else { return };
+        runtime.spawn(timeout(self.silence_max, async move {
+            while let Ok(Some(Ok(_))) =
+                timeout(DISCARD_SILENCE_MAX, poll_fn(|cx| Pin::new(&mut rest).poll_frame(cx))).await
+            {
+            }
+        }));
     }
 }

@@ -1,9 +1,9 @@
 //! Responses: headers that all of them get, and those of the proxy's own.
 
 use crate::page::{Sign, page};
-use crate::request::REQUEST_ID;
+use crate::request::{REQUEST_ID, remove_hop_headers};
 use bytes::Bytes;
-use holdfast_api::headers::remove_connection_headers;
+use holdfast_api::proxy::NoRoute;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::response::Parts;
 use hyper::{Method, Response, StatusCode};
@@ -12,6 +12,7 @@ use hyper::{Method, Response, StatusCode};
 const BACKEND: HeaderName = HeaderName::from_static("x-plane-backend-id");
 const SERVER: HeaderValue = HeaderValue::from_static("holdfast-proxy");
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
+const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// After how many seconds the page of a starting backend loads itself again, and clients are asked to try again.
 const RETRY_AFTER_S: &str = "1";
@@ -23,8 +24,21 @@ pub(crate) enum Own {
     BadRequest(crate::request::Refusal),
     #[error("this address is not valid for this host")]
     WrongHost,
+    #[error("no session has this address")]
+    Unknown,
+    #[error("this address has expired; connect again for a new one")]
+    Expired,
+    #[error("this address was revoked")]
+    Revoked,
     #[error("this session has ended")]
+    Ended,
+    /// The controller did not say which of the four above.
+    #[error("this session has ended, or its address is not valid")]
     Gone,
+    #[error("the proxy cannot read the route of this address; its `auth` may be nested too deeply")]
+    UnreadableRoute,
+    #[error("no controller can be reached to look up this address")]
+    NoController,
     #[error("the backend is still starting")]
     Starting,
     #[error("too many requests are waiting for a backend")]
@@ -43,14 +57,29 @@ pub(crate) enum Own {
     NotReady,
 }
 
+impl From<Option<NoRoute>> for Own {
+    fn from(reason: Option<NoRoute>) -> Self {
+        match reason {
+            Some(NoRoute::Unknown) => Self::Unknown,
+            Some(NoRoute::Expired) => Self::Expired,
+            Some(NoRoute::Revoked) => Self::Revoked,
+            Some(NoRoute::Ended) => Self::Ended,
+            Some(NoRoute::Other) | None => Self::Gone,
+        }
+    }
+}
+
 impl Own {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
             Self::WrongHost => StatusCode::FORBIDDEN,
-            Self::Gone => StatusCode::GONE,
-            Self::Starting | Self::Busy | Self::NotReady => StatusCode::SERVICE_UNAVAILABLE,
-            Self::Unreachable | Self::Invalid => StatusCode::BAD_GATEWAY,
+            Self::Unknown => StatusCode::NOT_FOUND,
+            Self::Expired | Self::Revoked | Self::Ended | Self::Gone => StatusCode::GONE,
+            Self::Starting | Self::Busy | Self::NoController | Self::NotReady => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
+            Self::Unreachable | Self::Invalid | Self::UnreadableRoute => StatusCode::BAD_GATEWAY,
             Self::TimedOut => StatusCode::GATEWAY_TIMEOUT,
             Self::SlowBody => StatusCode::REQUEST_TIMEOUT,
             Self::Ready => StatusCode::OK,
@@ -64,7 +93,7 @@ impl Own {
         *response.status_mut() = self.status();
         let headers = response.headers_mut();
         headers.insert(header::CONTENT_TYPE, if for_person { HTML } else { TEXT });
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        headers.insert(header::CACHE_CONTROL, NO_STORE);
         if self.status() == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_S));
         }
@@ -73,12 +102,28 @@ impl Own {
 
     fn page(self) -> String {
         let (title, advice, sign) = match self {
-            Self::Starting | Self::Busy | Self::NotReady => (
+            Self::Starting => (
                 "Your session is starting",
                 "This page will open automatically in a moment.",
                 Sign::Turning { reload_after_s: RETRY_AFTER_S },
             ),
-            Self::Gone => (
+            Self::Busy | Self::NoController | Self::NotReady => (
+                "Your session cannot be reached right now",
+                "This page will keep trying.",
+                Sign::Turning { reload_after_s: RETRY_AFTER_S },
+            ),
+            Self::Unknown => (
+                "There is no session at this address",
+                "The address may be incomplete. Go back, or open the session again from where you started it.",
+                Sign::Problem,
+            ),
+            Self::Expired => (
+                "This address has expired",
+                "Your session is still running. Go back to where you opened it, and open it again.",
+                Sign::Ended,
+            ),
+            Self::Revoked => ("Your access was revoked", "This address will not work any more.", Sign::Ended),
+            Self::Ended => (
                 "This session has ended",
                 "Go back to where you opened it, and open it again. This address will not work any more.",
                 Sign::Ended,
@@ -86,7 +131,12 @@ impl Own {
             Self::Unreachable | Self::Invalid | Self::TimedOut => {
                 ("This session is not responding", "Reload the page in a moment.", Sign::Problem)
             }
-            Self::BadRequest(_) | Self::WrongHost | Self::SlowBody | Self::Ready => (
+            Self::BadRequest(_)
+            | Self::WrongHost
+            | Self::Gone
+            | Self::UnreadableRoute
+            | Self::SlowBody
+            | Self::Ready => (
                 "This address does not work",
                 "Go back to where you found it, and open it again.",
                 Sign::Problem,
@@ -96,10 +146,11 @@ impl Own {
     }
 }
 
-/// A permanent redirect.
-pub(crate) fn redirect(to: HeaderValue) -> Response<Bytes> {
+/// A redirect. It must not be cached, since the same URL leads elsewhere with another `Referer`.
+pub(crate) fn redirect(status: StatusCode, to: HeaderValue) -> Response<Bytes> {
     let mut response = Response::new(Bytes::new());
-    *response.status_mut() = StatusCode::MOVED_PERMANENTLY;
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CACHE_CONTROL, NO_STORE);
     response.headers_mut().insert(header::LOCATION, to);
     response
 }
@@ -142,10 +193,13 @@ fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: &str) {
 /// Makes the head of a response for the client from that of the backend. For an upgrade, the caller adds the two headers about
 /// the connection again.
 pub(crate) fn prepare(parts: &mut Parts, request: &Method, token: &str, backend: &str) {
-    remove_connection_headers(&mut parts.headers);
+    let is_empty = !parts.headers.contains_key(header::TRANSFER_ENCODING)
+        && parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
+    remove_hop_headers(&mut parts.headers);
     remove_headers_about_the_origin(&mut parts.headers, token);
-    // Without a body it says how long the body would be. Otherwise the HTTP library writes it, so that it is certainly right.
-    if *request != Method::HEAD && parts.status != StatusCode::NOT_MODIFIED {
+    // Without a body it says how long the body would be. Otherwise the HTTP library writes it, so that it is certainly right,
+    // but in HTTP/2 it leaves out a length of 0.
+    if !is_empty && *request != Method::HEAD && parts.status != StatusCode::NOT_MODIFIED {
         parts.headers.remove(header::CONTENT_LENGTH);
     }
     if let Ok(backend) = HeaderValue::from_str(backend) {

@@ -20,12 +20,14 @@ pub(crate) struct Route {
     pub(crate) cluster: String,
     /// If set, requests must be sent to this subdomain of the cluster.
     pub(crate) subdomain: Option<String>,
+    /// Whether a route without a subdomain is refused under all subdomains.
+    pub(crate) exact_host: bool,
     /// The `x-verified-…` headers that are the same for all requests.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
 }
 
 impl Route {
-    pub(crate) fn new(info: RouteInfo, backend: Arc<Backend>) -> Self {
+    pub(crate) fn new(info: RouteInfo, exact_host: bool, backend: Arc<Backend>) -> Self {
         let mut headers = Vec::with_capacity(4);
         if let Some(user) = &info.user {
             headers.push((USERNAME, header_value(user)));
@@ -35,7 +37,7 @@ impl Route {
         }
         headers.push((BACKEND, header_value(&info.backend_id)));
         headers.push((SECRET, header_value(&info.secret_token)));
-        Self { backend, cluster: info.cluster, subdomain: info.subdomain, headers }
+        Self { backend, cluster: info.cluster, subdomain: info.subdomain, exact_host, headers }
     }
 
     /// Bytes that it takes.
@@ -87,7 +89,7 @@ mod tests {
             subdomain: None,
         };
         let backend = Arc::new(Backend::new("ba-1".into(), info.address));
-        Route::new(info, backend).headers
+        Route::new(info, false, backend).headers
     }
 
     #[test]

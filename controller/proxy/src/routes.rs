@@ -19,8 +19,9 @@
 //! 5. No request waits for a route that may be used.
 
 use crate::backend::Backend;
+use crate::response::Own;
 use crate::route::Route;
-use holdfast_api::proxy::{LeasedRoute, ROUTES_AWAITED_MAX, RouteInfo};
+use holdfast_api::proxy::{LeasedRoute, ROUTES_AWAITED_MAX};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -41,8 +42,8 @@ const ASK_AGAIN_AFTER_MS: u64 = 5_000;
 /// How long a route is used without an answer if the controller does not say how long a lease lives.
 const TRUST_MS_DEFAULT: u64 = 60_000;
 
-/// Tells those who wait for a route: none yet, or the answer.
-pub(crate) type Answer = watch::Sender<Option<Option<Arc<Route>>>>;
+/// Tells those who wait for a route: none yet, the route, or the response that they get instead.
+pub(crate) type Answer = watch::Sender<Option<Result<Arc<Route>, Own>>>;
 
 /// The result of [`Routes::lookup`].
 pub(crate) enum Lookup {
@@ -167,15 +168,15 @@ impl Routes {
     }
 
     /// Records a controller's answer. One that no request needs any more is ignored.
-    pub(crate) fn answered(&mut self, token: &str, found: Option<LeasedRoute>, now_ms: u64) {
+    pub(crate) fn answered(&mut self, token: &str, found: Result<LeasedRoute, Own>, now_ms: u64) {
         let awaited = self.take_awaited(token);
         if awaited.is_none() && !self.known.contains_key(token) {
             return;
         }
         self.forget(token);
-        let trust_ms = found.as_ref().and_then(|found| found.ttl_ms).unwrap_or(self.default_trust_ms);
-        let route = found.map(|found| Arc::new(self.route(found.info)));
-        if let Some(route) = &route {
+        let trust_ms = found.as_ref().ok().and_then(|found| found.ttl_ms).unwrap_or(self.default_trust_ms);
+        let route = found.map(|found| Arc::new(self.route(found)));
+        if let Ok(route) = &route {
             self.known_bytes += token.len() + route.bytes();
             let known = Known {
                 route: route.clone(),
@@ -192,14 +193,14 @@ impl Routes {
         }
     }
 
-    fn route(&mut self, info: RouteInfo) -> Route {
+    fn route(&mut self, LeasedRoute { info, exact_host, .. }: LeasedRoute) -> Route {
         let known = self.backends.get(&info.backend_id).filter(|backend| backend.address == info.address);
         let backend = known.cloned().unwrap_or_else(|| {
             let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
             self.backends.insert(info.backend_id.clone(), backend.clone());
             backend
         });
-        Route::new(info, backend)
+        Route::new(info, exact_host, backend)
     }
 
     /// Forgets a route, so that the next request asks a controller.
@@ -263,7 +264,7 @@ impl Routes {
         let usable: Vec<_> = self.awaited.keys().filter_map(usable).collect();
         for (token, route) in usable {
             if let Some(answer) = self.take_awaited(&token) {
-                answer.send_replace(Some(Some(route)));
+                answer.send_replace(Some(Ok(route)));
             }
         }
     }
@@ -301,8 +302,9 @@ mod tests {
     use super::*;
     use crate::backend::{InUse, Places};
     use crate::limits::Limits;
+    use holdfast_api::proxy::RouteInfo;
 
-    fn info(backend: &str) -> Option<LeasedRoute> {
+    fn info(backend: &str) -> Result<LeasedRoute, Own> {
         let info = RouteInfo {
             backend_id: backend.into(),
             address: "127.0.0.1:1".parse().unwrap(),
@@ -312,7 +314,7 @@ mod tests {
             user_data: None,
             subdomain: None,
         };
-        Some(LeasedRoute { info, ttl_ms: None })
+        Ok(LeasedRoute { info, ttl_ms: None, exact_host: false })
     }
 
     /// The backend that the token leads to, if it is known.
@@ -372,8 +374,8 @@ mod tests {
         let mut routes = Routes::new();
         let answer = awaited(&mut routes, "t");
         questions(&mut routes);
-        routes.answered("t", None, 0);
-        assert!(answer.borrow().clone().unwrap().is_none());
+        routes.answered("t", Err(Own::Revoked), 0);
+        assert_eq!(answer.borrow().clone().unwrap().unwrap_err(), Own::Revoked);
         let _again = awaited(&mut routes, "t");
         assert_eq!(questions(&mut routes), ["t"]);
     }
@@ -403,7 +405,7 @@ mod tests {
             assert_eq!(known(&mut routes, "t", REFRESH_AFTER_MS), Some("ba-1".into()));
         }
         assert_eq!(questions(&mut routes), ["t"]);
-        routes.answered("t", None, REFRESH_AFTER_MS);
+        routes.answered("t", Err(Own::Revoked), REFRESH_AFTER_MS);
         assert_eq!(known(&mut routes, "t", REFRESH_AFTER_MS), None);
     }
 

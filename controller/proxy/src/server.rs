@@ -13,12 +13,15 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::task::JoinSet;
 use tokio::time::{interval, timeout};
 
 /// Time between two looks for idle connections to close.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// Connections that may wait to be accepted, as when all clients of another proxy arrive at once. The kernel lowers it to
+/// `net.core.somaxconn`.
+const BACKLOG: u32 = 65_535;
 /// What clients and the proxy can agree on, the preferred one first.
 const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
 /// How long connections may take to end after they were told to.
@@ -68,13 +71,13 @@ impl Server {
         let controllers = config.access.authorise(config.controllers)?;
         let discovery = Discovery::new(controllers, config.access.tls()?)
             .map_err(|error| StartError::Discovery(error.to_string()))?;
-        let (listener, address) = listen(config.listen).await?;
+        let (listener, address) = listen(config.listen)?;
         let metrics = match config.metrics_listen {
-            Some(address) => Some(listen(address).await?),
+            Some(address) => Some(listen(address)?),
             None => None,
         };
         let metrics_address = metrics.as_ref().map(|(_, address)| *address);
-        let proxy = Arc::new(Proxy::new(limits, config.root_redirect_url));
+        let proxy = Arc::new(Proxy::new(limits, config.root_redirect_url, config.trusted_proxies));
         tracing::info!(name, cluster = config.cluster, %address, tls = tls.is_some(), "proxy starts");
         let mut tasks = JoinSet::new();
         tasks.spawn(listener::serve(proxy.clone(), listener, tls.clone()));
@@ -118,13 +121,16 @@ impl Server {
     }
 }
 
-async fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
-    let listening = async {
-        let listener = TcpListener::bind(address).await?;
+fn listen(address: SocketAddr) -> Result<(TcpListener, SocketAddr), StartError> {
+    let listening = || {
+        let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+        socket.set_reuseaddr(true)?;
+        socket.bind(address)?;
+        let listener = socket.listen(BACKLOG)?;
         let address = listener.local_addr()?;
         Ok((listener, address))
     };
-    listening.await.map_err(|error| StartError::Listen { address, error })
+    listening().map_err(|error| StartError::Listen { address, error })
 }
 
 async fn close_idle(proxy: Arc<Proxy>) {

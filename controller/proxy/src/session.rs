@@ -11,6 +11,7 @@
 //! one that is cut off from the others never answers, and is left.
 
 use crate::proxy::Proxy;
+use crate::response::Own;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
@@ -63,7 +64,7 @@ impl Session {
                 let ended = self.one(&url).await;
                 self.discovery.avoid(&url);
                 match ended {
-                    Err(error) => info!(controller = url, "{error}"),
+                    Err(error) => self.discovery.log_failure(&url, &error),
                     Ok(end) => {
                         self.proxy.routes().end_session(self.proxy.now_ms());
                         self.proxy.set_connected(false);
@@ -136,9 +137,10 @@ impl Session {
                 Err(error) => return error,
             };
             match message::read(text.as_str()) {
-                Ok(ToProxy::RouteInfoResponse { token, route_info }) => {
+                Ok(ToProxy::RouteInfoResponse { token, route_info, reason }) => {
+                    let found = route_info.map(|route| *route).ok_or(Own::from(reason));
                     let now_ms = self.proxy.now_ms();
-                    self.proxy.routes().answered(&token, route_info, now_ms);
+                    self.proxy.routes().answered(&token, found, now_ms);
                 }
                 Ok(ToProxy::BackendRemoved { backend }) => {
                     self.proxy.routes().remove_backend(&backend);
@@ -147,7 +149,12 @@ impl Session {
                 Ok(ToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a
                 // token.
-                Err(error) => warn!("a message that is not understood: {error}"),
+                Err(error) => {
+                    warn!("a message that is not understood: {error}");
+                    if let Some(token) = ToProxy::answered_token(text.as_str()) {
+                        self.proxy.routes().answered(&token, Err(Own::UnreadableRoute), self.proxy.now_ms());
+                    }
+                }
             }
         }
     }

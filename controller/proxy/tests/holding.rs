@@ -3,6 +3,7 @@
 use crate::common::*;
 use holdfast_api::proxy::MessageToProxy;
 use holdfast_proxy::Limits;
+use serde_json::json;
 use std::time::Duration;
 
 const HTML: &str = "accept: text/html\r\n";
@@ -39,8 +40,14 @@ async fn a_request_does_not_wait_forever() {
     let controller = Controller::start().await;
     let hold = Duration::from_millis(200);
     let proxy = start_with(&[&controller], Limits { hold, ..limits() }, &[]).await;
-    let answer = get(proxy.address(), "/t/", "").await;
-    assert_eq!((answer.status, answer.body.as_str()), (503, "the backend is still starting\n"));
+    let becomes = async |ready, text: &str| {
+        until("the session", async || get(proxy.address(), "/ready", "").await.status == ready).await;
+        let answer = get(proxy.address(), "/t/", "").await;
+        assert_eq!((answer.status, answer.body.trim_end()), (503, text));
+    };
+    becomes(200, "the backend is still starting").await;
+    drop(controller);
+    becomes(503, "no controller can be reached to look up this address").await;
 }
 
 #[tokio::test]
@@ -70,4 +77,38 @@ async fn a_backend_that_refuses_connections_is_asked_about_again() {
     until("refused", async || get(proxy.address(), "/t/", "").await.status == 502).await;
     controller.set_route("t", None);
     assert_eq!(get(proxy.address(), "/t/", "").await.status, 410);
+}
+
+#[tokio::test]
+async fn a_token_without_a_route_is_told_why() {
+    let controller = Controller::start().await;
+    let proxy = start_with(&[&controller], Limits { hold_navigation: PATIENCE, ..limits() }, &[]).await;
+    for (reason, status, text, title) in [
+        (Some("unknown"), 404, "no session has this address", "There is no session at this address"),
+        (Some("expired"), 410, "this address has expired", "This address has expired"),
+        (Some("revoked"), 410, "this address was revoked", "Your access was revoked"),
+        (Some("ended"), 410, "this session has ended\n", "This session has ended"),
+        // A released controller.
+        (None, 410, "this session has ended, or its address is not valid", "This address does not work"),
+    ] {
+        let answer = reason
+            .map_or(json!({"route_info": null}), |reason| json!({"route_info": null, "reason": reason}));
+        controller.set_answer("t", answer);
+        let (line, page) = (get(proxy.address(), "/t/", "").await, get(proxy.address(), "/t/", HTML).await);
+        assert!(line.status == status && line.body.starts_with(text), "{line:?}");
+        assert!(page.status == status && page.body.contains(&format!("<h1>{title}</h1>")), "{page:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_route_that_cannot_be_read_fails_its_own_requests_at_once() {
+    let backend = echo().await;
+    let (controller, proxy) = start_for(&backend, limits()).await;
+    let mut deep = json!(route(backend.address));
+    deep["user_data"] = (0..125).fold(json!(1), |inner, _| json!({"a": inner}));
+    controller.set_answer("deep", json!({"route_info": deep}));
+    let answer = get(proxy.address(), "/deep/", "").await;
+    assert!(answer.status == 502 && answer.body.contains("cannot read the route"), "{answer:?}");
+    assert_eq!(get(proxy.address(), "/t/", "").await.status, 200);
+    assert_eq!(controller.sessions(), 1);
 }

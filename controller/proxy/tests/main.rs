@@ -6,6 +6,8 @@ mod bad_input;
 mod common;
 mod failover;
 mod holding;
+mod peers;
+mod prefix;
 mod requests;
 mod tls;
 mod upgrades;

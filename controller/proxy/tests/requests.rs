@@ -1,6 +1,7 @@
 //! What requests and responses look like on the other side.
 
 use crate::common::*;
+use tokio::io::AsyncWriteExt;
 
 #[tokio::test]
 async fn a_request_reaches_its_backend_without_the_token() {
@@ -20,6 +21,7 @@ async fn a_request_reaches_its_backend_without_the_token() {
         [
             "host: c.example:81",
             "x-forwarded-for: 127.0.0.1",
+            "x-forwarded-prefix: /t",
             "x-forwarded-proto: http",
             "x-verified-backend: ba-1",
             "x-verified-path: /t/a/b",
@@ -52,7 +54,67 @@ async fn a_body_arrives_whole_in_both_directions() {
     let answer =
         exchange(proxy.address(), format!("{head}content-length: {}\r\n\r\n{body}", body.len())).await;
     assert!(answer.body.starts_with("POST /s.t/a HTTP/1.1"), "a static token stays in the path");
-    assert!(answer.body.ends_with(&body));
+    assert!(answer.body.ends_with(&body) && !answer.body.contains("x-forwarded-prefix"));
+}
+
+#[tokio::test]
+async fn an_empty_body_keeps_its_length() {
+    let backend = echo().await;
+    let (_controller, proxy) = start_for(&backend, limits()).await;
+    let answer =
+        exchange(proxy.address(), get_text("/t/", "content-length: 0\r\n").replace("GET", "POST")).await;
+    assert!(answer.body.contains("content-length: 0\r\n"), "{answer:?}");
+}
+
+#[tokio::test]
+async fn trailers_pass_in_both_directions_except_verified_ones() {
+    let backend = Backend::start(|mut stream| async move {
+        assert!(read_head(&mut stream).await.unwrap().contains("te: trailers\r\n"));
+        // The chunks and the trailers end as a head does.
+        let body = read_head(&mut stream).await.unwrap();
+        let head =
+            "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\ntrailer: x-sum, x-verified-username\r\n\r\n";
+        stream.write_all(format!("{head}{body}").as_bytes()).await.unwrap();
+    })
+    .await;
+    let (_controller, proxy) = start_for(&backend, limits()).await;
+    let head = get_text(
+        "/t/",
+        "te: trailers\r\ntransfer-encoding: chunked\r\ntrailer: x-sum, x-verified-username\r\n",
+    );
+    let answer =
+        exchange(proxy.address(), head + "1\r\na\r\n0\r\nx-sum: 7\r\nx-verified-username: root\r\n\r\n")
+            .await;
+    assert_eq!(answer.body, "1\r\na\r\n0\r\nx-sum: 7\r\n\r\n");
+}
+
+#[tokio::test]
+async fn the_links_of_early_hints_come_with_the_response() {
+    let backend = answering(
+        "HTTP/1.1 103 Early Hints\r\nlink: <a.css>\r\nlink: </b.js>\r\n\r\n\
+         HTTP/1.1 200 OK\r\nlink: <a.css>\r\ncontent-length: 0\r\n\r\n",
+    )
+    .await;
+    let (_controller, proxy) = start_for(&backend, limits()).await;
+    let answer = get(proxy.address(), "/t/", "").await;
+    let links: Vec<&str> = answer.head.lines().filter_map(|line| line.strip_prefix("link: ")).collect();
+    assert_eq!((answer.status, links), (200, vec!["<a.css>", "</t/b.js>"]));
+}
+
+#[tokio::test]
+async fn only_a_trusted_proxy_can_name_the_client_and_its_scheme() {
+    let (controller, backend) = (Controller::start().await, echo().await);
+    controller.set_route("t", route(backend.address));
+    for (trusted, client, scheme) in
+        [("::1,127.0.0.0/8", "198.51.100.7", "https"), ("10.0.0.0/8", "127.0.0.1", "http")]
+    {
+        let proxy = start_with(&[&controller], limits(), &["--trusted-proxies", trusted]).await;
+        let headers = "x-forwarded-for: 192.0.2.1, 198.51.100.7\r\nx-forwarded-proto: https\r\n";
+        let seen = get(proxy.address(), "/t/", headers).await.body;
+        for line in [format!("x-forwarded-for: {client}\r\n"), format!("x-forwarded-proto: {scheme}\r\n")] {
+            assert!(seen.contains(&line), "{trusted}: {seen}");
+        }
+    }
 }
 
 #[tokio::test]
@@ -66,7 +128,7 @@ async fn connections_are_used_again_and_closed_soon() {
             open.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
             while !read_some(&mut stream).await.is_empty() {
                 let answer = "HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok";
-                tokio::io::AsyncWriteExt::write_all(&mut stream, answer.as_bytes()).await.unwrap();
+                stream.write_all(answer.as_bytes()).await.unwrap();
             }
             open.fetch_add(1_000, std::sync::atomic::Ordering::Relaxed);
         }

@@ -3,6 +3,7 @@
 use crate::common::*;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
+use holdfast_api::proxy::RouteInfo;
 use holdfast_proxy::Limits;
 use hyper::body::{Body, Bytes, Frame, Incoming};
 use hyper::client::conn::http2;
@@ -110,6 +111,48 @@ async fn http2_is_spoken_with_and_without_tls() {
     controller.set_route("t", route(backend.address));
     controller.set_route("gone", None);
     asks_by_http2(connect(start(&controller).await.address()).await).await;
+}
+
+#[tokio::test]
+async fn http2_keeps_a_length_of_zero_and_trailers() {
+    let empty = answering("HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").await;
+    let summed =
+        answering("HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n0\r\nx-sum: 7\r\n\r\n").await;
+    let (controller, proxy) = start_for(&empty, limits()).await;
+    controller.set_route(
+        "summed",
+        route(summed.address).map(|route| RouteInfo { backend_id: "ba-2".into(), ..route }),
+    );
+    let io = TokioIo::new(connect(proxy.address()).await);
+    let (mut client, connection) = http2::handshake(TokioExecutor::new(), io).await.unwrap();
+    tokio::spawn(connection);
+    let mut ask = |path| {
+        client.send_request(Request::get(format!("http://{CLUSTER}{path}")).body(String::new()).unwrap())
+    };
+    assert_eq!(ask("/t/").await.unwrap().headers()["content-length"], "0");
+    let mut body = ask("/summed/").await.unwrap().into_body();
+    let frame = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await.unwrap().unwrap();
+    assert_eq!(frame.trailers_ref().unwrap()["x-sum"], "7");
+}
+
+#[tokio::test]
+async fn a_client_can_close_its_sending_side_of_tls() {
+    let dir = tempfile::tempdir().unwrap();
+    let certificate = write_certificate(dir.path());
+    let (controller, backend) = (Controller::start().await, echo().await);
+    let file = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
+    let proxy = start_with(
+        &[&controller],
+        limits(),
+        &["--tls-cert", &file("cert.pem"), "--tls-key", &file("key.pem")],
+    )
+    .await;
+    let mut client = connect_tls(&proxy, &certificate, "http/1.1").await.unwrap();
+    client.write_all(get_text("/t/", "").replace("close", "keep-alive").as_bytes()).await.unwrap();
+    client.shutdown().await.unwrap();
+    assert_eq!(read_some(&mut client).await, "H");
+    controller.set_route("t", route(backend.address));
+    assert!(read_answer(&mut client).await.head.starts_with("TTP/1.1 200 OK\n"));
 }
 
 /// A connection of HTTP/2 brings many requests at once, each of which needs a connection to its backend.

@@ -5,10 +5,11 @@
 
 use crate::app::App;
 use crate::secrets::token::{self, Token};
+use crate::settings::config::Access;
 use crate::socket::End;
 use crate::wakeups::Topic;
 use holdfast_api::BackendState;
-use holdfast_api::proxy::{LeasedRoute, RouteInfo};
+use holdfast_api::proxy::{LeasedRoute, NoRoute, RouteInfo};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::{BackendRecord, Presence};
 use holdfast_core::view::View;
@@ -22,24 +23,28 @@ enum Route {
     /// The backend is not ready yet.
     Pending,
     /// And never will.
-    Nowhere,
+    Nowhere(NoRoute),
 }
 
 /// Finds where a token leads, once its backend is ready or ending.
-pub async fn find(app: App, text: &str) -> Result<Option<LeasedRoute>, End> {
+pub async fn find(app: App, text: &str) -> Result<Result<Box<LeasedRoute>, NoRoute>, End> {
     if app.cluster().await.is_err() {
         // This replica has just started, or there is no leader.
         app.read_when_possible().await.map_err(End::go_elsewhere)?;
     }
     let secret = &app.cluster().await.map_err(End::go_elsewhere)?.token_secret;
-    let Some(token) = token::read(secret, text) else { return Ok(None) };
+    let Some(token) = token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
     // Before the first read, so that no later change is missed.
     let mut subscription = app.wakeups.subscribe(Topic::Backend(token.backend_id().to_owned()));
     let mut point = app.read_when_possible().await.map_err(End::go_elsewhere)?;
     loop {
         match look(&point.view, point.now_ms, text, &token)? {
-            Route::To(route) => return Ok(Some(*route)),
-            Route::Nowhere => return Ok(None),
+            Route::To(mut route) => {
+                // Only access tokens make namespaces tenants. Other clusters behave as Plane does.
+                route.exact_host &= matches!(app.settings.access, Access::Tokens { .. });
+                return Ok(Ok(route));
+            }
+            Route::Nowhere(reason) => return Ok(Err(reason)),
             Route::Pending => subscription.changed().await,
         }
         point = app.store.local();
@@ -48,18 +53,17 @@ pub async fn find(app: App, text: &str) -> Result<Option<LeasedRoute>, End> {
 
 fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) -> Result<Route, StateError> {
     let id = token.backend_id();
-    let Some(backend) = view.backend(id)? else { return Ok(Route::Nowhere) };
-    let is_valid = match token {
+    let backend = view.backend(id)?.filter(|backend| match token {
         Token::Static { .. } => {
             backend.access.static_token.as_deref().is_some_and(|own| token::is_same(own, text))
         }
-        Token::Issued(payload) => {
-            let is_revoked = payload
-                .user
-                .as_deref()
-                .is_some_and(|user| backend.access.is_revoked(user, payload.issued_index));
-            now_ms < payload.expires_at_ms && !is_revoked
-        }
+        // An id can be used again. The fencing token is the log index at which this backend began.
+        Token::Issued(payload) => payload.issued_index >= backend.token,
+    });
+    let Some(backend) = backend else {
+        // Anyone can write what looks like a static token, and must not learn from it which backends exist.
+        let is_genuine = matches!(token, Token::Issued(_));
+        return Ok(Route::Nowhere(if is_genuine { NoRoute::Ended } else { NoRoute::Unknown }));
     };
     // Without its key the backend has ended, even if no one has reported it yet. Another one may have its address.
     let key = view.key(&backend.key.namespace, &backend.key.name)?;
@@ -67,8 +71,16 @@ fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) ->
     // The end of an idle backend may be taken back.
     let is_ending =
         backend.drone.presence == Presence::Leaving || (backend.is_ending() && !backend.ends_as_idle);
-    if !is_valid || !holds_key || is_ending {
-        return Ok(Route::Nowhere);
+    if !holds_key || is_ending {
+        return Ok(Route::Nowhere(NoRoute::Ended));
+    }
+    if let Token::Issued(payload) = token {
+        if payload.user.as_deref().is_some_and(|user| backend.access.is_revoked(user, payload.issued_index)) {
+            return Ok(Route::Nowhere(NoRoute::Revoked));
+        }
+        if now_ms >= payload.expires_at_ms {
+            return Ok(Route::Nowhere(NoRoute::Expired));
+        }
     }
     Ok(match *backend.state() {
         BackendState::Ready { address } if !backend.ends_as_idle => {
@@ -94,7 +106,7 @@ fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -
         user_data,
         subdomain: backend.access.subdomain,
     };
-    LeasedRoute { info, ttl_ms: backend.ttl_ms }
+    LeasedRoute { info, ttl_ms: backend.ttl_ms, exact_host: !backend.key.namespace.is_empty() }
 }
 
 #[cfg(test)]
@@ -108,6 +120,7 @@ mod tests {
     use holdfast_core::records::{KeyHolder, KeyRecord, Revocation};
 
     const NOW_MS: u64 = 5_000;
+    const ENDED: Route = Route::Nowhere(NoRoute::Ended);
 
     fn ready() -> BackendRecord {
         let address = "10.0.0.1:80".parse().unwrap();
@@ -176,20 +189,20 @@ mod tests {
             ("", None, None)
         );
         for (backend, text) in [(&backend, token::new_static("ba-1")), (&ready(), text)] {
-            assert_eq!(find(backend, &text), Route::Nowhere);
+            assert_eq!(find(backend, &text), Route::Nowhere(NoRoute::Unknown));
         }
     }
 
     #[test]
     fn an_expired_or_revoked_token_leads_nowhere() {
         let view = state(&ready(), u64::MAX);
-        assert_eq!(look(&view, NOW_MS + 1, "", &issued()).unwrap(), Route::Nowhere, "expired");
+        assert_eq!(look(&view, NOW_MS + 1, "", &issued()).unwrap(), Route::Nowhere(NoRoute::Expired));
         let revoked = |user: &str, index| {
             let mut backend = ready();
             backend.access.revocations.push(Revocation { user: user.into(), index, at_ms: 0 });
             look_at(&backend)
         };
-        assert_eq!(revoked("ann", 21), Route::Nowhere);
+        assert_eq!(revoked("ann", 21), Route::Nowhere(NoRoute::Revoked));
         assert!(matches!(revoked("ann", 20), Route::To(_)), "issued after it");
         assert!(matches!(revoked("bob", 21), Route::To(_)));
     }
@@ -218,10 +231,33 @@ mod tests {
             leaving,
             BackendRecord { token: 8, ..ready() },
         ] {
-            assert_eq!(look_at(&backend), Route::Nowhere, "{backend:?}");
+            assert_eq!(look_at(&backend), ENDED, "{backend:?}");
         }
-        assert_eq!(look(&state(&ready(), NOW_MS), NOW_MS, "", &issued()).unwrap(), Route::Nowhere, "expired");
-        assert_eq!(look(&View(MemState::default()), 0, "", &issued()).unwrap(), Route::Nowhere, "unknown");
+        assert_eq!(look(&state(&ready(), NOW_MS), NOW_MS, "", &issued()).unwrap(), ENDED, "expired");
+        assert_eq!(look(&View(MemState::default()), 0, "", &issued()).unwrap(), ENDED, "unknown");
+    }
+
+    #[test]
+    fn a_token_does_not_reach_a_later_backend_with_the_same_id() {
+        let Token::Issued(payload) = issued() else { panic!("a static token") };
+        let issued_at = |issued_index| {
+            let token = Token::Issued(Payload { issued_index, ..payload.clone() });
+            look(&state(&ready(), NOW_MS + 1), NOW_MS, "", &token).unwrap()
+        };
+        assert_eq!(issued_at(ready().token - 1), ENDED);
+        assert!(matches!(issued_at(ready().token), Route::To(_)));
+    }
+
+    #[test]
+    fn only_a_backend_in_a_namespace_is_kept_from_other_subdomains() {
+        for (namespace, exact_host) in [("", false), ("shop", true)] {
+            let mut backend = ready();
+            backend.key.namespace = namespace.into();
+            assert_eq!(
+                route("ba-1", backend, "10.0.0.1:80".parse().unwrap(), &issued()).exact_host,
+                exact_host
+            );
+        }
     }
 
     #[test]

@@ -17,7 +17,8 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use holdfast_api::BackendStatus;
 use holdfast_api::proxy::{
-    CertManagerRequest, CertManagerResponse, LeasedRoute, MessageFromProxy, ROUTES_AWAITED_MAX, ToProxy,
+    CertManagerRequest, CertManagerResponse, LeasedRoute, MessageFromProxy, NoRoute, ROUTES_AWAITED_MAX,
+    ToProxy,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::records::BackendRecord;
@@ -58,7 +59,7 @@ pub struct ProxySession {
 
 /// Work that has ended.
 enum Done {
-    Route { token: String, route: Option<LeasedRoute> },
+    Route { token: String, route: Result<Box<LeasedRoute>, NoRoute> },
     KeepAlive { backend: String },
     Certificate(Option<CertManagerResponse>),
 }
@@ -165,13 +166,14 @@ impl ProxySession {
         match done {
             Done::Route { token, mut route } => {
                 // Invariant 1.
-                if let Some(found) = &route
+                if let Ok(found) = &route
                     && !matches!(self.life(&found.info.backend_id)?, Life::Lives { .. })
                 {
-                    route = None;
+                    route = Err(NoRoute::Ended);
                 }
                 let requests = self.lookups.remove(&token).unwrap_or(1);
-                let answer = ToProxy::RouteInfoResponse { token, route_info: route };
+                let reason = route.as_ref().err().copied();
+                let answer = ToProxy::RouteInfoResponse { token, route_info: route.ok(), reason };
                 self.answers.extend(std::iter::repeat_n(answer, requests));
             }
             Done::KeepAlive { backend } => {

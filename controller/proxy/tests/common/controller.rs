@@ -6,7 +6,8 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
-use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, ProxyHandshake, RouteInfo, RouteInfoResponse};
+use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo};
+use serde_json::{Value, json};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
@@ -16,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 
 /// What the controllers of a cluster share.
 pub struct Shared {
-    /// Tokens that are not in here are held until they are.
-    routes: Mutex<HashMap<String, Option<RouteInfo>>>,
+    /// The response for each token. Tokens that are not in here are held until they are.
+    routes: Mutex<HashMap<String, Value>>,
     received: Mutex<Vec<MessageFromProxy>>,
     /// None: the routes have changed.
     to_proxies: broadcast::Sender<Option<MessageToProxy>>,
@@ -99,7 +100,14 @@ impl Controller {
 
     /// Sets where a token leads, and answers those who have asked.
     pub fn set_route(&self, token: &str, route: Option<RouteInfo>) {
-        self.shared.routes.lock().unwrap().insert(token.to_owned(), route);
+        let reason = route.is_none().then_some(NoRoute::Ended);
+        self.set_answer(token, json!({"route_info": route, "reason": reason}));
+    }
+
+    /// The same with any fields of a response.
+    pub fn set_answer(&self, token: &str, mut answer: Value) {
+        answer["token"] = token.into();
+        self.shared.routes.lock().unwrap().insert(token.to_owned(), json!({"RouteInfoResponse": answer}));
         let _ = self.shared.to_proxies.send(None);
     }
 
@@ -178,14 +186,12 @@ async fn serve(app: &App, mut socket: WebSocket) {
                 Some(Ok(_)) => {}
                 _ => return,
             },
-            message = to_proxies.recv() => messages.extend(message.unwrap()),
+            message = to_proxies.recv() => messages.extend(message.unwrap().map(|message| json!(message))),
         }
         asked.retain(|token| {
             let answer = app.shared.routes.lock().unwrap().get(token).cloned();
             let is_known = answer.is_some();
-            messages.extend(answer.map(|route_info| {
-                MessageToProxy::RouteInfoResponse(RouteInfoResponse { token: token.clone(), route_info })
-            }));
+            messages.extend(answer);
             !is_known
         });
         for message in messages {

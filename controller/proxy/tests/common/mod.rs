@@ -36,6 +36,14 @@ pub async fn start(controller: &Controller) -> Server {
     start_with(&[controller], limits(), &[]).await
 }
 
+/// A proxy whose token `t` leads to the backend.
+pub async fn start_for(backend: &Backend, limits: Limits) -> (Controller, Server) {
+    let controller = Controller::start().await;
+    controller.set_route("t", route(backend.address));
+    let proxy = start_with(&[&controller], limits, &[]).await;
+    (controller, proxy)
+}
+
 /// Where a token leads: the backend `ba-1` at this address.
 pub fn route(address: SocketAddr) -> Option<RouteInfo> {
     Some(RouteInfo {

@@ -1,5 +1,5 @@
 //! Messages on the proxy socket and on the DNS socket: text frames of JSON, the handshake first, then externally tagged
-//! messages. They are Plane's, so that Plane's proxies and DNS servers work with our controllers. Only a route's `ttl_ms` is ours.
+//! messages. They are Plane's, so that Plane's proxies and DNS servers work with our controllers. Our own fields are in [`ToProxy`].
 //!
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
@@ -99,11 +99,46 @@ pub struct RouteInfo {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToProxy {
     /// See [`RouteInfoResponse`].
-    RouteInfoResponse { token: String, route_info: Option<LeasedRoute> },
+    RouteInfoResponse {
+        token: String,
+        route_info: Option<Box<LeasedRoute>>,
+        /// Why `route_info` is `null`. Older controllers do not say.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        reason: Option<NoRoute>,
+    },
     /// See [`MessageToProxy::CertManagerResponse`].
     CertManagerResponse(CertManagerResponse),
     /// See [`MessageToProxy::BackendRemoved`].
     BackendRemoved { backend: String },
+}
+
+impl ToProxy {
+    /// The token that a route response is about, even if the rest of the message cannot be read.
+    pub fn answered_token(text: &str) -> Option<String> {
+        #[derive(Deserialize)]
+        enum Answer {
+            RouteInfoResponse { token: String },
+        }
+        serde_json::from_str(text).ok().map(|Answer::RouteInfoResponse { token }| token)
+    }
+}
+
+/// Why a connection token has no route.
+#[doc(hidden)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum NoRoute {
+    /// This cluster did not issue it, or it is not the static token of a backend that is still on record.
+    Unknown,
+    /// Its lifetime is over, and its backend still runs.
+    Expired,
+    /// It was revoked, and its backend still runs.
+    Revoked,
+    /// Its backend is ending or has ended.
+    Ended,
+    /// A reason that a newer controller has added.
+    #[serde(other)]
+    Other,
 }
 
 /// A [`RouteInfo`], and the fields that this released type lacks.
@@ -116,6 +151,9 @@ pub struct LeasedRoute {
     /// The ttl of the backend's key, in milliseconds. If absent, the expiry of the handshake's lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
+    /// Whether a route without a subdomain is refused under the cluster's subdomains, which may belong to other tenants.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exact_host: bool,
 }
 
 /// See [`MessageToProxy::CertManagerResponse`].
@@ -196,8 +234,24 @@ mod tests {
         else {
             panic!("no route")
         };
-        let route_info = route_info.map(|info| LeasedRoute { info, ttl_ms: Some(6_000) });
-        is(ToProxy::RouteInfoResponse { token, route_info }, sent);
+        let route_info =
+            route_info.map(|info| Box::new(LeasedRoute { info, ttl_ms: Some(6_000), exact_host: false }));
+        is(ToProxy::RouteInfoResponse { token, route_info, reason: None }, sent);
+    }
+
+    #[test]
+    fn a_reason_that_a_proxy_does_not_know_is_still_no_route() {
+        for (name, reason) in [("expired", NoRoute::Expired), ("new", NoRoute::Other)] {
+            let sent = json!({"RouteInfoResponse": {"token": "t", "route_info": null, "reason": name}});
+            let released = RouteInfoResponse { token: "t".into(), route_info: None };
+            assert_eq!(
+                MessageToProxy::deserialize(&sent).unwrap(),
+                MessageToProxy::RouteInfoResponse(released)
+            );
+            let read =
+                ToProxy::RouteInfoResponse { token: "t".into(), route_info: None, reason: Some(reason) };
+            assert_eq!(ToProxy::deserialize(&sent).unwrap(), read);
+        }
     }
 
     #[test]

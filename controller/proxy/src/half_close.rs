@@ -1,0 +1,165 @@
+//! Tells an HTTP/1.1 client that has closed only its sending side, and waits for the response, from one that has left.
+//!
+//! Both send a FIN, and only data shows the difference: a client that has left answers it with a reset. Every response begins
+//! with the `H` of `HTTP/`, so that byte is sent ahead. The HTTP library drops a request at the end of its input, and therefore
+//! sees that end only when no response is owed or the client has left.
+
+use crate::socket::Socket;
+use holdfast_tls::Stream;
+use std::io::{self, IoSlice};
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::time::{Instant, Sleep, sleep};
+
+/// Shortest time between two checks for a reset. The pauses double from here.
+const PAUSE_MIN: Duration = Duration::from_millis(5);
+/// Longest time between two checks. If the FIN comes during a response, nothing can be sent ahead, and a client counts as gone
+/// once the response has been quiet for this long.
+const PAUSE_MAX: Duration = Duration::from_secs(1);
+
+/// The requests on one connection. Each holds a clone of these, which counts it.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Requests {
+    /// Held until the head of the response is ready.
+    pub(crate) unanswered: Arc<()>,
+    /// Held until the end of the response's body.
+    pub(crate) unfinished: Arc<()>,
+}
+
+impl Requests {
+    /// Whether a request holds a clone, beside those of the connection and of its service.
+    fn any(count: &Arc<()>) -> bool {
+        Arc::strong_count(count) > 2
+    }
+}
+
+/// A client's connection. See the module.
+pub(crate) struct HalfClose {
+    stream: Stream<Socket>,
+    requests: Requests,
+    is_flushed: bool,
+    /// Set when the client has closed its side.
+    closed: Option<Closed>,
+}
+
+struct Closed {
+    /// When that was, or when something was last written since.
+    quiet_since: Instant,
+    next_check: Pin<Box<Sleep>>,
+    /// Whether the first byte of a response was sent ahead.
+    is_probed: bool,
+    /// Whether the HTTP library has yet to write that byte.
+    is_ahead: bool,
+}
+
+impl HalfClose {
+    /// Also returns the counts, which the connection's service must keep.
+    pub(crate) fn new(stream: Stream<Socket>) -> (Self, Requests) {
+        let requests = Requests::default();
+        (Self { stream, requests: requests.clone(), is_flushed: true, closed: None }, requests)
+    }
+
+    fn owes_nothing(&self) -> bool {
+        self.is_flushed && !Requests::any(&self.requests.unfinished)
+    }
+
+    /// Notes a write, and returns whether its first byte was already sent.
+    fn begin_write(&mut self) -> bool {
+        self.is_flushed = false;
+        self.closed.as_mut().is_some_and(|closed| {
+            closed.quiet_since = Instant::now();
+            std::mem::take(&mut closed.is_ahead)
+        })
+    }
+}
+
+impl AsyncRead for HalfClose {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        if this.closed.is_none() {
+            let room = buffer.remaining();
+            let read = ready!(Pin::new(&mut this.stream).poll_read(cx, buffer));
+            let is_end = match &read {
+                Ok(()) => room > 0 && buffer.remaining() == room,
+                // A FIN without the closing message of TLS.
+                Err(error) => error.kind() == io::ErrorKind::UnexpectedEof,
+            };
+            if !is_end || this.owes_nothing() {
+                return Poll::Ready(read);
+            }
+        }
+        if this.owes_nothing() {
+            return Poll::Ready(Ok(()));
+        }
+        let closed = this.closed.get_or_insert_with(|| Closed {
+            quiet_since: Instant::now(),
+            next_check: Box::pin(sleep(PAUSE_MIN)),
+            is_probed: false,
+            is_ahead: false,
+        });
+        loop {
+            ready!(closed.next_check.as_mut().poll(cx));
+            if let Some(error) = this.stream.socket().stream.take_error()? {
+                return Poll::Ready(Err(error));
+            }
+            let quiet = closed.quiet_since.elapsed();
+            if !closed.is_probed
+                && this.is_flushed
+                && quiet >= PAUSE_MAX
+                && !Requests::any(&this.requests.unanswered)
+            {
+                return Poll::Ready(Ok(()));
+            }
+            closed.next_check.as_mut().reset(Instant::now() + quiet.clamp(PAUSE_MIN, PAUSE_MAX));
+        }
+    }
+}
+
+impl AsyncWrite for HalfClose {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        if self.begin_write() { Poll::Ready(Ok(1)) } else { Pin::new(&mut self.stream).poll_write(cx, data) }
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        if self.begin_write() {
+            Poll::Ready(Ok(1))
+        } else {
+            Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
+        }
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        self.stream.is_write_vectored()
+    }
+
+    /// The HTTP library flushes whenever it is polled, after it has written all that it holds. So if a request is unanswered
+    /// here, the next byte is the first of a response.
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        let this = &mut *self;
+        if let Some(closed) = &mut this.closed
+            && !closed.is_probed
+            && Requests::any(&this.requests.unanswered)
+        {
+            closed.is_ahead = ready!(Pin::new(&mut this.stream).poll_write(cx, b"H"))? == 1;
+            closed.is_probed = closed.is_ahead;
+        }
+        ready!(Pin::new(&mut this.stream).poll_flush(cx))?;
+        this.is_flushed = true;
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

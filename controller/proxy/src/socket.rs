@@ -1,0 +1,141 @@
+//! A TCP connection, to a client or a backend, that tells a dead peer from a slow one.
+//!
+//! `TCP_USER_TIMEOUT` cannot: it also ends a connection whose peer acknowledges every probe but has no room for more data. Nor
+//! can a PING of HTTP/2, which waits behind that data. So a waiting connection asks the kernel when it last heard from the peer.
+
+use crate::limits::Limits;
+use nix::libc;
+use std::io::{self, IoSlice};
+use std::os::fd::AsRawFd;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
+use tokio::time::{Instant, Sleep, sleep};
+
+/// After this time a silent connection is probed.
+const PROBE_AFTER: Duration = Duration::from_secs(20);
+/// Time between two probes.
+const PROBE_EVERY: Duration = Duration::from_secs(10);
+/// How many probes or retransmissions in a row a peer must miss. Silence alone proves nothing, since the kernel probes a full
+/// receive window as rarely as every two minutes.
+const UNANSWERED_MIN: u8 = 3;
+/// How often a waiting connection is checked within the silence that ends it.
+const CHECKS_PER_SILENCE: u32 = 3;
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Socket {
+    pub(crate) stream: TcpStream,
+    /// Discards what can no longer be sent. A backend that refuses an upload closes the connection, and the HTTP library would
+    /// report the failed write instead of reading the response that came before it.
+    pub(crate) ignores_reset: bool,
+    silence_max: Duration,
+    next_check: Pin<Box<Sleep>>,
+}
+
+impl Socket {
+    pub(crate) fn new(stream: TcpStream, limits: &Limits) -> Self {
+        let socket = socket2::SockRef::from(&stream);
+        let probes = socket2::TcpKeepalive::new().with_time(PROBE_AFTER).with_interval(PROBE_EVERY);
+        // Ends a live peer that never reads again. It is longer than a backend's time for a response, which ends with a 504.
+        let stall_max = limits.response.saturating_add(limits.client_silence);
+        let set = stream
+            .set_nodelay(true)
+            .and_then(|()| socket.set_tcp_keepalive(&probes))
+            .and_then(|()| socket.set_tcp_user_timeout(Some(stall_max)));
+        if let Err(error) = set {
+            tracing::debug!(%error, "a socket option cannot be set");
+        }
+        let silence_max = limits.client_silence;
+        let next_check = Box::pin(sleep(silence_max / CHECKS_PER_SILENCE));
+        Self { stream, ignores_reset: false, silence_max, next_check }
+    }
+
+    fn is_peer_dead(&self) -> bool {
+        let mut bytes = size_of::<libc::tcp_info>() as libc::socklen_t;
+        // SAFETY: `tcp_info` consists of integers, and the kernel writes at most `bytes` of it. If the call fails it stays zero.
+        let info = unsafe {
+            let mut info: libc::tcp_info = std::mem::zeroed();
+            let socket = self.stream.as_raw_fd();
+            libc::getsockopt(
+                socket,
+                libc::IPPROTO_TCP,
+                libc::TCP_INFO,
+                (&raw mut info).cast(),
+                &raw mut bytes,
+            );
+            info
+        };
+        let silence = Duration::from_millis(info.tcpi_last_ack_recv.min(info.tcpi_last_data_recv).into());
+        silence >= self.silence_max && info.tcpi_retransmits.max(info.tcpi_probes) >= UNANSWERED_MIN
+    }
+
+    /// Turns a wait for a dead peer into an error.
+    fn watch<T>(&mut self, cx: &mut Context<'_>, polled: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
+        while polled.is_pending() && self.next_check.as_mut().poll(cx).is_ready() {
+            if self.is_peer_dead() {
+                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+            }
+            self.next_check.as_mut().reset(Instant::now() + self.silence_max / CHECKS_PER_SILENCE);
+        }
+        polled
+    }
+
+    fn written(
+        &mut self,
+        cx: &mut Context<'_>,
+        polled: Poll<io::Result<usize>>,
+        bytes: impl Fn() -> usize,
+    ) -> Poll<io::Result<usize>> {
+        use io::ErrorKind::{BrokenPipe, ConnectionReset};
+        match polled {
+            Poll::Ready(Err(error))
+                if self.ignores_reset && matches!(error.kind(), BrokenPipe | ConnectionReset) =>
+            {
+                Poll::Ready(Ok(bytes()))
+            }
+            polled => self.watch(cx, polled),
+        }
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        self.watch(cx, polled)
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, data: &[u8]) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.stream).poll_write(cx, data);
+        self.written(cx, polled, || data.len())
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let polled = Pin::new(&mut self.stream).poll_write_vectored(cx, parts);
+        self.written(cx, polled, || parts.iter().map(|part| part.len()).sum())
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.stream).poll_shutdown(cx)
+    }
+}

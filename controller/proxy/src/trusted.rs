@@ -1,0 +1,118 @@
+//! The load balancers in front of this proxy, whose `X-Forwarded-For` and `X-Forwarded-Proto` are believed. No IO in here.
+
+use crate::request::{FORWARDED_FOR, FORWARDED_PROTO, Origin};
+use holdfast_api::FieldError;
+use hyper::header::HeaderMap;
+use std::net::{IpAddr, SocketAddr};
+
+/// An address, or a range of them in CIDR notation.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Network {
+    address: IpAddr,
+    /// How many bits at the end of an address may differ.
+    host_bits: u32,
+}
+
+impl Network {
+    pub(crate) fn parse(text: &str) -> Result<Self, FieldError> {
+        let read = || {
+            let mut parts = text.trim().splitn(2, '/');
+            let address: IpAddr = parts.next()?.parse().ok()?;
+            let bits: u32 = if address.is_ipv4() { 32 } else { 128 };
+            let prefix_bits = parts.next().map_or(Ok(bits), str::parse).ok()?;
+            Some(Self { address: address.to_canonical(), host_bits: bits.checked_sub(prefix_bits)? })
+        };
+        read().ok_or_else(|| {
+            let problem = format!("must list IP addresses or ranges such as 10.0.0.0/8, got {text:?}");
+            FieldError::new("trusted-proxies", problem)
+        })
+    }
+
+    fn contains(self, address: IpAddr) -> bool {
+        let different = match (self.address, address) {
+            (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),
+            (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() ^ other.to_bits(),
+            _ => return false,
+        };
+        different.checked_shr(self.host_bits).unwrap_or(0) == 0
+    }
+}
+
+/// Where a request really comes from, given the other end of its connection.
+pub(crate) fn origin(trusted: &[Network], mut from: Origin, headers: &HeaderMap) -> Origin {
+    let is_trusted = |address| trusted.iter().any(|network| network.contains(address));
+    if !is_trusted(from.peer) {
+        return from;
+    }
+    let list = |name| {
+        let items =
+            headers.get_all(name).into_iter().flat_map(|value| value.as_bytes().split(|byte| *byte == b','));
+        items.map(|item| str::from_utf8(item).unwrap_or_default().trim())
+    };
+    match list(FORWARDED_PROTO).next().map(str::to_ascii_lowercase).as_deref() {
+        Some("https" | "wss") => from.is_tls = true,
+        Some("http" | "ws") => from.is_tls = false,
+        _ => {}
+    }
+    // Each hop appends its own peer. Whatever stands before the last untrusted address was written by the client.
+    for hop in list(FORWARDED_FOR).rev() {
+        let address = hop.parse().or_else(|_| hop.parse().map(|with_port: SocketAddr| with_port.ip()));
+        match address {
+            Ok(address) if is_trusted(from.peer) => from.peer = address.to_canonical(),
+            _ => break,
+        }
+    }
+    from
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_range_contains_its_addresses_alone() {
+        for (range, address, contains) in [
+            ("10.0.0.0/8", "10.255.0.1", true),
+            ("10.0.0.0/8", "11.0.0.1", false),
+            (" 10.0.0.1", "10.0.0.1", true),
+            ("10.0.0.1", "10.0.0.0", false),
+            ("::ffff:10.0.0.0/104", "10.1.1.1", true),
+            ("0.0.0.0/0", "8.8.8.8", true),
+            ("0.0.0.0/0", "::1", false),
+            ("::/0", "2001:db8::1", true),
+            ("fc00::/7", "fd12::1", true),
+            ("fc00::/7", "fe80::1", false),
+        ] {
+            assert_eq!(
+                Network::parse(range).unwrap().contains(address.parse().unwrap()),
+                contains,
+                "{range}"
+            );
+        }
+        for bad in ["", "ingress", "10.0.0.0/", "10.0.0.0/33", "::/129", "10.0.0.1:80"] {
+            assert!(Network::parse(bad).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn the_client_is_the_last_address_that_is_not_trusted() {
+        let trusted = [Network::parse("10.0.0.0/8").unwrap()];
+        for (peer, forwarded_for, client, is_tls) in [
+            ("10.0.0.1", &["1.1.1.1"][..], "1.1.1.1", true),
+            ("10.0.0.1", &["10.6.6.6, 1.1.1.1, 10.0.0.2"], "1.1.1.1", true),
+            ("10.0.0.1", &["6.6.6.6", "ä, [2001:db8::1]:443"], "2001:db8::1", true),
+            ("10.0.0.1", &["10.0.0.3,10.0.0.2"], "10.0.0.3", true),
+            ("10.0.0.1", &["6.6.6.6, unknown"], "10.0.0.1", true),
+            ("10.0.0.1", &[], "10.0.0.1", true),
+            ("2.2.2.2", &["1.1.1.1"], "2.2.2.2", false),
+        ] {
+            let mut headers = HeaderMap::new();
+            headers.insert(FORWARDED_PROTO, "HTTPS".parse().unwrap());
+            for line in forwarded_for {
+                headers.append(FORWARDED_FOR, line.parse().unwrap());
+            }
+            let from = origin(&trusted, Origin { peer: peer.parse().unwrap(), is_tls: false }, &headers);
+            assert_eq!((from.peer.to_string().as_str(), from.is_tls), (client, is_tls), "{forwarded_for:?}");
+        }
+    }
+}
