@@ -129,6 +129,8 @@ pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
     let dir = DataDir::new(args.data_dir.as_deref())?;
     let plan = Plan::new(&args, &dir.path)?;
     check_ports(&plan)?;
+    std::fs::create_dir_all(&plan.mount_base)
+        .map_err(|error| CliError::io(format!("making {}", plan.mount_base.display()), error))?;
     let mut signals = Signals::new()?;
     let mut cluster = Cluster::default();
     let lived = live(&plan, &programs, &dir, &mut cluster, &mut signals, out).await;

@@ -52,6 +52,8 @@ pub(crate) struct Plan {
     pub(crate) controllers: Vec<Controller>,
     pub(crate) drones: Vec<Drone>,
     pub(crate) proxy: Proxy,
+    /// The drones' `--mount-base`, which they do not create.
+    pub(crate) mount_base: PathBuf,
     lease: Option<LeaseConfig>,
     max_ttl_ms: Option<u64>,
 }
@@ -94,6 +96,7 @@ impl Plan {
             })
             .collect();
         let urls = controllers.iter().map(|c| c.url.as_str()).collect::<Vec<_>>().join(",");
+        let mount_base = dir.join("mounts");
         let drones = (1..=args.drones)
             .zip('a'..='z')
             .map(|(number, letter)| {
@@ -103,6 +106,7 @@ impl Plan {
                     ("--controller", urls.clone()),
                     ("--cluster", cluster.clone()),
                     ("--data-dir", path(&directory)),
+                    ("--mount-base", mount_base.display().to_string()),
                     ("--runtime", "process".to_owned()),
                     ("--ip", Ipv4Addr::LOCALHOST.to_string()),
                     // It starts without root too.
@@ -120,7 +124,8 @@ impl Plan {
         ];
         let process = Process { label: "proxy".to_owned(), args: words(flags), log: dir.join("proxy.log") };
         let proxy = Proxy { url: format!("http://{cluster}"), listen: proxy_listen, process };
-        Ok(Self { cluster, controllers, drones, proxy, lease: args.lease, max_ttl_ms: args.max_ttl_ms })
+        let (lease, max_ttl_ms) = (args.lease, args.max_ttl_ms);
+        Ok(Self { cluster, controllers, drones, proxy, mount_base, lease, max_ttl_ms })
     }
 
     /// The request that forms the cluster.
@@ -160,7 +165,8 @@ mod tests {
         assert_eq!(
             plan.drones[1].process.args.join(" "),
             "--name dr-b --controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
-             --cluster localhost:7100 --data-dir /d/drone-2 --runtime process --ip 127.0.0.1 --shared-user true"
+             --cluster localhost:7100 --data-dir /d/drone-2 --mount-base /d/mounts --runtime process \
+             --ip 127.0.0.1 --shared-user true"
         );
         assert_eq!(plan.drones[1].process.log, Path::new("/d/drone-2.log"));
         assert_eq!(
