@@ -101,13 +101,17 @@ tidy: ## check style, links and arrows between crates in a second
 doc: prerequisites ## the crates' own documentation, into target/doc; no warnings allowed
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --release --workspace --no-deps --document-private-items --keep-going
 
-.PHONY: reference test-openapi
+.PHONY: reference test-openapi test-apps
 reference: prerequisites ## write docs/reference/http.md from the OpenAPI document
 	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --lib -- the_http_reference
 
 test-openapi: build ## compare a disposable cluster with its OpenAPI document, by schemathesis; EXAMPLES=50, SEED=
 	@.ci/prerequisites.sh openapi
 	tests/openapi/run.sh --max-examples $(or $(EXAMPLES),50) $(if $(SEED),--seed $(SEED))
+
+test-apps: build ## use JupyterLab, Streamlit and Datasette through the proxy in Chromium; APPS="streamlit datasette"
+	@.ci/prerequisites.sh apps
+	tests/apps/run.sh $(APPS)
 
 deny: ## licences, sources and known vulnerabilities of all dependencies (deny.toml)
 	@$(CARGO) deny --version >/dev/null 2>&1 || { echo "cargo-deny is missing. Install it: cargo install --locked cargo-deny" >&2; exit 1; }

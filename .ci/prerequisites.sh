@@ -7,6 +7,7 @@
 #                                 nginx, HAProxy and PostgreSQL
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
+#   .ci/prerequisites.sh apps     also those, for the applications of the guide, and a browser
 #   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
 #   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #   .ci/prerequisites.sh deb      also what a Debian package is built with
@@ -36,9 +37,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | lint | deb | deploy | openapi | bench | failover) ;;
+    build | test | lint | deb | deploy | openapi | apps | bench | failover) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|bench|failover]" >&2
+        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|apps|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -74,7 +75,11 @@ if [ "$mode" = lint ]; then
     [ -x /usr/bin/tsc ] || missing+=(node-typescript)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
 fi
-if [ "$mode" = openapi ]; then
+if [ "$mode" = apps ]; then
+    command -v chromium >/dev/null || missing+=(chromium)
+    command -v openssl >/dev/null || missing+=(openssl)
+fi
+if [ "$mode" = openapi ] || [ "$mode" = apps ]; then
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
     has_admin_program ip || missing+=(iproute2)
 fi

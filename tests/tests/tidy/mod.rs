@@ -252,11 +252,13 @@ fn names_block(script: &str, path: &str, heading: &str, number: usize) -> bool {
     })
 }
 
-/// `examples.rs` runs the pages that it includes, and the scripts in `tests/deploy` run the blocks that they name.
+/// `examples.rs` runs the pages that it includes, and the scripts in `tests/deploy` and `tests/apps` run the blocks
+/// that they name.
 #[test]
 fn a_test_runs_each_block_of_commands_in_the_documents() {
     let files = files();
-    let scripts = files.iter().filter(|(path, _)| path.starts_with("tests/deploy/"));
+    let scripts =
+        files.iter().filter(|(path, _)| path.starts_with("tests/deploy/") || *path == "tests/apps/run.sh");
     let scripts: String = scripts.map(|(_, text)| text.as_str()).collect();
     let mut problems = Vec::new();
     for (path, text) in &files {
