@@ -23,6 +23,7 @@ mod config;
 mod early_hints;
 mod forward;
 mod half_close;
+mod headers;
 mod in_flight;
 mod limits;
 mod listener;

@@ -9,8 +9,9 @@
 //!
 //! A backend that does not read the body of a request could take it for the next one: see [`crate::forward`].
 
+use crate::headers::{remove_hop_headers, remove_reserved};
 use crate::route::Route;
-use holdfast_api::headers::{connection_options, remove_connection_headers};
+use holdfast_api::headers::connection_options;
 use hyper::body::Body;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -157,43 +158,6 @@ pub(crate) fn upgrade(parts: &Parts) -> Option<HeaderValue> {
     let names = protocol.to_str().ok()?.to_ascii_lowercase();
     let is_http = |name: &str| ["h2", "h3", "http", "tls"].iter().any(|other| name.starts_with(other));
     (!names.split(',').any(|name| is_http(name.trim()))).then(|| protocol.clone())
-}
-
-/// Whether a backend could take the name for one that only the proxy may set.
-fn is_reserved(name: &HeaderName) -> bool {
-    /// How such names begin, without `-`.
-    const RESERVED: [&[u8]; 7] = [
-        b"xverified",
-        b"xforwarded",
-        b"xrequestid",
-        b"xrealip",
-        b"forwarded",
-        b"contentlength",
-        b"transferencoding",
-    ];
-    let name = name.as_str().as_bytes();
-    if !matches!(name.first(), Some(b'x' | b'f' | b'c' | b't')) {
-        return false;
-    }
-    let letters = || name.iter().copied().filter(u8::is_ascii_alphanumeric);
-    RESERVED.iter().any(|reserved| letters().take(reserved.len()).eq(reserved.iter().copied()))
-}
-
-/// Removes the headers, or trailers, that only the proxy may set.
-pub(crate) fn remove_reserved(headers: &mut HeaderMap) {
-    let reserved: Vec<HeaderName> = headers.keys().filter(|name| is_reserved(name)).cloned().collect();
-    for name in reserved {
-        headers.remove(name);
-    }
-}
-
-/// Removes the headers that concern one connection, but keeps `Trailer`: the HTTP library sends only the trailers named there.
-pub(crate) fn remove_hop_headers(headers: &mut HeaderMap) {
-    let trailers: Vec<HeaderValue> = headers.get_all(header::TRAILER).iter().cloned().collect();
-    remove_connection_headers(headers);
-    for names in trailers {
-        headers.append(header::TRAILER, names);
-    }
 }
 
 /// Tells the backend where the body ends, in the cases in which the HTTP library does not.

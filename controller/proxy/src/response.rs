@@ -1,7 +1,8 @@
 //! Responses: headers that all of them get, and those of the proxy's own.
 
+use crate::headers::remove_hop_headers;
 use crate::page::{Sign, page};
-use crate::request::{REQUEST_ID, remove_hop_headers};
+use crate::request::REQUEST_ID;
 use bytes::Bytes;
 use holdfast_api::proxy::NoRoute;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
