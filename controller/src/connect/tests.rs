@@ -109,6 +109,12 @@ fn a_longer_wait_is_capped() {
 }
 
 #[test]
+fn by_default_a_connect_outwaits_a_backend_that_ignores_sigterm() {
+    let grace = Duration::from_millis(RunOptions::default().grace_ms().unsigned_abs());
+    assert!(planned(json!({}), None).unwrap().wait >= grace + Duration::from_secs(5));
+}
+
+#[test]
 fn bad_fields_are_named() {
     let numbers = format!(r#"{{"command":["x"],"more":[1{}]}}"#, ",1e15".repeat(20_000));
     assert!(numbers.len() < EXECUTABLE_BYTES_MAX / 2);
