@@ -5,6 +5,7 @@
 //! at, then the handle is used. So a number that was given to another process meanwhile does no harm.
 
 use crate::processes;
+use std::collections::HashSet;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 
@@ -24,16 +25,13 @@ impl Init {
         Ok(belongs(container, pid)?.then_some(Self { pid, handle }))
     }
 
-    /// The container's first process, found among all of the machine.
+    /// The container's first process, found among all of the machine. `None` while the runtime has started several, as gVisor
+    /// does: the end of the wrong one would be taken for the end of the container.
     pub fn find(container: &str) -> io::Result<Option<Self>> {
-        for pid in members(container)? {
-            if is_first_in_namespace(pid)?
-                && let Some(init) = Self::open(container, pid)?
-            {
-                return Ok(Some(init));
-            }
+        match roots(container)?[..] {
+            [pid] if is_first_in_namespace(pid)? => Self::open(container, pid),
+            _ => Ok(None),
         }
-        Ok(None)
     }
 
     /// Whether it has ended.
@@ -65,7 +63,15 @@ pub fn kill_all(container: &str) -> io::Result<usize> {
 }
 
 /// Asks every process of the container but its first to end, each once. Those of other users may not be this one's to ask.
+///
+/// Under gVisor it asks none. There the first process is the sandbox, which passes signals on, and the others serve it: if
+/// the gofer (its file server, the init of a PID namespace of its own) exits, the sandbox is killed.
 pub fn term_all_but(init: &Init, container: &str) -> io::Result<()> {
+    for pid in roots(container)? {
+        if pid != init.pid && is_first_in_namespace(pid)? {
+            return Ok(());
+        }
+    }
     let look = || {
         let mut others = Vec::new();
         for pid in members(container)?.into_iter().filter(|pid| *pid != init.pid) {
@@ -92,6 +98,17 @@ pub fn members(container: &str) -> io::Result<Vec<i32>> {
         }
     }
     Ok(members)
+}
+
+/// The members whose parents are outside the container: those that its runtime has started.
+fn roots(container: &str) -> io::Result<Vec<i32>> {
+    let members: HashSet<i32> = members(container)?.into_iter().collect();
+    let mut roots = Vec::new();
+    for pid in &members {
+        let root = processes::one(*pid)?.filter(|process| !members.contains(&process.parent));
+        roots.extend(root.map(|process| process.pid));
+    }
+    Ok(roots)
 }
 
 /// Whether this process is in the container's control group, or one below it, and has not ended.
