@@ -1,5 +1,8 @@
 //! A real drone that runs containers on this machine's engine, and a controller that the test plays.
 
+mod isolation;
+
+use crate::adoption::dir_of;
 use crate::common::*;
 use crate::docker_support::*;
 use holdfast_api::drone::{Action, MessageFromDrone};
@@ -82,6 +85,41 @@ async fn a_container_from_spawn_to_terminated() {
     // It is kept for its output, and no one can start it again.
     assert!(ground.docker(&["logs", &ground.container(backend)]).contains("listens"));
     assert!(!ground.docker_can(&["start", &ground.container(backend)]));
+}
+
+#[tokio::test]
+async fn files_can_be_copied_from_a_container_that_still_cannot_be_restarted() {
+    let Some(ground) = Ground::new() else { return };
+    let mut fake = Fake::start(container_lease()).await;
+    let drone = ground.drone(&fake);
+    let mut conn = fake.conn().await;
+    let (backend, copy) = ("ba-copied-from", ground.dir.path().join("copy"));
+    ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
+    let container = ground.container(backend);
+    let can_copy = || ground.docker_can(&["cp", &format!("{container}:/backend"), copy.to_str().unwrap()]);
+    let permit = dir_of(&drone.data_dir, backend).join("permit");
+    until("docker cp works without the permit", || !permit.exists() && can_copy()).await;
+    assert_eq!(std::fs::read(&copy).unwrap(), std::fs::read(program()).unwrap());
+    assert!(!ground.docker_can(&["restart", &container]));
+    conn.expect(backend, BackendStatus::Terminated).await;
+    assert!(!ground.docker_can(&["start", &container]));
+    assert_eq!(alive(backend), 0);
+    assert!(can_copy(), "also after its end");
+}
+
+#[tokio::test]
+async fn a_container_is_ready_by_tcp_only_once_it_listens() {
+    let Some(ground) = Ground::new() else { return };
+    let mut fake = Fake::start(container_lease()).await;
+    let _drone = ground.drone(&fake);
+    let mut conn = fake.conn().await;
+    let options = |seconds: u32| json!({"run_options": {"ready": "tcp", "ready_timeout_seconds": seconds}});
+    ready(&mut conn, "ba-tcp-listens", ground.executable(json!({}), options(60))).await;
+    // The engine accepts connections for it all the same.
+    let unreachable = ground.executable(json!({"LISTEN_ON": "127.0.0.1"}), options(4));
+    waiting(&mut conn, "ba-tcp-unreachable", unreachable).await;
+    let state = conn.event().await.state;
+    assert!(state.status() > BackendStatus::Ready, "{state:?}");
 }
 
 #[tokio::test]
@@ -170,7 +208,7 @@ async fn limits_and_network_are_the_engines() {
     let inspected = ground.inspect("ba-limited");
     let host = &inspected["HostConfig"];
     assert_eq!((&host["CpuPeriod"], &host["CpuQuota"]), (&json!(50_000), &json!(75_000)));
-    assert_eq!(host["Memory"], 100_000_000);
+    assert_eq!((&host["Memory"], &host["MemorySwap"]), (&json!(100_000_000), &json!(100_000_000)));
     assert_eq!(host["Ulimits"], json!([{"Name": "cpu", "Hard": 60, "Soft": 60}]));
     assert!(inspected["NetworkSettings"]["Networks"].get(&network).is_some());
 }

@@ -6,8 +6,10 @@ use crate::docker_support::proxy::Mode;
 use crate::docker_support::*;
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_guard::cgroup::{Init, members};
 use nix::sys::signal::Signal;
 use serde_json::json;
+use std::time::SystemTime;
 
 #[tokio::test]
 async fn a_stopped_engine_keeps_no_container_past_its_deadline() {
@@ -79,6 +81,42 @@ async fn a_container_whose_engine_is_dead_is_ended_at_its_deadline() {
     engine.run();
 }
 
+/// Needs gVisor's `runsc` on the `PATH`, as Debian's package of that name has it.
+#[tokio::test]
+async fn under_gvisor_a_soft_end_reaches_the_backend_and_a_hard_one_kills() {
+    if std::process::Command::new("runsc").arg("--version").output().is_err() {
+        return eprintln!("SKIP: no runsc here");
+    }
+    // Old versions cannot set up their own network stack on new kernels.
+    let config = json!({"runtimes": {"runsc": {"path": "runsc", "runtimeArgs": ["--network=host"]}}});
+    let Some(engine) = Engine::with_config(&config.to_string()) else { return };
+    let Some(ground) = Ground::on(&engine.socket()) else { return };
+    let mut fake = Fake::start(lease(60_000, 70_000, 80_000)).await;
+    let _drone = ground.drone_with(&fake, &engine.socket(), &["--docker-runtime=runsc"]);
+    let mut conn = fake.conn().await;
+    let end = |kind| Action::Terminate { kind, reason: TerminationReason::External };
+    ready(
+        &mut conn,
+        "ba-gvisor-soft",
+        ground.executable(json!({"ON_TERM": "3", "SLOW_TERM": ""}), json!({})),
+    )
+    .await;
+    conn.act("soft", "ba-gvisor-soft", end(TerminationKind::Soft));
+    conn.expect("ba-gvisor-soft", BackendStatus::Terminating).await;
+    let ended = conn.expect("ba-gvisor-soft", BackendStatus::Terminated).await;
+    assert!(matches!(ended, BackendState::Terminated { exit_code: Some(3), .. }), "{ended:?}");
+
+    ready(&mut conn, "ba-gvisor-hard", ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
+    let id = ground.inspect("ba-gvisor-hard")["Id"].as_str().unwrap().to_owned();
+    assert!(Init::find(&id).unwrap().is_none(), "the gofer must not be taken for the container");
+    engine.signal(Signal::SIGSTOP);
+    conn.act("hard", "ba-gvisor-hard", end(TerminationKind::Hard));
+    conn.expect("ba-gvisor-hard", BackendStatus::HardTerminating).await;
+    conn.expect("ba-gvisor-hard", BackendStatus::Terminated).await;
+    until("sandbox and gofer are gone", || members(&id).is_ok_and(|left| left.is_empty())).await;
+    engine.signal(Signal::SIGCONT);
+}
+
 /// Gives the engine an image without files that was made in that year.
 fn load_image(ground: &Ground, name: &str, year: u32) {
     let dir = tempfile::tempdir().unwrap();
@@ -98,10 +136,23 @@ fn load_image(ground: &Ground, name: &str, year: u32) {
 async fn engine_flags_take_effect_and_a_slow_prune_delays_no_sweep() {
     let Some(engine) = Engine::start() else { return };
     let Some(ground) = Ground::on(&engine.socket()) else { return };
-    for (name, year) in [("unused:old", 2020), ("used:old", 2020), ("unused:new", 2200)] {
+    // When a container last had an image counts, not when it was built.
+    let notes = ground.dir.path().join("data/images");
+    std::fs::create_dir_all(&notes).unwrap();
+    for (name, year, last_use) in [
+        ("unused:long", 2200, Some(SystemTime::UNIX_EPOCH)),
+        ("unused:lately", 2020, Some(SystemTime::now())),
+        ("just:pulled", 2020, None),
+        ("in:use", 2020, Some(SystemTime::UNIX_EPOCH)),
+    ] {
         load_image(&ground, name, year);
+        let note = notes.join(ground.docker(&["image", "inspect", "-f", "{{.Id}}", name]));
+        if let Some(at) = last_use {
+            std::fs::File::create(note).unwrap().set_modified(at).unwrap();
+        }
     }
-    ground.docker(&["create", "used:old"]);
+    ground.docker(&["tag", "unused:long", "other:name"]);
+    ground.docker(&["create", "in:use"]);
     let proxy = ground.proxy();
     proxy.set(Mode::HoldPrunes);
     let mut fake = Fake::start(lease(60_000, 70_000, 80_000)).await;
@@ -129,7 +180,9 @@ async fn engine_flags_take_effect_and_a_slow_prune_delays_no_sweep() {
     until("the next sweep", || ground.log().contains("it has no guard")).await;
 
     proxy.set(Mode::Open);
-    until("images are pruned", || ground.log().contains("removed unused images")).await;
     let exists = |image: &str| ground.docker_can(&["image", "inspect", image]);
-    assert_eq!(["unused:old", "used:old", "unused:new"].map(exists), [false, true, true]);
+    until("images are pruned", || !exists("unused:long") && !exists("other:name")).await;
+    assert_eq!(["unused:lately", "just:pulled", "in:use"].map(exists), [true; 3]);
+    let is_noted = |image| notes.join(ground.docker(&["image", "inspect", "-f", "{{.Id}}", image])).exists();
+    assert_eq!(["unused:lately", "just:pulled", "in:use"].map(is_noted), [true; 3]);
 }

@@ -11,8 +11,10 @@ use std::process::Command;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
-/// "user:secret", in the form that a registry gets.
-const AUTHORIZATION: &str = "Basic dXNlcjpzZWNyZXQ=";
+/// Wherever it begins, its base64 has both `/` and `+`, which base64url lacks.
+const PASSWORD: &str = "secret???>>>";
+/// "user:" and the password, in the form that a registry gets.
+const AUTHORIZATION: &str = "Basic dXNlcjpzZWNyZXQ/Pz8+Pj4=";
 const MANIFEST: &str = "application/vnd.docker.distribution.manifest.v2+json";
 
 fn digest(bytes: &[u8]) -> String {
@@ -112,7 +114,7 @@ async fn an_image_is_pulled_with_its_credentials_and_as_its_policy_says() {
     assert!(matches!(ended, BackendState::Terminated { reason: r, .. } if r == reason), "{ended:?}");
     assert_eq!(REGISTRY.asked.load(Ordering::SeqCst), 0);
 
-    let right = json!({"username": "user", "password": "secret"});
+    let right = json!({"username": "user", "password": PASSWORD});
     for (backend, policy, asks) in [
         ("ba-first", "IfNotPresent", true),
         ("ba-again", "IfNotPresent", false),

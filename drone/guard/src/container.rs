@@ -13,7 +13,8 @@
 //! be started, by anybody: the runtime mounts before it runs anything. The guard removes it as soon as it knows that the
 //! container runs, and when it gives up a start. So a start that an engine delayed, for however long, does nothing; and
 //! since the container's control group is joined before anything is mounted, a look at the processes *after* the removal
-//! shows whatever has slipped through. Whether anything is left is thus known without the engine.
+//! shows whatever has slipped through. Whether anything is left is thus known without the engine. After [`Report::Started`]
+//! the drone may replace the mount by another obstacle to a start, because no request of the guard is in flight any more.
 //!
 //! Invariants, beside those of the module above:
 //!

@@ -1,26 +1,33 @@
 //! The backend in the tests' image: one static program, told by its environment what to do.
 //!
 //! - answers every HTTP request on `PORT` with its environment;
+//! - `LISTEN_ON`: the address to listen on, if not all;
 //! - `ON_TERM`: `ignore` SIGTERM, or end with this exit code (0);
+//! - `SLOW_TERM`: takes a second for that;
 //! - `EXIT_CODE`: ends with it at once;
 //! - `BELOW`: does all this in a child, as `sh -c 'backend; exit $?'` does, and passes no signal on;
 //! - leaves a mark in `/plane-data`, if that is mounted, when it starts.
 
 use std::io::{Read, Write};
-use std::sync::atomic::{AtomicI32, Ordering};
+use std::sync::atomic::{AtomicI32, AtomicU32, Ordering};
 
 unsafe extern "C" {
     fn signal(number: i32, handler: usize) -> usize;
+    fn sleep(seconds: u32) -> u32;
     fn _exit(code: i32) -> !;
 }
 
 const SIGTERM: i32 = 15;
 const SIG_IGN: usize = 1;
 static TERM_CODE: AtomicI32 = AtomicI32::new(0);
+static TERM_SECONDS: AtomicU32 = AtomicU32::new(0);
 
 extern "C" fn on_term(_: i32) {
     // SAFETY: async-signal-safe.
-    unsafe { _exit(TERM_CODE.load(Ordering::SeqCst)) }
+    unsafe {
+        sleep(TERM_SECONDS.load(Ordering::SeqCst));
+        _exit(TERM_CODE.load(Ordering::SeqCst))
+    }
 }
 
 fn main() {
@@ -29,6 +36,7 @@ fn main() {
         let status = std::process::Command::new("/backend").env_remove("BELOW").status().unwrap();
         std::process::exit(status.code().unwrap());
     }
+    TERM_SECONDS.store(var("SLOW_TERM").is_some().into(), Ordering::SeqCst);
     let handler = match var("ON_TERM").as_deref() {
         Some("ignore") => SIG_IGN,
         code => {
@@ -47,7 +55,8 @@ fn main() {
         std::process::exit(code.parse().unwrap());
     }
     let port: u16 = var("PORT").unwrap().parse().unwrap();
-    let listener = std::net::TcpListener::bind(("0.0.0.0", port)).unwrap();
+    let host = var("LISTEN_ON").unwrap_or("0.0.0.0".to_owned());
+    let listener = std::net::TcpListener::bind((host, port)).unwrap();
     println!("listens");
     let body: String = std::env::vars().map(|(name, value)| format!("{name}={value}\n")).collect();
     for stream in listener.incoming() {

@@ -25,6 +25,11 @@ fn ip(arguments: &[&str]) -> bool {
 impl Engine {
     /// None where one cannot be started: without the program, or without the right to.
     pub fn start() -> Option<Self> {
+        Self::with_config("{}")
+    }
+
+    /// The same with this `daemon.json`.
+    pub fn with_config(config: &str) -> Option<Self> {
         if Command::new("dockerd").arg("--version").output().is_err() || !nix::unistd::geteuid().is_root() {
             let _ = writeln!(std::io::stderr(), "SKIP: no dockerd here, or not root");
             return None;
@@ -37,7 +42,7 @@ impl Engine {
         let mut engine = Self { dir: tempfile::tempdir().unwrap(), bridge, process: None };
         assert!(ip(&["addr", "add", &address, "dev", &engine.bridge]), "no address");
         assert!(ip(&["link", "set", &engine.bridge, "up"]));
-        std::fs::write(engine.at("config.json"), "{}").unwrap();
+        std::fs::write(engine.at("config.json"), config).unwrap();
         engine.run();
         Some(engine)
     }

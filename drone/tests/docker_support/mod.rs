@@ -6,7 +6,7 @@ pub mod proxy;
 
 use crate::common::*;
 use holdfast_api::drone::{AcquiredKey, Action};
-use holdfast_api::{BackendStatus, KeyConfig, LeaseConfig};
+use holdfast_api::{BackendState, BackendStatus, KeyConfig, LeaseConfig};
 use nix::fcntl::{Flock, FlockArg};
 use proxy::Proxy;
 use serde_json::{Value, json};
@@ -17,7 +17,7 @@ use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-const ENGINE: &str = "/var/run/docker.sock";
+pub const ENGINE: &str = "/var/run/docker.sock";
 const PREFIX: &str = "holdfast-drone-test-";
 
 fn docker_at(engine: &Path, arguments: &[&str]) -> Command {
@@ -279,6 +279,16 @@ pub async fn ready(conn: &mut Conn, backend: &str, executable: Value) -> SocketA
     let address = waiting(conn, backend, executable).await;
     conn.expect(backend, BackendStatus::Ready).await;
     address
+}
+
+/// Spawns a container that the drone must refuse; returns the message.
+pub async fn refused(conn: &mut Conn, backend: &str, executable: Value) -> String {
+    spawn(conn, backend, executable, key("room", "")).await;
+    conn.expect(backend, BackendStatus::Loading).await;
+    match conn.expect(backend, BackendStatus::Terminated).await {
+        BackendState::Terminated { message: Some(message), .. } => message,
+        ended => panic!("{ended:?}"),
+    }
 }
 
 /// What a backend answers.

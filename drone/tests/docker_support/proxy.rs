@@ -17,7 +17,7 @@ pub enum Mode {
     HoldStartAnswers,
     /// Requests to start, and everything after them, do not arrive until it is open again.
     HoldStarts,
-    /// Requests to remove unused images do not arrive until it is open again.
+    /// Requests to list images, with which pruning begins, do not arrive until it is open again.
     HoldPrunes,
     /// Every connection is cut.
     Cut,
@@ -82,7 +82,7 @@ async fn connection(
             let passes = |mode: &Mode| match mode {
                 Mode::Hang => false,
                 Mode::HoldStarts => !is_start,
-                Mode::HoldPrunes => !String::from_utf8_lossy(&bytes).contains("/images/prune"),
+                Mode::HoldPrunes => !String::from_utf8_lossy(&bytes).contains("/images/json"),
                 _ => true,
             };
             there_mode.wait_for(passes).await.ok()?;

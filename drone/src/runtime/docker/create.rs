@@ -3,16 +3,15 @@
 use super::engine::{ENGINE_MAX, Engine};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
+use super::{DockerConfig, network, permit};
 use crate::runtime::{BackendSpec, own_ip};
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::models::{
     ContainerCreateBody, HostConfig, HostConfigLogConfig, Mount, MountType, PortBinding, ResourcesUlimits,
-    RestartPolicy, RestartPolicyNameEnum,
+    RestartPolicy, RestartPolicyNameEnum, SystemInfo,
 };
-use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, InspectNetworkOptions,
-};
+use bollard::query_parameters::{CreateContainerOptionsBuilder, CreateImageOptionsBuilder};
 use futures::StreamExt;
 use holdfast_api::FieldError;
 use std::collections::HashMap;
@@ -20,7 +19,7 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::timeout;
-use tracing::info;
+use tracing::{info, warn};
 
 /// Where a backend listens in its container.
 pub(super) const CONTAINER_PORT: u16 = 8080;
@@ -40,6 +39,8 @@ const LOG_SHARES: u64 = 1_024;
 const LOG_BYTES_MIN: u64 = 16 * 1024;
 /// Output that waits for the disk in the engine. What has no room is dropped, and the container continues.
 const LOG_BUFFER: &str = "1m";
+/// The field that asks for a disk limit.
+const DISK_LIMIT: &str = "executable.resource_limits.disk_limit_bytes";
 
 /// Why a container was not made.
 #[derive(Debug, thiserror::Error)]
@@ -92,6 +93,48 @@ pub(super) fn is_not_found(error: &EngineError) -> bool {
     matches!(error, EngineError::DockerResponseServerError { status_code: 404, .. })
 }
 
+/// Makes sure that the engine has the network, and will not ignore the disk limit.
+pub(super) async fn check_engine(
+    docker: &Docker,
+    fields: &ContainerFields,
+    isolate: bool,
+) -> Result<(), CreateError> {
+    if fields.limits.disk_bytes.is_some()
+        && has_containerd_store(&ask("describe itself", ENGINE_MAX, docker.info()).await?)
+    {
+        let problem =
+            "is not possible with this drone's engine: its containerd image store ignores disk limits";
+        return Err(FieldError::new(DISK_LIMIT, problem).into());
+    }
+    let Some(name) = &fields.network else { return Ok(()) };
+    if isolate {
+        if !ask(&format!("create network {name}"), ENGINE_MAX, network::ensure_isolated(docker)).await? {
+            let problem = format!(
+                "--isolate-containers: network {name} lets its containers reach each other; remove it, and the drone \
+                 creates it again"
+            );
+            return Err(io::Error::other(problem).into());
+        }
+    } else if ask(&format!("look for network {name}"), ENGINE_MAX, network::options_of(docker, name))
+        .await?
+        .is_none()
+    {
+        let problem = format!("names {name}, which is no network of this drone's engine");
+        return Err(FieldError::new("executable.network_name", problem).into());
+    }
+    Ok(())
+}
+
+/// This store is the default of new installations since Docker 29.
+fn has_containerd_store(engine: &SystemInfo) -> bool {
+    engine
+        .driver_status
+        .iter()
+        .flatten()
+        .flatten()
+        .any(|status| status.starts_with("io.containerd.snapshotter."))
+}
+
 /// Makes sure that the image is here, as the policy says.
 pub(super) async fn image(docker: &Docker, fields: &ContainerFields) -> Result<(), CreateError> {
     let image = fields.image.as_str();
@@ -123,8 +166,32 @@ pub(super) async fn image(docker: &Docker, fields: &ContainerFields) -> Result<(
     ask(&format!("pull image {image}"), PULL_MAX, pull).await
 }
 
-/// Makes the container and returns its id. Nothing of it runs. The permit must exist. `engine` is what this drone wants for all
-/// of its containers.
+/// What the drone's flags set for all of its containers.
+pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerCreateBody {
+    let list = |item: &str| Some(vec![item.to_owned()]);
+    let mut host = HostConfig {
+        runtime: config.runtime.clone(),
+        log_config: Some(log_config(config.log.as_ref(), output_bytes_max)),
+        ..HostConfig::default()
+    };
+    if config.backend_user.is_some() {
+        // The image may have setuid programs, and programs with file capabilities.
+        host.security_opt = list("no-new-privileges");
+        host.cap_drop = list("ALL");
+        // Web servers often have this one as a file capability, and could not be executed without it.
+        host.cap_add = list("NET_BIND_SERVICE");
+    } else if config.isolate {
+        // The engine does not filter ARP, so with raw sockets a container could receive another's traffic.
+        host.cap_drop = list("NET_RAW");
+    }
+    ContainerCreateBody {
+        user: config.backend_user.clone(),
+        host_config: Some(host),
+        ..ContainerCreateBody::default()
+    }
+}
+
+/// Makes the container and returns its id. Nothing of it runs. The permit must exist.
 pub(super) async fn container(
     docker: &Docker,
     owner: &Owner,
@@ -132,19 +199,9 @@ pub(super) async fn container(
     fields: &ContainerFields,
     mount: Option<&Path>,
     dir: &Path,
-    engine: HostConfig,
+    common: ContainerCreateBody,
 ) -> Result<String, CreateError> {
-    if let Some(network) = &fields.network {
-        let look = docker.inspect_network(network, None::<InspectNetworkOptions>);
-        match ask(&format!("look for network {network}"), ENGINE_MAX, look).await {
-            Err(CreateError::Engine { source, .. }) if is_not_found(&source) => {
-                let problem = format!("names {network}, which is no network of this drone's engine");
-                return Err(FieldError::new("executable.network_name", problem).into());
-            }
-            looked => drop(looked?),
-        }
-    }
-    let mut mounts = vec![bind(&super::permit_in(dir), PERMIT_TARGET, true)?];
+    let mut mounts = vec![bind(&permit::mount(dir), PERMIT_TARGET, true)?];
     if let Some(mount) = mount {
         mounts.push(bind(mount, MOUNT_TARGET, false)?);
     }
@@ -161,30 +218,37 @@ pub(super) async fn container(
         host_config: Some(HostConfig {
             port_bindings: Some(HashMap::from([(port, Some(vec![binding]))])),
             mounts: Some(mounts),
+            devices: Some(vec![permit::device(dir)]),
             network_mode: fields.network.clone(),
             // Only its guard starts it, and only once.
             restart_policy: Some(RestartPolicy {
                 name: Some(RestartPolicyNameEnum::NO),
                 maximum_retry_count: None,
             }),
-            ..limited(&fields.limits, engine)
+            ..limited(&fields.limits, common.host_config.unwrap_or_default())
         }),
-        ..ContainerCreateBody::default()
+        ..common
     };
     let options = CreateContainerOptionsBuilder::new().name(&owner.container_name(&spec.id)).build();
     let created = ask("create the container", ENGINE_MAX, docker.create_container(Some(options), body)).await;
     match created {
-        Ok(created) => Ok(created.id),
+        Ok(created) => {
+            // Such as a limit that the kernel lacks, and that the engine has therefore discarded.
+            for warning in created.warnings {
+                warn!(backend = spec.id, "the engine warns: {warning}");
+            }
+            Ok(created.id)
+        }
         Err(e) if fields.limits.disk_bytes.is_some() && e.to_string().contains("storage-opt") => {
             let problem = format!("is not possible with this drone's engine: {e}");
-            Err(FieldError::new("executable.resource_limits.disk_limit_bytes", problem).into())
+            Err(FieldError::new(DISK_LIMIT, problem).into())
         }
         Err(e) => Err(e),
     }
 }
 
 /// How the engine keeps a container's output: by the driver that was asked for, or its share of what is kept of all backends.
-pub(super) fn log_config(
+fn log_config(
     driver: Option<&(String, Vec<(String, String)>)>,
     output_bytes_max: u64,
 ) -> HostConfigLogConfig {
@@ -231,6 +295,8 @@ fn limited(limits: &Limits, engine: HostConfig) -> HostConfig {
         cpu_period: limits.cpu_period_us,
         cpu_quota: limits.cpu_quota_us,
         memory: limits.memory_bytes,
+        // Memory and swap together, as for a process. The engine's default is twice the memory.
+        memory_swap: limits.memory_bytes,
         ulimits: limits.cpu_time_s.map(|seconds| {
             vec![ResourcesUlimits { name: Some("cpu".to_owned()), soft: Some(seconds), hard: Some(seconds) }]
         }),
@@ -279,6 +345,16 @@ mod tests {
         assert_eq!((host.cpu_quota, host.cpu_period, host.memory), (Some(50_000), None, Some(10_000_000)));
         assert_eq!(host.ulimits.unwrap()[0].soft, Some(7));
         assert_eq!(host.storage_opt.unwrap()["size"], "5");
+    }
+
+    #[test]
+    fn the_containerd_store_is_told_from_a_graph_driver() {
+        let has =
+            |status| has_containerd_store(&serde_json::from_value(json!({"DriverStatus": status})).unwrap());
+        assert!(has(json!([["driver-type", "io.containerd.snapshotter.v1"]])));
+        assert!(
+            !has(json!([["Backing Filesystem", "xfs"], ["Supports d_type", "true"]])) && !has(json!(null))
+        );
     }
 
     #[test]

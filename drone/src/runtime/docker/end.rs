@@ -6,7 +6,6 @@ use crate::runtime::leftovers::hunt_down;
 use bollard::errors::Error as EngineError;
 use bollard::query_parameters::{InspectContainerOptions, RemoveContainerOptionsBuilder};
 use holdfast_guard::hunt::Remains;
-use std::io;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -71,14 +70,6 @@ pub(super) async fn remove(engine: &Engine, id: &str) -> Result<(), EndError> {
         Ok(Err(EngineError::DockerResponseServerError { status_code: 404, .. })) => Ok(()),
         Ok(Err(e)) => Err(e.into()),
         Err(_) => Err(EndError::TooLong),
-    }
-}
-
-/// From now on no one can start the container. Its permit may have been removed before.
-pub(super) async fn remove_permit(permit: &Path) -> io::Result<()> {
-    match tokio::fs::remove_file(permit).await {
-        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
-        _ => Ok(()),
     }
 }
 

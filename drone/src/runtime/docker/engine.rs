@@ -2,7 +2,7 @@
 //! engine that is away must not keep a drone from adopting what runs.
 
 use super::preflight::{self, PreflightError};
-use bollard::{API_DEFAULT_VERSION, Docker};
+use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -77,7 +77,7 @@ impl Engine {
         loop {
             let reached = match Docker::connect_with_unix(&address, ENGINE_MAX.as_secs(), API_DEFAULT_VERSION)
             {
-                Ok(docker) => docker.negotiate_version().await,
+                Ok(docker) => docker.with_request_modifier(url_safe_credentials).negotiate_version().await,
                 Err(e) => Err(e),
             };
             match reached {
@@ -111,6 +111,18 @@ impl Engine {
         self.access.send_modify(|access| access.visible = Some(visible));
         true
     }
+}
+
+/// bollard encodes a registry's credentials in standard base64. The engine decodes base64url, and pulls anonymously if that
+/// fails. We send no other encoded header.
+fn url_safe_credentials(mut request: BollardRequest) -> BollardRequest {
+    if let Some(header) = request.headers_mut().get_mut("x-registry-auth")
+        && let Ok(standard) = header.to_str()
+        && let Ok(url_safe) = standard.replace('+', "-").replace('/', "_").parse()
+    {
+        *header = url_safe;
+    }
+    request
 }
 
 #[cfg(test)]

@@ -1,5 +1,6 @@
 //! What a container is asked to be: Plane's fields, checked. Each refusal names its field.
 
+use super::network::ISOLATED;
 use crate::runtime::mount::{self, MountField};
 use bollard::auth::DockerCredentials;
 use holdfast_api::FieldError;
@@ -51,11 +52,15 @@ pub(super) struct ContainerFields {
     pub(super) limits: Limits,
     pub(super) mount: MountField,
     pub(super) network: Option<String>,
+    /// The request has a `user`, which means nothing for a container.
+    pub(super) names_user: bool,
 }
 
 impl ContainerFields {
     pub(super) fn check(executable: &DockerExecutable) -> Result<Self, FieldError> {
+        let mut executable = executable.clone();
         Ok(Self {
+            names_user: executable.take_user().is_some(),
             image: image(&executable.image)?,
             pull_policy: pull_policy(executable.pull_policy.as_deref())?,
             credentials: credentials(executable.credentials.as_ref())?,
@@ -64,6 +69,15 @@ impl ContainerFields {
             mount: mount::field(executable.mount.as_ref())?,
             network: network(executable.network_name.as_deref())?,
         })
+    }
+
+    /// Applies `--isolate-containers`, and refuses what would undo it.
+    pub(super) fn isolate(&mut self) -> Result<(), FieldError> {
+        if self.network.get_or_insert_with(|| ISOLATED.to_owned()) != ISOLATED {
+            let problem = "must be omitted, because this drone runs with --isolate-containers";
+            return Err(FieldError::new("executable.network_name", problem));
+        }
+        self.mount.check_is_flat()
     }
 }
 

@@ -1,14 +1,18 @@
 //! What the drone knows of a container whose guard it watches.
 
+use super::permit;
 use crate::runtime::guard_process::GuardProcess;
 use crate::runtime::watcher::Held;
 use holdfast_agent::{Observation, Place};
 use holdfast_guard::Report;
 use holdfast_guard::cgroup::Init;
+use std::path::Path;
 use tokio::sync::watch;
+use tracing::warn;
 
 pub(super) struct HeldContainer<'a> {
     container: &'a str,
+    permit: &'a Path,
     is_running: watch::Sender<bool>,
     /// The container's first process was seen by this drone.
     pub(super) seen: bool,
@@ -16,9 +20,9 @@ pub(super) struct HeldContainer<'a> {
 
 impl<'a> HeldContainer<'a> {
     /// Also whether it runs, from now on.
-    pub(super) fn new(container: &'a str) -> (Self, watch::Receiver<bool>) {
+    pub(super) fn new(container: &'a str, permit: &'a Path) -> (Self, watch::Receiver<bool>) {
         let (is_running, runs) = watch::channel(false);
-        (Self { container, is_running, seen: false }, runs)
+        (Self { container, permit, is_running, seen: false }, runs)
     }
 }
 
@@ -27,6 +31,12 @@ impl Held for HeldContainer<'_> {
         match report {
             Report::Started { pid } => {
                 self.is_running.send_replace(true);
+                let permit = self.permit.to_owned();
+                tokio::task::spawn_blocking(move || {
+                    if let Err(e) = permit::allow_copying(&permit) {
+                        warn!(permit = %permit.display(), "docker cp will fail for this container: {e}");
+                    }
+                });
                 if *pid <= 0 {
                     return None;
                 }

@@ -24,8 +24,11 @@ mod end;
 mod engine;
 mod fields;
 mod held;
+mod images;
 mod labels;
+mod network;
 mod output;
+mod permit;
 mod preflight;
 mod prune;
 mod stats;
@@ -39,7 +42,6 @@ use super::{BackendSpec, Runtime, mount};
 use crate::adopt::Link;
 use crate::data_dir::BackendsDir;
 use crate::output_reader::Output;
-use bollard::models::HostConfig;
 use create::CreateError;
 use engine::{Engine, REACH_INTERVAL};
 use fields::ContainerFields;
@@ -51,7 +53,6 @@ use holdfast_api::http::{DockerExecutable, Executable};
 use holdfast_guard::{Arm, ContainerTarget, Containment};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashSet};
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -60,20 +61,8 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::spawn_blocking;
 use tracing::warn;
 
-/// Name of the file without which a container cannot be started, in the backend's directory.
-const PERMIT: &str = "permit";
 /// Longest time until a container is made: that for its image, and a minute.
 const MAKE_MAX: Duration = create::PULL_MAX.saturating_add(Duration::from_secs(60));
-
-/// The base of what is mounted is not usable.
-#[derive(Debug, thiserror::Error)]
-#[error("--mount-base {path}: {source}")]
-pub struct MountBaseError {
-    /// Where.
-    path: PathBuf,
-    /// What.
-    source: io::Error,
-}
 
 /// Where the engine is, and what may be mounted.
 #[derive(Debug, Clone)]
@@ -88,23 +77,14 @@ pub struct DockerConfig {
     pub prune_after: Option<Duration>,
     /// Whether containers are kept from reaching each other.
     pub isolate: bool,
-    /// The user that all containers run as, `USER[:GROUP]` by name or number.
+    /// The user that all containers run as, as the numbers `UID:GID`: the image decides what a name means.
     pub backend_user: Option<String>,
 }
 
 impl DockerConfig {
     /// An engine at this Unix socket. Backends may have directories mounted that are below `mount_base`, none without.
-    pub fn new(socket: PathBuf, mount_base: Option<PathBuf>) -> Result<Self, MountBaseError> {
-        let checked = |path: PathBuf| {
-            // Without links in it: below it none is followed.
-            path.canonicalize()
-                .and_then(
-                    |base| if base.is_dir() { Ok(base) } else { Err(io::ErrorKind::NotADirectory.into()) },
-                )
-                .map_err(|source| MountBaseError { path, source })
-        };
-        let mount_base = mount_base.map(checked).transpose()?;
-        Ok(Self {
+    pub fn new(socket: PathBuf, mount_base: Option<PathBuf>) -> Self {
+        Self {
             socket,
             mount_base,
             runtime: None,
@@ -112,7 +92,7 @@ impl DockerConfig {
             prune_after: None,
             isolate: false,
             backend_user: None,
-        })
+        }
     }
 }
 
@@ -129,6 +109,8 @@ pub struct DockerRuntime {
     stats_turns: Arc<Semaphore>,
     /// Backends that a task of this drone watches.
     watched: Arc<Mutex<HashSet<String>>>,
+    /// With `--prune-after`: the images of the containers that sweeps have seen since images were last pruned.
+    used_images: Arc<Mutex<HashSet<String>>>,
 }
 
 /// A backend counts as watched until this is dropped.
@@ -141,11 +123,6 @@ impl Drop for Watched {
     fn drop(&mut self) {
         self.all.lock().remove(&self.backend);
     }
-}
-
-/// The permit in a backend's directory.
-fn permit_in(dir: &Path) -> PathBuf {
-    dir.join(PERMIT)
 }
 
 impl DockerRuntime {
@@ -166,6 +143,7 @@ impl DockerRuntime {
             family: Family::new()?,
             stats_turns: Arc::new(Semaphore::new(stats::REQUESTS_MAX)),
             watched: Arc::default(),
+            used_images: Arc::default(),
         };
         tokio::spawn(runtime.clone().look_after_engine());
         if !runtime.dirs.has_unfinished()? {
@@ -179,22 +157,14 @@ impl DockerRuntime {
         self.engine.reach().await;
         if let Some(age) = self.config.prune_after {
             // It can take minutes, for which no container without a guard may continue.
-            tokio::spawn(self.clone().prune_images(age));
+            tokio::spawn(images::keep_pruning(self.clone(), age));
         }
         loop {
             let checked = self.engine.check().await;
-            self.family.reap();
             if let Err(e) = prune::sweep(&self).await {
                 warn!("containers without a guard may be left: {e}");
             }
             tokio::time::sleep(if checked { prune::INTERVAL } else { REACH_INTERVAL }).await;
-        }
-    }
-
-    async fn prune_images(self, age: Duration) {
-        loop {
-            prune::images(&self.engine, age).await;
-            tokio::time::sleep(prune::IMAGES_INTERVAL).await;
         }
     }
 
@@ -235,7 +205,7 @@ impl DockerRuntime {
         };
         // Not in `make`, which may be given up: then the permit could appear after it was removed.
         let dir = self.make_permit(&spec.id).await?;
-        let permit = permit_in(&dir);
+        let permit = permit::path(&dir);
         let made = tokio::select! {
             made = self.make(&spec, docker, &dir, observations) => made,
             // What was made of it by then, or still is, cannot be started without a permit.
@@ -245,7 +215,7 @@ impl DockerRuntime {
         let container = match made {
             Ok(Some(container)) => container,
             not_made => {
-                end::remove_permit(&permit).await?;
+                permit::remove(&permit).await?;
                 return not_made.map(|_| ());
             }
         };
@@ -323,7 +293,7 @@ impl DockerRuntime {
         first: Desired,
         observations: &mpsc::Sender<Observation>,
     ) {
-        let (mut held, is_running) = HeldContainer::new(container);
+        let (mut held, is_running) = HeldContainer::new(container, permit);
         let watcher = Watcher { clock: self.clock, backend, observations };
         let tell_use =
             stats::tell_use(&self.engine, &self.stats_turns, (backend, container), is_running, observations);
@@ -355,7 +325,7 @@ impl DockerRuntime {
         let (dirs, backend) = (self.dirs.clone(), backend.to_owned());
         let make = move || {
             let dir = dirs.create(&backend)?.dir;
-            File::create(permit_in(&dir))?;
+            permit::create(&dir)?;
             Ok(dir)
         };
         spawn_blocking(make).await.map_err(io::Error::other)?
@@ -369,20 +339,22 @@ impl DockerRuntime {
         dir: &Path,
         observations: &mpsc::Sender<Observation>,
     ) -> Result<Option<String>, CreateError> {
-        let fields = ContainerFields::check(executable)?;
-        let (base, wanted, key) = (self.config.mount_base.clone(), fields.mount.clone(), spec.key.clone());
-        let mount = spawn_blocking(move || mount::directory(base.as_deref(), &wanted, &key));
-        let mount = mount.await.map_err(io::Error::other)??;
+        let mut fields = ContainerFields::check(executable)?;
+        if self.config.isolate {
+            fields.isolate()?;
+        }
+        let (base, user) = (self.config.mount_base.as_deref(), self.config.backend_user.as_deref());
+        if let Some(user) = user.filter(|_| fields.names_user) {
+            let problem = format!("must be omitted, because this drone runs with --backend-user {user}");
+            return Err(FieldError::new("executable.user", problem).into());
+        }
+        let mount = mount::directory(base, &fields.mount, &spec.key, user).await?;
         let docker = create::usable(&self.engine).await?;
+        create::check_engine(&docker, &fields, self.config.isolate).await?;
         create::image(&docker, &fields).await?;
         tell(observations, Observation::Starting).await;
-        let mount = mount.as_deref();
-        let engine = HostConfig {
-            runtime: self.config.runtime.clone(),
-            log_config: Some(create::log_config(self.config.log.as_ref(), self.dirs.output_bytes_max())),
-            ..HostConfig::default()
-        };
-        create::container(&docker, &self.owner, spec, &fields, mount, dir, engine).await.map(Some)
+        let common = create::common(&self.config, self.dirs.output_bytes_max());
+        create::container(&docker, &self.owner, spec, &fields, mount.as_deref(), dir, common).await.map(Some)
     }
 
     async fn start_guard(

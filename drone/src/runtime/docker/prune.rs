@@ -3,13 +3,11 @@
 
 use super::DockerRuntime;
 use super::end::{self, EndError};
-use super::engine::Engine;
 use super::labels::{self, BACKEND, Owner};
 use crate::data_dir::has_guard;
 use bollard::models::{ContainerSummary, ContainerSummaryStateEnum as State};
-use bollard::query_parameters::{ListContainersOptionsBuilder, PruneImagesOptionsBuilder};
+use bollard::query_parameters::ListContainersOptionsBuilder;
 use futures::stream::{self, StreamExt};
-use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tokio::task::spawn_blocking;
@@ -22,10 +20,6 @@ pub const ENDED_MAX: usize = 100;
 pub(super) const INTERVAL: Duration = Duration::from_secs(10);
 /// Longest time for the engine's list.
 const LIST_MAX: Duration = Duration::from_secs(30);
-/// How often unused images are removed, if at all.
-pub(super) const IMAGES_INTERVAL: Duration = Duration::from_secs(60 * 60);
-/// Longest time for that.
-const IMAGES_MAX: Duration = Duration::from_secs(600);
 /// Containers that are ended at a time.
 const AT_A_TIME_MAX: usize = 8;
 
@@ -76,6 +70,9 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     let docker = runtime.engine.reached().await;
     let list = timeout(LIST_MAX, docker.list_containers(Some(options)));
     let list = list.await.map_err(|_| EndError::TooLong)??;
+    if runtime.config.prune_after.is_some() {
+        runtime.used_images.lock().extend(list.iter().filter_map(|container| container.image_id.clone()));
+    }
     // Taken on, or let go of, while the engine made its list: either is left to the next time.
     let watched_after = runtime.watched();
     let seen: Vec<Seen> = see_all(runtime, list)
@@ -96,31 +93,12 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
     done.into_iter().collect()
 }
 
-/// Removes the engine's images that no container uses and that are older than this.
-pub(super) async fn images(engine: &Engine, age: Duration) {
-    let docker = engine.reached().await;
-    let filter = |value: String| vec![value];
-    let filters = HashMap::from([
-        ("dangling", filter("false".to_owned())),
-        ("until", filter(format!("{}s", age.as_secs()))),
-    ]);
-    let options = PruneImagesOptionsBuilder::new().filters(&filters).build();
-    match timeout(IMAGES_MAX, docker.prune_images(Some(options))).await {
-        Ok(Ok(pruned)) => match pruned.images_deleted.map_or(0, |deleted| deleted.len()) {
-            0 => {}
-            count => info!(count, bytes = pruned.space_reclaimed, "removed unused images"),
-        },
-        Ok(Err(e)) => warn!("unused images are not removed: {e}"),
-        Err(_) => warn!("unused images are not removed: the engine takes too long"),
-    }
-}
-
 async fn carry_out(runtime: &DockerRuntime, container: &Seen, fate: Fate) -> Result<(), EndError> {
     let (engine, backend, id) = (&runtime.engine, &container.backend, &container.id);
     let done = match fate {
         Fate::End => {
             warn!(backend, container = id, state = %container.state, "it has no guard: ending it");
-            let permit = container.dir.as_deref().map(super::permit_in);
+            let permit = container.dir.as_deref().map(super::permit::path);
             end::end_and_remove(engine, id, permit.as_deref()).await
         }
         Fate::Remove => {
@@ -141,7 +119,7 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
     let list = timeout(LIST_MAX, docker.list_containers(Some(options)));
     let list = list.await.map_err(|_| EndError::TooLong)??;
     for container in see_all(runtime, list).await?.into_iter().filter(|seen| seen.backend == backend) {
-        let permit = container.dir.as_deref().map(super::permit_in);
+        let permit = container.dir.as_deref().map(super::permit::path);
         end::end_and_remove(&runtime.engine, &container.id, permit.as_deref()).await?;
     }
     Ok(())

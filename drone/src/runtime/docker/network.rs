@@ -1,0 +1,64 @@
+//! The network of `--isolate-containers`: a bridge on which the engine drops all traffic between containers.
+//!
+//! All drones of an engine share it, and like the default bridge it stays when they exit. With its default address pools
+//! an engine has room for only about 30 networks, so there cannot be one per container or tenant.
+
+use super::create::is_not_found;
+use bollard::Docker;
+use bollard::errors::Error as EngineError;
+use bollard::models::NetworkCreateRequest;
+use std::collections::HashMap;
+use tokio::sync::Mutex;
+
+pub(super) const ISOLATED: &str = "holdfast-isolated";
+/// Operators' firewall rules name this interface. Old engines accept two networks of one name, but never of one interface.
+const INTERFACE: (&str, &str) = ("com.docker.network.bridge.name", "holdfast0");
+const NO_PEERS: (&str, &str) = ("com.docker.network.bridge.enable_icc", "false");
+const MTU: &str = "com.docker.network.driver.mtu";
+
+/// Creates the network if it is missing, as it is after `docker network prune`. False if a network of its name does not
+/// isolate.
+pub(super) async fn ensure_isolated(docker: &Docker) -> Result<bool, EngineError> {
+    static CREATING: Mutex<()> = Mutex::const_new(());
+    if let Some(isolates) = isolates(docker).await? {
+        return Ok(isolates);
+    }
+    let _creating = CREATING.lock().await;
+    if let Some(isolates) = isolates(docker).await? {
+        return Ok(isolates);
+    }
+    let mut options = HashMap::from([INTERFACE, NO_PEERS].map(|(name, value)| (name.into(), value.into())));
+    // The engine applies its own --mtu to the default bridge only.
+    options.extend(options_of(docker, "bridge").await?.and_then(|mut default| default.remove_entry(MTU)));
+    let network = NetworkCreateRequest {
+        name: ISOLATED.to_owned(),
+        driver: Some("bridge".to_owned()),
+        // Engines before version 27 do not filter IPv6.
+        enable_ipv6: Some(false),
+        options: Some(options),
+        ..NetworkCreateRequest::default()
+    };
+    match docker.create_network(network).await {
+        Ok(_) => Ok(true),
+        // Another drone may have been faster.
+        Err(e) => isolates(docker).await?.ok_or(e),
+    }
+}
+
+/// `None` if the network is missing.
+async fn isolates(docker: &Docker) -> Result<Option<bool>, EngineError> {
+    let options = options_of(docker, ISOLATED).await?;
+    Ok(options.map(|options| options.get(NO_PEERS.0).is_some_and(|value| value == NO_PEERS.1)))
+}
+
+/// `None` if the network is missing.
+pub(super) async fn options_of(
+    docker: &Docker,
+    network: &str,
+) -> Result<Option<HashMap<String, String>>, EngineError> {
+    match docker.inspect_network(network, None).await {
+        Ok(network) => Ok(Some(network.options.unwrap_or_default())),
+        Err(e) if is_not_found(&e) => Ok(None),
+        Err(e) => Err(e),
+    }
+}

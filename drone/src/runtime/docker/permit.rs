@@ -1,0 +1,68 @@
+//! The files in a backend's directory that let its container start once, and never again.
+//!
+//! ```text
+//!                   until the container has started       afterwards
+//!   permit          an empty file                         removed by the guard
+//!   permit.mount    a link to `permit`, mounted           an empty file
+//!   permit.device   a link to /dev/null, as a device      removed
+//! ```
+//!
+//! The mount stops a start that is already under way: see `holdfast_guard`. But `docker cp` fails while the source of any
+//! mount is missing, so once the guard's only start request has succeeded, the device takes over. The engine looks for
+//! devices at the beginning of every start, and at no other time.
+
+use bollard::models::DeviceMapping;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::symlink;
+use std::path::{Path, PathBuf};
+
+const PERMIT: &str = "permit";
+const MOUNT: &str = "permit.mount";
+const DEVICE: &str = "permit.device";
+/// Every container has this device anyway.
+const NULL: &str = "/dev/null";
+
+/// The permit in a backend's directory.
+pub(super) fn path(dir: &Path) -> PathBuf {
+    dir.join(PERMIT)
+}
+
+/// The source of the mount.
+pub(super) fn mount(dir: &Path) -> PathBuf {
+    dir.join(MOUNT)
+}
+
+pub(super) fn device(dir: &Path) -> DeviceMapping {
+    DeviceMapping {
+        path_on_host: Some(dir.join(DEVICE).to_string_lossy().into_owned()),
+        path_in_container: Some(NULL.to_owned()),
+        cgroup_permissions: Some("rwm".to_owned()),
+    }
+}
+
+pub(super) fn create(dir: &Path) -> io::Result<()> {
+    File::create(path(dir))?;
+    symlink(PERMIT, mount(dir))?;
+    symlink(NULL, dir.join(DEVICE))
+}
+
+/// Lets `docker cp` work. Call it only after the guard has reported that the container started.
+pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
+    match fs::remove_file(permit.with_file_name(DEVICE)) {
+        // An earlier drone has done this, or has created the container without the device.
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        removed => removed?,
+    }
+    let mount = permit.with_file_name(MOUNT);
+    fs::remove_file(&mount)?;
+    File::create(mount).map(drop)
+}
+
+/// From now on no one can start the container. Its permit may have been removed before.
+pub(super) async fn remove(permit: &Path) -> io::Result<()> {
+    match tokio::fs::remove_file(permit).await {
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => Ok(()),
+    }
+}
