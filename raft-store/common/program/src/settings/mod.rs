@@ -151,7 +151,16 @@ fn read_table(file: &Path) -> Result<Table, String> {
     text.parse().map_err(|error: toml::de::Error| {
         // The error's own text quotes the line, which may hold an access token.
         let before = text.bytes().take(error.span().map_or(0, |span| span.start));
-        format!("line {}: {}", 1 + before.filter(|byte| *byte == b'\n').count(), error.message())
+        let index = before.filter(|byte| *byte == b'\n').count();
+        // Text that was copied from a web page or a word processor looks right, but is not TOML.
+        let hint = match text.lines().nth(index).unwrap_or_default() {
+            line if line.contains(['“', '”', '‘', '’']) => "; the line has curly quotes",
+            line if line.contains(|c: char| c.is_whitespace() && !c.is_ascii()) => {
+                "; the line has a non-ASCII space"
+            }
+            _ => "",
+        };
+        format!("line {}: {}{hint}", index + 1, error.message())
     })
 }
 
@@ -377,6 +386,8 @@ mod tests {
             ("url = [1.0]", "url must be a string: put it in quotes"),
             ("[list]\nrows = 7.5", "list.rows must be a whole number"),
             ("pause", "expected"),
+            ("\npause\u{a0}= \"1s\"", "the line has a non-ASCII space"),
+            ("token = “hf-secret”", "the line has curly quotes"),
             ("\ntoken = hf-secret", "line 2: string values must be quoted"),
             ("pause = \"20ms\"", "pause must be 50..=2000 ms, got 20 ms"),
         ] {
