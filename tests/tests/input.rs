@@ -1,12 +1,14 @@
-//! Bad input: each has its named error, and nothing is changed by it.
+//! Input as people write it gives the same result. Bad input has its named error, and nothing is changed by it.
 
 use holdfast_api::drone::{
     CLOSE_BAD_MESSAGE, CLOSE_NAME_TAKEN, ControllerHandshake, MessageToDrone, RenewRefusal, RenewedKey,
 };
 use holdfast_api::http::{ConnectResponse, KeyInfo};
 use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::{ApiErrorKind, BackendStatus};
-use holdfast_tests::harness::{Cluster, EventKind, NO_EXPIRY, SHORT};
+use holdfast_api::{AccessRole, ApiErrorKind, BackendStatus};
+use holdfast_tests::harness::{
+    Certificates, Cluster, EventKind, LONG, NO_EXPIRY, SHORT, binary, command, wait_until,
+};
 use holdfast_tests::sim_drone::{Frames, SimError};
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -94,6 +96,7 @@ async fn each_bad_request_gets_its_named_error_and_changes_nothing() {
         ("spawn_config.executable.image", with("executable", json!({"image": ""}))),
         ("spawn_config.lifetime_limit_seconds", with("lifetime_limit_seconds", json!(-1))),
         ("spawn_config.lifetime_limit_seconds", with("lifetime_limit_seconds", json!(1u64 << 40))),
+        ("spawn_config.max_idle_seconds", with("max_idle_seconds", json!(300.5))),
         ("spawn_config.max_idle_seconds", with("max_idle_seconds", json!(-5))),
         ("spawn_config.use_static_token", with("use_static_token", json!("yes"))),
     ];
@@ -157,6 +160,82 @@ async fn names_at_their_bounds_and_unknown_fields_are_fine() {
         cluster.http.post(&format!("{}/ctrl/connect", cluster.url(2)), &body).await.ok();
     assert!(answer.spawned);
     assert_eq!(cluster.wait_status(&answer.backend_id, BackendStatus::Ready).await.key, answer.key);
+}
+
+#[tokio::test]
+async fn a_whole_number_may_be_written_as_a_float() {
+    let cluster = Cluster::builder().controllers(1).start().await;
+    let mut body = json!({"key": {"name": "k"}, "spawn_config": spawn(&cluster), "wait_ms": 3e4});
+    body["spawn_config"]["max_idle_seconds"] = json!(300.0);
+    body["spawn_config"]["ttl_ms"] = json!(3e4);
+    let answer: Value = cluster.http.post(&format!("{}/ctrl/connect", cluster.url(0)), &body).await.ok();
+    assert_eq!(answer["ttl_ms"], 30_000);
+
+    let url = |verb: &str| format!("{}/ctrl/key/{verb}", cluster.url(0));
+    let lock: Value = cluster.http.post(&url("acquire"), &json!({"name": "l", "holder": "h"})).await.ok();
+    let release = json!({"name": "l", "token": lock["token"].as_f64().unwrap()});
+    let _: Value = cluster.http.post(&url("release"), &release).await.ok();
+    assert!(cluster.key("l").await.is_none());
+}
+
+#[tokio::test]
+async fn a_token_works_however_it_was_saved_or_pasted() {
+    let cluster = Cluster::builder().controllers(1).drones(0).tokens().start().await;
+    let (token, file) = (cluster.token.as_ref().unwrap(), cluster.dir().join("saved.token"));
+    let list = |variable: &str, value: &std::ffi::OsStr| {
+        let mut holdfast = command(&binary("holdfast"), None);
+        holdfast.args(["keys", "list", "--timeout", "1m 30s"]).env("HOLDFAST_CONTROLLER", cluster.url(0));
+        let output = holdfast.env(variable, value).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+    };
+    for text in [format!("\u{feff}{token}\r\n"), format!("\"{token}\"\n"), format!("Bearer {token}")] {
+        list("HOLDFAST_TOKEN", text.as_ref());
+        for bytes in [text.encode_utf16().flat_map(u16::to_le_bytes).collect(), text.into_bytes()] {
+            std::fs::write(&file, bytes).unwrap();
+            list("HOLDFAST_TOKEN_FILE", file.as_ref());
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_drone_or_proxy_whose_token_is_refused_logs_one_error_with_the_remedy() {
+    let mut cluster = Cluster::builder().controllers(1).tokens().start().await;
+    let of_reader = cluster.create_token("reader", AccessRole::Read, None).await;
+    let (proxy, _) = cluster.start_proxy();
+    let mut processes = [cluster.drones.remove(0), proxy];
+    for (index, token, said) in [
+        (0, "hf-wrong", ["401", "with the access token from --token-file", "--role drone"]),
+        (0, &of_reader, ["403", "the role read", "--role drone"]),
+        (1, "", ["401", "has no access token", "--role proxy"]),
+    ] {
+        let process = &mut processes[index];
+        process.kill9();
+        let from = process.log().len();
+        process.set_env("HOLDFAST_TOKEN", token);
+        process.set_env("HOLDFAST_LOG", "debug");
+        process.start();
+        let log = wait_until("it has tried three times", LONG, async || {
+            let log = process.log().split_off(from);
+            if log.matches("cannot connect: HTTP 40").count() >= 3 { Ok(log) } else { Err(log) }
+        })
+        .await;
+        let shown: Vec<_> =
+            log.lines().filter(|line| line.contains("HTTP 40") && !line.contains("DEBUG")).collect();
+        assert!(shown.len() == 1 && shown[0].contains("ERROR"), "{log}");
+        assert!(said.iter().all(|part| shown[0].contains(part)), "{said:?}: {log}");
+        assert!(token.is_empty() || !log.contains(token), "the secret was logged");
+    }
+}
+
+#[tokio::test]
+async fn a_drone_that_does_not_trust_the_controller_says_so() {
+    let mut cluster = Cluster::builder().controllers(1).tls().start().await;
+    let other = Certificates::make(cluster.dir().join("other"));
+    let drone = &mut cluster.drones[0];
+    drone.kill9();
+    drone.set_flag("--ca", other.ca().to_str().unwrap());
+    drone.start();
+    drone.wait_log(0, "no TLS connection to the controller: its certificate was not issued by", LONG).await;
 }
 
 #[tokio::test]
