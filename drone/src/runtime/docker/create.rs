@@ -1,6 +1,6 @@
 //! Makes a container, without starting it: that is its guard's.
 
-use super::engine::{ENGINE_MAX, Engine};
+use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
 use super::{DockerConfig, network, permit};
@@ -87,10 +87,6 @@ async fn ask<T>(
 pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     let too_long = |_| CreateError::TooLong { what: "answer".to_owned(), within: ENGINE_MAX };
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
-}
-
-pub(super) fn is_not_found(error: &EngineError) -> bool {
-    matches!(error, EngineError::DockerResponseServerError { status_code: 404, .. })
 }
 
 /// Makes sure that the engine has the network, and will not ignore the disk limit.

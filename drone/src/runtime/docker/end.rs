@@ -1,7 +1,6 @@
 //! Ends containers without their guards: one that has died, or was never there.
 
-use super::create::is_not_found;
-use super::engine::Engine;
+use super::engine::{Engine, is_not_found};
 use crate::runtime::leftovers::hunt_down;
 use bollard::errors::Error as EngineError;
 use bollard::query_parameters::{InspectContainerOptions, RemoveContainerOptionsBuilder};

@@ -2,6 +2,7 @@
 //! engine that is away must not keep a drone from adopting what runs.
 
 use super::preflight::{self, PreflightError};
+use bollard::errors::Error as EngineError;
 use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
 use std::io;
 use std::path::PathBuf;
@@ -111,6 +112,10 @@ impl Engine {
         self.access.send_modify(|access| access.visible = Some(visible));
         true
     }
+}
+
+pub(super) fn is_not_found(error: &EngineError) -> bool {
+    matches!(error, EngineError::DockerResponseServerError { status_code: 404, .. })
 }
 
 /// bollard encodes a registry's credentials in standard base64. The engine decodes base64url, and pulls anonymously if that

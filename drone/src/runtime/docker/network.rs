@@ -3,7 +3,7 @@
 //! All drones of an engine share it, and like the default bridge it stays when they exit. With its default address pools
 //! an engine has room for only about 30 networks, so there cannot be one per container or tenant.
 
-use super::create::is_not_found;
+use super::engine::is_not_found;
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
 use bollard::models::NetworkCreateRequest;
