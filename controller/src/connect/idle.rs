@@ -3,7 +3,6 @@
 use crate::app::App;
 use crate::error::Failure;
 use holdfast_api::{BackendStatus, KeyConfig};
-use holdfast_core::command::Command;
 use holdfast_core::records::BackendRecord;
 use std::time::Duration;
 
@@ -24,15 +23,14 @@ pub(super) async fn restart(app: &App, key: &KeyConfig) -> Result<(), Failure> {
         }
         id.to_owned()
     };
-    let restarting = app.propose(Command::KeepAlives(vec![id.clone()]), None);
-    if !matches!(tokio::time::timeout(RESTART_WAIT_MAX, restarting).await, Ok(Ok(_))) {
-        app.proposals.keep_alive(id);
-    }
+    let _ = tokio::time::timeout(RESTART_WAIT_MAX, app.proposals.keep_alive_now(id)).await;
     Ok(())
 }
 
 fn is_due(backend: &BackendRecord, now_ms: u64) -> bool {
-    let Some(limit_seconds) = backend.limits.max_idle_seconds else { return false };
+    let Some(limit_seconds) = backend.limits.max_idle_seconds.filter(|limit| *limit > 0) else {
+        return false;
+    };
     // The idle time begins when the backend is ready.
     let Some((ready_at_ms, _)) =
         backend.history.iter().find(|(_, state)| state.status() == BackendStatus::Ready)

@@ -161,14 +161,17 @@ fn each_connect_gets_a_token_and_a_secret_of_its_own_unless_it_is_static() {
     let plan = planned(json!({"key": {"name": "k"}, "user": "ann"}), None).unwrap();
     let found = holder("", BackendState::Loading);
     let issue = |plan: &Plan, holder: &Holder| {
-        let issued = plan.visitor.issue_token(&[1; 32], holder, false, (5, 9)).unwrap();
+        let issued = plan.visitor.issue_token(&[1; 32], holder, false, (5, 19)).unwrap();
         (issued.token, issued.secret)
     };
     let ((one, secret), (other, other_secret)) = (issue(&plan, &found), issue(&plan, &found));
     assert!(one != other && secret != other_secret);
     let Some(token::Token::Issued(payload)) = token::read(&[1; 32], &one) else { panic!("{one}") };
     assert_eq!((payload.backend_id.as_str(), payload.user.as_deref()), ("ba-1", Some("ann")));
-    assert_eq!((Some(payload.secret), payload.issued_index), (secret, 9));
+    assert_eq!((Some(payload.secret), payload.issued_index), (secret, 19));
+    let newer = Holder { token: 20, ..found.clone() };
+    let read = token::read(&[1; 32], &issue(&plan, &newer).0);
+    assert!(matches!(read, Some(token::Token::Issued(payload)) if payload.issued_index == 20));
     assert_eq!(payload.expires_at_ms, 5 + 60 * 60 * 1000);
     let fixed = Holder { static_token: Some("s.fixed".into()), ..found };
     assert_eq!(issue(&planned(json!({}), None).unwrap(), &fixed), ("s.fixed".to_owned(), None));

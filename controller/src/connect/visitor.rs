@@ -79,7 +79,8 @@ impl Visitor {
             // The connect that started the backend has the secret of its record, so a repetition of it gets the same one.
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
-            issued_index: index,
+            // A read can see entries beyond its index, and a token that is older than its backend leads nowhere.
+            issued_index: index.max(holder.token),
         };
         let token = token::issue(key, &payload)
             .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;

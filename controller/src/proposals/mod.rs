@@ -16,7 +16,7 @@ use collector::{Collector, Tasks};
 use holdfast_core::command::{Command, HeartbeatItem, Idempotency, Proposal};
 use holdfast_raft_store::{Answer, ProposeError, Store};
 use parking_lot::Mutex;
-use signs_of_life::{propose_heartbeats, propose_keep_alives};
+use signs_of_life::{KeepAlive, propose_heartbeats, propose_keep_alives};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -31,7 +31,7 @@ pub struct Proposals {
     pub proposer: Proposer,
     pub batcher: Batcher,
     heartbeats: Collector<HeartbeatItem>,
-    keep_alives: Collector<String>,
+    keep_alives: Collector<KeepAlive>,
 }
 
 impl Proposals {

@@ -1,4 +1,4 @@
-//! One entry for the heartbeats of all drones of this controller, and one for the keep-alives of all its proxies.
+//! One entry for the heartbeats of all drones of this controller, and one for the keep-alives of all its proxies and connects.
 //!
 //! Neither is answered. A lost heartbeat is replaced by the next. A proxy's next keep-alive may be 7 s away, so those are
 //! proposed until they are known to be applied. Their backends count as in use at that later time: no limit ends one early.
@@ -7,6 +7,7 @@ use super::{DEADLINE, Proposals, Proposer};
 use holdfast_api::LeaseConfig;
 use holdfast_core::command::{Command, HeartbeatItem};
 use std::time::Duration;
+use tokio::sync::oneshot;
 
 /// How long a keep-alive waits for others.
 const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
@@ -16,6 +17,9 @@ const FIRST_WAIT: Duration = Duration::from_millis(20);
 const WAITS_PER_RENEW: u64 = 100;
 /// But no longer than this, however long the lease is: a drone keeps its name only while its heartbeats are recorded.
 const WAIT_MAX: Duration = Duration::from_millis(300);
+
+/// A backend that is in use, and a sender that is dropped once that is recorded.
+pub(super) type KeepAlive = (String, Option<oneshot::Sender<()>>);
 
 /// One that finds its queue full is dropped, since a newer one follows.
 impl Proposals {
@@ -28,9 +32,16 @@ impl Proposals {
 
     /// Has it recorded that a backend is in use.
     pub fn keep_alive(&self, backend_id: String) {
-        if self.keep_alives.try_send((backend_id, 1, KEEP_ALIVE_WAIT)).is_err() {
+        if self.keep_alives.try_send(((backend_id, None), 1, KEEP_ALIVE_WAIT)).is_err() {
             tracing::warn!("a keep-alive was dropped: too many wait to be recorded");
         }
+    }
+
+    /// As [`Self::keep_alive`], with the next entry, and waits for that.
+    pub async fn keep_alive_now(&self, backend_id: String) {
+        let (waiter, recorded) = oneshot::channel();
+        let _ = self.keep_alives.send(((backend_id, Some(waiter)), 1, FIRST_WAIT)).await;
+        let _ = recorded.await;
     }
 }
 
@@ -49,7 +60,8 @@ fn latest(mut items: Vec<HeartbeatItem>) -> Vec<HeartbeatItem> {
     items
 }
 
-pub(super) async fn propose_keep_alives(proposer: Proposer, mut in_use: Vec<String>) {
+pub(super) async fn propose_keep_alives(proposer: Proposer, all: Vec<KeepAlive>) {
+    let (mut in_use, _waiters): (Vec<_>, Vec<_>) = all.into_iter().unzip();
     in_use.sort_unstable();
     in_use.dedup();
     if let Err(error) = proposer.propose_until_known(&Command::KeepAlives(in_use)).await {

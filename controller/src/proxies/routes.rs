@@ -10,6 +10,7 @@ use crate::socket::End;
 use crate::wakeups::Topic;
 use holdfast_api::BackendState;
 use holdfast_api::proxy::{LeasedRoute, NoRoute, RouteInfo};
+use holdfast_core::codec::FORMAT_LEVEL_TENANTS;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::{BackendRecord, Presence};
 use holdfast_core::view::View;
@@ -53,12 +54,14 @@ pub async fn find(app: App, text: &str) -> Result<Result<Box<LeasedRoute>, NoRou
 
 fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) -> Result<Route, StateError> {
     let id = token.backend_id();
+    // Released controllers can give a token an index just below its backend's. Their tokens expire before an id is used again.
+    let has_long_tokens = view.format_level()? >= FORMAT_LEVEL_TENANTS;
     let backend = view.backend(id)?.filter(|backend| match token {
         Token::Static { .. } => {
             backend.access.static_token.as_deref().is_some_and(|own| token::is_same(own, text))
         }
         // An id can be used again. The fencing token is the log index at which this backend began.
-        Token::Issued(payload) => payload.issued_index >= backend.token,
+        Token::Issued(payload) => payload.issued_index >= backend.token || !has_long_tokens,
     });
     let Some(backend) = backend else {
         // Anyone can write what looks like a static token, and must not learn from it which backends exist.
@@ -240,12 +243,19 @@ mod tests {
     #[test]
     fn a_token_does_not_reach_a_later_backend_with_the_same_id() {
         let Token::Issued(payload) = issued() else { panic!("a static token") };
-        let issued_at = |issued_index| {
+        let issued_at = |issued_index, level: u32| {
             let token = Token::Issued(Payload { issued_index, ..payload.clone() });
-            look(&state(&ready(), NOW_MS + 1), NOW_MS, "", &token).unwrap()
+            let mut view = state(&ready(), NOW_MS + 1);
+            view.0.commit(
+                [((Table::Meta, keys::FORMAT.to_vec()), Some(level.to_be_bytes().to_vec()))]
+                    .into_iter()
+                    .collect(),
+            );
+            look(&view, NOW_MS, "", &token).unwrap()
         };
-        assert_eq!(issued_at(ready().token - 1), ENDED);
-        assert!(matches!(issued_at(ready().token), Route::To(_)));
+        assert_eq!(issued_at(ready().token - 1, 2), ENDED);
+        assert!(matches!(issued_at(ready().token, 2), Route::To(_)));
+        assert!(matches!(issued_at(ready().token - 1, 1), Route::To(_)), "a released controller's");
     }
 
     #[test]

@@ -26,8 +26,16 @@ fn is_exact(number: &str) -> bool {
     if !number.contains(['.', 'e', 'E']) {
         return number.parse::<i64>().is_ok() || number.parse::<u64>().is_ok();
     }
-    let mantissa = number.split(['e', 'E']).next().unwrap_or_default().replace(['-', '.'], "");
-    mantissa.trim_matches('0').len() <= FLOAT_DIGITS_MAX
+    let (written, Ok(float)) = (digits(number), number.parse::<f64>()) else { return false };
+    // The shortest form of a float, or a longer one as `%.17g` prints it.
+    let precision = written.len().clamp(1, FLOAT_DIGITS_MAX) - 1;
+    written == digits(&format!("{float:e}")) || written == digits(&format!("{float:.precision$e}"))
+}
+
+/// The significant digits of a number.
+fn digits(number: &str) -> String {
+    let mantissa = number.split(['e', 'E']).next().unwrap_or_default();
+    mantissa.replace(['-', '.'], "").trim_matches('0').to_owned()
 }
 
 #[cfg(test)]
@@ -36,10 +44,16 @@ mod tests {
 
     #[test]
     fn only_numbers_that_would_be_rounded_are_refused() {
-        let kept = r#"{"a": [18446744073709551615, -9223372036854775808, 0.30000000000000004, 1.50000000000000000000e300],
+        let kept = r#"{"a": [18446744073709551615, -9223372036854775808, 0.30000000000000004, 0.10000000000000001, 0.0, 1.50000000000000000000e300],
             "b\\": true, "c": "\" 123456789012345678901234567890 ", "123456789012345678901234567890": null}"#;
         assert_eq!(check_auth_numbers(kept), Ok(()));
-        for number in ["18446744073709551616", "-9223372036854775809", "0.123456789012345678"] {
+        for number in [
+            "18446744073709551616",
+            "-9223372036854775809",
+            "0.123456789012345678",
+            "9007199254740993.0",
+            "1e-400",
+        ] {
             let error = check_auth_numbers(&format!(r#"{{"a\\": "\"", "id":[{number}]}}"#)).unwrap_err();
             assert!(error.to_string().contains(number), "{error}");
         }
