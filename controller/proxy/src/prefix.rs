@@ -60,6 +60,17 @@ pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
     (is_same_origin && looks_like_token(token)).then(|| format!("/{token}{target}").try_into().ok())?
 }
 
+/// Removes a `Referer` that would give this token's backend another token.
+pub(crate) fn hide_other_tokens(headers: &mut HeaderMap, token: &str) {
+    let is_of_other = |referer: &HeaderValue| {
+        let segment = referer.to_str().ok().and_then(split_authority).map(|(_, path)| first_segment(path));
+        segment.is_some_and(|segment| segment != token && looks_like_token(segment))
+    };
+    if headers.get(header::REFERER).is_some_and(is_of_other) {
+        headers.remove(header::REFERER);
+    }
+}
+
 /// Adds the prefix to the URLs in the headers of one response.
 pub(crate) struct Prefix<'a> {
     token: &'a str,

@@ -154,6 +154,7 @@ impl Proxy {
         // The backend is asked to close a connection on which it gets a body.
         let protocol = request::upgrade(&parts).filter(|_| body.is_end_stream());
         let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
+        prefix::hide_other_tokens(&mut parts.headers, token);
         request::prepare(&mut parts, &body, token, &route, host.clone(), record.id.clone(), from);
         if let Some(protocol) = protocol {
             add_upgrade(&mut parts.headers, protocol);

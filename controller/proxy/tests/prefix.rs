@@ -27,3 +27,15 @@ async fn a_request_that_left_the_token_is_sent_back_without_asking_a_controller(
         assert_eq!(answer.header("cache-control"), Some("no-store"));
     }
 }
+
+#[tokio::test]
+async fn a_backend_gets_no_other_token_in_a_referer() {
+    let (controller, backend, own) = (Controller::start().await, echo().await, "A".repeat(150));
+    let proxy = start(&controller).await;
+    controller.set_route(&own, route(backend.address));
+    for (first, is_passed) in [(own.clone(), true), ("B".repeat(150), false)] {
+        let referer = format!("referer: http://{CLUSTER}/{first}/page\r\n");
+        let answer = get(proxy.address(), &format!("/{own}/"), &referer).await;
+        assert_eq!((answer.status, answer.body.contains("referer: ")), (200, is_passed), "{answer:?}");
+    }
+}
