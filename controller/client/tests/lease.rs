@@ -204,7 +204,8 @@ async fn a_ttl_that_the_controller_ignores_is_an_error() {
     client.connect(&request).await.unwrap();
     let error = client.connect_with(&request, &options).await.unwrap_err();
     assert!(matches!(error, ClientError::BadResponse { .. }), "{error}");
-    assert!(error.to_string().contains("ba-1 may have been started"), "{error}");
+    let expected = "does not support spawn_config.ttl_ms, and has connected to the backend ba-1 without it";
+    assert!(error.to_string().contains(expected), "{error}");
     assert_eq!(client.connect_with(&request, &options).await.unwrap().ttl_ms, Some(60_000));
     assert!(controller.asked()[2].body.contains(r#""ttl_ms":90000"#));
 }
