@@ -5,7 +5,6 @@
 use crate::adopt::{Link, reach};
 use crate::backend_store::CreateError;
 use crate::boot_timer::AsyncBootTimer;
-use crate::clock::ReadClock;
 use crate::connections::{LOOK_EVERY, Polled, poll};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::disk_tasks::DiskTasks;

@@ -33,7 +33,6 @@ mod adopt;
 mod backend_store;
 mod boot_timer;
 mod check;
-mod clock;
 mod config;
 mod connections;
 mod data_dir;
@@ -55,7 +54,6 @@ mod small_files;
 mod usage;
 
 pub use check::{CHECK_ARGUMENT, check};
-pub use clock::ReadClock;
 pub use config::Config;
 pub use holdfast_agent::{DroneClock, Duty, LeaseKeeper};
 pub use run::run;

@@ -1,7 +1,7 @@
 //! `holdfast-drone`: the program of one drone, and of the guards that it starts.
 
 use holdfast_api::Build;
-use holdfast_drone::{CHECK_ARGUMENT, Config, DroneClock, ReadClock};
+use holdfast_drone::{CHECK_ARGUMENT, Config, DroneClock};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
 

@@ -10,7 +10,6 @@
 //! moves from a follower to the leader, unless it avoids the leader or cannot reach it. In a move it uses the old session until
 //! the new one is open: if the whole cluster is slow, the response that a short lease needs is about to arrive there.
 
-use crate::clock::ReadClock;
 use crate::event::{Event, SessionEvent};
 use futures::{FutureExt, SinkExt, StreamExt};
 use holdfast_agent::{DroneClock, RenewalWait};

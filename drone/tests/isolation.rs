@@ -3,7 +3,6 @@
 use crate::common::{Conn, Drone, Fake, PATIENCE, alive, lease, readable_by_others, soon, vanished};
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, LeaseConfig, TerminationReason};
-use holdfast_drone::ReadClock;
 use holdfast_guard::{Hello, Update, boot_ms};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsRawFd;

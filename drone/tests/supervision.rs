@@ -6,9 +6,7 @@ use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation, Record, RecordExtras};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_api::{KeyConfig, TerminationKind};
-use holdfast_drone::{
-    BackendSpec, DataDir, DroneClock, Link, ProcessRuntime, ReadClock, Runtime, Supervised,
-};
+use holdfast_drone::{BackendSpec, DataDir, DroneClock, Link, ProcessRuntime, Runtime, Supervised};
 use std::sync::Arc;
 use tokio::sync::{Notify, mpsc, watch};
 

@@ -2,7 +2,6 @@
 
 use crate::common::*;
 use crate::conversation::STUBBORN;
-use holdfast_drone::ReadClock;
 use std::time::{Duration, Instant};
 
 /// Every step of the lease on a drone whose clock is wrong in this way (of libfaketime).

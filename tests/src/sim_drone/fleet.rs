@@ -9,7 +9,7 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::Offer;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_client::ClientTls;
-use holdfast_drone::{Discovery, DroneClock, Event, Identity, ReadClock, Session, SessionEvent, random_id};
+use holdfast_drone::{Discovery, DroneClock, Event, Identity, Session, SessionEvent, random_id};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
