@@ -11,14 +11,16 @@
 //! To list one namespace's connections, the kernel walks a hash table that all namespaces share, which takes milliseconds even
 //! if it is empty. So a container's tables are scanned only when its TCP counters, which take microseconds, show a change.
 
+use crate::socket_diag::SocketDiag;
 use crate::usage::{ProbeLog, Socket, Usage};
 use holdfast_agent::{Place, Seen};
 use parking_lot::Mutex;
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io::{self, BufRead, BufReader, ErrorKind};
-use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::debug;
@@ -66,11 +68,18 @@ fn row(line: &str) -> Option<(u16, Socket)> {
 /// The address of a listening socket in a row of a table, if it has this port.
 fn listener(line: &str, port: u16) -> Option<IpAddr> {
     let mut fields = line.split_ascii_whitespace().skip(1);
-    let (address, local_port) = fields.next()?.rsplit_once(':')?;
+    let local = socket_address(fields.next()?)?;
     let state = u8::from_str_radix(fields.nth(1)?, 16).ok()?;
-    if u16::from_str_radix(local_port, 16).ok()? != port || state != LISTEN {
-        return None;
-    }
+    (local.port() == port && state == LISTEN).then_some(local.ip())
+}
+
+/// Parses a row's `local_address` or `rem_address`.
+fn socket_address(field: &str) -> Option<SocketAddr> {
+    let (address, port) = field.rsplit_once(':')?;
+    Some(SocketAddr::new(ip_address(address)?, u16::from_str_radix(port, 16).ok()?))
+}
+
+fn ip_address(address: &str) -> Option<IpAddr> {
     // Words of 32 bits, as the machine has them in memory.
     let word =
         |at: usize| u32::from_str_radix(address.get(8 * at..8 * at + 8)?, 16).ok().map(u32::to_ne_bytes);
@@ -101,8 +110,12 @@ fn net_of(pid: Option<i32>) -> PathBuf {
     pid.map_or_else(|| PathBuf::from("/proc/net"), |pid| format!("/proc/{pid}/net").into())
 }
 
-/// Collects a table's sockets on the ports that are asked for.
-fn add(mut table: impl BufRead, sockets: &mut HashMap<u16, Vec<Socket>>) -> io::Result<()> {
+/// Collects a table's sockets on the ports that are asked for. `bytes_acked` is called with the rows of stalled ones.
+fn add(
+    mut table: impl BufRead,
+    sockets: &mut HashMap<u16, Vec<Socket>>,
+    bytes_acked: impl Fn(&str) -> Option<u64>,
+) -> io::Result<()> {
     let mut line = String::new();
     for _ in 0..ROWS_MAX {
         line.clear();
@@ -112,7 +125,11 @@ fn add(mut table: impl BufRead, sockets: &mut HashMap<u16, Vec<Socket>>) -> io::
         if let Some((port, socket)) = row(&line)
             && let Some(sockets) = sockets.get_mut(&port)
         {
-            sockets.push(socket);
+            sockets.push(match socket {
+                // A small write is acknowledged at once, so the row hardly ever shows it as queued.
+                Socket::Stalled(id) => Socket::Stalled(id.wrapping_add(bytes_acked(&line).unwrap_or(0))),
+                other => other,
+            });
         }
     }
     Err(io::Error::other(format!("more than {ROWS_MAX} connections")))
@@ -120,11 +137,21 @@ fn add(mut table: impl BufRead, sockets: &mut HashMap<u16, Vec<Socket>>) -> io::
 
 /// Reads both tables of a network namespace (`/proc/net`, `/proc/{pid}/net`) once, for all of these ports. It blocks for
 /// milliseconds.
-fn scan(net: &Path, ports: impl Iterator<Item = u16>) -> io::Result<HashMap<u16, Vec<Socket>>> {
+fn scan(pid: Option<i32>, ports: impl Iterator<Item = u16>) -> io::Result<HashMap<u16, Vec<Socket>>> {
+    let net = net_of(pid);
+    let diag = LazyCell::new(|| {
+        SocketDiag::open(pid)
+            .inspect_err(|error| debug!("cannot see what is sent in {}: {error}", net.display()))
+            .ok()
+    });
+    let bytes_acked = |line: &str| {
+        let mut addresses = line.split_ascii_whitespace().skip(1).map_while(socket_address);
+        diag.as_ref()?.bytes_acked(addresses.next()?, addresses.next()?)
+    };
     let mut sockets = ports.map(|port| (port, Vec::new())).collect();
-    add(BufReader::new(std::fs::File::open(net.join("tcp"))?), &mut sockets)?;
+    add(BufReader::new(std::fs::File::open(net.join("tcp"))?), &mut sockets, bytes_acked)?;
     match std::fs::File::open(net.join("tcp6")) {
-        Ok(table) => add(BufReader::new(table), &mut sockets)?,
+        Ok(table) => add(BufReader::new(table), &mut sockets, bytes_acked)?,
         // A kernel without IPv6.
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) => return Err(error),
@@ -196,7 +223,7 @@ pub fn poll(backends: &BTreeMap<String, Arc<Polled>>) -> Vec<(String, u64, Optio
             }
         }
         let begun = Instant::now();
-        let scanned = scan(&net, backends.iter().map(|(_, polled)| polled.place.port))
+        let scanned = scan(pid, backends.iter().map(|(_, polled)| polled.place.port))
             .inspect_err(|error| debug!("cannot scan the connections in {}: {error}", net.display()))
             .ok();
         let during = begun..Instant::now();
@@ -216,6 +243,7 @@ mod tests {
     use super::*;
     use std::io::{Read, Write};
     use std::net::{Shutdown, TcpListener, TcpStream};
+    use std::sync::mpsc;
 
     const TABLE: &str = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
@@ -248,7 +276,7 @@ mod tests {
         for table in
             [TABLE, TABLE6, "", "garbage\n\u{0}\n 1: x:y 2 01\n 1: 0:4E20", " 1: 0:4E20 0:0 06 0:0 03:zz"]
         {
-            add(table.as_bytes(), &mut ports).unwrap();
+            add(table.as_bytes(), &mut ports, |_| None).unwrap();
         }
         assert!(matches!(ports[&0x4E20][..], [Socket::Open(_), Socket::Stalled(_)]));
         // 60 s less the 50 and 30 s that are left.
@@ -271,23 +299,77 @@ mod tests {
         assert_eq!(socket("06 00000000:00000000 03:00000000"), None, "its age is not known");
     }
 
+    /// Gives this thread a network namespace with a loopback interface, if it has the right to.
+    fn enter_new_namespace() -> bool {
+        if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
+            let _ = writeln!(io::stderr(), "SKIP: no right to make a network namespace");
+            return false;
+        }
+        let any = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
+        // SAFETY: all zeros are a valid `ifreq`, and the descriptor is open.
+        let loopback_up = unsafe {
+            let mut request: libc::ifreq = std::mem::zeroed();
+            request.ifr_name[..2].copy_from_slice(&b"lo".map(|byte| byte as libc::c_char));
+            request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
+            libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(&any), libc::SIOCSIFFLAGS, &request)
+        };
+        assert_eq!(loopback_up, 0);
+        true
+    }
+
+    /// [`Usage`] counts a stalled socket for a minute from the last change of its number.
+    #[test]
+    fn a_small_write_to_a_half_closed_client_is_progress_and_silence_is_not() {
+        let check = |pid: Option<i32>, scan_there: &dyn Fn(Option<i32>, u16) -> Vec<Socket>| {
+            for (listen, connect) in
+                [("127.0.0.2", "127.0.0.2"), ("::1", "::1"), ("::ffff:127.0.0.2", "127.0.0.2")]
+            {
+                let Ok(listener) = TcpListener::bind((listen, 0)) else { continue };
+                let port = listener.local_addr().unwrap().port();
+                let mut client = TcpStream::connect((connect, port)).unwrap();
+                let (mut server, _) = listener.accept().unwrap();
+                client.shutdown(Shutdown::Write).unwrap();
+                assert_eq!(server.read(&mut [0]).unwrap(), 0);
+                let begun = Instant::now();
+                let stalled = || loop {
+                    let sockets = scan_there(pid, port);
+                    if let Some(found) = sockets.iter().find(|socket| matches!(socket, Socket::Stalled(_))) {
+                        break *found;
+                    }
+                    assert!(begun.elapsed() < Duration::from_secs(20), "{sockets:?}");
+                };
+                for _ in 0..3 {
+                    let before = stalled();
+                    assert_eq!(stalled(), before, "silence on {listen} of {pid:?}");
+                    server.write_all(b"x").unwrap();
+                    client.read_exact(&mut [0]).unwrap();
+                    assert_ne!(stalled(), before, "a write on {listen} of {pid:?}");
+                }
+            }
+        };
+        let scan_port = |pid, port| scan(pid, [port].into_iter()).unwrap().remove(&port).unwrap();
+        check(None, &scan_port);
+        // As a drone does, this thread scans a container from outside its namespace.
+        let ((ask, asked), (respond, responses)) = (mpsc::channel(), mpsc::channel());
+        let container = std::thread::spawn(move || {
+            if enter_new_namespace() {
+                check(Some(nix::unistd::gettid().as_raw()), &|pid, port| {
+                    ask.send((pid, port)).unwrap();
+                    responses.recv().unwrap()
+                });
+            }
+        });
+        asked.iter().for_each(|(pid, port)| respond.send(scan_port(pid, port)).unwrap());
+        container.join().unwrap();
+    }
+
     /// In a network namespace of its own, where only this test changes the counters.
     #[test]
     fn a_container_is_scanned_only_after_someone_but_the_drone_has_connected() {
         let in_namespace = std::thread::spawn(|| {
-            if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
-                let _ = writeln!(io::stderr(), "SKIP: no right to make a network namespace");
+            if !enter_new_namespace() {
                 return;
             }
-            let any = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
-            // SAFETY: all zeros are a valid `ifreq`, and the descriptor is open.
-            let loopback_up = unsafe {
-                let mut request: libc::ifreq = std::mem::zeroed();
-                request.ifr_name[..2].copy_from_slice(&b"lo".map(|byte| byte as libc::c_char));
-                request.ifr_ifru.ifru_flags = libc::IFF_UP as libc::c_short;
-                libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(&any), libc::SIOCSIFFLAGS, &request)
-            };
-            assert_eq!(loopback_up, 0);
             let listener = TcpListener::bind("127.0.0.1:8080").unwrap();
             let backends = polled(&[Place { pid: Some(nix::unistd::gettid().as_raw()), port: 8080 }]);
             let backend = &backends["ba-0"];
@@ -337,7 +419,7 @@ mod tests {
     #[test]
     fn what_is_no_text_is_an_error_and_no_panic() {
         let mut ports = HashMap::from([(1, Vec::new())]);
-        assert!(add(&b"\xff\xfe\n"[..], &mut ports).is_err());
+        assert!(add(&b"\xff\xfe\n"[..], &mut ports, |_| None).is_err());
     }
 
     /// On the machine's own tables.

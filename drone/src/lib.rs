@@ -51,6 +51,7 @@ mod run;
 mod runtime;
 mod session;
 mod small_files;
+mod socket_diag;
 mod usage;
 
 pub use check::{CHECK_ARGUMENT, check};

@@ -26,7 +26,7 @@ pub enum Socket {
     /// It is open. The number identifies it from scan to scan.
     Open(u64),
     /// The backend has nothing to send, and the client has closed its side or waits for the backend to read. The number changes
-    /// when the backend reads.
+    /// when the backend reads or writes.
     Stalled(u64),
     /// It is being opened, or the backend has closed it and the client has not yet.
     Changing,
