@@ -89,18 +89,17 @@ pub(super) async fn usable(engine: &Engine) -> Result<Docker, CreateError> {
     Ok(timeout(ENGINE_MAX, engine.usable()).await.map_err(too_long)??)
 }
 
-/// Makes sure that the engine has the network, and will not ignore the disk limit.
+/// Makes sure that the engine has the network, and warns if it will ignore the disk limit.
 pub(super) async fn check_engine(
     docker: &Docker,
+    backend: &str,
     fields: &ContainerFields,
     isolate: bool,
 ) -> Result<(), CreateError> {
     if fields.limits.disk_bytes.is_some()
         && has_containerd_store(&ask("describe itself", ENGINE_MAX, docker.info()).await?)
     {
-        let problem =
-            "is not possible with this drone's engine: its containerd image store ignores disk limits";
-        return Err(FieldError::new(DISK_LIMIT, problem).into());
+        warn!(%backend, "{DISK_LIMIT} is not enforced: the engine's containerd image store ignores disk limits");
     }
     let Some(name) = &fields.network else { return Ok(()) };
     if isolate {

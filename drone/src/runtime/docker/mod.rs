@@ -350,7 +350,7 @@ impl DockerRuntime {
         }
         let mount = mount::directory(base, &fields.mount, &spec.key, user).await?;
         let docker = create::usable(&self.engine).await?;
-        create::check_engine(&docker, &fields, self.config.isolate).await?;
+        create::check_engine(&docker, &spec.id, &fields, self.config.isolate).await?;
         create::image(&docker, &fields).await?;
         tell(observations, Observation::Starting).await;
         let common = create::common(&self.config, self.dirs.output_bytes_max());
