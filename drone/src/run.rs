@@ -106,6 +106,14 @@ pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
         Ok(user) => user,
         Err(e) => return usage(&format!("--backend-user: {e}")),
     };
+    // The engine changes the user of a container.
+    let changes_user = backend_user.is_some() && config.runtime == RuntimeKind::Process;
+    if changes_user && !processes::may_change_user().unwrap_or(false) {
+        return usage(
+            &"--backend-user: this drone cannot change the user of a process: run it as root with CAP_SETUID, CAP_SETGID \
+              and CAP_CHOWN, or omit the flag",
+        );
+    }
     if let Err(e) = examine_mount_base(&mut config, &data_dir) {
         return usage(&e);
     }
@@ -184,6 +192,13 @@ fn examine_mount_base(config: &mut Config, data_dir: &DataDir) -> Result<(), Str
         // Released drones of processes ignore the flag, so it must not keep one from starting.
         Err(e) => (given, Err(e)),
     };
+    if config.backend_user.is_some() && data_dir.path().starts_with(&base) {
+        return Err(format!(
+            "--mount-base {} contains --data-dir {}, so --backend-user cannot keep backends out of them: move one of the two",
+            base.display(),
+            data_dir.path().display()
+        ));
+    }
     if config.runtime == RuntimeKind::Process && data_dir.path().starts_with(&base) {
         warn!("mounts are disabled: --mount-base {} contains --data-dir", base.display());
         return Ok(());

@@ -1,13 +1,14 @@
 //! `mount` and `--backend-user` for processes, and the label that identifies a drone's `--mount-base`.
 
-use crate::common::{Conn, Drone, Fake, lease};
+use crate::common::{Conn, Drone, Fake, lease, readable_by_others};
 use holdfast_api::BackendState;
 use holdfast_api::drone::{Action, MOUNT_BASE_LABEL};
 use holdfast_guard::{Containment, GUARD_ARGUMENT, Update, boot_ms};
 use serde_json::{Value, json};
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use tempfile::TempDir;
@@ -199,14 +200,49 @@ async fn no_request_gets_another_user_than_the_backend_user() {
     assert!(refused.ends_with("Permission denied"), "{refused}");
 }
 
-#[test]
-fn a_drone_does_not_start_with_an_unknown_backend_user() {
-    let dir = tempfile::tempdir().unwrap();
-    let output =
-        Drone::command("http://127.0.0.1:9", dir.path()).arg("--backend-user=no-such-user").output().unwrap();
-    let message = String::from_utf8_lossy(&output.stderr);
-    assert!(
-        output.status.code() == Some(2) && message.contains("--backend-user: user no-such-user"),
-        "{message}"
-    );
+/// Why a drone with these flags exits with a usage error.
+async fn refusal(data_dir: &Path, configure: impl FnOnce(&mut Command) -> &mut Command) -> String {
+    let fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut command = Drone::command(&fake.url, data_dir);
+    let process = configure(&mut command).stderr(Stdio::piped()).spawn().unwrap();
+    let mut drone = Drone { process, data_dir: data_dir.to_owned() };
+    drone.ended().await;
+    let message = std::io::read_to_string(drone.process.stderr.take().unwrap()).unwrap();
+    assert_eq!(drone.process.wait().unwrap().code(), Some(2), "{message}");
+    message
+}
+
+#[tokio::test]
+async fn a_drone_does_not_start_with_an_unknown_backend_user() {
+    let (_dir, dir) = public_dir();
+    let message = refusal(&dir, |drone| drone.arg("--backend-user=no-such-user")).await;
+    assert!(message.contains("--backend-user: user no-such-user"), "{message}");
+}
+
+#[tokio::test]
+async fn a_drone_that_cannot_change_users_refuses_a_backend_user() {
+    if lacks_root() || !readable_by_others(env!("CARGO_BIN_EXE_holdfast-drone").as_ref()) {
+        return eprintln!("skipped: cannot start a drone as another user here");
+    }
+    let (_dir, dir) = public_dir();
+    chown(&dir, Some(65_534), Some(65_534)).unwrap();
+    let message = refusal(&dir, |drone| drone.args(AS_USER).uid(65_534).gid(65_534)).await;
+    assert!(message.contains("--backend-user: this drone cannot change the user"), "{message}");
+}
+
+#[tokio::test]
+async fn a_backend_user_is_refused_with_a_base_that_contains_the_data_directory() {
+    if lacks_root() {
+        return;
+    }
+    let (_dir, dir) = public_dir();
+    symlink(&dir, dir.join("link")).unwrap();
+    for runtime in ["--runtime=process", "--runtime=docker"] {
+        let message = refusal(&dir.join("data"), |drone| {
+            drone.arg(runtime).arg("--docker-socket").arg(dir.join("no-engine"));
+            drone.args(AS_USER).arg("--mount-base").arg(dir.join("link"))
+        })
+        .await;
+        assert!(message.contains("contains --data-dir"), "{message}");
+    }
 }

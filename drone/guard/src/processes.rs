@@ -160,6 +160,15 @@ pub fn may_signal_all() -> io::Result<bool> {
     Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & CAP_KILL != 0)
 }
 
+/// Whether this process may run a backend as another user, and give that user a directory.
+pub fn may_change_user() -> io::Result<bool> {
+    const CAP_CHOWN: u64 = 1;
+    const CAP_SETGID: u64 = 1 << 6;
+    const CAP_SETUID: u64 = 1 << 7;
+    let needed = CAP_CHOWN | CAP_SETGID | CAP_SETUID;
+    Ok(capabilities(&fs::read("/proc/self/status")?, "CapEff:")? & needed == needed)
+}
+
 /// The signals that were sent to a process and that it blocks.
 pub fn pending_signals(pid: i32) -> io::Result<SigSet> {
     let mask = capabilities(&fs::read(format!("/proc/{pid}/status"))?, "ShdPnd:")?;
