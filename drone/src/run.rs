@@ -179,7 +179,7 @@ pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
     }
 }
 
-/// Resolves the links in `--mount-base`, and adds the label that identifies its storage.
+/// Checks `--mount-base`, and adds the label that identifies its storage.
 fn examine_mount_base(config: &mut Config, data_dir: &DataDir) -> Result<(), String> {
     let Some(given) = config.mount_base.take() else { return Ok(()) };
     let is_adopting = data_dir.backends().has_unfinished().unwrap_or(true);
@@ -190,7 +190,7 @@ fn examine_mount_base(config: &mut Config, data_dir: &DataDir) -> Result<(), Str
             return Err(format!("--mount-base {}: {e}", given.display()));
         }
         // Released drones of processes ignore the flag, so it must not keep one from starting.
-        Err(e) => (given, Err(e)),
+        Err(e) => (given.clone(), Err(e)),
     };
     if config.backend_user.is_some() && data_dir.path().starts_with(&base) {
         return Err(format!(
@@ -210,7 +210,8 @@ fn examine_mount_base(config: &mut Config, data_dir: &DataDir) -> Result<(), Str
     if config.labels.len() < LABELS_MAX {
         config.labels.push((MOUNT_BASE_LABEL.to_owned(), mount_base::label(id)));
     }
-    config.mount_base = Some(base);
+    // For processes the links are resolved at each start, because the base may appear or move later.
+    config.mount_base = Some(if config.runtime == RuntimeKind::Process { given } else { base });
     Ok(())
 }
 

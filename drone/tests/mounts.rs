@@ -1,6 +1,7 @@
 //! `mount` and `--backend-user` for processes, and the label that identifies a drone's `--mount-base`.
 
 use crate::common::{Conn, Drone, Fake, lease, readable_by_others};
+use crate::docker_support::until;
 use holdfast_api::BackendState;
 use holdfast_api::drone::{Action, MOUNT_BASE_LABEL};
 use holdfast_guard::{Containment, GUARD_ARGUMENT, Update, boot_ms};
@@ -41,13 +42,14 @@ struct Site {
 impl Site {
     /// The drone's working directory is the base, if there is one.
     async fn start(data_dir: &Path, base: &Path, flags: &[&str]) -> Self {
+        let cwd = if base.exists() { base } else { "/".as_ref() };
+        Self::with(data_dir, |drone| drone.arg("--mount-base").arg(base).args(flags).current_dir(cwd)).await
+    }
+
+    async fn with(data_dir: &Path, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
         let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
         let mut command = Drone::command(&fake.url, data_dir);
-        command.arg("--mount-base").arg(base).args(flags).current_dir(if base.exists() {
-            base
-        } else {
-            "/".as_ref()
-        });
+        configure(&mut command);
         let drone = Drone { process: command.spawn().unwrap(), data_dir: data_dir.to_owned() };
         let mut conn = fake.conn().await;
         conn.heartbeat().await;
@@ -111,14 +113,84 @@ async fn a_missing_base_is_reported_and_not_created() {
     // It would see the base once that appears.
     let mut confined = Site::start(&dir.join("confined"), &base, &AS_USER).await;
     let refused = confined.run("", "true", json!({})).await.unwrap_err();
-    assert_eq!(refused, "the drone's --mount-base: No such file or directory");
+    assert!(
+        refused.starts_with(&format!("the drone's --mount-base {}: No such file", base.display())),
+        "{refused}"
+    );
 }
 
 #[tokio::test]
-async fn a_base_that_contains_the_data_directory_is_not_used() {
+async fn without_a_usable_base_a_process_runs_without_its_mount_and_the_drone_warns() {
     let (_dir, dir) = public_dir();
-    let mut site = Site::start(&dir.join("data"), &dir, &[]).await;
-    assert!(site.run("", "ls", json!({"mount": "data"})).await.unwrap_err().contains("--mount-base"));
+    for (data, flags) in [("no-base", &[][..]), ("in-base", &["--mount-base", dir.to_str().unwrap()])] {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let mut site =
+            Site::with(&dir.join(data), |drone| drone.args(flags).stderr(log.reopen().unwrap())).await;
+        let seen = site.run("", "ls; echo ${HOLDFAST_MOUNT_DIR-none}", json!({"mount": data})).await;
+        assert_eq!(seen.unwrap(), "none\n");
+        until("the warning", || fs::read_to_string(&log).unwrap().contains("executable.mount is ignored"))
+            .await;
+    }
+}
+
+#[tokio::test]
+async fn without_a_backend_user_the_base_stays_visible() {
+    let ((_dir, dir), (_base, base)) = (public_dir(), public_dir());
+    fs::write(base.join("program"), "echo runs").unwrap();
+    let mut site = Site::start(&dir.join("data"), &base, &[]).await;
+    for mount in [false, true] {
+        let ran = site.run("", &format!("sh {}/program", base.display()), json!({"mount": mount})).await;
+        assert_eq!(ran.unwrap(), "runs\n");
+    }
+    assert_eq!(base.metadata().unwrap().permissions().mode() & 0o777, 0o755);
+}
+
+#[tokio::test]
+async fn a_linked_base_is_used_wherever_it_appears_unless_it_contains_the_data_directory() {
+    let (_dir, dir) = public_dir();
+    let link = dir.join("link");
+    let mut site = Site::start(&dir.join("data"), &link, &[]).await;
+    for target in ["storage", "data/storage"].map(|name| dir.join(name)) {
+        fs::create_dir(&target).unwrap();
+        symlink(&target, &link).unwrap();
+        site.run("", "touch file", json!({"mount": true})).await.unwrap();
+        assert!(target.join("room/file").exists());
+        fs::remove_file(&link).unwrap();
+    }
+    symlink(&dir, &link).unwrap();
+    let refused = site.run("", "ls", json!({"mount": "data"})).await.unwrap_err();
+    assert!(refused.ends_with("it contains --data-dir"), "{refused}");
+}
+
+#[tokio::test]
+async fn a_running_process_cannot_read_a_base_that_was_replaced() {
+    if lacks_root() {
+        return;
+    }
+    // The replacement is a copy, or new and filled by a later backend.
+    for (replace, is_new) in
+        [("cp -a old base", false), ("mkdir base", true), ("install -d -o 54321 -g 54321 base", true)]
+    {
+        let (_dir, dir) = public_dir();
+        fs::create_dir(dir.join("base")).unwrap();
+        let mut site = Site::start(&dir.join("data"), &dir.join("base"), &AS_USER).await;
+        site.run("other", "echo secret >file", json!({"mount": true})).await.unwrap();
+        let read =
+            "echo waits; until [ -e go ]; do sleep 0.02; done; LC_ALL=C cat base/@other/room/file; echo done";
+        let reader = "ba-replaced-base";
+        site.conn.spawn(reader, &format!("cd {}; {read}", dir.display())).await;
+        site.drone.wrote(reader, "waits").await;
+        fs::rename(dir.join("base"), dir.join("old")).unwrap();
+        assert!(Command::new("sh").args(["-c", replace]).current_dir(&dir).status().unwrap().success());
+        if is_new {
+            site.run("other", "echo secret >file", json!({"mount": true})).await.unwrap();
+        }
+        assert!(dir.join("base/@other/room/file").exists());
+        fs::write(dir.join("go"), "").unwrap();
+        site.drone.wrote(reader, "done").await;
+        let seen = site.drone.output(reader);
+        assert!(seen.contains("Permission denied"), "{replace}: {seen}");
+    }
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! What a backend sees of the file system: everything but the drone's data directory and mount base, of which it sees its own
 //! directories alone, at their usual places. So it can neither remove the drone's control files, nor connect to a guard, nor
-//! read the files of other keys.
+//! read the files of other keys. The base is hidden only if the drone names it in [`Confinement`].
 //!
 //! ```text
 //!   DATA_DIR (tmpfs, read-only)/backends/<id>/work ──▶ the real one, writable
@@ -61,8 +61,6 @@ pub(super) struct Isolation {
     work: Shown,
     /// Absent if it is below the data directory.
     mount_base: Option<CString>,
-    /// Whether the backend may start while there is no mount base to hide. It would see one that appears later.
-    may_lack_base: bool,
     mount: Option<Shown>,
 }
 
@@ -129,7 +127,6 @@ impl Isolation {
             data_dir: text(data_dir)?,
             work: Shown::new(data_dir, work)?,
             mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
-            may_lack_base: mount.is_none() && !confinement.is_user_forced,
             mount: mount.map(|(base, mount)| Shown::new(base, mount)).transpose()?,
         })
     }
@@ -143,10 +140,8 @@ impl Isolation {
         let own_mount = Step::MountBase.mark(own_mount.transpose())?;
         let hide = |path| mount(Some(c"holdfast"), path, Some(c"tmpfs"), HIDING_FLAGS, Some(HIDING_OPTIONS));
         hide(&self.data_dir)?;
-        let base = match self.mount_base.as_deref().map(|base| hide(base).map(|()| base)).transpose() {
-            Err(e) if e.kind() == io::ErrorKind::NotFound && self.may_lack_base => None,
-            hidden => Step::MountBase.mark(hidden)?,
-        };
+        let base = self.mount_base.as_deref();
+        Step::MountBase.mark(base.map(hide).transpose())?;
         // Any user must be able to pass through the directories that are made.
         let mask = umask(Mode::empty());
         self.work.attach(work)?;

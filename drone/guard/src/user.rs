@@ -7,6 +7,7 @@ use nix::unistd::{Gid, Group, Uid, User, fchownat, getgrouplist};
 use std::ffi::CString;
 use std::io;
 use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 
 /// Numbers of a user and its groups.
@@ -68,6 +69,20 @@ impl Credentials {
             return Ok(());
         }
         fchownat(directory, "", Some(self.uid), Some(self.gid), AtFlags::AT_EMPTY_PATH)
+    }
+
+    /// Takes away its permissions on a directory. If it owns the directory, this process's user becomes the owner.
+    pub fn keep_out(&self, directory: &Path) -> io::Result<()> {
+        let found = directory.metadata()?;
+        if found.uid() == self.uid.as_raw() {
+            std::os::unix::fs::chown(directory, Some(Uid::effective().as_raw()), None)?;
+        }
+        let is_in_group = found.gid() == self.gid.as_raw() || self.groups.contains(&found.gid());
+        let bits = if is_in_group { libc::S_IRWXG | libc::S_IRWXO } else { libc::S_IRWXO };
+        if found.mode() & bits == 0 {
+            return Ok(());
+        }
+        std::fs::set_permissions(directory, PermissionsExt::from_mode(found.mode() & !bits))
     }
 
     /// Becomes this user, for good. The kernel forgets what the process has asked for at its parent's death. Async-signal-safe.

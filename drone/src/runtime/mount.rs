@@ -22,10 +22,12 @@ use nix::sys::stat::{Mode, mkdirat};
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
+use tracing::warn;
 
 const FIELD: &str = "executable.mount";
 /// Longest path that may be asked for, in bytes.
@@ -88,17 +90,56 @@ pub(super) async fn directory(
         return Err(FieldError::new(FIELD, "is not possible on this drone, which has no --mount-base"));
     };
     let (owned_base, user) = (base.to_owned(), user.map(str::to_owned));
-    let made = async {
+    let made = on_base(move || open_or_make(&owned_base, &names, user.as_deref())).await;
+    made.map_err(|e| FieldError::new(FIELD, format!("{}: {e}", base.display())))?.map(Some)
+}
+
+/// Returns where the base is now, without links, and takes away the permissions of the user `kept_out` on it. Fails if the base
+/// contains `drones_own`.
+///
+/// The mount that hides the base from a process stays with the directory that it covers. Only permissions keep a running process
+/// out of a base that is replaced or mounted again.
+pub(super) async fn resolve_base(
+    base: &Path,
+    drones_own: &Path,
+    kept_out: Option<String>,
+) -> io::Result<PathBuf> {
+    let (base, drones_own) = (base.to_owned(), drones_own.to_owned());
+    on_base(move || {
+        let base = base.canonicalize()?;
+        if !base.is_dir() {
+            return Err(io::ErrorKind::NotADirectory.into());
+        }
+        if drones_own.starts_with(&base) {
+            return Err(io::Error::other("it contains --data-dir"));
+        }
+        if let Some(user) = kept_out
+            && let Err(e) = Credentials::find(&user)?.keep_out(&base)
+        {
+            warn!(
+                "cannot take away the permissions of user {user} on --mount-base {} ({e}): running backends can read all of \
+                 it if it is mounted again",
+                base.display()
+            );
+        }
+        Ok(base)
+    })
+    .await?
+}
+
+/// Does work that blocks on the base's file system, and waits for it for a limited time.
+async fn on_base<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+    let done = async {
         // It is never closed.
         let permit = THREADS.acquire().await;
-        let make = move || {
+        let work = move || {
             let _permit = permit;
-            open_or_make(&owned_base, &names, user.as_deref())
+            work()
         };
-        spawn_blocking(make).await.map_err(|e| FieldError::new(FIELD, e.to_string()))?
+        spawn_blocking(work).await.map_err(io::Error::other)
     };
-    let hangs = |_| FieldError::new(FIELD, format!("{}: no response within {WAIT_MAX:?}", base.display()));
-    tokio::time::timeout(WAIT_MAX, made).await.map_err(hangs)?.map(Some)
+    let hangs = |_| io::Error::other(format!("no response within {WAIT_MAX:?}"));
+    tokio::time::timeout(WAIT_MAX, done).await.map_err(hangs)?
 }
 
 /// The names of the directories on the way from the base.

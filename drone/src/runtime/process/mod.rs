@@ -4,7 +4,7 @@ mod held;
 
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
-use super::mount;
+use super::mount::{self, MountField};
 use super::watcher::{GUARD_DIED, Watcher, end_desired, tell};
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
@@ -14,7 +14,6 @@ use futures::future::BoxFuture;
 use held::HeldProcesses;
 use holdfast_agent::{Content, Desired, DroneClock, Left, Observation, RecordExtras};
 use holdfast_api::http::{Executable, ProcessExecutable};
-use holdfast_api::{FieldError, KeyConfig};
 use holdfast_guard::open_files::OpenFiles;
 use holdfast_guard::{Arm, Confinement, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
 use serde::Serialize;
@@ -94,7 +93,7 @@ impl ProcessRuntime {
         self
     }
 
-    /// Gives backends their `mount` below this directory, and hides the rest of it where the data directory is hidden.
+    /// Gives backends their `mount` below this directory. With a backend user, the rest is hidden as the data directory is.
     pub(crate) fn with_mount_base(mut self, base: Option<PathBuf>) -> Self {
         self.mount_base = base;
         self
@@ -118,28 +117,53 @@ impl ProcessRuntime {
         format!("holdfast-{backend}-{place:016x}")
     }
 
-    /// Sets the user that the process runs as, and returns the directory of its `mount`.
+    /// Sets the user that the process runs as, creates the directory of its `mount`, and decides what to hide from it.
     async fn prepare(
         &self,
         process: &mut ProcessExecutable,
-        key: &KeyConfig,
-    ) -> Result<Option<PathBuf>, FieldError> {
+        spec: &BackendSpec,
+    ) -> Result<Confinement, String> {
         if let Some(forced) = &self.backend_user
             && let Some(asked) = process.user.replace(forced.clone()).filter(|asked| asked != forced)
         {
-            let problem =
-                format!("cannot be {asked:?}: this drone runs every backend as {forced:?} (--backend-user)");
-            return Err(FieldError::new("executable.user", problem));
+            return Err(format!(
+                "executable.user cannot be {asked:?}: this drone runs every backend as {forced:?} (--backend-user)"
+            ));
         }
-        let wanted = mount::field(process.take_mount().as_ref())?;
-        mount::directory(self.mount_base.as_deref(), &wanted, key, process.user.as_deref()).await
+        let mut confinement = Confinement::default();
+        confinement.is_user_forced = self.backend_user.is_some();
+        let wanted = mount::field(process.take_mount().as_ref()).map_err(|e| e.to_string())?;
+        let Some(given) = &self.mount_base else {
+            // Released drones run such a process.
+            if wanted != MountField::None {
+                warn!(
+                    backend = %spec.id,
+                    "executable.mount is ignored, and the backend's files are not kept: this drone has no usable --mount-base"
+                );
+            }
+            return Ok(confinement);
+        };
+        let hides_base = confinement.is_user_forced && self.hidden.is_some();
+        if wanted == MountField::None && !hides_base {
+            return Ok(confinement);
+        }
+        let kept_out = self.backend_user.clone().filter(|_| hides_base);
+        let base = mount::resolve_base(given, self.dirs.path(), kept_out)
+            .await
+            .map_err(|e| format!("the drone's --mount-base {}: {e}", given.display()))?;
+        confinement.mount = mount::directory(Some(&base), &wanted, &spec.key, process.user.as_deref())
+            .await
+            .map_err(|e| e.to_string())?;
+        let is_in_data_dir = self.hidden.as_ref().is_some_and(|data_dir| base.starts_with(data_dir));
+        confinement.mount_base = (hides_base || is_in_data_dir).then_some(base);
+        Ok(confinement)
     }
 
     fn start_guard(
         &self,
         spec: &BackendSpec,
         process: &ProcessExecutable,
-        mount: Option<PathBuf>,
+        confinement: Confinement,
         desired: Desired,
         (paths, guard_log): (BackendPaths, File),
     ) -> io::Result<Guard> {
@@ -156,17 +180,14 @@ impl ProcessRuntime {
         env.extend(process.env.clone());
         env.extend(spec.session_env());
         env.insert(ENV_BACKEND_DIR.to_owned(), paths.work.to_string_lossy().into_owned());
+        let mount = &confinement.mount;
         env.extend(mount.iter().map(|dir| (ENV_MOUNT_DIR.to_owned(), dir.to_string_lossy().into_owned())));
-        let cwd = match (&mount, &process.cwd) {
+        let cwd = match (mount, &process.cwd) {
             (Some(mount), Some(cwd)) => mount.join(cwd),
             (Some(mount), None) => mount.clone(),
             (None, Some(cwd)) => cwd.into(),
             (None, None) => paths.work,
         };
-        let mut confinement = Confinement::default();
-        confinement.is_user_forced = self.backend_user.is_some();
-        confinement.mount_base = self.mount_base.clone();
-        confinement.mount = mount;
         let arm = Arm {
             command: process.command.clone(),
             env,
@@ -211,8 +232,8 @@ impl ProcessRuntime {
         let mut process = process.clone();
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
-            let mount = self.prepare(&mut process, &spec.key).await.map_err(|e| e.to_string())?;
-            Ok((mount, open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?))
+            let confinement = self.prepare(&mut process, &spec).await?;
+            Ok((confinement, open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?))
         };
         let prepared = tokio::select! {
             prepared = prepared => prepared,
@@ -220,8 +241,9 @@ impl ProcessRuntime {
             () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         };
         let first = *desired.borrow();
-        let start =
-            |(mount, opened)| self.start_guard(&spec, &process, mount, first, opened).map_err(no_guard);
+        let start = |(confinement, opened)| {
+            self.start_guard(&spec, &process, confinement, first, opened).map_err(no_guard)
+        };
         let left = match prepared.and_then(start) {
             Ok(guard) => self.watch(&spec.id, guard, desired, first, &observations).await,
             Err(problem) => {
