@@ -119,14 +119,12 @@ async fn under_gvisor_a_soft_end_reaches_the_backend_and_a_hard_one_kills() {
 
 #[tokio::test]
 async fn a_disk_limit_that_the_engine_ignores_is_logged_and_the_backend_runs() {
-    let config = json!({"features": {"containerd-snapshotter": true}});
-    let Some(engine) = Engine::with_config(&config.to_string()) else { return };
+    let Some(engine) = Engine::start() else { return };
     let Some(ground) = Ground::on(&engine.socket()) else { return };
-    if !ground.docker(&["info"]).contains("io.containerd.snapshotter") {
-        return eprintln!("SKIP: this engine has no containerd image store");
-    }
+    let proxy = ground.proxy();
+    proxy.set(Mode::ContainerdStore);
     let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
+    let _drone = ground.drone_at(&fake, &proxy.path);
     let mut conn = fake.conn().await;
     let limited = json!({"resource_limits": {"disk_limit_bytes": 100_000_000}});
     ready(&mut conn, "ba-disk-limit", ground.executable(json!({}), limited)).await;

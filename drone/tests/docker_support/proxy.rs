@@ -19,6 +19,8 @@ pub enum Mode {
     HoldStarts,
     /// Requests to list images, with which pruning begins, do not arrive until it is open again.
     HoldPrunes,
+    /// The engine seems to have the containerd image store: it says so, and ignores disk limits.
+    ContainerdStore,
     /// Every connection is cut.
     Cut,
 }
@@ -72,6 +74,13 @@ async fn connection(
     if is_start {
         starts.send_modify(|starts| *starts += 1);
     }
+    let has_containerd_store = *mode.borrow() == Mode::ContainerdStore;
+    if has_containerd_store && String::from_utf8_lossy(&first[..line_end]).contains("/info") {
+        let info = r#"{"DriverStatus": [["driver-type", "io.containerd.snapshotter.v1"]]}"#;
+        let _ =
+            client.write_all(format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{info}").as_bytes()).await;
+        return;
+    }
     let Ok(engine) = UnixStream::connect(&engine).await else { return };
     let (mut from_client, mut to_client) = client.into_split();
     let (mut from_engine, mut to_engine) = engine.into_split();
@@ -86,6 +95,10 @@ async fn connection(
                 _ => true,
             };
             there_mode.wait_for(passes).await.ok()?;
+            if has_containerd_store {
+                // An unknown field of the same length.
+                bytes = String::from_utf8_lossy(&bytes).replace("StorageOpt", "IgnoredOpt").into_bytes();
+            }
             to_engine.write_all(&bytes).await.ok()?;
             bytes.resize(64 * 1024, 0);
             let length = from_client.read(&mut bytes).await.ok()?;
