@@ -96,6 +96,20 @@ pub fn tidy(root: &Path, keep_incoming: bool) -> io::Result<Option<PathBuf>> {
     Ok(newest)
 }
 
+/// The files of a database from which RocksDB can lose records without an error: its write-ahead logs and its manifest.
+fn record_files(dir: &Path) -> io::Result<Vec<String>> {
+    let mut names = Vec::new();
+    for entry in std::fs::read_dir(dir)? {
+        names.push(entry?.file_name().to_string_lossy().into_owned());
+    }
+    names.retain(|name| name.ends_with(".log") || name.starts_with("MANIFEST-"));
+    if !names.iter().any(|name| name.ends_with(".log")) {
+        names.push("a missing *.log".to_owned());
+    }
+    names.sort();
+    Ok(names)
+}
+
 impl Snapshots {
     /// Opens `root`; finds the newest complete snapshot and deletes everything else.
     pub fn open(root: &Path) -> io::Result<Self> {
@@ -105,9 +119,10 @@ impl Snapshots {
                 let meta = read_meta(&path)?;
                 let index = meta.last_log_id.map_or(0, |id| id.index);
                 if path.file_name() != Some(format!("snap-{index:016}").as_ref()) {
-                    // Its write-ahead log has lost its end.
-                    let what =
-                        format!("it holds the state as of index {index}, not of the one it is named by");
+                    let what = format!(
+                        "it holds the state as of index {index}, not of the one it is named by: records are lost from {}",
+                        record_files(&path)?.join(" or ")
+                    );
                     return Err(Damage { file: path, what }.into());
                 }
                 Some((meta, Arc::new(SnapshotDir { path, replaced: AtomicBool::new(false) })))
@@ -193,5 +208,36 @@ impl Snapshots {
     /// The newest complete snapshot.
     pub fn current(&self) -> Option<(SnapshotMeta, Arc<SnapshotDir>)> {
         self.current.lock().clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::encoding::WireLogId;
+    use crate::state::handle::StateHandle;
+    use crate::state::memory::StateMemory;
+    use holdfast_core::kv::Writes;
+    use std::fs;
+
+    /// A checkpoint has records in its write-ahead log if an entry was applied while it was made, as a closed database has.
+    #[test]
+    fn a_damaged_or_missing_write_ahead_log_of_a_snapshot_is_named() {
+        let (dir, root) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let state = StateHandle::open(dir.path(), StateMemory::default()).unwrap();
+        state.commit(Writes::new(), WireLogId { term: 1, index: 7 }.into(), None).unwrap();
+        state.make_durable().unwrap();
+        drop(state);
+        let snapshot = root.path().join("snap-0000000000000007");
+        fs::rename(dir.path().join("db-1"), &snapshot).unwrap();
+        assert_eq!(Snapshots::open(root.path()).unwrap().index(), 7);
+        let refusal = || Snapshots::open(root.path()).err().unwrap().to_string();
+        let wal = record_files(&snapshot).unwrap().into_iter().rfind(|name| name.ends_with(".log")).unwrap();
+        let mut content = fs::read(snapshot.join(&wal)).unwrap();
+        *content.last_mut().unwrap() ^= 1;
+        fs::write(snapshot.join(&wal), content).unwrap();
+        assert!(refusal().contains(&wal), "{}", refusal());
+        fs::remove_file(snapshot.join(&wal)).unwrap();
+        assert!(refusal().contains("a missing *.log"), "{}", refusal());
     }
 }
