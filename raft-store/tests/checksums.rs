@@ -10,6 +10,7 @@ use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::ChecksumSplit;
 use holdfast_raft_store::{ChecksumState, ChecksumStatus, MemberError, ProposeError, Store, inspect};
+use holdfast_types::LeaseConfig;
 use std::ops::{Deref, DerefMut};
 use std::time::Duration;
 
@@ -45,6 +46,13 @@ impl Cluster {
     async fn start_without_keys(members: u64) -> Self {
         let mut replicas = replicas::Cluster::plan_members(members, SNAPSHOT_EVERY);
         replicas.election_timeout_ms = 500;
+        // Nothing renews the key while a test writes hundreds of entries, which can outlast the default lease under load.
+        replicas.lease = LeaseConfig {
+            renew_ms: 100_000,
+            soft_terminate_ms: 400_000,
+            hard_terminate_ms: 500_000,
+            expiry_ms: 600_000,
+        };
         replicas.form().await;
         let mut this = Self { replicas, drone_id: 0 };
         let registered = this.propose(1, replicas::register("s1")).await;
@@ -107,6 +115,24 @@ impl Cluster {
     async fn tick(&self, through: u64, times: u64) {
         for _ in 0..times {
             self.propose(through, Command::Tick).await;
+        }
+    }
+
+    /// Writes entries until the member has just built a snapshot, so that its next one is not due soon.
+    async fn tick_until_fresh_snapshot(&self, id: u64) {
+        let age = || {
+            let status = self.store(id).status();
+            status.last_log.saturating_sub(status.snapshot)
+        };
+        self.settle().await;
+        while age() > SNAPSHOT_EVERY / 8 {
+            // Once a snapshot is due, entries must not outrun its build.
+            if age() >= SNAPSHOT_EVERY {
+                common::eventually(age, |age| *age < SNAPSHOT_EVERY).await;
+            } else {
+                self.tick(id, 1).await;
+                self.settle().await;
+            }
         }
     }
 
@@ -226,6 +252,8 @@ async fn a_leader_that_differs_hands_over_and_sends_no_snapshot() {
     let leader = cluster.leader().await;
     cluster.tick(leader, SNAPSHOT_EVERY * 6).await;
     let bad = *cluster.stores.keys().find(|id| **id != leader).unwrap();
+    // No checksum covers the wrong row before the renewal, so a majority would confirm a snapshot that is built until then.
+    cluster.tick_until_fresh_snapshot(bad).await;
     cluster.corrupt(bad, "wrong").await;
     cluster.make_leader(bad).await;
     common::purged(cluster.store(bad), SNAPSHOT_EVERY).await;
