@@ -204,7 +204,7 @@ impl LogStore {
         let db = &self.shared.db;
         for name in [CF_LOG, CF_META] {
             let cf = db.cf_handle(name).ok_or_else(|| io_error(format!("the {name} table is gone")))?;
-            read_through(db, cf, &mut pause).map_err(io_error)?;
+            read_through(db, cf, &mut pause)?;
         }
         check_tables(db, db.path(), &mut pause)
     }

@@ -11,17 +11,13 @@ pub const PIECE_BYTES: usize = 1 << 20;
 
 /// Reads a whole table past the cache, with checksums. `pause` is called after each piece and returns whether to
 /// continue.
-pub fn read_through(
-    db: &DB,
-    cf: &ColumnFamily,
-    pause: &mut impl FnMut() -> bool,
-) -> Result<(), rocksdb::Error> {
+pub fn read_through(db: &DB, cf: &ColumnFamily, pause: &mut impl FnMut() -> bool) -> io::Result<()> {
     let mut options = ReadOptions::default();
     options.fill_cache(false);
     options.set_verify_checksums(true);
     let mut bytes = 0;
     for row in db.iterator_cf_opt(cf, options, IteratorMode::Start) {
-        let (key, value) = row?;
+        let (key, value) = row.map_err(|error| with_damaged_table(db, error))?;
         bytes += key.len() + value.len();
         if bytes >= PIECE_BYTES {
             bytes = 0;
@@ -31,6 +27,17 @@ pub fn read_through(
         }
     }
     Ok(())
+}
+
+/// The error of a read, with the table that is damaged. RocksDB opens most tables only at their first read, and some of its
+/// errors about their descriptions name no file.
+pub fn with_damaged_table(db: &DB, error: rocksdb::Error) -> io::Error {
+    match check_tables(db, db.path(), &mut || true) {
+        Err(damage) if damage.kind() == io::ErrorKind::InvalidData => {
+            io::Error::other(format!("{damage} ({error})"))
+        }
+        _ => io::Error::other(error),
+    }
 }
 
 /// Checks what reading the rows does not check of an open database's tables. See [`check_table`].

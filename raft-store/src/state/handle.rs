@@ -11,7 +11,7 @@ use super::read_only::read_meta;
 use super::write_buffer::lay_over;
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{LogId, SnapshotMeta, StoredMembership};
-use crate::rocksdb::health::{background_errors, check_tables, read_through};
+use crate::rocksdb::health::{background_errors, check_tables, read_through, with_damaged_table};
 use crate::state::format_file;
 use crate::state::memory::StateMemory;
 use crate::system::files::{
@@ -94,7 +94,10 @@ fn run_flusher(shared: &Weak<Shared>, woken: &std::sync::mpsc::Receiver<()>) {
 
 /// The format level in force in a database; none before the cluster is formed. Refuses one that this program does not know.
 fn level_of(db: &OpenDb) -> io::Result<Option<u32>> {
-    let row = db.db.get_cf(cf(&db.db, Table::Meta).map_err(io_error)?, keys::FORMAT).map_err(io_error)?;
+    let row = db
+        .db
+        .get_cf(cf(&db.db, Table::Meta).map_err(io_error)?, keys::FORMAT)
+        .map_err(|e| with_damaged_table(&db.db, e))?;
     let Some(row) = row else { return Ok(None) };
     let level = format_level(Some(&row)).map_err(io_error)?;
     check_level(level, || format!("the state is of format level {level}")).map_err(io_error)?;
@@ -153,7 +156,8 @@ impl StateHandle {
         let layers = current.layers();
         let (applied, membership) = layers.applied();
         let meta = cf(&current.db, Table::Meta)?;
-        let get = |key| current.db.get_cf(meta, key).map_err(read_error);
+        let get =
+            |key| current.db.get_cf(meta, key).map_err(|e| read_error(with_damaged_table(&current.db, e)));
         let applied = match applied {
             Some(applied) => Some(applied),
             None => get(KEY_APPLIED)?.map(|b| decode::<WireLogId>(&b)).transpose()?.map(Into::into),
@@ -280,7 +284,7 @@ impl StateHandle {
         for table in Table::ALL {
             let current = self.current();
             let cf = cf(&current.db, table).map_err(io_error)?;
-            read_through(&current.db, cf, &mut pause).map_err(io_error)?;
+            read_through(&current.db, cf, &mut pause)?;
         }
         let current = self.current();
         check_tables(&current.db, &current.dir, &mut pause)

@@ -4,7 +4,7 @@ use super::database::{KEY_APPLIED, KEY_MEMBERSHIP, cf};
 use crate::raft::encoding::{WireLogId, WireStoredMembership};
 use crate::raft::types::{SnapshotMeta, StoredMembership};
 use crate::rocksdb::database::Database;
-use crate::rocksdb::health::{check_tables, read_through};
+use crate::rocksdb::health::{check_tables, read_through, with_damaged_table};
 use crate::rocksdb::open_files;
 use crate::rocksdb::options::tables_of;
 use crate::rocksdb::sst_check::with_damaged_tables;
@@ -35,10 +35,10 @@ pub fn read_meta(dir: &Path) -> io::Result<SnapshotMeta> {
     let meta = cf(&db, Table::Meta).map_err(io_error)?;
     let applied = db
         .get_cf(meta, KEY_APPLIED)
-        .map_err(io_error)?
+        .map_err(|e| with_damaged_table(&db, e))?
         .map(|b| decode::<WireLogId>(&b).map_err(io_error))
         .transpose()?;
-    let last_membership = match db.get_cf(meta, KEY_MEMBERSHIP).map_err(io_error)? {
+    let last_membership = match db.get_cf(meta, KEY_MEMBERSHIP).map_err(|e| with_damaged_table(&db, e))? {
         Some(bytes) => {
             decode::<WireStoredMembership>(&bytes).and_then(StoredMembership::try_from).map_err(io_error)?
         }
@@ -53,7 +53,7 @@ pub fn scrub_dir(dir: &Path, mut pause: impl FnMut() -> bool) -> io::Result<()> 
     let db = open_read_only(dir)?;
     for table in tables_of(dir)? {
         let cf = db.cf_handle(&table).ok_or_else(|| io_error(format!("table {table} is missing")))?;
-        read_through(&db, cf, &mut pause).map_err(io_error)?;
+        read_through(&db, cf, &mut pause)?;
     }
     check_tables(&db, dir, &mut pause)
 }
