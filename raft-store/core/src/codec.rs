@@ -48,6 +48,8 @@ pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
 /// From this level on, backends are indexed by namespace, subdomains and `Idempotency-Key`s belong to namespaces, and the
 /// revocation of connection tokens never expires.
 pub const FORMAT_LEVEL_TENANTS: u32 = 2;
+/// From this level on there are templates, kept keys, key URLs, and access tokens that are restricted to templates.
+pub const FORMAT_LEVEL_TEMPLATES: u32 = 2;
 /// The newest format level that this program knows. At level 2 the first members of a cluster may also choose their ids.
 pub const FORMAT_LEVEL_MAX: u32 = 2;
 
@@ -95,26 +97,37 @@ impl<T: OneVersion> Format for T {
     }
 }
 
-/// Implements [`Format`] for a struct whose second layout appends one field, an `Option` or a `bool`. A value in which that field
-/// is `None` or `false`, a single zero byte, is written in the first layout.
+/// Implements [`Format`] for a struct whose later layouts each append one field, an `Option` or a `bool`. A field that is `None` or
+/// `false` is a single zero byte, and a value is written in the first layout that has all of its other fields.
 macro_rules! appended_field {
-    ($record:ty, $field:ident: $type:ty) => {
+    ($record:ty, $($field:ident: $type:ty),+) => {
         impl $crate::codec::SameAtAllLevels for $record {}
+
+        impl $record {
+            const LAST_VERSION: u8 = 1 + [$(stringify!($field)),+].len() as u8;
+
+            fn version(&self) -> u8 {
+                let are_set = [$(self.$field != <$type>::default()),+];
+                are_set.iter().rposition(|is_set| *is_set).map_or(1, |at| at as u8 + 2)
+            }
+        }
 
         impl $crate::codec::Format for $record {
             fn write(&self, _level: u32, to: &mut Vec<u8>) {
-                let is_set = self.$field != <$type>::default();
-                $crate::codec::write_version(1 + u8::from(is_set), self, to);
-                to.truncate(to.len() - usize::from(!is_set));
+                $crate::codec::write_version(self.version(), self, to);
+                to.truncate(to.len() - usize::from(Self::LAST_VERSION - self.version()));
             }
 
             fn read(version: u8, body: &[u8]) -> Result<(Self, usize), $crate::kv::StateError> {
                 let (record, left): (Self, usize) = match version {
-                    1 => $crate::codec::read_body(&[body, &[0]].concat())?,
-                    2 => $crate::codec::read_body(body)?,
+                    Self::LAST_VERSION => $crate::codec::read_body(body)?,
+                    1..Self::LAST_VERSION => {
+                        let unset = &[0; Self::LAST_VERSION as usize][usize::from(version)..];
+                        $crate::codec::read_body(&[body, unset].concat())?
+                    }
                     _ => return Err($crate::codec::newer(version)),
                 };
-                if (record.$field != <$type>::default()) != (version == 2) {
+                if record.version() != version {
                     return Err($crate::kv::damaged("a record does not have the fields of its version"));
                 }
                 Ok((record, left))

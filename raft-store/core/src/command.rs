@@ -3,9 +3,10 @@
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
 use crate::codec::{
-    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS, OneVersion,
+    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_TENANTS, OneVersion,
 };
-use crate::records::ConnectedProxy;
+use crate::records::{ConnectedProxy, Template};
 use bincode::{Decode, Encode};
 use holdfast_types::{
     AccessGrant, BackendState, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
@@ -46,7 +47,7 @@ pub enum Command {
     FormCluster(FormCluster),
     /// Acquires a key for a new backend, or finds the backend that holds it.
     Acquire(Box<Acquire>),
-    /// Allows or prevents the renewal of a key.
+    /// Allows or prevents the renewal of a key, and its starts by the leader and by key URLs.
     SetAllowRenew {
         namespace: String,
         name: String,
@@ -189,6 +190,35 @@ pub enum Command {
         acquire: Box<Acquire>,
         ttl_ms: Option<u64>,
     },
+    /// Stores a template, or its next version.
+    PutTemplate {
+        name: String,
+        template: Box<Template>,
+    },
+    DeleteTemplate {
+        name: String,
+    },
+    /// As [`Self::Acquire`], with the newest version of a template.
+    Start(Box<Start>),
+    /// Has the leader start a key from this template whenever it is free; without a template, no longer.
+    Keep {
+        key: KeyConfig,
+        template: Option<String>,
+    },
+    /// Revokes the key URLs and connection tokens that a user has for a key, or those of everyone.
+    RevokeKeyTokens {
+        namespace: String,
+        name: String,
+        user: Option<String>,
+    },
+    /// As [`Self::CreateAccessToken`], for a token that may use only these templates.
+    CreateRestrictedToken {
+        digest: String,
+        name: String,
+        grant: AccessGrant,
+        expires_in_ms: Option<u64>,
+        templates: Vec<String>,
+    },
 }
 
 impl Command {
@@ -226,15 +256,29 @@ impl Command {
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
             Self::AcquireFor { .. } | Self::RegisterWithLeases(_) => FORMAT_LEVEL_OWN_LEASES,
             Self::AcquireConfined { .. } => FORMAT_LEVEL_TENANTS,
+            Self::PutTemplate { .. }
+            | Self::DeleteTemplate { .. }
+            | Self::Start(_)
+            | Self::Keep { .. }
+            | Self::RevokeKeyTokens { .. }
+            | Self::CreateRestrictedToken { .. } => FORMAT_LEVEL_TEMPLATES,
         }
     }
 
     /// Whether it can acquire a key.
     pub fn acquires(&self) -> bool {
-        self.acquire().is_some() || self.lock().is_some()
+        self.acquired_key().is_some()
     }
 
-    /// The key that it acquires for a backend.
+    /// The key that it can acquire, for whatever holder.
+    pub fn acquired_key(&self) -> Option<&KeyConfig> {
+        match self {
+            Self::Start(start) => Some(&start.key),
+            _ => self.acquire().map(|acquire| &acquire.key).or(self.lock().map(|lock| &lock.key)),
+        }
+    }
+
+    /// The key that it acquires for a backend without a template.
     pub fn acquire(&self) -> Option<&Acquire> {
         match self {
             Self::Acquire(acquire)
@@ -338,6 +382,36 @@ pub struct Acquire {
     pub is_generated: bool,
     /// What to start if the key is free. `None` only finds a holder.
     pub spawn: Option<Spawn>,
+}
+
+/// See [`Command::Start`]. The proposer draws the random values, which are those of a [`Spawn`].
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct Start {
+    pub key: KeyConfig,
+    pub template: String,
+    pub by: Starter,
+    pub backend_id: String,
+    pub secret_token: String,
+    pub candidates: Vec<i32>,
+}
+
+/// On whose behalf a template is started.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum Starter {
+    Connect {
+        /// See [`Acquire::is_generated`].
+        is_generated: bool,
+    },
+    /// The leader, for a kept key.
+    Leader,
+    /// A request to a key URL. Apply checks its token again, so that nothing is started after a revocation.
+    Url {
+        user: Option<String>,
+        /// The row of `access_tokens` that issued it.
+        issuer: Option<String>,
+        issued_index: u64,
+        expires_at_ms: u64,
+    },
 }
 
 /// The backend to start. The proposer draws the random values.

@@ -29,6 +29,11 @@
 //! | `lease_pages` | `{drone id: u32 BE}{hash of the backend id modulo the number of pages: u8}` | `LeasePage` |
 //! | `page_expiry` | `{expires_at_ms: u64 BE}{key in lease_pages}` | empty; one for each page |
 //! | `namespace_backends` | `{namespace}\0{backend id}` | empty; one for each row of `backends`, from format level 2 on |
+//! | `templates` | `{name}` | `TemplateRecord` |
+//! | `key_rules` | `{namespace}\0{name}` | `KeyRules`; one for each key that is kept or suspended |
+//! | `due_starts` | `{template}\0{version: u64 BE}{at_ms: u64 BE}{namespace}\0{name}` | empty; see `Due` |
+//! | `key_revocations` | `{namespace}\0{name}`, or `{namespace}\0{name}\0{user}` | `KeyRevocation` |
+//! | `key_revocation_ends` | `{forget_at_ms: u64 BE}{key in key_revocations}` | empty |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -72,11 +77,16 @@ pub enum Table {
     LeasePages = 23,
     PageExpiry = 24,
     NamespaceBackends = 25,
+    Templates = 26,
+    KeyRules = 27,
+    DueStarts = 28,
+    KeyRevocations = 29,
+    KeyRevocationEnds = 30,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 26] = [
+    pub const ALL: [Table; 31] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -103,6 +113,11 @@ impl Table {
         Table::LeasePages,
         Table::PageExpiry,
         Table::NamespaceBackends,
+        Table::Templates,
+        Table::KeyRules,
+        Table::DueStarts,
+        Table::KeyRevocations,
+        Table::KeyRevocationEnds,
     ];
 
     /// Name of the column family.
@@ -134,6 +149,11 @@ impl Table {
             Table::LeasePages => "lease_pages",
             Table::PageExpiry => "page_expiry",
             Table::NamespaceBackends => "namespace_backends",
+            Table::Templates => "templates",
+            Table::KeyRules => "key_rules",
+            Table::DueStarts => "due_starts",
+            Table::KeyRevocations => "key_revocations",
+            Table::KeyRevocationEnds => "key_revocation_ends",
         }
     }
 }
@@ -451,6 +471,7 @@ pub mod keys {
     pub const RESTORED: &[u8] = b"restored";
     pub const MEMBER_IDS: &[u8] = b"member_ids";
     pub const CHECKSUMS: &[u8] = b"checksums";
+    pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
     /// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.
     pub const BACKFILL: &[u8] = b"backfill";
 
@@ -473,6 +494,27 @@ pub mod keys {
     pub fn split_pair(key: &[u8]) -> Option<(&str, &str)> {
         let text = std::str::from_utf8(key).ok()?;
         text.split_once('\0')
+    }
+
+    /// An entry of `due_starts`. `key` is a [`pair`].
+    pub fn due_start(template: &str, version: u64, at_ms: u64, key: &[u8]) -> Vec<u8> {
+        [template.as_bytes(), &[0], &version.to_be_bytes(), &at_ms.to_be_bytes(), key].concat()
+    }
+
+    /// The template, and the key's namespace and name.
+    pub fn split_due_start(entry: &[u8]) -> Option<(&str, (&str, &str))> {
+        let (template, rest) = entry.split_at(entry.iter().position(|byte| *byte == 0)?);
+        Some((std::str::from_utf8(template).ok()?, split_pair(rest.get(17..)?)?))
+    }
+
+    /// The row of `key_revocations` for one user of a key, or for all.
+    pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>) -> Vec<u8> {
+        let mut key = pair(namespace, name);
+        if let Some(user) = user {
+            key.push(0);
+            key.extend_from_slice(user.as_bytes());
+        }
+        key
     }
 
     /// `{time_ms}{rest}`: an entry of a time index.

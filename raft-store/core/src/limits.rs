@@ -60,6 +60,16 @@ pub const CERTIFICATES_MAX: usize = 1000;
 pub const CERTIFICATE_KEEP_MS: u64 = DAY_MS;
 /// Most access tokens. A cluster of thousands of drones needs one for each.
 pub const ACCESS_TOKENS_MAX: usize = 10_000;
+/// Most templates.
+pub const TEMPLATES_MAX: u64 = 1_000;
+/// Most keys that are kept or suspended.
+pub const KEY_RULES_MAX: u64 = 100_000;
+/// Most revocations of keys' tokens that are remembered.
+pub const KEY_REVOCATIONS_MAX: u64 = 100_000;
+/// How long one is remembered: a day longer than a key URL can be valid.
+pub const KEY_REVOCATION_KEEP_MS: u64 = 31 * DAY_MS;
+/// How long the soft end of a backend behind key URLs is delayed, so that proxies stop sending it requests first.
+pub const DRAIN_REQUESTS_MS: u64 = 200;
 /// Most drone candidates that an acquisition names.
 pub const CANDIDATES_MAX: usize = 2;
 /// Most incarnations of one drone name that are remembered as lost. Past it the oldest is forgotten.

@@ -50,6 +50,11 @@ pub enum Outcome {
         is_new: bool,
         ttl_ms: u64,
     },
+    /// A template was written.
+    Stored {
+        version: u64,
+        kept_keys: u64,
+    },
 }
 
 impl Outcome {
@@ -182,6 +187,22 @@ pub enum Refusal {
     },
     #[error("spawn_config.subdomain {0:?} belongs to another namespace; choose another subdomain")]
     SubdomainTaken(String),
+    #[error("there is no template {0:?}")]
+    NoSuchTemplate(String),
+    #[error("the template is named by {0} kept keys; unkeep them first")]
+    TemplateInUse(u64),
+    #[error("the key is held by a backend that was not started from this template")]
+    OtherTemplate,
+    #[error("the key is kept, and can be started only from its own template and with its own tag")]
+    Kept,
+    #[error("the key is not kept")]
+    NotKept,
+    #[error("starts of this key are suspended until allow-renewal")]
+    Suspended,
+    #[error("the key URL has expired")]
+    UrlExpired,
+    #[error("the key URL was revoked")]
+    UrlRevoked,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

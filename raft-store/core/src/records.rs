@@ -6,10 +6,14 @@
 mod key;
 mod key_event;
 mod lease_page;
+mod template;
 
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
+pub use template::{
+    BackendTemplate, Due, Keep, KeyRevocation, KeyRules, Template, TemplateCounts, TemplateRecord,
+};
 
 use crate::codec::{FORMAT_LEVEL_OWN_LEASES, OneVersion, appended_field};
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
@@ -22,7 +26,8 @@ use holdfast_types::{
 };
 
 appended_field!(ClusterRecord, max_ttl_ms: Option<u64>);
-appended_field!(BackendRecord, ttl_ms: Option<u64>);
+appended_field!(BackendRecord, ttl_ms: Option<u64>, template: Option<BackendTemplate>);
+appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
 appended_field!(DroneRecord, own_leases: bool);
 appended_field!(RestoredRecord, max_ttl_ms: Option<u64>);
 impl OneVersion for ProgressRecord {}
@@ -34,7 +39,6 @@ impl OneVersion for IdempotencyRecord {}
 impl OneVersion for ProxiesRecord {}
 impl OneVersion for CertificateRecord {}
 impl OneVersion for LostDroneRecord {}
-impl OneVersion for AccessTokenRecord {}
 impl OneVersion for SubdomainRecord {}
 
 /// `meta/cluster`: written when the cluster is formed.
@@ -232,6 +236,7 @@ pub struct BackendRecord {
     pub failed_starts: u32,
     /// The ttl of its key, for life; `None` if the key has the cluster's timeline.
     pub ttl_ms: Option<u64>,
+    pub template: Option<BackendTemplate>,
 }
 
 /// The drone that a backend was given to.
@@ -286,9 +291,32 @@ impl BackendRecord {
         self.history.last().map_or(&BackendState::Scheduled, |(_, state)| state)
     }
 
+    /// The name of the template that it was started from.
+    pub fn template_name(&self) -> Option<&str> {
+        self.template.as_ref().map(|template| template.name.as_str())
+    }
+
+    /// When it was scheduled.
+    pub fn scheduled_at_ms(&self) -> u64 {
+        self.history.first().map_or(0, |(at_ms, _)| *at_ms)
+    }
+
+    /// Whether an operator or the loss of its drone has ended it, which says nothing about its program.
+    pub fn was_interrupted(&self) -> bool {
+        use TerminationReason::{External, KeyExpired, Lost};
+        matches!(self.termination_asked, Some((_, External)))
+            || matches!(
+                self.state(),
+                BackendState::Terminated { reason: Some(External | KeyExpired | Lost), .. }
+            )
+    }
+
     /// When its end must be enforced by time alone. `None` if it has no such limit or is ending already, unless as idle,
-    /// which may be taken back.
+    /// which may be taken back, or unless its drone has not been told yet.
     pub fn ends_at_ms(&self) -> Option<u64> {
+        if let Some(at_ms) = self.template.as_ref().and_then(|template| template.drains_until_ms) {
+            return (self.state().status() < BackendStatus::Terminating).then_some(at_ms);
+        }
         let limits = [self.limits.lifetime_ends_at_ms, self.unused_until_ms()];
         limits.into_iter().flatten().min().filter(|_| self.ends_as_idle || !self.is_ending())
     }
@@ -330,18 +358,20 @@ impl BackendRecord {
 
     /// Why no backend of its key can be started now, after this one has failed to start.
     pub fn backs_off(&self, now_ms: u64) -> Option<Refusal> {
-        let doublings = self.failed_starts.checked_sub(2)?;
-        let back_off_ms =
-            Backoff::from_ms(BACK_OFF_MS_MIN, BACK_OFF_MS_MAX).pause(doublings).as_millis() as u64;
-        let (ended_at_ms, state) = self.history.last()?;
+        let back_off_ms = back_off_ms(self.failed_starts.checked_sub(2)?);
+        let (ended_at_ms, _) = self.history.last()?;
         let wait_ms = ended_at_ms.saturating_add(back_off_ms).checked_sub(now_ms).filter(|ms| *ms > 0)?;
-        let cause = match state {
+        Some(Refusal::BacksOff { wait_ms, failed_starts: self.failed_starts, cause: self.cause_of_end() })
+    }
+
+    /// Why it has ended, for people.
+    pub(crate) fn cause_of_end(&self) -> String {
+        match self.state() {
             BackendState::Terminated { message: Some(message), .. } => message.clone(),
             BackendState::Terminated { signal: Some(signal), .. } => format!("signal {signal} ended it"),
             BackendState::Terminated { exit_code: Some(code), .. } => format!("exit code {code}"),
             _ => "its drone could not run it".to_owned(),
-        };
-        Some(Refusal::BacksOff { wait_ms, failed_starts: self.failed_starts, cause })
+        }
     }
 
     /// Whether its end was asked for or has begun.
@@ -353,6 +383,11 @@ impl BackendRecord {
     pub fn is_waited_for(&self) -> bool {
         self.drone.presence != Presence::Expected || self.is_ending()
     }
+}
+
+/// How long a key backs off once the shortest pause was doubled so often.
+pub(crate) fn back_off_ms(doublings: u32) -> u64 {
+    Backoff::from_ms(BACK_OFF_MS_MIN, BACK_OFF_MS_MAX).pause(doublings).as_millis() as u64
 }
 
 /// The tokens that a user had for a backend are revoked.
@@ -577,6 +612,8 @@ pub struct AccessTokenRecord {
     pub grant: AccessGrant,
     pub created_at_ms: u64,
     pub expires_at_ms: Option<u64>,
+    /// The only templates that it may use. It may then start nothing else.
+    pub templates: Option<Vec<String>>,
 }
 
 /// `meta/restored`: written by a restore from a backup, before the first entry of the new cluster. Forming that cluster takes

@@ -38,8 +38,8 @@ use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, Format, 
 use holdfast_core::kv::{StateError, Table, keys};
 use holdfast_core::limits::{NAME_HELD_MS, SUPPLIED_ID_KEEP_MS, TOKEN_MAX};
 use holdfast_core::records::{
-    AccessTokenRecord, BackendRecord, ClusterRecord, DroneRecord, FIRST_ACCESS_TOKEN, MemberIdsRecord,
-    Presence, ProgressRecord, RestoredRecord,
+    AccessTokenRecord, BackendRecord, ClusterRecord, DroneRecord, Due, FIRST_ACCESS_TOKEN, KeyRules,
+    MemberIdsRecord, Presence, ProgressRecord, RestoredRecord, TemplateCounts,
 };
 use holdfast_types::address::check_host_port;
 use holdfast_types::planted::{Bug, planted};
@@ -101,6 +101,8 @@ pub struct Restored {
     pub quarantine_ms: u64,
     /// Names of the access tokens that were carried over.
     pub access_tokens: Vec<String>,
+    /// How many kept keys are started once the quarantine is over.
+    pub kept_keys: u64,
 }
 
 /// Why nothing was restored.
@@ -148,7 +150,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
     format_file::remove(dir).map_err(wrote)?;
     format_file::note(dir, plan.format_level).map_err(wrote)?;
     let identity = plan.write_log(dir).await.map_err(wrote)?;
-    let access_tokens = plan.write_state(options, identity)?;
+    let (access_tokens, kept_keys) = plan.write_state(options, identity)?;
     owner.take(dir).and_then(|()| sync_dir(dir)).map_err(wrote)?;
     std::fs::remove_file(dir.join(RESTORING)).and_then(|()| sync_dir(dir)).map_err(wrote)?;
     Ok(Restored {
@@ -158,6 +160,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
         member_id: plan.member_id,
         quarantine_ms: plan.quarantine_ms,
         access_tokens,
+        kept_keys,
         backup: plan.backup,
     })
 }
@@ -242,12 +245,12 @@ impl Plan {
         })
     }
 
-    /// Returns the names of the access tokens that were carried over.
+    /// Returns the names of the access tokens that were carried over, and the number of kept keys to start.
     fn write_state(
         &self,
         options: &RestoreOptions,
         identity: DiskIdentity,
-    ) -> Result<Vec<String>, RestoreError> {
+    ) -> Result<(Vec<String>, u64), RestoreError> {
         let dir = options.data_dir.join("state");
         let wrote = |error| RestoreError::Write { dir: dir.clone(), error };
         let bad = |error| bad(&options.file, error);
@@ -266,7 +269,7 @@ impl Plan {
         if hex::encode(sha256) != self.backup.sha256 {
             return Err(bad(BackupError::Content("it changed while it was read".to_owned())));
         }
-        let access_tokens = std::mem::take(&mut carry.access_tokens);
+        let carried = (std::mem::take(&mut carry.access_tokens), carry.counts.due_starts);
         state.load(carry.meta(self).map_err(content)?).map_err(wrote)?;
         let member = Member { peer_addr: options.peer_addr.clone(), identity };
         let membership = Membership::new(
@@ -276,7 +279,7 @@ impl Plan {
         .map_err(|error| RestoreError::Arguments(error.to_string()))?;
         let membership = StoredMembership::new(Some(self.at), membership);
         state.finish_load(self.at, &membership).map_err(wrote)?;
-        Ok(access_tokens)
+        Ok(carried)
     }
 
     /// An empty log whose last entry was the restored state's, on a disk that has its name.
@@ -321,14 +324,14 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 /// Which rows a new cluster gets, and what becomes of them.
 ///
 /// - Kept: terminated backends, supplied ids and subdomains, drones' names and numbers, draining, lost drones, access
-///   tokens but those of administrators.
+///   tokens but those of administrators, templates, kept and suspended keys.
 /// - Changed: live backends are `terminated` (`lost`) as of the backup. Drones have no session, heartbeat or backends.
 /// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency records, cluster
-///   id, token secret.
+///   id, token secret, revocations of keys' tokens.
 ///
 /// Idempotency records go because what they tell of has ended: a replay would answer with a backend that is gone. The
-/// secret goes because revocations made after the backup are lost: with it all connection tokens of the old cluster are
-/// void, and what they connected to has ended.
+/// secret goes because revocations made after the backup are lost: with it all connection tokens and key URLs of the old
+/// cluster are void, and what they connected to has ended.
 struct Carry<'a> {
     options: &'a RestoreOptions,
     /// Names of those that are carried over.
@@ -337,12 +340,21 @@ struct Carry<'a> {
     format_level: u32,
     cluster: Option<ClusterRecord>,
     progress: Option<ProgressRecord>,
+    counts: TemplateCounts,
 }
 
 impl<'a> Carry<'a> {
     fn new(plan: &Plan, options: &'a RestoreOptions) -> Self {
         let (now_ms, format_level) = (plan.backup.cluster_time, plan.format_level);
-        Self { options, access_tokens: Vec::new(), now_ms, format_level, cluster: None, progress: None }
+        Self {
+            options,
+            access_tokens: Vec::new(),
+            now_ms,
+            format_level,
+            cluster: None,
+            progress: None,
+            counts: TemplateCounts::default(),
+        }
     }
 
     fn encode(&self, record: &impl Format) -> Vec<u8> {
@@ -370,7 +382,27 @@ impl<'a> Carry<'a> {
             | Table::Proxies
             | Table::Certificates
             | Table::FailedStarts
+            | Table::DueStarts
+            | Table::KeyRevocations
+            | Table::KeyRevocationEnds
             | Table::KeyEvents => {}
+            Table::Templates => {
+                self.counts.templates += 1;
+                kept.push((table, key, value));
+            }
+            Table::KeyRules => {
+                let mut rules = decode::<KeyRules>(&value)?;
+                self.counts.key_rules += 1;
+                if let Some(keep) = &mut rules.keep {
+                    self.counts.kept_keys += 1;
+                    keep.due = Some(Due::default());
+                }
+                if let Some(entry) = rules.due_entry(&key) {
+                    self.counts.due_starts += 1;
+                    kept.push((Table::DueStarts, entry, Vec::new()));
+                }
+                kept.push((table, key, self.encode(&rules)));
+            }
             Table::Backends => {
                 let mut backend = decode::<BackendRecord>(&value)?;
                 let last_status = backend.state().status();
@@ -464,6 +496,7 @@ impl<'a> Carry<'a> {
                 grant: AccessGrant::ADMIN,
                 created_at_ms: self.now_ms,
                 expires_at_ms: None,
+                templates: None,
             };
             (Table::AccessTokens, digest.clone().into_bytes(), encode_at(&record, level))
         });
@@ -473,6 +506,8 @@ impl<'a> Carry<'a> {
             (Table::Meta, keys::PROGRESS.to_vec(), encode_at(&progress, level)),
             (Table::Meta, keys::RESTORED.to_vec(), encode_at(&restored, level)),
         ];
-        Ok(meta.into_iter().chain(first).collect())
+        let counts = (self.counts != TemplateCounts::default())
+            .then(|| (Table::Meta, keys::TEMPLATE_COUNTS.to_vec(), encode_at(&self.counts, level)));
+        Ok(meta.into_iter().chain(first).chain(counts).collect())
     }
 }

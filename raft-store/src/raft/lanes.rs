@@ -18,7 +18,7 @@ pub enum Lane {
     Reports,
     /// Renewals of keys without a drone. Clients can flood them, so they are kept apart from those of drones.
     LockRenewals,
-    /// Everything else that the role `connect` can propose.
+    /// Everything else that the role `connect` can propose, and templates with their starts.
     Requests,
 }
 
@@ -33,6 +33,9 @@ impl Lane {
             Command::Acquire(_)
             | Command::AcquireFor { .. }
             | Command::AcquireConfined { .. }
+            | Command::Start(_)
+            | Command::PutTemplate { .. }
+            | Command::Keep { .. }
             | Command::Lock(_)
             | Command::Claim { .. }
             | Command::Withdraw { .. }

@@ -19,6 +19,8 @@ named_schemas! {
     User = text(USER_BYTES_MAX);
     /// The name of an access token.
     AccessTokenName = text(ACCESS_TOKEN_NAME_BYTES_MAX).min_length(Some(1));
+    /// The name of a template.
+    TemplateName = matching("^[a-z0-9-]+$", crate::limits::NAME_BYTES_MAX);
     /// A pool of drones. The empty one is the default.
     Pool = text(POOL_BYTES_MAX);
     /// One label of a host name.

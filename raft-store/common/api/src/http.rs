@@ -24,7 +24,7 @@ pub use cluster::{
     LeaderChange, LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
     RoundTrip, SetMember, TransferLeader,
 };
-pub use connect_options::{ConnectOptions, Connected, SpawnOptions, TOKEN_TTL_MS};
+pub use connect_options::{ConnectOptions, Connected, KEY_URL_TTL_MS, SpawnOptions, TOKEN_TTL_MS};
 
 /// Response header that names the leader's URL.
 pub const LEADER_HEADER: &str = "x-holdfast-leader";

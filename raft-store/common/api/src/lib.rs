@@ -21,6 +21,8 @@ mod executable;
 mod field_schemas;
 pub mod headers;
 pub mod http;
+#[doc(hidden)]
+pub mod key_url;
 pub mod limits;
 pub mod lock;
 pub mod message;
@@ -28,6 +30,7 @@ pub mod proxy;
 pub mod request_id;
 mod run_options;
 pub mod schemas;
+pub mod templates;
 pub mod watch;
 pub mod whole_numbers;
 

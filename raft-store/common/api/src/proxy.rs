@@ -110,6 +110,11 @@ pub enum ToProxy {
     CertManagerResponse(CertManagerResponse),
     /// See [`MessageToProxy::BackendRemoved`].
     BackendRemoved { backend: String },
+    /// The token of a [`crate::key_url::Question`] that starts nothing is valid. `token` repeats the question.
+    TokenValid { token: String, user: Option<String>, expires_in_ms: u64 },
+    /// A template's backend is about to end, and should get no new requests by key URL. Sent only to proxies that have asked about
+    /// a key URL.
+    BackendEnding { backend: String },
 }
 
 impl ToProxy {
@@ -123,7 +128,7 @@ impl ToProxy {
     }
 }
 
-/// Why a connection token has no route.
+/// Why a connection token or a key URL has no route.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -136,6 +141,14 @@ pub enum NoRoute {
     Revoked,
     /// Its backend is ending or has ended.
     Ended,
+    /// It is the token of another key's URL.
+    WrongHost,
+    /// Its key is held with another tag, or is held by or kept for something else than its template.
+    Held,
+    /// Its key is free, and an operator has suspended its starts.
+    Suspended,
+    /// Its key's backends fail to start.
+    Failing,
     /// A reason that a newer controller has added.
     #[serde(other)]
     Other,

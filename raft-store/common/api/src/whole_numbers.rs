@@ -21,8 +21,9 @@ const LEVELS: usize = 5;
 /// Whether the number at this path is read by Holdfast, as opposed to being passed on.
 fn is_ours(path: &[&str]) -> bool {
     match path {
-        ["spawn_config", "executable", "resource_limits", limit] => LIMITS.contains(limit),
-        ["auth", ..] | ["spawn_config", "executable", ..] => false,
+        ["spawn_config", "executable", "resource_limits", limit]
+        | ["executable", "resource_limits", limit] => LIMITS.contains(limit),
+        ["auth" | "executable", ..] | ["spawn_config", "executable", ..] => false,
         _ => true,
     }
 }

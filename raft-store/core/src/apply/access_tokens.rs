@@ -14,6 +14,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         name: &str,
         grant: &AccessGrant,
         expires_in_ms: Option<u64>,
+        templates: Option<Vec<String>>,
     ) -> Result<Outcome, StateError> {
         let known = self.view().access_tokens()?;
         if known.iter().any(|(other, token)| token.name == name || other == digest) {
@@ -27,6 +28,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             grant: grant.clone(),
             created_at_ms: self.now_ms,
             expires_at_ms: expires_in_ms.map(|ms| self.now_ms.saturating_add(ms)),
+            templates,
         };
         if let Some(at_ms) = record.expires_at_ms {
             self.txn.put(Table::AccessTokenEnds, keys::timed(at_ms, digest.as_bytes()), Vec::new());

@@ -1,17 +1,27 @@
 //! Acquiring a key: in one step it is held and its backend scheduled.
 
 use super::step::{SPAWN_SUB, Step, ensure};
-use crate::command::{Acquire, Spawn};
+use crate::command::Spawn;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{CANDIDATES_MAX, SUPPLIED_IDS_MAX, TOKEN_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{
-    ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, Claim, DroneRecord,
-    HeartbeatRecord, KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
+    ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, Claim,
+    DroneRecord, HeartbeatRecord, KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
 };
 use crate::view::{Demand, holder_of, is_eligible};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig};
+
+/// Where the description of a backend comes from.
+#[derive(PartialEq)]
+pub(super) enum Source {
+    Request,
+    /// The request of a caller that may use only the key's namespace.
+    Tenant,
+    /// A template that [`crate::view::View::prospect`] allows to be started now.
+    Template(BackendTemplate),
+}
 
 /// The drone that gets a new backend.
 struct Chosen {
@@ -23,24 +33,30 @@ struct Chosen {
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn acquire(
         &mut self,
-        request: &Acquire,
+        key: &KeyConfig,
+        spawn: Option<&Spawn>,
         ttl_ms: Option<u64>,
-        is_confined: bool,
+        source: Source,
     ) -> Result<Outcome, StateError> {
-        let key = &request.key;
+        let is_confined = source == Source::Tenant;
         let expired = match self.view().key(&key.namespace, &key.name)? {
             Some(held) if held.expires_at_ms > self.now_ms => return self.view().held_by(key, held),
             expired => expired,
         };
         let refused = |refusal| Ok(Outcome::Refused(refusal));
-        let Some(spawn) = &request.spawn else { return refused(Refusal::NoSpawnConfig) };
+        let Some(spawn) = spawn else { return refused(Refusal::NoSpawnConfig) };
         if let Some(refusal) = self.keeps_keys_free()? {
             return refused(refusal);
         }
         let failed = self.view().failed_start(key)?;
-        if let Some(refusal) = failed.as_ref().and_then(|failed| failed.backs_off(self.now_ms)) {
-            return refused(refusal);
-        }
+        let template = match source {
+            Source::Template(template) => Some(template),
+            _ if self.is_kept(key)? => return refused(Refusal::Kept),
+            _ => match failed.as_ref().and_then(|failed| failed.backs_off(self.now_ms)) {
+                Some(refusal) => return refused(refusal),
+                None => None,
+            },
+        };
         if self.backend_id_used(&spawn.backend_id)? {
             // A generated one too: the proposer tries again with another.
             return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
@@ -67,7 +83,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.delete(Table::FailedStarts, keys::pair(&key.namespace, &key.name));
         }
         let failed_starts = failed.map_or(0, |failed| failed.failed_starts);
-        let backend = self.take(key, expired, spawn, own_ttl_ms, drone, failed_starts)?;
+        let base = BackendRecord { failed_starts, ttl_ms: own_ttl_ms, template, ..BackendRecord::default() };
+        let backend = self.take(key, expired, spawn, drone, base)?;
         self.index_backend(&spawn.backend_id, &backend, is_confined)?;
         Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
     }
@@ -142,17 +159,16 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(best)
     }
 
-    /// Writes everything that belongs to a new holder.
+    /// Writes everything that belongs to a new holder. `base` has the fields of its record that `spawn` does not give.
     fn take(
         &mut self,
         key: &KeyConfig,
         expired: Option<KeyRecord>,
         spawn: &Spawn,
-        own_ttl_ms: Option<u64>,
         Chosen { drone_id, mut drone, heartbeat }: Chosen,
-        failed_starts: u32,
+        base: BackendRecord,
     ) -> Result<BackendRecord, StateError> {
-        let lease = self.cluster()?.lease.or_ttl(own_ttl_ms);
+        let lease = self.cluster()?.lease.or_ttl(base.ttl_ms);
         let holder = KeyHolder::Backend { id: spawn.backend_id.clone(), drone_id };
         let expiry_ms =
             if planted(Bug::ExpiryWithoutMargin) { lease.hard_terminate_ms } else { lease.expiry_ms };
@@ -190,9 +206,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 subdomain: spawn.subdomain.clone(),
                 revocations: Vec::new(),
             },
-            failed_starts,
-            ttl_ms: own_ttl_ms,
-            ..BackendRecord::default()
+            ..base
         };
         self.put_backend(&spawn.backend_id, &mut backend);
         let of_drone = keys::drone_backend(drone_id, &spawn.backend_id);

@@ -7,7 +7,7 @@
 use super::step::{SPAWN_SUB, Step};
 use crate::codec::{FORMAT_LEVEL_TENANTS, decode};
 use crate::kv::{ReadState, StateError, Table, keys};
-use crate::limits::{REVOCATION_KEEP_MS, REVOKED_USERS_MAX};
+use crate::limits::{DRAIN_REQUESTS_MS, REVOCATION_KEEP_MS, REVOKED_USERS_MAX};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{ActionRecord, BackendRecord, PendingAction, Revocation};
 use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
@@ -58,8 +58,17 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.take_back_idle_end(&mut backend)?;
         let asked = backend.termination_asked.filter(|(asked, _)| *asked >= kind);
         let (kind, reason) = asked.unwrap_or((kind, reason));
-        let is_queued = self.queue_terminate(backend_id, &mut backend, kind, reason)?;
-        if is_queued || asked.is_none() {
+        // The time index then asks again, which queues the order.
+        let may_drain = asked.is_none()
+            && kind == TerminationKind::Soft
+            && backend.state().status() == BackendStatus::Ready;
+        let (mut drains, mut has_drained) = (false, false);
+        if let Some(template) = &mut backend.template {
+            (drains, has_drained) = (may_drain && template.has_urls, template.drains_until_ms.is_some());
+            template.drains_until_ms = drains.then(|| self.now_ms.saturating_add(DRAIN_REQUESTS_MS));
+        }
+        let is_queued = drains || self.queue_terminate(backend_id, &mut backend, kind, reason)?;
+        if is_queued || has_drained || asked.is_none() {
             backend.termination_asked = Some((kind, reason));
             self.put_backend(backend_id, &mut backend);
             self.backend_changed(backend_id);

@@ -48,7 +48,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         };
         let held = self.view().key(namespace, name)?.filter(|key| key.claim.is_some_and(is_meant));
         if let Some(key) = &held {
-            self.free_key(namespace, name, key)?;
+            self.free_key(namespace, name, key, None)?;
         }
         match what {
             // A retry then acquires the key afresh, instead of being told that it has lost it.

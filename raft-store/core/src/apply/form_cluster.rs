@@ -47,7 +47,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         self.put_cluster(record);
         if let Some(digest) = &form.admin_digest {
-            self.create_access_token(digest, FIRST_ACCESS_TOKEN, &AccessGrant::ADMIN, None)?;
+            self.create_access_token(digest, FIRST_ACCESS_TOKEN, &AccessGrant::ADMIN, None, None)?;
         }
         self.wake(Wakeup::Formed);
         Ok(Outcome::Formed(true))

@@ -4,7 +4,7 @@
 
 use super::step::{Step, count_down};
 use crate::codec::FORMAT_LEVEL_CLAIMS;
-use crate::command::{Command, Idempotency};
+use crate::command::{Command, Idempotency, Starter};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{IDEMPOTENCY_KEEP_MS, IDEMPOTENCY_RECORDS_MAX};
 use crate::outcome::{Outcome, Refusal};
@@ -33,6 +33,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         // Repeating one of these would start another backend, or find the key held by the caller itself.
         let needs_record = matches!(command, Command::Lock(_))
+            || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
             || command.acquire().is_some_and(|acquire| acquire.is_generated);
         if is_full && needs_record && self.format_level < FORMAT_LEVEL_CLAIMS {
             return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));

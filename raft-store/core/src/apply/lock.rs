@@ -27,6 +27,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             };
             return refused(Refusal::Held { holder });
         }
+        if let Some(keep) = self.view().key_rules(&key.namespace, &key.name)?.keep {
+            return refused(Refusal::Held { holder: format!("template {}", keep.template) });
+        }
         let lease = match self.cluster()?.lock_lease(*expiry_ms, self.format_level) {
             Ok(lease) => lease,
             Err(error) => return refused(Refusal::Lease(error.to_string())),
@@ -74,7 +77,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Answers whether the token held the key until now.
     pub(super) fn unlock(&mut self, held: &LockToken) -> Result<Outcome, StateError> {
         let Some((key, _)) = self.locked(held)? else { return Ok(Outcome::Updated(false)) };
-        self.free_key(&held.namespace, &held.name, &key)?;
+        self.free_key(&held.namespace, &held.name, &key, None)?;
         Ok(Outcome::Updated(true))
     }
 

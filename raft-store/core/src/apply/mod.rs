@@ -5,7 +5,7 @@
 //!                                           │             │
 //!                          recorded answer ◀┘             └▶ acquire · renew · release · reports · actions ·
 //!                                                            drones · lost drones · proxies · locks · time limits ·
-//!                                                            sweep · checksums · format level
+//!                                                            templates · key rules · sweep · checksums · format level
 //! ```
 //!
 //! Every command checks first and writes after, so a refusal changes nothing but cluster time and checksum. An error
@@ -20,6 +20,8 @@ mod claims;
 mod drones;
 mod form_cluster;
 mod idempotency;
+mod key_revocations;
+mod key_rules;
 mod lease_pages;
 mod listed;
 mod lock;
@@ -33,6 +35,7 @@ mod reports;
 mod running_checksum;
 mod step;
 mod sweep;
+mod templates;
 mod time_limits;
 
 use crate::codec::{decode, encode_at};
@@ -41,6 +44,7 @@ use crate::kv::{ReadState, StateError, Table, Txn, keys};
 use crate::limits::BATCH_ITEMS_MAX;
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::view::View;
+use acquire::Source;
 use step::Step;
 
 /// Where an entry stands in the log.
@@ -157,9 +161,23 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         match command {
             Command::FormCluster(form) => self.form_cluster(form, None),
             Command::FormWithCeiling { form, max_ttl_ms } => self.form_cluster(form, Some(*max_ttl_ms)),
-            Command::Acquire(acquire) => self.acquire(acquire, None, false),
-            Command::AcquireFor { acquire, ttl_ms } => self.acquire(acquire, Some(*ttl_ms), false),
-            Command::AcquireConfined { acquire, ttl_ms } => self.acquire(acquire, *ttl_ms, true),
+            Command::Acquire(acquire) => {
+                self.acquire(&acquire.key, acquire.spawn.as_ref(), None, Source::Request)
+            }
+            Command::AcquireFor { acquire, ttl_ms } => {
+                self.acquire(&acquire.key, acquire.spawn.as_ref(), Some(*ttl_ms), Source::Request)
+            }
+            Command::AcquireConfined { acquire, ttl_ms } => {
+                self.acquire(&acquire.key, acquire.spawn.as_ref(), *ttl_ms, Source::Tenant)
+            }
+            Command::Start(start) => self.start(start),
+            Command::PutTemplate { name, template } => self.put_template(name, template),
+            Command::DeleteTemplate { name } => self.delete_template(name),
+            Command::Keep { key, template: Some(template) } => self.keep(key, template),
+            Command::Keep { key, template: None } => self.unkeep(key),
+            Command::RevokeKeyTokens { namespace, name, user } => {
+                self.revoke_key_tokens(namespace, name, user.as_deref())
+            }
             Command::SetAllowRenew { namespace, name, allow } => {
                 self.set_allow_renew(namespace, name, *allow)
             }
@@ -192,7 +210,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             Command::UndoDroneLost { cluster, drone } => self.undo_drone_lost(cluster, drone),
             Command::CreateAccessToken { digest, name, grant, expires_in_ms } => {
-                self.create_access_token(digest, name, grant, *expires_in_ms)
+                self.create_access_token(digest, name, grant, *expires_in_ms, None)
+            }
+            Command::CreateRestrictedToken { digest, name, grant, expires_in_ms, templates } => {
+                self.create_access_token(digest, name, grant, *expires_in_ms, Some(templates.clone()))
             }
             Command::RevokeAccessToken { name } => self.revoke_access_token(name),
         }

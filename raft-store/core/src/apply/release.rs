@@ -31,7 +31,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.tally.expired_keys += 1;
         match &key.holder {
             KeyHolder::Backend { id, .. } => self.end_lost(id, namespace, name, key),
-            KeyHolder::Program { .. } => self.free_key(namespace, name, key),
+            KeyHolder::Program { .. } => self.free_key(namespace, name, key, None),
         }
     }
 
@@ -47,7 +47,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         ensure(backend.token == key.token, || {
             format!("key {name:?} has token {} and its backend {}", key.token, backend.token)
         })?;
-        self.free_key(namespace, name, key)?;
+        self.free_key(namespace, name, key, None)?;
         if backend.state().status() != BackendStatus::Terminated {
             let lost = BackendState::lost(backend.state().status());
             self.record_state(id, &mut backend, lost)?;
@@ -69,11 +69,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
     }
 
+    /// `ended` is the backend whose reported end frees the key.
     pub(super) fn free_key(
         &mut self,
         namespace: &str,
         name: &str,
         key: &KeyRecord,
+        ended: Option<&BackendRecord>,
     ) -> Result<(), StateError> {
         let has_expired = key.expires_at_ms <= self.now_ms;
         let change = if has_expired { KeyChange::Expired } else { KeyChange::Released };
@@ -82,7 +84,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.unfile_key(namespace, name, key)?;
         count_down(&mut self.progress.keys_held, "held keys")?;
         self.wake(Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
-        Ok(())
+        self.schedule_restart(namespace, name, key, ended)
     }
 
     /// Records a later state of a backend. The caller writes the record, and calls [`Self::file_terminated`] once the key of a

@@ -144,8 +144,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         name: &str,
         allow: bool,
     ) -> Result<Outcome, StateError> {
-        let Some(mut key) = self.view().key(namespace, name)? else {
-            return Ok(Outcome::Refused(Refusal::NoSuchKey));
+        let held = self.view().key(namespace, name)?;
+        let suspension = self.suspend(namespace, name, held.as_ref(), !allow)?;
+        let Some(mut key) = held.filter(|_| !matches!(suspension, Some(Outcome::Refused(_)))) else {
+            return Ok(suspension.unwrap_or(Outcome::Refused(Refusal::NoSuchKey)));
         };
         let changed = key.allow_renew != allow;
         if changed {
@@ -155,6 +157,6 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.doubt_renewals(*drone_id, id)?;
             }
         }
-        Ok(Outcome::Updated(changed))
+        Ok(Outcome::Updated(changed || suspension == Some(Outcome::Updated(true))))
     }
 }

@@ -106,7 +106,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             && key.backend_id() == Some(id)
             && key.token == backend.token
         {
-            self.free_key(namespace, name, &key)?;
+            self.free_key(namespace, name, &key, Some(backend))?;
             if backend.failed_to_start() {
                 self.txn.put(Table::FailedStarts, keys::pair(namespace, name), id.as_bytes().to_vec());
                 backend.failed_starts = backend.failed_starts.saturating_add(1);

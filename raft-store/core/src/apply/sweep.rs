@@ -20,6 +20,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.forget_supplied_ids(self.now_ms, SWEEP_RECORDS_MAX)?;
             self.sweep_drones()?;
             self.sweep_access_tokens()?;
+            self.sweep_key_revocations()?;
             if let Some(id) = self.view().backfilled_to()? {
                 self.backfill(Some(&id))?;
             }
@@ -52,7 +53,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     /// Deletes the first `limit` entries of a time index up to `until_ms`, and returns their names.
-    fn take_due(&mut self, table: Table, until_ms: u64, limit: usize) -> Result<Vec<String>, StateError> {
+    pub(super) fn take_due(
+        &mut self,
+        table: Table,
+        until_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<String>, StateError> {
         let rows = self.txn.scan(table, &[], Some(&keys::after_time(until_ms)), limit)?;
         let mut due = Vec::with_capacity(rows.len());
         for (entry, _) in rows {

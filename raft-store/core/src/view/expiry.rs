@@ -69,6 +69,7 @@ impl<R: ReadState> View<R> {
             (Table::SuppliedEnds, 0),
             (Table::DronesHeard, DRONE_KEEP_MS),
             (Table::AccessTokenEnds, 0),
+            (Table::KeyRevocationEnds, 0),
         ] {
             if let Some(until_ms) = now_ms.checked_sub(keep_ms)
                 && self.is_due(table, until_ms)?

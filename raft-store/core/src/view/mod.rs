@@ -5,11 +5,13 @@ mod eligible;
 mod expiry;
 mod key_events;
 mod namespaces;
+mod templates;
 
 pub use due_actions::DueAction;
 pub use eligible::{Demand, is_eligible};
 pub use namespaces::BackendRows;
 pub(crate) use namespaces::record_name;
+pub use templates::Prospect;
 
 use crate::codec::{Format, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, drone_of, each_row, format_level, keys, name_of};

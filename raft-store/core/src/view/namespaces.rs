@@ -67,10 +67,7 @@ impl<R: ReadState> View<R> {
             Command::Terminate { backend_id, .. } => {
                 self.backend(backend_id)?.map(|backend| record_name(&backend.key.namespace, key))
             }
-            _ => {
-                let acquired = command.acquire().map(|acquire| &acquire.key);
-                acquired.or(command.lock().map(|lock| &lock.key)).map(|of| record_name(&of.namespace, key))
-            }
+            _ => command.acquired_key().map(|of| record_name(&of.namespace, key)),
         };
         let name = name.unwrap_or_else(|| key.clone());
         let mut record = self.idempotency(&name)?;

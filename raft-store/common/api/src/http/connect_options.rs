@@ -5,6 +5,7 @@ use super::{ConnectRequest, ConnectResponse, LiveCheck};
 use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::lease::BACKEND_TTL_MS_MIN;
+use holdfast_types::names::check_name;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::ops::RangeInclusive;
@@ -12,6 +13,8 @@ use utoipa::ToSchema;
 
 /// Values of `token_ttl_ms`: a second to a year.
 pub const TOKEN_TTL_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 60 * 60 * 1_000;
+/// Values of `key_url_ttl_ms`: a second to 30 days.
+pub const KEY_URL_TTL_MS: RangeInclusive<u64> = 1_000..=30 * 24 * 60 * 60 * 1_000;
 
 /// More fields of a [`ConnectRequest`].
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize, ToSchema)]
@@ -26,6 +29,14 @@ pub struct ConnectOptions {
     #[serde(default)]
     #[schema(minimum = 1000, maximum = 31_622_400_000_u64)]
     pub token_ttl_ms: Option<u64>,
+    /// Ours: the template to start if the key is free, in place of `spawn_config`. Needs format level 2.
+    #[serde(default)]
+    #[schema(value_type = Option<schemas::TemplateName>)]
+    pub template: Option<String>,
+    /// Ours: asks for a `key_url` that is valid for so many milliseconds. Needs a `template` with a `key_domain`.
+    #[serde(default)]
+    #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
+    pub key_url_ttl_ms: Option<u64>,
 }
 
 /// More fields of a [`super::SpawnConfig`].
@@ -64,6 +75,20 @@ impl ConnectOptions {
         self
     }
 
+    /// Connects by this template, in place of a `spawn_config`.
+    #[must_use]
+    pub fn with_template(mut self, template: Option<String>) -> Self {
+        self.template = template;
+        self
+    }
+
+    /// Asks for a key URL with this life, in milliseconds.
+    #[must_use]
+    pub fn with_key_url_ttl_ms(mut self, key_url_ttl_ms: Option<u64>) -> Self {
+        self.key_url_ttl_ms = key_url_ttl_ms;
+        self
+    }
+
     /// The ttl that is asked for.
     pub fn ttl_ms(&self) -> Option<u64> {
         self.spawn_config.as_ref()?.ttl_ms
@@ -80,6 +105,8 @@ impl ConnectOptions {
         [
             ("spawn_config.ttl_ms", spawns && self.ttl_ms().is_some()),
             ("spawn_config.live", spawns && self.live().is_some()),
+            ("template", self.template.is_some()),
+            ("key_url_ttl_ms", self.key_url_ttl_ms.is_some()),
             ("token_ttl_ms", self.token_ttl_ms.is_some()),
         ]
         .into_iter()
@@ -96,6 +123,20 @@ impl ConnectOptions {
             let problem = format!("must be {TOKEN_TTL_MS:?} (a second to a year), got {ttl_ms}");
             return Err(FieldError::new("token_ttl_ms", problem));
         }
+        if let Some(ttl_ms) = self.key_url_ttl_ms.filter(|ttl_ms| !KEY_URL_TTL_MS.contains(ttl_ms)) {
+            let problem = format!("must be {KEY_URL_TTL_MS:?} (a second to 30 days), got {ttl_ms}");
+            return Err(FieldError::new("key_url_ttl_ms", problem));
+        }
+        match &self.template {
+            Some(template) => check_name("template", template)?,
+            None if self.key_url_ttl_ms.is_some() => {
+                return Err(FieldError::new(
+                    "key_url_ttl_ms",
+                    "needs a template, from which the URL starts the key",
+                ));
+            }
+            None => {}
+        }
         self.live().map_or(Ok(()), LiveCheck::check)
     }
 
@@ -107,8 +148,13 @@ impl ConnectOptions {
         {
             released.extend(more);
         }
-        if let (Value::Object(released), Some(ttl_ms)) = (&mut body, self.token_ttl_ms) {
-            released.insert("token_ttl_ms".to_owned(), ttl_ms.into());
+        let more = [
+            ("token_ttl_ms", self.token_ttl_ms.map(Value::from)),
+            ("template", self.template.as_deref().map(Value::from)),
+            ("key_url_ttl_ms", self.key_url_ttl_ms.map(Value::from)),
+        ];
+        if let Value::Object(released) = &mut body {
+            released.extend(more.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))));
         }
         Ok(body)
     }
@@ -128,10 +174,26 @@ pub struct Connected {
     /// Ours: when the connection token expires, cluster time in milliseconds. Absent for a static token, which does not.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_expires_at_ms: Option<u64>,
+    /// Ours: repeats the `template` of the request. Controllers of 1f9606c ignore that field, and omit this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
+    /// Ours: a URL that belongs to the key, and starts the template whenever the key is free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_url: Option<String>,
+    /// Ours: when the key URL expires, cluster time in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_url_expires_at: Option<u64>,
 }
 
 impl From<ConnectResponse> for Connected {
     fn from(backend: ConnectResponse) -> Self {
-        Self { backend, ttl_ms: None, token_expires_at_ms: None }
+        Self {
+            backend,
+            ttl_ms: None,
+            token_expires_at_ms: None,
+            template: None,
+            key_url: None,
+            key_url_expires_at: None,
+        }
     }
 }

@@ -1,0 +1,69 @@
+//! What controllers and proxies agree on about key URLs, `https://LABEL.KEY_DOMAIN/?holdfast-token=TOKEN`.
+
+use holdfast_types::FieldError;
+use holdfast_types::names::{check_cluster, check_subdomain};
+use std::fmt;
+
+/// The query parameter that carries the token.
+pub const PARAMETER: &str = "holdfast-token";
+/// Longest token, in bytes. Browsers drop a cookie whose name and value exceed 4096.
+pub const TOKEN_BYTES_MAX: usize = 4000;
+/// Length of a label: 128 bits in base32.
+pub const LABEL_BYTES: usize = 26;
+
+/// `HOST[:PORT]` as browsers compare it for cookies: in lower case and without the port. A final dot is dropped too.
+pub fn host_name(authority: &str) -> String {
+    let with_port = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+    with_port.map_or(authority, |(name, _)| name).trim_end_matches('.').to_ascii_lowercase()
+}
+
+/// Checks `HOST[:PORT]`, where the host is a DNS name with room for a label.
+pub fn check_key_domain(field: &'static str, value: &str) -> Result<(), FieldError> {
+    let host = host_name(value);
+    let is_name = host.split('.').all(|label| check_subdomain(field, label).is_ok())
+        && host.parse::<std::net::IpAddr>().is_err()
+        && host.len() + LABEL_BYTES < 253;
+    if is_name && check_cluster(field, value).is_ok() {
+        return Ok(());
+    }
+    Err(FieldError::new(
+        field,
+        format!("must be a DNS name with an optional port, such as keys.example.com, got \"{value:.64}\""),
+    ))
+}
+
+/// Whether a request to this host is for a key, at a proxy of this cluster. The shape alone decides, so that no `/TOKEN/` URL ever
+/// works at a key's origin, whatever the proxy knows of templates.
+pub fn is_key_host(host: &str, cluster: &str) -> bool {
+    let Some((label, domain)) = host.split_once('.') else { return false };
+    label.len() == LABEL_BYTES
+        && label.bytes().all(|byte| matches!(byte.to_ascii_lowercase(), b'a'..=b'z' | b'2'..=b'7'))
+        && ![host_name(host), host_name(domain)].contains(&host_name(cluster))
+}
+
+/// What a proxy asks about the token of a key URL. Its text takes the place of the token in a
+/// [`crate::proxy::RouteInfoRequest`]. It contains slashes, which a token from a path cannot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Question<'a> {
+    /// Whether the key is started if it is free. Otherwise a valid token gets [`crate::proxy::ToProxy::TokenValid`].
+    pub starts: bool,
+    /// The [`host_name`] of the request.
+    pub host: &'a str,
+    /// As the client sent it.
+    pub token: &'a str,
+}
+
+impl<'a> Question<'a> {
+    /// `None` for a connection token.
+    pub fn parse(text: &'a str) -> Option<Self> {
+        let (verb, rest) = text.split_once('/').filter(|(verb, _)| matches!(*verb, "start" | "check"))?;
+        let (host, token) = rest.split_once('/')?;
+        Some(Self { starts: verb == "start", host, token })
+    }
+}
+
+impl fmt::Display for Question<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", if self.starts { "start" } else { "check" }, self.host, self.token)
+    }
+}

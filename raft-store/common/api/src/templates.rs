@@ -1,0 +1,162 @@
+//! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs. All need format level 2.
+
+use crate::schemas;
+use holdfast_types::{BackendStatus, KeyConfig};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+/// Largest template, in bytes of JSON.
+pub const TEMPLATE_BYTES_MAX: usize = 64 * 1024;
+/// Most templates that one access token names.
+pub const TEMPLATES_PER_TOKEN_MAX: usize = 64;
+
+/// A released type, and beside its fields in JSON some that it lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Extended<Released, More> {
+    /// The released fields.
+    #[serde(flatten)]
+    pub base: Released,
+    /// The others.
+    #[serde(flatten)]
+    pub more: More,
+}
+
+/// More fields of a backend or a held key.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct StartedFrom {
+    /// The template that the backend was started from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
+    /// The version of that template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template_version: Option<u64>,
+}
+
+/// More fields of an access token.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct Restriction {
+    /// The token connects only by these templates, and ends and reads only their backends; with the role `connect` only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
+    pub templates: Option<Vec<String>>,
+}
+
+/// A stored, named `spawn_config`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct TemplateInfo {
+    /// Its name.
+    pub name: String,
+    /// The log index of its last write.
+    pub version: u64,
+    /// How many kept keys name it. Absent for a token of one namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept_keys: Option<u64>,
+    /// What was stored, with `cluster` and any `key_domain` filled in. Only administrators see the values of `env` and
+    /// `credentials`; others get `null` for each.
+    #[schema(value_type = Object)]
+    pub spawn_config: Value,
+}
+
+/// One page of a listing.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct TemplatePage {
+    /// The rows.
+    pub templates: Vec<TemplateInfo>,
+    /// Pass as `cursor` for the next page; absent on the last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}
+
+/// POST `/ctrl/key/keep`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KeepKey {
+    /// The key's name.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// Its namespace.
+    #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// The tag with which it is acquired.
+    #[serde(default)]
+    #[schema(value_type = schemas::Tag)]
+    pub tag: String,
+    /// What is started whenever it is free.
+    #[schema(value_type = schemas::TemplateName)]
+    pub template: String,
+}
+
+/// POST `/ctrl/key/revoke`. An unknown field is refused: a misspelt one would revoke other tokens than were meant.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RevokeKeyTokens {
+    /// The key's name.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// Its namespace.
+    #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// Whose key URLs and connection tokens are revoked; everyone's if absent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::User>)]
+    pub user: Option<String>,
+}
+
+/// A key that is kept running, or whose starts are suspended.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeptKeyInfo {
+    /// The key.
+    #[serde(flatten)]
+    pub key: KeyConfig,
+    /// What is started whenever it is free; absent if it is only suspended.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
+    /// Whether `prevent-renewal` has suspended its starts.
+    pub suspended: bool,
+    /// Whether anything holds it now.
+    pub held: bool,
+    /// The backend that holds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<KeptBackend>,
+    /// How many of its last backends in a row ended within 10 s of their start.
+    pub quick_ends: u32,
+    /// The last backend that ended, whose status and output say why.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub last_backend: Option<String>,
+    /// How long the back-off of a free key still lasts, in milliseconds.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub starts_in_ms: Option<u64>,
+}
+
+/// The backend that holds a kept key.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+pub struct KeptBackend {
+    /// Its id.
+    pub id: String,
+    /// The cluster it was scheduled in.
+    pub cluster: String,
+    /// The drone it was scheduled to.
+    pub drone: String,
+    /// Its status.
+    pub status: BackendStatus,
+    /// Whether its end was requested or has begun.
+    pub ending: bool,
+    /// Milliseconds since it was scheduled.
+    pub age_ms: u64,
+    /// Its template.
+    #[serde(flatten)]
+    pub from: StartedFrom,
+}
+
+/// One page of GET `/ctrl/keys/kept`. With a filter it can be empty although others follow.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct KeptKeyPage {
+    /// The rows.
+    pub keys: Vec<KeptKeyInfo>,
+    /// Pass as `cursor` for the next page; absent on the last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}

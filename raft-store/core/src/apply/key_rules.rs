@@ -1,0 +1,163 @@
+//! Kept keys, which the leader starts whenever they are free, and keys whose starts are suspended.
+//!
+//! A kept key is in `due_starts` exactly while it is free and not suspended, so a new leader knows what to start without a search.
+
+use super::step::{Step, count_down};
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::limits::{KEY_RULES_MAX, START_FAILS_MS};
+use crate::outcome::{Outcome, Refusal, Wakeup};
+use crate::records::{BackendRecord, Due, Keep, KeyRecord, KeyRules, back_off_ms};
+use holdfast_types::KeyConfig;
+
+impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    pub(super) fn is_kept(&self, key: &KeyConfig) -> Result<bool, StateError> {
+        Ok(self.view().key_rules(&key.namespace, &key.name)?.keep.is_some())
+    }
+
+    /// Changes the rules of a key, with their index and counts. Answers whether they differ now.
+    fn change_rules(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        change: impl FnOnce(&mut KeyRules),
+    ) -> Result<Outcome, StateError> {
+        let old = self.view().key_rules(namespace, name)?;
+        let mut new = old.clone();
+        change(&mut new);
+        if new == old {
+            return Ok(Outcome::Updated(false));
+        }
+        let (row, mut counts) = (keys::pair(namespace, name), self.view().template_counts()?);
+        if old == KeyRules::default() {
+            if counts.key_rules >= KEY_RULES_MAX {
+                let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");
+                return Ok(Outcome::Refused(Refusal::Full(what)));
+            }
+            counts.key_rules += 1;
+        }
+        if let Some(entry) = old.due_entry(&row) {
+            self.txn.delete(Table::DueStarts, entry);
+            count_down(&mut counts.due_starts, "due starts")?;
+        }
+        if let Some(entry) = new.due_entry(&row) {
+            self.txn.put(Table::DueStarts, entry, Vec::new());
+            counts.due_starts += 1;
+        }
+        let [from, to] = [&old, &new].map(|rules| rules.keep.as_ref().map(|keep| &keep.template));
+        for (template, by) in [(from, -1), (to, 1)] {
+            let Some(template) = template.filter(|_| from != to) else { continue };
+            let mut record =
+                self.view().template(template)?.ok_or_else(|| damaged("a kept key has no template"))?;
+            record.kept_keys = record.kept_keys.saturating_add_signed(by);
+            counts.kept_keys = counts.kept_keys.saturating_add_signed(by);
+            self.txn.put(Table::Templates, template.as_bytes().to_vec(), self.encode(&record));
+        }
+        if new == KeyRules::default() {
+            self.txn.delete(Table::KeyRules, row);
+            count_down(&mut counts.key_rules, "rules of keys")?;
+        } else {
+            self.txn.put(Table::KeyRules, row, self.encode(&new));
+        }
+        self.put_counts(&counts);
+        Ok(Outcome::Updated(true))
+    }
+
+    /// Whatever holds the key now keeps it until it ends.
+    pub(super) fn keep(&mut self, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
+        if self.view().template(template)?.is_none() {
+            return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
+        }
+        let held = self.view().key(&key.namespace, &key.name)?;
+        let due = held.is_none().then(Due::default);
+        let outcome = self.change_rules(&key.namespace, &key.name, |rules| {
+            rules.keep.take_if(|keep| keep.template != template || keep.tag != key.tag);
+            rules.keep.get_or_insert_with(|| Keep {
+                template: template.to_owned(),
+                tag: key.tag.clone(),
+                due,
+                ..Keep::default()
+            });
+        })?;
+        if outcome == Outcome::Updated(true)
+            && let Some(id) = held.as_ref().and_then(KeyRecord::backend_id)
+            && let mut backend = self.view().known_backend(id)?
+            && backend.template_name() == Some(template)
+            && backend.limits.max_idle_seconds.take().is_some()
+        {
+            backend.activity = None;
+            self.take_back_idle_end(&mut backend)?;
+            self.put_backend(id, &mut backend);
+            self.backend_changed(id);
+        }
+        Ok(outcome)
+    }
+
+    pub(super) fn unkeep(
+        &mut self,
+        KeyConfig { namespace, name, .. }: &KeyConfig,
+    ) -> Result<Outcome, StateError> {
+        if self.view().key_rules(namespace, name)?.keep.is_some_and(|keep| keep.due.is_some()) {
+            // For programs that wait for it.
+            self.wake(Wakeup::KeyFreed { namespace: namespace.clone(), name: name.clone() });
+        }
+        self.change_rules(namespace, name, |rules| rules.keep = None)
+    }
+
+    /// Suspends or resumes the starts of a key. `None` if it is not a key that starts itself: nothing then outlasts its holder.
+    pub(super) fn suspend(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        held: Option<&KeyRecord>,
+        is_suspended: bool,
+    ) -> Result<Option<Outcome>, StateError> {
+        let may_have_urls = match held.map(KeyRecord::backend_id) {
+            Some(Some(id)) => self.view().known_backend(id)?.template.is_some(),
+            Some(None) => false,
+            // Key URLs are not recorded.
+            None => is_suspended && self.view().template_counts()?.templates > 0,
+        };
+        if !may_have_urls && self.view().key_rules(namespace, name)? == KeyRules::default() {
+            return Ok(None);
+        }
+        self.change_rules(namespace, name, |rules| rules.is_suspended = is_suspended).map(Some)
+    }
+
+    pub(super) fn kept_key_started(&mut self, key: &KeyConfig, version: u64) -> Result<(), StateError> {
+        let started = |rules: &mut KeyRules| {
+            if let Some(keep) = &mut rules.keep
+                && keep.due.take().is_some_and(|due| due.version != version)
+            {
+                keep.quick_ends = 0;
+            }
+        };
+        self.change_rules(&key.namespace, &key.name, started).map(drop)
+    }
+
+    /// Schedules the next start of a key that has become free, if it is kept. `ended` is its backend, if the drone reported the end.
+    pub(super) fn schedule_restart(
+        &mut self,
+        namespace: &str,
+        name: &str,
+        key: &KeyRecord,
+        ended: Option<&BackendRecord>,
+    ) -> Result<(), StateError> {
+        let now_ms = self.now_ms;
+        let freed = |rules: &mut KeyRules| {
+            let Some(keep) = &mut rules.keep else { return };
+            let is_quick = now_ms.saturating_sub(key.acquired_at_ms) < START_FAILS_MS;
+            let failed = ended
+                .filter(|ended| is_quick && !ended.was_interrupted())
+                .and_then(|ended| ended.template.as_ref());
+            (keep.due, keep.quick_ends) = match failed.filter(|from| from.name == keep.template) {
+                Some(from) => {
+                    let at_ms = now_ms.saturating_add(back_off_ms(keep.quick_ends));
+                    (Some(Due { version: from.version, at_ms }), keep.quick_ends.saturating_add(1))
+                }
+                None => (Some(Due { version: 0, at_ms: now_ms }), 0),
+            };
+            keep.last_backend = key.backend_id().map(str::to_owned);
+        };
+        self.change_rules(namespace, name, freed).map(drop)
+    }
+}

@@ -1,0 +1,113 @@
+//! Templates, and what is remembered of a key while it is free.
+
+use crate::codec::OneVersion;
+use crate::kv::keys;
+use bincode::{Decode, Encode};
+use holdfast_types::Labels;
+
+impl OneVersion for TemplateRecord {}
+impl OneVersion for TemplateCounts {}
+impl OneVersion for KeyRules {}
+impl OneVersion for KeyRevocation {}
+
+/// A stored `spawn_config`. Most fields are those of [`crate::command::Spawn`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Template {
+    pub cluster: String,
+    pub pool: String,
+    pub labels: Labels,
+    pub executable_json: String,
+    pub lifetime_limit_seconds: Option<u32>,
+    pub max_idle_seconds: Option<u32>,
+    /// The ttl that its keys ask for.
+    pub ttl_ms: Option<u64>,
+    /// `HOST[:PORT]` under which its keys have URLs.
+    pub key_domain: Option<String>,
+    /// The JSON that all this was read from. It is only shown.
+    pub source_json: String,
+}
+
+/// `templates/{name}`.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct TemplateRecord {
+    pub template: Template,
+    /// Log index of the last write.
+    pub version: u64,
+    /// Log index of the first. Older key URLs belong to a deleted template of the same name.
+    pub first_version: u64,
+    /// How many kept keys name it.
+    pub kept_keys: u64,
+}
+
+/// `meta/template_counts`: the rows of the bounded tables in this module.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct TemplateCounts {
+    pub templates: u64,
+    pub key_rules: u64,
+    /// The rules that keep a key.
+    pub kept_keys: u64,
+    pub due_starts: u64,
+    pub key_revocations: u64,
+}
+
+/// The template that a backend was started from.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct BackendTemplate {
+    pub name: String,
+    pub version: u64,
+    /// Whether that version has a `key_domain`.
+    pub has_urls: bool,
+    /// When its drone gets the soft end that was requested ([`crate::limits::DRAIN_REQUESTS_MS`]).
+    pub drains_until_ms: Option<u64>,
+}
+
+/// `key_rules/{namespace}\0{name}`: what operators have decided about a key's starts. The default has no row.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct KeyRules {
+    pub keep: Option<Keep>,
+    /// Neither the leader nor a key URL starts it.
+    pub is_suspended: bool,
+}
+
+impl KeyRules {
+    /// Its entry in `due_starts`, if the leader is to start it. `key` is that of its own row.
+    pub fn due_entry(&self, key: &[u8]) -> Option<Vec<u8>> {
+        let keep = self.keep.as_ref().filter(|_| !self.is_suspended)?;
+        keep.due.map(|due| keys::due_start(&keep.template, due.version, due.at_ms, key))
+    }
+}
+
+/// The leader acquires the key whenever it is free.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Keep {
+    pub template: String,
+    pub tag: String,
+    /// `None` while the key is held.
+    pub due: Option<Due>,
+    /// How many backends of one version in a row have ended soon after their start.
+    pub quick_ends: u32,
+    /// The last backend that has ended.
+    pub last_backend: Option<String>,
+}
+
+/// When a free kept key is started: at this time, or as soon as its template is newer than this version.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Due {
+    pub version: u64,
+    pub at_ms: u64,
+}
+
+impl Due {
+    /// How long the back-off still lasts, if the template has this version.
+    pub fn wait_ms(self, version: u64, now_ms: u64) -> u64 {
+        if version == self.version { self.at_ms.saturating_sub(now_ms) } else { 0 }
+    }
+}
+
+/// `key_revocations/…`: the key URLs and connection tokens of a key that were issued before a log index are void.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+pub struct KeyRevocation {
+    pub index: u64,
+    /// The time under which `key_revocation_ends` has it.
+    pub forget_at_ms: u64,
+}

@@ -1,0 +1,181 @@
+//! Reads of templates and kept keys, and the rules of who may start a template.
+
+use super::{View, read, text};
+use crate::codec::decode;
+use crate::command::Starter;
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::outcome::{Outcome, Refusal};
+use crate::records::{BackendRecord, KeyRevocation, KeyRules, TemplateCounts, TemplateRecord};
+use holdfast_types::KeyConfig;
+
+/// What a [`crate::command::Command::Start`] would come to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Prospect {
+    /// The key's holder, or a refusal.
+    Settled(Outcome),
+    /// The key can be acquired with this template, if there is a drone.
+    Free(TemplateRecord),
+}
+
+impl<R: ReadState> View<R> {
+    pub fn template_counts(&self) -> Result<TemplateCounts, StateError> {
+        Ok(read(&self.0, Table::Meta, keys::TEMPLATE_COUNTS)?.unwrap_or_default())
+    }
+
+    pub fn template(&self, name: &str) -> Result<Option<TemplateRecord>, StateError> {
+        read(&self.0, Table::Templates, name.as_bytes())
+    }
+
+    /// Up to `limit` templates whose names follow `after`.
+    pub fn templates(&self, after: &str, limit: usize) -> Result<Vec<(String, TemplateRecord)>, StateError> {
+        let rows = self.0.scan(Table::Templates, &keys::after(after.into()), None, limit)?;
+        rows.into_iter().map(|(name, record)| Ok((text(name)?, decode(&record)?))).collect()
+    }
+
+    pub fn key_rules(&self, namespace: &str, name: &str) -> Result<KeyRules, StateError> {
+        Ok(read(&self.0, Table::KeyRules, &keys::pair(namespace, name))?.unwrap_or_default())
+    }
+
+    /// Up to `limit` keys that are kept or suspended, after the [`keys::pair`] `after`.
+    pub fn ruled_keys(&self, after: &[u8], limit: usize) -> Result<Vec<(KeyConfig, KeyRules)>, StateError> {
+        let rows = self.0.scan(Table::KeyRules, &keys::after(after.to_vec()), None, limit)?;
+        rows.into_iter()
+            .map(|(key, rules)| {
+                let (namespace, name) =
+                    keys::split_pair(&key).ok_or_else(|| damaged("a key of key_rules"))?;
+                let rules: KeyRules = decode(&rules)?;
+                let tag = rules.keep.as_ref().map(|keep| keep.tag.clone()).unwrap_or_default();
+                Ok((KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag }, rules))
+            })
+            .collect()
+    }
+
+    /// The templates that have free kept keys.
+    pub fn awaited_templates(&self) -> Result<Vec<String>, StateError> {
+        let (mut found, mut start) = (Vec::new(), Vec::new());
+        while let Some((entry, _)) = self.0.scan(Table::DueStarts, &start, None, 1)?.pop() {
+            let (template, _) = split_due_start(&entry)?;
+            start = [template.as_bytes(), &[1]].concat();
+            found.push(template.to_owned());
+        }
+        Ok(found)
+    }
+
+    /// Up to `limit` kept keys that are to be started at `now_ms` from a template, whose newest version this is.
+    pub fn due_keys(
+        &self,
+        template: &str,
+        version: u64,
+        now_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<KeyConfig>, StateError> {
+        let end = keys::due_start(template, version, now_ms.saturating_add(1), &[]);
+        let mut found = Vec::new();
+        for (entry, _) in self.0.scan(Table::DueStarts, &keys::pair(template, ""), Some(&end), limit)? {
+            let (_, (namespace, name)) = split_due_start(&entry)?;
+            if let Some(keep) = self.key_rules(namespace, name)?.keep {
+                found.push(KeyConfig {
+                    namespace: namespace.to_owned(),
+                    name: name.to_owned(),
+                    tag: keep.tag,
+                });
+            }
+        }
+        Ok(found)
+    }
+
+    pub(crate) fn key_revocation(&self, row: &[u8]) -> Result<Option<KeyRevocation>, StateError> {
+        read(&self.0, Table::KeyRevocations, row)
+    }
+
+    /// Whether a revocation has voided the tokens that a user got for a key at this log index.
+    pub fn is_revoked(
+        &self,
+        key: &KeyConfig,
+        user: Option<&str>,
+        issued_index: u64,
+    ) -> Result<bool, StateError> {
+        let is_for = |user| {
+            let revocation = self.key_revocation(&keys::key_revocation(&key.namespace, &key.name, user))?;
+            Ok::<_, StateError>(revocation.is_some_and(|revocation| issued_index < revocation.index))
+        };
+        Ok(is_for(None)? || (user.is_some() && is_for(user)?))
+    }
+
+    /// The template, unless it is missing or the starter's token is void.
+    pub fn template_for(
+        &self,
+        key: &KeyConfig,
+        name: &str,
+        by: &Starter,
+        now_ms: u64,
+    ) -> Result<Result<TemplateRecord, Refusal>, StateError> {
+        let template = self.template(name)?;
+        let Starter::Url { user, issuer, issued_index, expires_at_ms } = by else {
+            return Ok(template.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned())));
+        };
+        if now_ms >= *expires_at_ms {
+            return Ok(Err(Refusal::UrlExpired));
+        }
+        let has_issuer = match issuer {
+            Some(digest) => self
+                .access_token(digest)?
+                .is_some_and(|token| token.expires_at_ms.is_none_or(|at_ms| now_ms < at_ms)),
+            None => true,
+        };
+        let is_valid = has_issuer && !self.is_revoked(key, user.as_deref(), *issued_index)?;
+        Ok(template
+            .filter(|template| is_valid && template.first_version <= *issued_index)
+            .ok_or(Refusal::UrlRevoked))
+    }
+
+    /// What starting a key from a template would come to at `now_ms`. Apply decides by it, and proposers save a log entry by it.
+    pub fn prospect(
+        &self,
+        key: &KeyConfig,
+        name: &str,
+        by: &Starter,
+        now_ms: u64,
+    ) -> Result<Prospect, StateError> {
+        let refused = |refusal| Ok(Prospect::Settled(Outcome::Refused(refusal)));
+        let template = match self.template_for(key, name, by, now_ms)? {
+            Ok(template) => template,
+            Err(refusal) => return refused(refusal),
+        };
+        if let Some(held) = self.find_backend(key, now_ms)? {
+            if let Outcome::Found(holder) | Outcome::HeldFor { holder, .. } = &held
+                && self.known_backend(&holder.backend_id)?.template_name() != Some(name)
+            {
+                return refused(Refusal::OtherTemplate);
+            }
+            return Ok(Prospect::Settled(held));
+        }
+        let rules = self.key_rules(&key.namespace, &key.name)?;
+        let refusal = match rules.keep {
+            _ if rules.is_suspended && !matches!(by, Starter::Connect { .. }) => Some(Refusal::Suspended),
+            None if *by == Starter::Leader => Some(Refusal::NotKept),
+            None => self.failed_start_of(key, template.version)?.and_then(|failed| failed.backs_off(now_ms)),
+            Some(keep) if keep.template != name || keep.tag != key.tag => Some(Refusal::Kept),
+            Some(keep) => match keep.due.map_or(0, |due| due.wait_ms(template.version, now_ms)) {
+                0 => None,
+                wait_ms => {
+                    let last = keep.last_backend.map_or(Ok(None), |id| self.backend(&id))?;
+                    let cause = last.map_or_else(|| "cause unknown".to_owned(), |last| last.cause_of_end());
+                    Some(Refusal::BacksOff { wait_ms, failed_starts: keep.quick_ends, cause })
+                }
+            },
+        };
+        refusal.map_or(Ok(Prospect::Free(template)), refused)
+    }
+
+    /// The last backend of a free key, if it has failed to start from this version of a template. A newer one gets a fresh try.
+    fn failed_start_of(&self, key: &KeyConfig, version: u64) -> Result<Option<BackendRecord>, StateError> {
+        Ok(self
+            .failed_start(key)?
+            .filter(|failed| failed.template.as_ref().is_some_and(|of| of.version == version)))
+    }
+}
+
+fn split_due_start(entry: &[u8]) -> Result<(&str, (&str, &str)), StateError> {
+    keys::split_due_start(entry).ok_or_else(|| damaged("an entry of due_starts"))
+}
