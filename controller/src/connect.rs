@@ -12,6 +12,7 @@
 //! the proposal or from a linearizable read.
 
 mod idle;
+mod template;
 mod visitor;
 
 use crate::app::{App, Consistency};
@@ -19,19 +20,23 @@ use crate::drones::schedule::DroneList;
 use crate::error::Failure;
 use crate::secrets::ids;
 use crate::secrets::token;
+use crate::starts;
 use crate::wakeups::{Subscription, Topic};
-use holdfast_api::http::{self, ConnectOptions, ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
+use holdfast_api::http::{
+    self, ConnectOptions, ConnectRequest, ConnectResponse, LiveCheck, RunOptions, SpawnConfig,
+};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
-use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS};
-use holdfast_core::command::{Acquire, Command, Idempotency, Spawn};
+use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig, Labels};
+use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TENANTS};
+use holdfast_core::command::{Acquire, Command, Idempotency, Spawn, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
-use holdfast_core::view::View;
+use holdfast_core::view::{Prospect, View};
 use holdfast_raft_store::{ReadPoint, StateHandle};
 use serde_json::Value;
 use std::sync::Arc;
 use std::time::Duration;
+use template::PlannedTemplate;
 use tokio::time::Instant;
 use visitor::{Issued, Visitor};
 
@@ -56,17 +61,42 @@ struct Plan {
     /// Whether the names that the caller chooses must leave other namespaces alone.
     is_confined: bool,
     spawn: Option<PlannedSpawn>,
+    template: Option<PlannedTemplate>,
     /// The ttl of a new backend's key, unless it gets the cluster's timeline.
     own_ttl_ms: Option<u64>,
     visitor: Visitor,
     wait: Duration,
 }
 
+/// A checked `spawn_config`, with its cluster, and its executable as a drone gets it.
 #[derive(Debug)]
-struct PlannedSpawn {
-    config: SpawnConfig,
-    cluster: String,
-    executable_json: String,
+pub struct PlannedSpawn {
+    pub config: SpawnConfig,
+    pub cluster: String,
+    pub executable_json: String,
+}
+
+impl PlannedSpawn {
+    pub fn new(
+        config: SpawnConfig,
+        live: Option<&LiveCheck>,
+        default_cluster: Option<&str>,
+        request_id: Option<&str>,
+    ) -> Result<Self, Failure> {
+        let cluster =
+            config.cluster.clone().or_else(|| default_cluster.map(str::to_owned)).ok_or_else(|| {
+                Failure::new(
+                    ApiErrorKind::NoClusterProvided,
+                    "spawn_config.cluster is missing, and this controller has no --default-cluster",
+                )
+            })?;
+        let run = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
+        let mut executable = run.with(config.executable.clone());
+        if let Some(live) = live {
+            RunOptions::add_live(&mut executable, live);
+        }
+        Ok(Self { config, cluster, executable_json: executable_json(&executable)? })
+    }
 }
 
 impl Plan {
@@ -81,31 +111,22 @@ impl Plan {
         let wait = Duration::from_millis(request.capped_wait_ms());
         let visitor = Visitor { user: request.user, auth: request.auth, token_ttl_ms: options.token_ttl_ms };
         visitor.check()?;
-        let spawn = request.spawn_config.map(|config| {
-            let cluster =
-                config.cluster.clone().or_else(|| default_cluster.map(str::to_owned)).ok_or_else(|| {
-                    Failure::new(
-                        ApiErrorKind::NoClusterProvided,
-                        "spawn_config.cluster is missing, and this controller has no --default-cluster",
-                    )
-                })?;
-            if config.use_static_token {
-                visitor.check_static()?;
-            }
-            let run = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
-            let mut executable = run.with(config.executable.clone());
-            if let Some(live) = options.live() {
-                RunOptions::add_live(&mut executable, live);
-            }
-            let executable_json = executable_json(&executable)?;
-            Ok::<_, Failure>(PlannedSpawn { config, cluster, executable_json })
-        });
+        if options.template.is_some() && request.spawn_config.is_some() {
+            return Err(Failure::invalid("template", "cannot be given together with spawn_config"));
+        }
+        if request.spawn_config.as_ref().is_some_and(|config| config.use_static_token) {
+            visitor.check_static()?;
+        }
+        let spawn = request
+            .spawn_config
+            .map(|config| PlannedSpawn::new(config, options.live(), default_cluster, request_id));
         let key_is_generated = request.key.is_none();
         Ok(Self {
             key: request.key.unwrap_or_else(|| KeyConfig { name: ids::key_name(), ..KeyConfig::default() }),
             key_is_generated,
             is_confined: false,
             spawn: spawn.transpose()?,
+            template: None,
             own_ttl_ms: None,
             visitor,
             wait,
@@ -116,23 +137,64 @@ impl Plan {
         Topic::Key { namespace: self.key.namespace.clone(), name: self.key.name.clone() }
     }
 
+    /// Cluster, pool and labels of the drone for a new backend. `None` if the connect starts nothing.
+    fn placement(&self) -> Option<(&str, &str, &Labels)> {
+        match (&self.template, &self.spawn) {
+            (Some(PlannedTemplate { template, .. }), _) => {
+                Some((&template.cluster, &template.pool, &template.labels))
+            }
+            (_, Some(spawn)) => Some((&spawn.cluster, &spawn.config.pool, &spawn.config.labels)),
+            (None, None) => None,
+        }
+    }
+
     /// Drones to propose: see [`DroneList::pick_present`].
     fn pick(&self, app: &App, drones: &DroneList, own_term: Option<u64>) -> Vec<i32> {
-        self.spawn.as_ref().map_or_else(Vec::new, |spawn| {
-            let drones = drones.having(&spawn.config.labels, self.own_ttl_ms);
+        self.placement().map_or_else(Vec::new, |(cluster, pool, labels)| {
             let presence = (app.store.local().now_ms, |drone_id| app.closed_sessions.contains(drone_id));
-            drones.pick_present(&spawn.cluster, &spawn.config.pool, own_term, presence, &mut rand::rng())
+            drones.having(labels, self.own_ttl_ms).pick_present(
+                cluster,
+                pool,
+                own_term,
+                presence,
+                &mut rand::rng(),
+            )
         })
     }
 
     fn expects_drone(&self, drones: &DroneList) -> bool {
-        self.spawn.as_ref().is_some_and(|spawn| {
-            drones.having(&spawn.config.labels, self.own_ttl_ms).expects(&spawn.cluster, &spawn.config.pool)
+        self.placement().is_some_and(|(cluster, pool, labels)| {
+            drones.having(labels, self.own_ttl_ms).expects(cluster, pool)
         })
+    }
+
+    fn starter(&self) -> Starter {
+        Starter::Connect { is_generated: self.key_is_generated }
+    }
+
+    /// Reads the newest version of the template that the request names, if any.
+    async fn read_template(
+        &mut self,
+        app: &App,
+        options: &ConnectOptions,
+        issuer: Option<&str>,
+    ) -> Result<(), Failure> {
+        let Some(name) = options.template.clone() else { return Ok(()) };
+        app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
+        let found = app.read(Consistency::Linearizable).await?.view.template(&name)?;
+        let template = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?.template;
+        self.own_ttl_ms = app.cluster().await?.own_ttl_ms(template.ttl_ms);
+        let (key_url_ttl_ms, issuer) = (options.key_url_ttl_ms, issuer.map(str::to_owned));
+        self.template
+            .insert(PlannedTemplate { name, template, key_url_ttl_ms, issuer })
+            .check(&self.key, &self.visitor)
     }
 
     /// The command, with fresh random parts.
     fn acquire(&self, candidates: Vec<i32>) -> Command {
+        if let Some(template) = &self.template {
+            return starts::command(self.key.clone(), template.name.clone(), self.starter(), candidates);
+        }
         let spawn = self.spawn.as_ref().map(|spawn| {
             let backend_id = spawn.config.id.clone().unwrap_or_else(ids::backend_id);
             let seconds = |s: Option<i32>| s.and_then(|s| u32::try_from(s).ok());
@@ -226,7 +288,15 @@ pub fn step(outcome: Outcome, at: (u64, u64), replayed: bool) -> Result<Step, Fa
 
 /// `None` if the key is free.
 fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<Step>, Failure> {
-    let found = point.view.find_backend(&plan.key, point.now_ms)?;
+    let found = match &plan.template {
+        None => point.view.find_backend(&plan.key, point.now_ms)?,
+        Some(template) => {
+            match point.view.prospect(&plan.key, &template.name, &plan.starter(), point.now_ms)? {
+                Prospect::Settled(outcome) => Some(outcome),
+                Prospect::Free(_) => None,
+            }
+        }
+    };
     found.map(|outcome| step(outcome, (point.now_ms, point.applied), false)).transpose()
 }
 
@@ -237,11 +307,12 @@ pub struct Connected {
     pub replayed: bool,
 }
 
-/// `confined_to` is the only namespace that the caller may use, if there is one. A generated key is made in it.
+/// `confined_to` is the only namespace that the caller may use, if there is one. A generated key is made in it. `issuer` is the
+/// digest of its access token.
 pub async fn connect(
     app: &App,
     (request, options): (ConnectRequest, ConnectOptions),
-    confined_to: Option<&str>,
+    (confined_to, issuer): (Option<&str>, Option<&str>),
     idempotency: Option<Idempotency>,
     request_id: Option<&str>,
 ) -> Result<Connected, Failure> {
@@ -265,12 +336,27 @@ pub async fn connect(
     }
     let mut waiting_for: Option<(String, [Subscription; 2])> = None;
     loop {
+        plan.read_template(app, &options, issuer).await?;
         match round(app, &plan, idempotency.as_ref(), deadline).await? {
             Step::Done { holder, spawned, own_ttl_ms, now_ms, index, replayed } => {
                 let cluster = app.cluster().await?;
                 let issued =
                     plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, (now_ms, index))?;
+                let at = (now_ms, index.max(holder.token));
                 let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued);
+                if let Some(template) = plan.template {
+                    let secret = body.backend.secret_token.clone().unwrap_or_default();
+                    // A replay has the key that was generated for the first attempt.
+                    let url = template.key_url(
+                        &cluster.token_secret,
+                        &body.backend.key,
+                        &plan.visitor,
+                        secret,
+                        at,
+                    )?;
+                    (body.key_url, body.key_url_expires_at) = url.unzip();
+                    body.template = Some(template.name);
+                }
                 body.ttl_ms = Some(own_ttl_ms.unwrap_or(cluster.lease.expiry_ms));
                 return Ok(Connected { body, replayed });
             }
@@ -330,7 +416,12 @@ async fn round(
     deadline: Instant,
 ) -> Result<Step, Failure> {
     // An earlier request with this Idempotency-Key may have an answer, which only `apply` finds.
-    if idempotency.is_none() {
+    if idempotency.is_none() && plan.template.is_some() {
+        // This replica has just caught up, to read the template.
+        if let Some(step) = look(plan, &app.store.local())? {
+            return Ok(step);
+        }
+    } else if idempotency.is_none() {
         let local = app.store.local();
         let key = local.view.key(&plan.key.namespace, &plan.key.name)?;
         let is_held_here = key.is_some_and(|key| key.expires_at_ms > local.now_ms);
@@ -363,7 +454,7 @@ async fn propose(
     let mut refusals = 0_u32;
     let mut id_tries = 0;
     loop {
-        if candidates.is_empty() && plan.spawn.is_some() {
+        if candidates.is_empty() && plan.placement().is_some() {
             // This replica may lag behind, so read the present state before giving up.
             let point = app.read(Consistency::Linearizable).await?;
             if idempotency.is_none()
@@ -393,7 +484,7 @@ async fn propose(
             }
             Outcome::Refused(Refusal::BackendIdUsed(_))
                 if id_tries < ID_TRIES_MAX
-                    && plan.spawn.as_ref().is_some_and(|spawn| spawn.config.id.is_none()) =>
+                    && plan.spawn.as_ref().is_none_or(|spawn| spawn.config.id.is_none()) =>
             {
                 id_tries += 1;
             }

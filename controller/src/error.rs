@@ -123,15 +123,19 @@ impl From<Refusal> for Failure {
     fn from(refusal: Refusal) -> Self {
         let kind = match &refusal {
             Refusal::NotFormed => ApiErrorKind::NoLeader,
-            Refusal::TagMismatch { .. } | Refusal::Held { .. } => ApiErrorKind::KeyHeld,
+            Refusal::TagMismatch { .. } | Refusal::Held { .. } | Refusal::OtherTemplate | Refusal::Kept => {
+                ApiErrorKind::KeyHeld
+            }
             Refusal::NotHolder => ApiErrorKind::NotHolder,
-            Refusal::RenewalPrevented => ApiErrorKind::RenewalPrevented,
+            Refusal::RenewalPrevented | Refusal::Suspended => ApiErrorKind::RenewalPrevented,
             Refusal::NoSpawnConfig => ApiErrorKind::KeyUnheldNoSpawnConfig,
             Refusal::NoDrone => ApiErrorKind::NoDroneAvailable,
             Refusal::BacksOff { .. } => ApiErrorKind::BackendFailing,
             Refusal::BackendIdUsed(_) => ApiErrorKind::BackendIdUsed,
-            Refusal::SubdomainTaken(_) => ApiErrorKind::Forbidden,
+            Refusal::SubdomainTaken(_) | Refusal::UrlExpired | Refusal::UrlRevoked => ApiErrorKind::Forbidden,
             Refusal::NoSuchKey
+            | Refusal::NoSuchTemplate(_)
+            | Refusal::NotKept
             | Refusal::NoSuchBackend(_)
             | Refusal::NoSuchDrone(_)
             | Refusal::NoSuchAccessToken(_) => ApiErrorKind::NotFound,
@@ -144,6 +148,7 @@ impl From<Refusal> for Failure {
             Refusal::NameTaken | Refusal::DeclaredLost => ApiErrorKind::Other,
             Refusal::AccessTokenExists(_) => ApiErrorKind::InvalidRequest,
             Refusal::LastAdmin
+            | Refusal::TemplateInUse(_)
             | Refusal::Checksum(_)
             | Refusal::FormatLevel(_)
             | Refusal::LevelTooLow

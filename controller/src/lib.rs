@@ -13,7 +13,7 @@
 //! answer are forwarded to it over HTTP (`http/passed_on.rs`). No type of openraft or RocksDB appears here.
 //!
 //! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
-//! request shares; `socket`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks that imports form no circle.
+//! request shares; `socket`, `starts`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
 //!
@@ -43,6 +43,7 @@ mod server;
 mod session;
 mod settings;
 mod socket;
+mod starts;
 #[cfg(test)]
 mod test_records;
 /// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
@@ -51,6 +52,7 @@ pub mod simulated {
     pub use crate::connect::{Step, step};
     pub use crate::drones::schedule::DroneList;
     pub use crate::session::decisions::*;
+    pub use crate::starts::{DueStart, ROUND, candidates, due_starts};
 }
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
 #[doc(hidden)]

@@ -35,9 +35,9 @@ fn documented() -> BTreeMap<(Method, String), BTreeSet<String>> {
 }
 
 /// A documented path with values for its parameters.
-fn filled(path: &str, backend: &str) -> String {
+pub fn filled(path: &str, backend: &str) -> String {
     let path = path.replace("{cluster}", CLUSTER).replace("{drone}", "dr-none");
-    path.replace("{id}", "99").replace("{backend}", backend)
+    path.replace("{name}", "other").replace("{id}", "99").replace("{backend}", backend)
 }
 
 #[test]
@@ -131,6 +131,7 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
         let (query, body) = match path.as_str() {
             _ if roles.len() == AccessRole::ALL.len() => continue,
             "/ctrl/backends" => continue,
+            "/ctrl/templates" | "/ctrl/templates/{name}" if method == Method::GET => continue,
             "/ctrl/connect" => ("", connect("other")),
             "/ctrl/keys" | "/ctrl/keys/watch" => ("?namespace=other", Value::Null),
             "/ctrl/key" => ("?name=k&namespace=other", Value::Null),

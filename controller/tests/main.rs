@@ -23,6 +23,7 @@ mod proxies;
 mod registration;
 mod single;
 mod sockets;
+mod templates;
 mod tenants;
 mod three;
 mod watch;

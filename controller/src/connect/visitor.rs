@@ -35,11 +35,15 @@ impl Visitor {
         if self.auth.values().any(|value| is_deeper(value, AUTH_DEPTH_MAX - 1)) {
             return Err(Failure::invalid("auth", format!("has more than {AUTH_DEPTH_MAX} levels")));
         }
+        self.check_auth_bytes(token::AUTH_BYTES_MAX)
+    }
+
+    pub(super) fn check_auth_bytes(&self, bytes_max: usize) -> Result<(), Failure> {
         let auth_bytes = serde_json::to_string(&self.auth).map_or(usize::MAX, |text| text.len());
-        if auth_bytes > token::AUTH_BYTES_MAX {
+        if auth_bytes > bytes_max {
             return Err(Failure::invalid(
                 "auth",
-                format!("is {auth_bytes} bytes of JSON, at most {} are allowed", token::AUTH_BYTES_MAX),
+                format!("is {auth_bytes} bytes of JSON, at most {bytes_max} are allowed"),
             ));
         }
         Ok(())

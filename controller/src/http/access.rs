@@ -158,13 +158,15 @@ impl Audited {
 
 impl Drop for Audited {
     fn drop(&mut self) {
+        // A template holds secrets, and one that was refused may hold them anywhere.
+        let body = self.body.0.get().filter(|_| !self.what.contains("/ctrl/templates/"));
         self.audit.record(&Act {
             who: self.caller.token().map(|token| token.name.as_str()),
             address: self.address.as_deref(),
             what: &self.what,
             outcome: &self.outcome,
             request_id: &self.request_id,
-            body: shown_body(self.body.0.get().map_or(&[], |body| body.as_ref())),
+            body: shown_body(body.map_or(&[], |body| body.as_ref())),
         });
     }
 }
@@ -269,6 +271,11 @@ async fn authorise<'a>(
         Rule::Bootstrap(file) => find_bootstrap(&request.headers, file.as_deref()).await?.into(),
     };
     let endpoint = endpoint?;
+    if users != Users::All
+        && endpoint.is_none_or(|endpoint| !endpoints::CHECK_TEMPLATES.contains(&endpoint.path))
+    {
+        caller.check_template(None)?;
+    }
     if let Some(endpoint) = endpoint {
         endpoint.check_query(request)?;
     }

@@ -91,8 +91,8 @@ impl KnownTokens {
                 Failure::new(ApiErrorKind::NoLeader, "the cluster is not formed yet; try again").into()
             );
         }
-        let AccessTokenRecord { name, grant, .. } = found.ok_or(UNKNOWN_TOKEN)?;
-        Ok(AccessToken { digest, name, grant })
+        let AccessTokenRecord { name, grant, templates, .. } = found.ok_or(UNKNOWN_TOKEN)?;
+        Ok(AccessToken { digest, name, grant, templates })
     }
 
     fn look_up(&self, digest: &str) -> Result<Option<AccessTokenRecord>, Failure> {
@@ -175,7 +175,12 @@ pub async fn find_bootstrap(headers: &HeaderMap, file: Option<&Path>) -> Result<
     if access_secrets::digest(&secret) != digest {
         return Err(Refused::Unauthorized("this is not the token in --bootstrap-token-file"));
     }
-    Ok(AccessToken { digest, name: FIRST_ACCESS_TOKEN.to_owned(), grant: AccessGrant::ADMIN })
+    Ok(AccessToken {
+        digest,
+        name: FIRST_ACCESS_TOKEN.to_owned(),
+        grant: AccessGrant::ADMIN,
+        templates: None,
+    })
 }
 
 #[cfg(test)]

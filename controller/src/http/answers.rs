@@ -8,8 +8,11 @@ use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{DrainResult, REPLAYED_HEADER};
+use holdfast_api::templates::StartedFrom;
 use holdfast_core::command::Command;
 use holdfast_core::outcome::Outcome;
+use holdfast_core::records::BackendRecord;
+use serde::ser::{Serialize, SerializeMap, Serializer};
 use tokio::sync::Semaphore;
 
 /// Scans that run at once. Hundreds of their threads would leave no CPU for renewals.
@@ -37,12 +40,38 @@ impl<T: IntoResponse> IntoResponse for Replayable<T> {
     }
 }
 
+/// One page of a listing whose rows have more fields than its released type.
+pub struct Page<Row> {
+    /// The name of the field with the rows.
+    pub name: &'static str,
+    pub rows: Vec<Row>,
+    pub index: Option<u64>,
+    pub next_cursor: Option<String>,
+}
+
+impl<Row: Serialize> Serialize for Page<Row> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let mut fields = serializer.serialize_map(None)?;
+        fields.serialize_entry(self.name, &self.rows)?;
+        self.index.iter().try_for_each(|index| fields.serialize_entry("index", index))?;
+        self.next_cursor.iter().try_for_each(|cursor| fields.serialize_entry("next_cursor", cursor))?;
+        fields.end()
+    }
+}
+
+pub fn started_from(backend: &BackendRecord) -> StartedFrom {
+    let (template, template_version) =
+        backend.template.as_ref().map(|from| (from.name.clone(), from.version)).unzip();
+    StartedFrom { template, template_version }
+}
+
 /// Proposes a command whose outcome is whether anything changed.
 pub async fn update(
     app: &App,
     command: Command,
     write: Write,
 ) -> Result<Replayable<Json<DrainResult>>, Failure> {
+    app.require_level(command.level()).await?;
     let answer = app.propose(command, write.idempotency).await?;
     let result = match answer.outcome {
         Outcome::Updated(updated) => DrainResult { updated, remaining: None },

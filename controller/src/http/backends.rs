@@ -1,6 +1,6 @@
 //! Backends: their status, their listing, their end, and their users' tokens.
 
-use super::answers::{Replayable, scan, update};
+use super::answers::{Page, Replayable, scan, started_from, update};
 use super::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
 use super::caller::Caller;
 use super::passed_on::{pass_on, was_passed_on};
@@ -11,9 +11,10 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
-use holdfast_api::http::{BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, RevokeRequest};
+use holdfast_api::http::{BackendInfo, BackendMetrics, BackendStatusMessage, RevokeRequest};
 use holdfast_api::limits::{LIST_LIMIT_MAX, USER_BYTES_MAX};
 use holdfast_api::names::{check_name, check_name_or_empty, check_text};
+use holdfast_api::templates::Extended;
 use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
 use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, StateError};
@@ -75,7 +76,7 @@ fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>) -> 
         termination_reason: termination_reason.or(backend.termination_asked.map(|(_, reason)| reason)),
         termination_kind: termination_kind.or(backend.termination_asked.map(|(kind, _)| kind)),
         fencing_token: backend.token,
-        created_at: backend.history.first().map_or(0, |(at_ms, _)| *at_ms),
+        created_at: backend.scheduled_at_ms(),
         status_at: backend.history.last().map_or(0, |(at_ms, _)| *at_ms),
         key: backend.key,
         cluster: backend.cluster,
@@ -139,18 +140,22 @@ pub async fn list(
     let (limit, cursor) = (query.limit()?, query.cursor()?);
     let point = app.read(query.consistency()?).await?;
     let (rows, next) = match caller.namespace().map(str::to_owned) {
-        None => {
+        None if caller.templates().is_none() => {
             if let Some(cursor) = &cursor {
                 check_name("cursor", cursor)?;
             }
             scan(move || Ok(point.view.backends(&prefix, cursor.as_deref(), limit)?)).await?
         }
-        Some(namespace) => {
+        namespace => {
             let secret = &app.cluster().await?.token_secret;
             let unseal = |sealed: String| unseal_position(secret, &sealed).ok_or_else(bad_cursor);
             let cursor = cursor.map(unseal).transpose()?;
-            let (rows, next) =
-                scan(move || Ok(of_namespace(&point.view, &namespace, &prefix, cursor, limit)?)).await?;
+            let page = scan(move || match namespace {
+                Some(namespace) => Ok(of_namespace(&point.view, &namespace, &prefix, cursor, limit)?),
+                None => Ok(point.view.backends(&prefix, cursor.as_deref(), limit)?),
+            });
+            let (mut rows, next) = page.await?;
+            rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
             let sealed = next.map(|id| seal_position(secret, &id)).transpose();
             (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
         }
@@ -169,10 +174,11 @@ pub async fn list(
     }
     let with_usage = move |(id, backend): (String, BackendRecord)| {
         let metrics = running_on(&app, &backend)?.and_then(|drone| app.usage.of(&drone.session.id, &id));
-        Ok(info(id, backend, metrics))
+        Ok(Extended { more: started_from(&backend), base: info(id, backend, metrics) })
     };
-    let backends = scan(move || rows.into_iter().map(with_usage).collect()).await?;
-    Ok(Json(BackendPage { backends, next_cursor: next.as_deref().map(encode_cursor) }).into_response())
+    let rows = scan(move || rows.into_iter().map(with_usage).collect()).await?;
+    Ok(Json(Page { name: "backends", rows, index: None, next_cursor: next.as_deref().map(encode_cursor) })
+        .into_response())
 }
 
 /// The drone of a backend that is ready, or about to be.

@@ -8,6 +8,7 @@ use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use holdfast_api::access_tokens::AccessInfo;
+use holdfast_api::templates::{Extended, Restriction};
 use holdfast_api::{AccessGrant, ApiErrorKind};
 use std::sync::Arc;
 
@@ -21,6 +22,8 @@ pub struct AccessToken {
     pub digest: String,
     pub name: String,
     pub grant: AccessGrant,
+    /// The only templates that it may use.
+    pub templates: Option<Vec<String>>,
 }
 
 impl From<AccessToken> for Caller {
@@ -39,18 +42,19 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
 }
 
 /// GET `/ctrl/access`: what the caller may do.
-pub async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
+pub async fn access(State(app): State<App>, caller: Caller) -> Json<Extended<AccessInfo, Restriction>> {
     let auth = match &app.settings.access {
         Access::Open => "none",
         Access::Forward(_) => "forward",
         Access::Tokens { .. } => "tokens",
     };
     let token = caller.token();
-    Json(AccessInfo {
+    let base = AccessInfo {
         auth: auth.to_owned(),
         name: token.map(|token| token.name.clone()),
         grant: token.map(|token| token.grant.clone()),
-    })
+    };
+    Json(Extended { base, more: Restriction { templates: caller.templates().map(<[_]>::to_vec) } })
 }
 
 impl Caller {
@@ -61,6 +65,28 @@ impl Caller {
     /// The only namespace that it may use, if there is one.
     pub fn namespace(&self) -> Option<&str> {
         self.token()?.grant.namespace.as_deref()
+    }
+
+    /// The only templates that it may use, if it is restricted.
+    pub fn templates(&self) -> Option<&[String]> {
+        self.token()?.templates.as_deref()
+    }
+
+    /// Whether it may use this template and its backends; with `None`, what has no template.
+    pub fn may_use(&self, template: Option<&str>) -> bool {
+        self.templates().is_none_or(|own| own.iter().any(|own| Some(own.as_str()) == template))
+    }
+
+    /// Refuses what it [may not use](Self::may_use).
+    pub fn check_template(&self, template: Option<&str>) -> Result<(), Failure> {
+        if self.may_use(template) {
+            return Ok(());
+        }
+        let own = self.templates().unwrap_or_default().join(", ");
+        let message = format!(
+            "this access token can only connect by these templates, and end and read their backends: {own}"
+        );
+        Err(Failure::new(ApiErrorKind::Forbidden, message))
     }
 
     /// The only drone that it may be, if there is one.
@@ -81,17 +107,19 @@ impl Caller {
         }
     }
 
-    /// Refuses a backend whose key is of another namespace than its own, and an unknown one: it could be made, in any namespace,
+    /// Refuses a backend of another namespace or template than its own, and an unknown one: it could be made, in any namespace,
     /// before the request takes effect.
     pub async fn check_backend(&self, app: &App, id: &str) -> Result<(), Failure> {
-        if self.namespace().is_none() {
+        if self.namespace().is_none() && self.templates().is_none() {
             return Ok(());
         }
         let mut backend = app.store.local().view.backend(id)?;
         if backend.is_none() {
             backend = app.read(Consistency::Linearizable).await?.view.backend(id)?;
         }
-        self.check_namespace(&backend.ok_or_else(|| Failure::unknown_backend(id))?.key.namespace)
+        let backend = backend.ok_or_else(|| Failure::unknown_backend(id))?;
+        self.check_namespace(&backend.key.namespace)?;
+        self.check_template(backend.template_name())
     }
 
     /// Completes when its access token was revoked or has expired.

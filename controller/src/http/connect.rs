@@ -11,7 +11,7 @@ use crate::limits::log_budget;
 use crate::reporting::metrics::HolderKind;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::{ConnectRequest, ConnectResponse, Connected, check_auth_numbers};
+use holdfast_api::http::{ConnectOptions, ConnectRequest, ConnectResponse, Connected, check_auth_numbers};
 use serde_json::value::RawValue;
 use std::time::Instant;
 
@@ -41,10 +41,12 @@ pub async fn connect(
     if let Some(key) = &request.key {
         caller.check_namespace(&key.namespace)?;
     }
+    let options: ConnectOptions = write.json()?;
+    caller.check_template(options.template.as_deref())?;
     let connecting = crate::connect::connect(
         &app,
-        (request, write.json()?),
-        caller.namespace(),
+        (request, options),
+        (caller.namespace(), caller.token().map(|token| token.digest.as_str())),
         write.idempotency,
         request_id.as_deref(),
     );

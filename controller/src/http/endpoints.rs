@@ -47,6 +47,19 @@ impl Users {
     }
 }
 
+/// The paths whose handlers keep a restricted token to its templates. It is refused on all others but those for [`Users::All`].
+pub const CHECK_TEMPLATES: [&str; 9] = [
+    "/ctrl/connect",
+    "/ctrl/backends",
+    "/ctrl/b/{backend}/soft-terminate",
+    "/ctrl/b/{backend}/hard-terminate",
+    "/ctrl/b/{backend}/logs",
+    "/ctrl/keys",
+    "/ctrl/key",
+    "/ctrl/templates",
+    "/ctrl/templates/{name}",
+];
+
 /// The parameters that a query may have.
 pub type Parameters = Option<&'static [&'static str]>;
 /// For the paths that Plane has too: it ignores what it does not know.

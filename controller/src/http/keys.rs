@@ -1,15 +1,18 @@
 //! Keys: listing and showing them, and allowing or preventing their renewal.
 
-use super::answers::{Replayable, scan, update};
+use super::answers::{Page, Replayable, scan, started_from, update};
 use super::args::{QueryArgs, Write, bad_cursor, encode_cursor};
 use super::caller::Caller;
 use crate::app::App;
 use crate::error::Failure;
+use crate::secrets::token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage};
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{DrainResult, KeyInfo, KeyName};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
+use holdfast_api::templates::{Extended, StartedFrom};
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
 use holdfast_core::outcome::Refusal;
@@ -20,13 +23,15 @@ use std::collections::HashMap;
 /// Separates namespace and name in a cursor. Neither can contain it.
 const SEPARATOR: char = '\0';
 
+type KeyRow = Extended<KeyInfo, StartedFrom>;
+
 fn info<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
     drones: &mut HashMap<i32, String>,
     key: NamedKey,
-) -> Result<KeyInfo, Failure> {
-    let record = key.record;
+) -> Result<KeyRow, Failure> {
+    let (record, mut more) = (key.record, StartedFrom::default());
     let (backend, drone, holder, ttl_ms) = match record.holder {
         KeyHolder::Program { name, expiry_ms } => (String::new(), String::new(), Some(name), Some(expiry_ms)),
         KeyHolder::Backend { id, drone_id } => {
@@ -40,11 +45,13 @@ fn info<R: ReadState>(
             };
             // A backend that was deleted since the key was read has no ttl to show.
             let formed_ms = view.cluster()?.map(|cluster| cluster.lease.expiry_ms);
-            let ttl_ms = view.backend(&id)?.and_then(|backend| backend.ttl_ms.or(formed_ms));
+            let backend = view.backend(&id)?;
+            more = backend.as_ref().map(started_from).unwrap_or_default();
+            let ttl_ms = backend.and_then(|backend| backend.ttl_ms.or(formed_ms));
             (id, drone, None, ttl_ms)
         }
     };
-    Ok(KeyInfo {
+    let base = KeyInfo {
         name: key.name,
         namespace: key.namespace,
         tag: record.tag,
@@ -57,7 +64,8 @@ fn info<R: ReadState>(
         expires_at: record.expires_at_ms,
         expires_in_ms: remaining_ms(record.expires_at_ms, now_ms),
         ttl_ms,
-    })
+    };
+    Ok(Extended { base, more })
 }
 
 /// Negative once `until_ms` is past.
@@ -72,7 +80,7 @@ pub async fn list(
     State(app): State<App>,
     caller: Caller,
     query: QueryArgs,
-) -> Result<Json<KeyPage>, Failure> {
+) -> Result<Json<Page<KeyRow>>, Failure> {
     let namespace = query.text("namespace")?.or(caller.namespace()).map(str::to_owned);
     if let Some(namespace) = &namespace {
         check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
@@ -81,8 +89,14 @@ pub async fn list(
     let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
     check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
     let limit = query.limit()?;
+    // A restricted token must not learn from a cursor the name of a key that it does not see.
+    let secret = if caller.templates().is_some() { Some(app.cluster().await?.token_secret) } else { None };
     let cursor = match query.cursor()? {
         Some(text) => {
+            let text = match &secret {
+                Some(secret) => unseal_position(secret, &text).ok_or_else(bad_cursor)?,
+                None => text,
+            };
             let (namespace, name) = text.split_once(SEPARATOR).ok_or_else(bad_cursor)?;
             Some((namespace.to_owned(), name.to_owned()))
         }
@@ -94,13 +108,17 @@ pub async fn list(
         let ((rows, next), index) =
             point.dated(|view| view.keys(namespace.as_deref(), &prefix, from, limit))?;
         let mut drones = HashMap::new();
-        let keys = rows
+        let mut rows = rows
             .into_iter()
             .map(|key| info(&point.view, point.now_ms, &mut drones, key))
             .collect::<Result<Vec<_>, _>>()?;
-        let next_cursor =
-            next.map(|(namespace, name)| encode_cursor(&format!("{namespace}{SEPARATOR}{name}")));
-        Ok(KeyPage { keys, next_cursor, index: Some(index) })
+        rows.retain(|row| caller.may_use(row.more.template.as_deref()));
+        let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
+        if let (Some(secret), Some(next)) = (&secret, &mut next) {
+            *next = seal_position(secret, next)
+                .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
+        }
+        Ok(Page { name: "keys", rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
     });
     Ok(Json(page.await?))
 }
@@ -123,17 +141,15 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
 }
 
 /// GET `/ctrl/key?name=&namespace=`.
-pub async fn show(
-    State(app): State<App>,
-    caller: Caller,
-    query: QueryArgs,
-) -> Result<Json<KeyInfo>, Failure> {
+pub async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyRow>, Failure> {
     let (namespace, name) = key_in_query(&query)?;
     caller.check_namespace(&namespace)?;
     let point = app.read(query.consistency()?).await?;
     let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
     let key = NamedKey { namespace, name, record };
-    Ok(Json(info(&point.view, point.now_ms, &mut HashMap::new(), key)?))
+    let row = info(&point.view, point.now_ms, &mut HashMap::new(), key)?;
+    caller.check_template(row.more.template.as_deref())?;
+    Ok(Json(row))
 }
 
 /// POST `/ctrl/key/allow-renewal` and `/ctrl/key/prevent-renewal`.

@@ -57,6 +57,7 @@ pub async fn logs(
     let point = app.read(Consistency::Linearizable).await?;
     let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
     caller.check_namespace(&backend.key.namespace)?;
+    caller.check_template(backend.template_name())?;
     let drone = point
         .view
         .drone(backend.drone.id)?

@@ -12,6 +12,7 @@ use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::DroneRecord;
+use holdfast_core::records::TemplateCounts;
 use holdfast_core::view::{Demand, View, is_eligible};
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
@@ -231,6 +232,7 @@ fn overdue_backends<R: ReadState>(
 #[derive(Debug, Default, PartialEq, Eq)]
 struct StateCounts {
     keys: u64,
+    templates: TemplateCounts,
     /// Backends that have not terminated.
     backends: u64,
     drones: BTreeMap<&'static str, i64>,
@@ -243,7 +245,8 @@ struct StateCounts {
 impl StateCounts {
     /// Reads the records of drones that were heard of lately. The state itself counts keys, and each drone's backends.
     fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
-        let mut counts = Self { keys: view.progress()?.keys_held, ..Self::default() };
+        let mut counts =
+            Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
         let Some((cluster, demand)) = view.cluster()?.zip(view.demand()?) else { return Ok(counts) };
         let mut drones = BTreeMap::new();
         let since_ms = now_ms.saturating_sub(DRONE_SHOWN_MS.max(cluster.ceiling_ms()));
@@ -268,6 +271,18 @@ impl StateCounts {
 
     fn show(self, scrape: &mut Scrape) {
         scrape.gauge("keys_held", "Keys that are held", self.keys);
+        scrape.gauge("templates", "Stored templates", self.templates.templates);
+        scrape.gauge("kept_keys", "Keys that the leader keeps running", self.templates.kept_keys);
+        scrape.gauge(
+            "kept_keys_waiting",
+            "Kept keys that wait for a drone or back off",
+            self.templates.due_starts,
+        );
+        scrape.gauge(
+            "key_revocations",
+            "Remembered revocations of keys' tokens",
+            self.templates.key_revocations,
+        );
         scrape.gauge("backends", "Backends that have not terminated", self.backends);
         let drones = DRONE_STATES.map(|state| {
             let count = self.drones.get(state).copied().unwrap_or(0);

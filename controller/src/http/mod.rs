@@ -1,7 +1,7 @@
 //! The HTTP API: one file for each area, all refusals through [`Failure`].
 //!
 //! Every controller serves every path: reads from its own replica once that has caught up, writes by a proposal that
-//! the store takes to the leader. No request is proxied as HTTP.
+//! the store takes to the leader. Only a few reads are forwarded as HTTP (`passed_on.rs`).
 
 pub mod access;
 mod access_tokens;
@@ -15,6 +15,7 @@ mod connect;
 pub mod console;
 mod drones;
 pub mod endpoints;
+mod key_rules;
 mod keys;
 mod locks;
 mod logs;
@@ -27,6 +28,7 @@ mod request_log;
 mod snapshot;
 mod sockets;
 mod sse;
+mod templates;
 mod tokens;
 mod waited;
 mod watch;
@@ -137,6 +139,20 @@ fn control() -> Endpoints<App> {
         .add(POST, "/ctrl/key/withdraw", Connectors, NONE, locks::withdraw)
         .add(POST, "/ctrl/key/prevent-renewal", Admins, NONE, set_renewal(false))
         .add(POST, "/ctrl/key/allow-renewal", Admins, NONE, set_renewal(true))
+        .add(POST, "/ctrl/key/revoke", Admins, NONE, key_rules::revoke)
+        .add(POST, "/ctrl/key/keep", Admins, NONE, key_rules::keep)
+        .add(POST, "/ctrl/key/unkeep", Admins, NONE, key_rules::unkeep)
+        .add(
+            GET,
+            "/ctrl/keys/kept",
+            ReadersOfAll,
+            Some(&["template", "limit", "cursor", "consistency"]),
+            key_rules::list,
+        )
+        .add(GET, "/ctrl/templates", Readers, Some(&["limit", "cursor", "consistency"]), templates::list)
+        .add(GET, "/ctrl/templates/{name}", Readers, Some(&["consistency"]), templates::show)
+        .add(Method::PUT, "/ctrl/templates/{name}", Admins, NONE, templates::put)
+        .add(DELETE, "/ctrl/templates/{name}", Admins, NONE, templates::delete)
         .add(
             GET,
             "/ctrl/drones",

@@ -125,6 +125,7 @@ fn as_json(options: &RestoreOptions, restored: &Restored) -> String {
         "cluster_id_prefix": restored.cluster_id,
         "quarantine_ms": restored.quarantine_ms,
         "access_tokens": restored.access_tokens,
+        "kept_keys": restored.kept_keys,
     })
     .to_string()
 }
@@ -139,6 +140,12 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
             kept.join(", ")
         ),
     };
+    let kept_keys = match restored.kept_keys {
+        0 => String::new(),
+        count => {
+            format!("{count} kept keys are then started again, even those unkept after the backup was made\n")
+        }
+    };
     let ahead = match restored.is_ahead_of_clock {
         true => ", which is ahead of this machine's clock: pass --above-token to the next restore",
         false => "",
@@ -147,6 +154,7 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
         "member {} of the new cluster {} restored in {} from a backup of cluster {} at index {}\n\
          tokens continue above {}{ahead}\n\
          {} keys are freed and {} backends given up as lost; no key is acquired for {} s after the start\n\
+         {kept_keys}key URLs and connection tokens of the old cluster are void\n\
          {access_tokens}\n\
          stop every controller of the old cluster before you start this one, then start the others with empty data \
          directories and add them: holdfast cluster add HOST:PORT",

@@ -148,6 +148,7 @@ pub async fn serve_on(
     };
     let expected = settings.expected.clone();
     let app = App::start(store.clone(), settings, stopping.clone());
+    app.tasks.spawn(stopping.clone().run_until_cancelled_owned(crate::starts::keep_keys(app.clone())));
     let pace = || from_fn_with_state(paces(), keep_pace);
     let router = http::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
     let public = public.map(|listener| {

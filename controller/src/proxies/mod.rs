@@ -5,6 +5,7 @@
 
 mod certificates;
 mod dns;
+mod key_urls;
 mod routes;
 mod session;
 

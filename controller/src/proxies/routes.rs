@@ -27,13 +27,18 @@ enum Route {
     Nowhere(NoRoute),
 }
 
-/// Finds where a token leads, once its backend is ready or ending.
-pub async fn find(app: App, text: &str) -> Result<Result<Box<LeasedRoute>, NoRoute>, End> {
+/// The key that tokens are sealed with.
+pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
     if app.cluster().await.is_err() {
         // This replica has just started, or there is no leader.
         app.read_when_possible().await.map_err(End::go_elsewhere)?;
     }
-    let secret = &app.cluster().await.map_err(End::go_elsewhere)?.token_secret;
+    Ok(&app.cluster().await.map_err(End::go_elsewhere)?.token_secret)
+}
+
+/// Finds where a token leads, once its backend is ready or ending.
+pub async fn find(app: App, text: &str) -> Result<Result<Box<LeasedRoute>, NoRoute>, End> {
+    let secret = token_secret(&app).await?;
     let Some(token) = token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
     // Before the first read, so that no later change is missed.
     let mut subscription = app.wakeups.subscribe(Topic::Backend(token.backend_id().to_owned()));
@@ -78,7 +83,9 @@ fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) ->
         return Ok(Route::Nowhere(NoRoute::Ended));
     }
     if let Token::Issued(payload) = token {
-        if payload.user.as_deref().is_some_and(|user| backend.access.is_revoked(user, payload.issued_index)) {
+        if payload.user.as_deref().is_some_and(|user| backend.access.is_revoked(user, payload.issued_index))
+            || view.is_revoked(&backend.key, payload.user.as_deref(), payload.issued_index)?
+        {
             return Ok(Route::Nowhere(NoRoute::Revoked));
         }
         if now_ms >= payload.expires_at_ms {

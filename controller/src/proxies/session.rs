@@ -3,11 +3,13 @@
 //! Invariants:
 //!
 //! 1. `BackendRemoved` comes after every route to that backend. A route is looked at once more at the moment at which it is
-//!    sent: if its backend has ended by then, there is no route, and otherwise the end is still to be told.
+//!    sent: if its backend has ended by then, there is no route, and otherwise the end is still to be told. Likewise for
+//!    `BackendEnding` and the route of a key URL, which is then looked up again.
 //! 2. Requests about the certificate are proposed and answered in their order.
 //! 3. Everything that waits is bounded. What does not fit is not answered, and the proxy asks again.
 
 use super::certificates;
+use super::key_urls::{self, Found};
 use super::routes;
 use crate::app::App;
 use crate::socket::End;
@@ -16,9 +18,9 @@ use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use holdfast_api::BackendStatus;
+use holdfast_api::key_url::Question;
 use holdfast_api::proxy::{
-    CertManagerRequest, CertManagerResponse, LeasedRoute, MessageFromProxy, NoRoute, ROUTES_AWAITED_MAX,
-    ToProxy,
+    CertManagerRequest, CertManagerResponse, MessageFromProxy, NoRoute, ROUTES_AWAITED_MAX, ToProxy,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::records::BackendRecord;
@@ -46,6 +48,8 @@ pub struct ProxySession {
     lookups: HashMap<String, usize>,
     /// Whether a lookup was refused, which is logged once.
     has_refused_lookup: bool,
+    /// Whether the proxy has asked about a key URL, and so understands `BackendEnding`.
+    serves_key_urls: bool,
     /// Backends whose keep-alives wait for a linearizable read.
     unknown_keep_alives: usize,
     certificate_requests: VecDeque<CertManagerRequest>,
@@ -59,7 +63,7 @@ pub struct ProxySession {
 
 /// Work that has ended.
 enum Done {
-    Route { token: String, route: Result<Box<LeasedRoute>, NoRoute> },
+    Lookup { token: String, found: Found },
     KeepAlive { backend: String },
     Certificate(Option<CertManagerResponse>),
 }
@@ -90,6 +94,7 @@ impl ProxySession {
             name,
             lookups: HashMap::new(),
             has_refused_lookup: false,
+            serves_key_urls: false,
             unknown_keep_alives: 0,
             certificate_requests: VecDeque::new(),
             is_certificate_in_flight: false,
@@ -104,6 +109,12 @@ impl ProxySession {
     /// As this replica has it.
     fn life(&self, backend: &str) -> Result<Life, StateError> {
         Ok(life(self.app.store.local().view.backend(backend)?.as_ref()))
+    }
+
+    /// Whether a template's backend should get no more requests by key URL.
+    fn is_ending(&self, backend: &str) -> Result<bool, StateError> {
+        let backend = self.app.store.local().view.backend(backend)?;
+        Ok(backend.is_none_or(|backend| backend.template.is_some() && backend.is_waited_for()))
     }
 
     fn look_up(&mut self, token: String) {
@@ -121,10 +132,14 @@ impl ProxySession {
             return;
         }
         self.lookups.insert(token.clone(), 1);
+        self.serves_key_urls |= Question::parse(&token).is_some();
         let app = self.app.clone();
         self.in_flight.push(Box::pin(async move {
-            let route = routes::find(app, &token).await?;
-            Ok(Done::Route { token, route })
+            let found = match Question::parse(&token) {
+                Some(question) => key_urls::find(&app, question).await?,
+                None => Found::Route(routes::find(app, &token).await?),
+            };
+            Ok(Done::Lookup { token, found })
         }));
     }
 
@@ -164,9 +179,25 @@ impl ProxySession {
 
     fn finish(&mut self, done: Done) -> Result<(), End> {
         match done {
-            Done::Route { token, mut route } => {
+            Done::Lookup { token, found: Found::Valid { user, expires_in_ms } } => {
+                self.lookups.remove(&token);
+                self.answers.push_back(ToProxy::TokenValid { token, user, expires_in_ms });
+            }
+            Done::Lookup { token, found: Found::Pending } => {
+                if self.lookups.remove(&token).is_some_and(|requests| requests > 1) {
+                    self.look_up(token);
+                }
+            }
+            Done::Lookup { token, found: Found::Route(Ok(route)) }
+                if Question::parse(&token).is_some() && self.is_ending(&route.info.backend_id)? =>
+            {
+                self.lookups.remove(&token);
+                self.look_up(token);
+            }
+            Done::Lookup { token, found: Found::Route(mut route) } => {
                 // Invariant 1.
                 if let Ok(found) = &route
+                    && Question::parse(&token).is_none()
                     && !matches!(self.life(&found.info.backend_id)?, Life::Lives { .. })
                 {
                     route = Err(NoRoute::Ended);
@@ -198,6 +229,8 @@ impl ProxySession {
             Ok(Some(backend)) => {
                 if self.life(&backend)? == Life::Ended {
                     self.remove(backend.as_ref().to_owned());
+                } else if self.serves_key_urls && self.is_ending(&backend)? {
+                    self.answers.push_back(ToProxy::BackendEnding { backend: backend.as_ref().to_owned() });
                 }
             }
             Ok(None) | Err(RecvError::Lagged(_)) => {

@@ -2,4 +2,5 @@
 
 pub mod access_secrets;
 pub mod ids;
+pub mod key_url;
 pub mod token;

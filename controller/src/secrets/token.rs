@@ -25,6 +25,8 @@ use sha2::{Digest, Sha256};
 const VERSION: u8 = 2;
 /// First byte of a sealed position in a listing.
 const POSITION: u8 = 128;
+/// First byte of the token of a key URL.
+pub(super) const KEY_URL: u8 = 3;
 /// Bytes of the nonce.
 const NONCE_BYTES: usize = 24;
 /// How static tokens begin, as Plane's do. It can't be the beginning of another token.
@@ -78,7 +80,7 @@ impl Token {
 /// The payload can't be written as JSON or is too long to be encrypted.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("the token cannot be created: {0}")]
-pub struct NotIssued(String);
+pub struct NotIssued(pub(super) String);
 
 pub fn issue(secret: &[u8; 32], payload: &Payload) -> Result<String, NotIssued> {
     let text = serde_json::to_vec(payload).map_err(|error| NotIssued(error.to_string()))?;
@@ -86,7 +88,7 @@ pub fn issue(secret: &[u8; 32], payload: &Payload) -> Result<String, NotIssued> 
 }
 
 /// Encrypts a text that begins with this byte. As another kind it can't be read.
-fn seal(secret: &[u8; 32], kind: u8, text: &[u8]) -> Result<String, NotIssued> {
+pub(super) fn seal(secret: &[u8; 32], kind: u8, text: &[u8]) -> Result<String, NotIssued> {
     let nonce: [u8; NONCE_BYTES] = rand::random();
     let sealed = XChaCha20Poly1305::new(&(*secret).into())
         .encrypt(&XNonce::from(nonce), Sealed { msg: text, aad: &[kind] })
@@ -94,7 +96,7 @@ fn seal(secret: &[u8; 32], kind: u8, text: &[u8]) -> Result<String, NotIssued> {
     Ok(URL_SAFE_NO_PAD.encode([&[kind], &nonce[..], &sealed].concat()))
 }
 
-fn unseal(secret: &[u8; 32], kind: u8, sealed: &str) -> Option<Vec<u8>> {
+pub(super) fn unseal(secret: &[u8; 32], kind: u8, sealed: &str) -> Option<Vec<u8>> {
     let bytes = URL_SAFE_NO_PAD.decode(sealed).ok()?;
     let (_, rest) = bytes.split_first().filter(|(first, _)| **first == kind)?;
     let (nonce, sealed) = rest.split_first_chunk::<NONCE_BYTES>()?;

@@ -5,6 +5,7 @@ use crate::settings::expected::{Expected, Members};
 use clap::builder::BoolishValueParser;
 use clap::{ArgAction, Parser, ValueEnum};
 use holdfast_api::address::{advertised_url, check_host_port};
+use holdfast_api::key_url::check_key_domain;
 use holdfast_api::names::check_cluster;
 use holdfast_api::{ControllerUrl, FieldError, LeaseConfig};
 use holdfast_client::{ClientTls, URLS_MAX};
@@ -83,6 +84,9 @@ pub struct Flags {
     /// Cluster for requests whose spawn_config does not specify one
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("default-cluster", check_cluster))]
     default_cluster: Option<String>,
+    /// Domain of key URLs for templates that do not specify a key_domain
+    #[arg(long, value_name = "HOST[:PORT]", value_parser = checked("default-key-domain", check_key_domain))]
+    default_key_domain: Option<String>,
     /// Who may use /ctrl [default: forward with --forward-auth, tokens with --bootstrap-token-file, otherwise none]
     #[arg(long, value_name = "MODE")]
     auth: Option<AuthMode>,
@@ -291,6 +295,8 @@ pub struct Settings {
     pub advertise_peer: String,
     /// Cluster of a `spawn_config` that names none.
     pub default_cluster: Option<String>,
+    /// `key_domain` of a template that names none.
+    pub default_key_domain: Option<String>,
     /// Who may use `/ctrl`.
     pub access: Access,
     /// Origins whose pages may use `/ctrl`, besides the advertised URL.
@@ -413,6 +419,7 @@ impl Flags {
             tls,
             advertise_peer,
             default_cluster: self.default_cluster,
+            default_key_domain: self.default_key_domain,
             access,
             allowed_origins: self.allowed_origin,
             protects_metrics: self.protect_metrics,

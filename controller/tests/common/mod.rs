@@ -321,6 +321,7 @@ impl Prepared {
             peer_tls: None,
         };
         let settings = Settings {
+            default_key_domain: None,
             store: config.clone(),
             listen: addr,
             pub_listen: None,

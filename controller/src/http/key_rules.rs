@@ -1,0 +1,111 @@
+//! What outlasts a key's backends: keeping it running, and revoking its tokens.
+
+use super::answers::{Replayable, scan, started_from, update};
+use super::args::{QueryArgs, Write, encode_cursor};
+use super::keys::check_key;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::KeyConfig;
+use holdfast_api::http::{DrainResult, KeyName};
+use holdfast_api::limits::{KEY_TAG_BYTES_MAX, USER_BYTES_MAX};
+use holdfast_api::names::{check_name, check_text};
+use holdfast_api::templates::{KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, RevokeKeyTokens};
+use holdfast_core::command::Command;
+use holdfast_core::kv::StateError;
+use holdfast_core::records::{KeyRecord, KeyRules};
+use holdfast_raft_store::ReadPoint;
+
+type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
+
+/// POST `/ctrl/key/keep`.
+pub async fn keep(State(app): State<App>, write: Write) -> Updated {
+    let KeepKey { name, namespace, tag, template } = write.json()?;
+    check_key(&name, &namespace)?;
+    check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
+    check_name("template", &template)?;
+    update(&app, Command::Keep { key: KeyConfig { name, namespace, tag }, template: Some(template) }, write)
+        .await
+}
+
+/// POST `/ctrl/key/unkeep`.
+pub async fn unkeep(State(app): State<App>, write: Write) -> Updated {
+    let KeyName { name, namespace } = write.json()?;
+    check_key(&name, &namespace)?;
+    let key = KeyConfig { name, namespace, tag: String::new() };
+    update(&app, Command::Keep { key, template: None }, write).await
+}
+
+/// POST `/ctrl/key/revoke`.
+pub async fn revoke(State(app): State<App>, write: Write) -> Updated {
+    let RevokeKeyTokens { name, namespace, user } = write.json()?;
+    check_key(&name, &namespace)?;
+    check_text("user", user.as_deref().unwrap_or_default(), USER_BYTES_MAX)?;
+    let view = app.read(Consistency::Linearizable).await?.view;
+    if let Some(id) = view.key(&namespace, &name)?.as_ref().and_then(KeyRecord::backend_id)
+        && view
+            .backend(id)?
+            .is_some_and(|backend| backend.access.static_token.is_some() && !backend.is_ending())
+    {
+        let problem =
+            format!("is held by {id}, whose static token cannot be revoked; terminate that backend first");
+        return Err(Failure::invalid("the key", problem));
+    }
+    update(&app, Command::RevokeKeyTokens { namespace, name, user }, write).await
+}
+
+fn info(
+    ReadPoint { view, now_ms, .. }: &ReadPoint,
+    key: KeyConfig,
+    rules: KeyRules,
+) -> Result<KeptKeyInfo, StateError> {
+    let held = view.key(&key.namespace, &key.name)?;
+    let backend = match held.as_ref().and_then(KeyRecord::backend_id) {
+        Some(id) => view.backend(id)?.map(|backend| KeptBackend {
+            id: id.to_owned(),
+            status: backend.state().status(),
+            ending: backend.is_waited_for(),
+            age_ms: now_ms.saturating_sub(backend.scheduled_at_ms()),
+            from: started_from(&backend),
+            cluster: backend.cluster,
+            drone: backend.drone.name,
+        }),
+        None => None,
+    };
+    let (is_kept, keep) = (rules.keep.is_some(), rules.keep.unwrap_or_default());
+    let starts_in_ms = match keep.due {
+        Some(due) => view.template(&keep.template)?.map(|template| due.wait_ms(template.version, *now_ms)),
+        None => None,
+    };
+    Ok(KeptKeyInfo {
+        key,
+        template: is_kept.then_some(keep.template),
+        suspended: rules.is_suspended,
+        held: held.is_some(),
+        backend,
+        quick_ends: keep.quick_ends,
+        last_backend: keep.last_backend,
+        starts_in_ms,
+    })
+}
+
+/// GET `/ctrl/keys/kept?template=&limit=&cursor=`: the keys that are kept or suspended.
+pub async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPage>, Failure> {
+    let template = query.text("template")?.map(str::to_owned);
+    template.iter().try_for_each(|name| check_name("template", name))?;
+    let (limit, after) = (query.limit()?, query.cursor()?.unwrap_or_default());
+    let point = app.read(query.consistency()?).await?;
+    let page = scan(move || {
+        let mut rows = point.view.ruled_keys(after.as_bytes(), limit + 1)?;
+        let last = (rows.len() > limit).then(|| &rows[limit - 1].0);
+        let next_cursor = last.map(|key| encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
+        rows.truncate(limit);
+        rows.retain(|(_, rules)| {
+            template.is_none() || rules.keep.as_ref().map(|keep| &keep.template) == template.as_ref()
+        });
+        let keys = rows.into_iter().map(|(key, rules)| info(&point, key, rules)).collect::<Result<_, _>>()?;
+        Ok(KeptKeyPage { keys, next_cursor })
+    });
+    Ok(Json(page.await?))
+}

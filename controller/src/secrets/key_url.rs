@@ -1,0 +1,70 @@
+//! Key URLs, which belong to a key and outlive its backends. Their tokens are sealed like [connection tokens](super::token).
+
+use super::token::{KEY_URL, NotIssued, seal, unseal};
+use holdfast_api::KeyConfig;
+use holdfast_api::key_url::{PARAMETER, TOKEN_BYTES_MAX, host_name};
+use holdfast_core::command::Starter;
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use sha2::{Digest, Sha256};
+
+/// The content of a key URL's token. Most fields are those of a connection token.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct KeyToken {
+    #[serde(rename = "k")]
+    pub key: KeyConfig,
+    #[serde(rename = "t")]
+    pub template: String,
+    #[serde(rename = "u", default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    #[serde(rename = "a", default, skip_serializing_if = "Map::is_empty")]
+    pub auth: Map<String, Value>,
+    #[serde(rename = "s")]
+    pub secret: String,
+    /// The digest of the access token that asked for it.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+    #[serde(rename = "x")]
+    pub expires_at_ms: u64,
+    #[serde(rename = "i")]
+    pub issued_index: u64,
+}
+
+impl KeyToken {
+    /// `None` if this cluster has not issued it.
+    pub fn read(secret: &[u8; 32], token: &str) -> Option<Self> {
+        let token = Some(token).filter(|token| token.len() <= TOKEN_BYTES_MAX)?;
+        serde_json::from_slice(&unseal(secret, KEY_URL, token)?).ok()
+    }
+
+    pub fn starter(&self) -> Starter {
+        let Self { issued_index, expires_at_ms, .. } = *self;
+        Starter::Url { user: self.user.clone(), issuer: self.issuer.clone(), issued_index, expires_at_ms }
+    }
+
+    /// The URL under a key domain. Browsers accept its `Secure` cookie without TLS only below `localhost`.
+    pub fn url(&self, secret: &[u8; 32], domain: &str) -> Result<String, NotIssued> {
+        let text = serde_json::to_vec(self).map_err(|error| NotIssued(error.to_string()))?;
+        let token = seal(secret, KEY_URL, &text)?;
+        if token.len() > TOKEN_BYTES_MAX {
+            let bytes = token.len();
+            return Err(NotIssued(format!(
+                "it would have {bytes} bytes, and a cookie holds {TOKEN_BYTES_MAX}; shorten key, user or auth"
+            )));
+        }
+        let host = host(&self.key, domain);
+        let is_plain =
+            host_name(&host).ends_with(".localhost") && host.contains(':') && !host.ends_with(":443");
+        Ok(format!("{}://{host}/?{PARAMETER}={token}", if is_plain { "http" } else { "https" }))
+    }
+}
+
+/// `LABEL.DOMAIN`. The label is 128 bits of the SHA-256 of namespace and name, each after its length as a big-endian `u32`.
+pub fn host(key: &KeyConfig, domain: &str) -> String {
+    let mut hash = Sha256::new();
+    for part in [&key.namespace, &key.name] {
+        hash.update(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
+        hash.update(part);
+    }
+    format!("{}.{domain}", data_encoding::BASE32_NOPAD.encode(&hash.finalize()[..16])).to_ascii_lowercase()
+}

@@ -1,0 +1,289 @@
+//! Templates, restricted tokens, key URLs and kept keys, with one controller and scripted drones and proxies.
+
+use crate::access_tokens::{create, filled};
+use crate::common::{ADMIN, CLUSTER, Client, Drone, Server, TOKENS, process, wait_until};
+use holdfast_api::AccessRole;
+use reqwest::Method;
+use serde_json::{Value, json};
+
+fn template() -> Value {
+    json!({"cluster": CLUSTER, "key_domain": "keys.example",
+        "executable": {"command": ["true"], "env": {"PASSWORD": "hunter2"}}})
+}
+
+/// A controller with the templates `app` and `other`, a drone and a proxy.
+struct Site {
+    server: Server,
+    drone: Drone,
+    proxy: Client,
+    events: i64,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let server = Server::start_with_tokens().await;
+        let drone = server.drone_with_token(ADMIN, "dr-a").await;
+        server.wait_for_drone("dr-a").await;
+        let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "px-a"});
+        let path = format!("/ctrl/c/{CLUSTER}/proxy-socket");
+        let proxy = Client::open_with_token(&server, &path, ADMIN, Some(handshake)).await.unwrap();
+        let site = Self { server, drone, proxy, events: 0 };
+        for name in ["app", "other"] {
+            site.ok(ADMIN, &format!("PUT /ctrl/templates/{name}"), template()).await;
+        }
+        site
+    }
+
+    async fn ask(&self, token: &str, line: &str, body: Value) -> (u16, Value) {
+        let (method, path) = line.split_once(' ').unwrap();
+        let (status, body) =
+            self.server.ask(token, method, path, Some(&body).filter(|body| !body.is_null())).await;
+        (status.as_u16(), body)
+    }
+
+    async fn ok(&self, token: &str, line: &str, body: Value) -> Value {
+        let (status, body) = self.ask(token, line, body).await;
+        assert_eq!(status, 200, "{line}: {body}");
+        body
+    }
+
+    /// Connects to the key `k`. Returns the question for its key URL, and the response.
+    async fn connect(&self, token: &str, user: Option<&str>) -> (String, Value) {
+        let body = json!({"key": {"name": "k"}, "template": "app", "user": user, "key_url_ttl_ms": 600_000});
+        let connected = self.ok(token, "POST /ctrl/connect", body).await;
+        let url = connected["key_url"].as_str().unwrap();
+        (url.replace("https://", "start/").replace("?holdfast-token=", ""), connected)
+    }
+
+    /// Id and fencing token of the backend that holds `k`.
+    fn holder(&self) -> Option<(String, u64)> {
+        let key = self.server.store.local().view.key("", "k").unwrap()?;
+        Some((key.backend_id()?.to_owned(), key.token))
+    }
+
+    async fn report(&mut self, state: Value) -> String {
+        wait_until("a start", || self.holder().is_some()).await;
+        let (id, token) = self.holder().unwrap();
+        self.events += 1;
+        self.drone.report(self.events, &id, state, token).await;
+        id
+    }
+
+    async fn ready(&mut self) -> String {
+        self.report(json!({"status": "ready", "address": "127.0.0.1:4000"})).await
+    }
+
+    async fn exit(&mut self) -> String {
+        self.report(json!({"status": "terminated", "last_status": "ready", "exit_code": 0})).await
+    }
+
+    async fn question(&mut self, token: &str) {
+        self.proxy.send(&json!({"RouteInfoRequest": {"token": token}})).await;
+    }
+
+    /// Why there is no route; `null` if there is one.
+    async fn reason(&mut self, token: &str) -> Value {
+        self.question(token).await;
+        self.proxy.next("RouteInfoResponse").await["reason"].take()
+    }
+}
+
+#[tokio::test]
+async fn a_wrong_template_or_connect_is_refused_by_name_and_starts_nothing() {
+    let site = Site::start().await;
+    for (change, named) in [
+        (json!({"max_idle_secs": 5}), "max_idle_secs"),
+        (json!({"id": "ba-1"}), "\"id\""),
+        (json!({"subdomain": "a"}), "subdomain"),
+        (json!({"use_static_token": true}), "use_static_token"),
+        (json!({"ttl_ms": 10}), "ttl_ms"),
+        (json!({"key_domain": "https://keys.example"}), "DNS name"),
+        (json!({"key_domain": "10.0.0.1"}), "DNS name"),
+        (json!({"cluster": "example.com:8443", "key_domain": "Keys.Example.com"}), "under the name"),
+        (json!({"executable": {"command": ["x".repeat(70_000)]}}), "at most 65536"),
+    ] {
+        let mut body = template();
+        body.as_object_mut().unwrap().extend(change.as_object().unwrap().clone());
+        let (status, refused) = site.ask(ADMIN, "PUT /ctrl/templates/app", body).await;
+        assert!(status == 400 && refused["message"].as_str().unwrap().contains(named), "{refused}");
+    }
+    site.ok(ADMIN, "PUT /ctrl/templates/plain", process()).await;
+    let url = |auth: usize, name: usize| json!({"template": "app", "key_url_ttl_ms": 1000, "auth": {"a": "x".repeat(auth)}, "key": {"name": "k".repeat(name)}});
+    for (body, expected, named) in [
+        (json!({"template": "none"}), 404, "no template"),
+        (json!({"template": "app", "spawn_config": process()}), 400, "spawn_config"),
+        (json!({"spawn_config": process(), "key_url_ttl_ms": 1000}), 400, "needs a template"),
+        (json!({"template": "plain", "key_url_ttl_ms": 1000}), 400, "key_domain"),
+        (json!({"template": "app", "key_url_ttl_ms": 2_592_000_001_u64}), 400, "30 days"),
+        (url(2041, 1), 400, "2048"),
+        (url(2040, 1024), 400, "cookie"),
+    ] {
+        let (status, refused) = site.ask(ADMIN, "POST /ctrl/connect", body).await;
+        assert!(status == expected && refused["message"].as_str().unwrap().contains(named), "{refused}");
+    }
+    assert_eq!(site.server.store.local().view.progress().unwrap().keys_held, 0);
+    site.ok(ADMIN, "POST /ctrl/connect", url(2040, 256)).await;
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn only_administrators_see_a_templates_secrets() {
+    let dir = tempfile::tempdir().unwrap();
+    let audit = dir.path().join("audit");
+    let server = Server::start_with(TOKENS, |settings| settings.audit_log = Some(audit.clone())).await;
+    let body = json!({"cluster": CLUSTER, "executable": {"image": "i", "env": {"PASSWORD": "hunter2"},
+        "credentials": {"username": "u", "password": "hunter2"}}});
+    server.ask(ADMIN, "PUT", "/ctrl/templates/app", Some(&body)).await;
+    let reader = create(&server, json!({"name": "reader", "role": "read"})).await;
+    for path in ["/ctrl/templates", "/ctrl/templates/app"] {
+        for (token, secrets) in [(ADMIN, 2), (&reader, 0)] {
+            let shown = server.ask(token, "GET", path, None).await.1.to_string();
+            assert!(shown.contains("PASSWORD") && shown.matches("hunter2").count() == secrets, "{shown}");
+        }
+    }
+    let audited = || std::fs::read_to_string(&audit).unwrap();
+    wait_until("the audit line", || audited().contains("PUT /ctrl/templates/app")).await;
+    assert!(!audited().contains("hunter2"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_route() {
+    let site = Site::start().await;
+    for (role, templates) in [("admin", json!(["app"])), ("connect", json!([])), ("connect", json!("app"))] {
+        let token = json!({"name": "web", "role": role, "templates": templates});
+        assert_eq!(site.ask(ADMIN, "POST /ctrl/tokens", token).await.0, 400);
+    }
+    let web = create(&site.server, json!({"name": "web", "role": "connect", "templates": ["app"]})).await;
+    let (_, own) = site.connect(&web, None).await;
+    for connect in [
+        json!({"key": {"name": "a"}, "spawn_config": process()}),
+        json!({"key": {"name": "b"}, "template": "other"}),
+    ] {
+        let foreign = site.ok(ADMIN, "POST /ctrl/connect", connect.clone()).await;
+        let name = foreign["key"]["name"].as_str().unwrap();
+        for (method, path, roles) in holdfast_controller::endpoint_roles() {
+            let (query, body) = match path {
+                _ if roles.len() == AccessRole::ALL.len() => continue,
+                "/ctrl/backends" | "/ctrl/keys" | "/ctrl/templates" => continue,
+                "/ctrl/key" => (format!("?name={name}"), Value::Null),
+                "/ctrl/connect" => (String::new(), connect.clone()),
+                _ if method == Method::GET => (String::new(), Value::Null),
+                _ => (String::new(), json!({"name": "free", "holder": "h", "token": 1, "template": "app"})),
+            };
+            let line = format!("{method} {}{query}", filled(path, foreign["backend_id"].as_str().unwrap()));
+            assert_eq!(site.ask(&web, &line, body).await.0, 403, "{line}");
+        }
+        for (body, expected) in [
+            (json!({"key": {"name": name}}), 403),
+            (json!({"key": {"name": name}, "template": "app"}), 409),
+            (json!({"template": "app", "spawn_config": process()}), 400),
+        ] {
+            assert_eq!(site.ask(&web, "POST /ctrl/connect", body).await.0, expected);
+        }
+    }
+    assert_eq!(site.server.store.local().view.progress().unwrap().keys_held, 3);
+    for (listing, field) in [("keys", "template"), ("backends", "template"), ("templates", "name")] {
+        let (mut seen, mut cursor) = (Vec::new(), Some(String::new()));
+        while let Some(from) = cursor {
+            let page = site.ok(&web, &format!("GET /ctrl/{listing}?limit=1{from}"), Value::Null).await;
+            seen.extend(page[listing].as_array().unwrap().iter().map(|row| row[field].clone()));
+            cursor = page["next_cursor"].as_str().map(|cursor| format!("&cursor={cursor}"));
+        }
+        assert_eq!(seen, ["app"], "{listing}");
+    }
+    let line = format!("POST /ctrl/b/{}/hard-terminate", own["backend_id"].as_str().unwrap());
+    site.ok(&web, &line, Value::Null).await;
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn a_key_url_starts_its_free_key_and_waits_through_an_end() {
+    let mut site = Site::start().await;
+    let (url, connected) = site.connect(ADMIN, Some("ann")).await;
+    assert!(url.starts_with("start/ilm7rnrqekrldjhqq2owq2aoxm.keys.example/"), "{url}");
+    site.exit().await;
+    site.question(&url.replacen("start", "check", 1)).await;
+    assert_eq!(site.proxy.next("TokenValid").await["user"], "ann");
+    assert_eq!(site.reason(&url.replacen("start/", "start/x", 1)).await, "wrong_host");
+    // Neither kind of token passes for the other.
+    let (host, token) = url.rsplit_once('/').unwrap();
+    assert_eq!(site.reason(token).await, "unknown");
+    assert_eq!(site.reason(&format!("{host}/{}", connected["token"].as_str().unwrap())).await, "unknown");
+    assert_eq!(site.holder(), None);
+
+    site.question(&url).await;
+    let first = site.ready().await;
+    let route = site.proxy.next("RouteInfoResponse").await["route_info"].take();
+    assert_eq!(
+        [&route["backend_id"], &route["user"], &route["secret_token"]],
+        [&json!(first), &json!("ann"), &connected["secret_token"]]
+    );
+    site.ok(ADMIN, &format!("POST /ctrl/b/{first}/soft-terminate"), Value::Null).await;
+    assert_eq!(site.proxy.next("BackendEnding").await["backend"], first);
+    site.question(&url).await;
+    site.exit().await;
+    let second = site.ready().await;
+    assert_eq!(site.proxy.next("RouteInfoResponse").await["route_info"]["backend_id"], second);
+
+    // A program that never gets ready is started once for a request.
+    site.exit().await;
+    site.question(&url).await;
+    site.exit().await;
+    assert_eq!(site.proxy.next("RouteInfoResponse").await["reason"], "failing");
+    site.ok(ADMIN, "POST /ctrl/key/prevent-renewal", json!({"name": "k"})).await;
+    assert_eq!(site.reason(&url).await, "suspended");
+    assert_eq!(site.holder(), None);
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn a_revoked_key_url_leads_nowhere_and_starts_nothing() {
+    let mut site = Site::start().await;
+    let web = create(&site.server, json!({"name": "web", "role": "connect"})).await;
+    for (issuer, user, line, body) in [
+        (ADMIN, Some("ann"), "POST /ctrl/key/revoke", json!({"name": "k", "user": "ann"})),
+        (ADMIN, None, "POST /ctrl/key/revoke", json!({"name": "k"})),
+        (&web, Some("ann"), "DELETE /ctrl/tokens?name=web", Value::Null),
+        (ADMIN, None, "DELETE /ctrl/templates/app", Value::Null),
+    ] {
+        let (url, connected) = site.connect(issuer, user).await;
+        let (bobs, _) = site.connect(ADMIN, Some("bob")).await;
+        site.ready().await;
+        assert_eq!(site.reason(&url).await, Value::Null, "{line}");
+        site.ok(ADMIN, line, body).await;
+        site.ok(ADMIN, "PUT /ctrl/templates/app", template()).await;
+        assert_eq!(site.reason(&url).await, "revoked", "{line}");
+        assert_eq!(site.reason(&bobs).await.is_null(), user.is_some(), "{line}");
+        assert_eq!(
+            site.reason(connected["token"].as_str().unwrap()).await == "revoked",
+            line.starts_with("POST")
+        );
+        site.exit().await;
+        assert_eq!(site.reason(&url).await, "revoked", "{line}");
+        assert_eq!(site.holder(), None);
+    }
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn the_leader_restarts_a_kept_key_while_others_have_no_drone() {
+    let mut site = Site::start().await;
+    let mut nowhere = template();
+    nowhere["pool"] = json!("none");
+    site.ok(ADMIN, "PUT /ctrl/templates/a-stuck", nowhere).await;
+    for (name, template) in [("stuck", "a-stuck"), ("k", "app")] {
+        site.ok(ADMIN, "POST /ctrl/key/keep", json!({"name": name, "template": template})).await;
+    }
+    let first = site.exit().await;
+    let second = site.ready().await;
+    let kept = site.ok(ADMIN, "GET /ctrl/keys/kept", Value::Null).await["keys"].take();
+    assert_eq!([&kept[0]["last_backend"], &kept[0]["backend"]["id"]], [&json!(first), &json!(second)]);
+    assert_eq!(kept[1]["held"], false);
+    assert!(site.server.text("/metrics", &[]).await.contains("holdfast_kept_keys_waiting 1"));
+    assert_eq!(site.ask(ADMIN, "DELETE /ctrl/templates/app", Value::Null).await.0, 409);
+    site.ok(ADMIN, "POST /ctrl/key/unkeep", json!({"name": "k"})).await;
+    site.ok(ADMIN, "DELETE /ctrl/templates/app", Value::Null).await;
+    assert_eq!(site.holder().unwrap().0, second);
+    site.server.stop().await;
+}
