@@ -133,6 +133,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanize }} backends have failed to start within ten minutes ({{ $labels.cause }})."
+      - alert: HoldfastKeptKeysWaiting
+        # A key that keeps crashing is held for a moment now and then.
+        expr: max(quantile_over_time(0.5, holdfast_kept_keys_waiting[2m])) > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: Kept keys are not running.
 
   - name: holdfast-proxies
     rules:

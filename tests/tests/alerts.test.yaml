@@ -102,3 +102,15 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: No drone is accepting new backends.}
+
+  - name: A kept key that is taken over is no problem. One that keeps crashing is.
+    interval: 15s
+    input_series:
+      - {series: 'holdfast_kept_keys_waiting{instance="a"}', values: '0x8 1 0x8 1 1 1 0 1 1 1 0 1 1 1 0 1 1 1'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: HoldfastKeptKeysWaiting}
+      - eval_time: 8m
+        alertname: HoldfastKeptKeysWaiting
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: Kept keys are not running.}
