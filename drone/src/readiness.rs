@@ -6,12 +6,15 @@ use holdfast_api::backoff::Backoff;
 use holdfast_api::http::{ReadyCheck, RunOptions};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Pauses between probes.
+/// Has one clone for each backend that is not ready yet.
+static STARTING: LazyLock<Arc<()>> = LazyLock::new(Arc::default);
+/// Pauses between probes that reach the backend.
 const BACKOFF: Backoff = Backoff::from_ms(10, 250);
 /// Longest wait for one answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,19 +26,27 @@ pub const STATUS_BYTES: usize = 12;
 /// Waits until the backend is ready; false if it does not get so in time.
 pub async fn gets_ready(address: SocketAddr, options: &RunOptions, place: Place) -> bool {
     let limit = options.ready_timeout();
-    let end = Instant::now() + limit;
+    let (began, starting) = (Instant::now(), Arc::clone(&STARTING));
     let patience = ANSWER_TIMEOUT.min(limit);
     let mut backoff = BACKOFF;
     loop {
         let is_ready = is_ready(address, options.ready.as_ref(), place, patience);
-        if let Ok(Ok(true)) = timeout(patience, is_ready).await {
-            return true;
-        }
-        if Instant::now() >= end {
-            return false;
-        }
-        sleep(backoff.next_pause()).await;
+        let pause = match timeout(patience, is_ready).await {
+            Ok(Ok(true)) => return true,
+            _ if began.elapsed() >= limit => return false,
+            Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
+                pause_while_closed(began.elapsed(), Arc::strong_count(&starting) - 1)
+            }
+            _ => backoff.next_pause(),
+        };
+        sleep(pause).await;
     }
+}
+
+/// The pause after a refused connection. The backend does not notice such a probe, and a request may be waiting for it, so the
+/// pause adds only a thousandth to its start. The backends that are `starting` share about a thousand probes a second.
+fn pause_while_closed(waited: Duration, starting: usize) -> Duration {
+    (waited / 1000).max(Duration::from_millis(starting as u64)).min(BACKOFF.pause(u32::MAX))
 }
 
 async fn is_ready(
@@ -146,6 +157,14 @@ mod tests {
             }
         });
         address
+    }
+
+    #[test]
+    fn a_closed_port_is_probed_often_unless_many_are_or_it_stays_closed() {
+        let pause_ms =
+            |seconds, starting| pause_while_closed(Duration::from_secs(seconds), starting).as_millis();
+        assert_eq!([pause_ms(0, 1), pause_ms(5, 1), pause_ms(0, 100)], [1, 5, 100]);
+        assert_eq!([pause_ms(3600, 1), pause_ms(0, 20_000)], [250, 250]);
     }
 
     #[tokio::test]
