@@ -82,6 +82,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if failed.is_some() {
             self.txn.delete(Table::FailedStarts, keys::pair(&key.namespace, &key.name));
         }
+        let version = |from: &Option<BackendTemplate>| from.as_ref().map(|from| from.version);
+        let failed = failed.filter(|failed| version(&failed.template) == version(&template));
         let failed_starts = failed.map_or(0, |failed| failed.failed_starts);
         let base = BackendRecord { failed_starts, ttl_ms: own_ttl_ms, template, ..BackendRecord::default() };
         let backend = self.take(key, expired, spawn, drone, base)?;

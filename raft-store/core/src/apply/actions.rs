@@ -64,6 +64,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             && backend.state().status() == BackendStatus::Ready;
         let (mut drains, mut has_drained) = (false, false);
         if let Some(template) = &mut backend.template {
+            if kind == TerminationKind::Soft && template.drains_until_ms > Some(self.now_ms) {
+                return Ok(false);
+            }
             (drains, has_drained) = (may_drain && template.has_urls, template.drains_until_ms.is_some());
             template.drains_until_ms = drains.then(|| self.now_ms.saturating_add(DRAIN_REQUESTS_MS));
         }

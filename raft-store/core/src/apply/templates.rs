@@ -54,14 +54,24 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 Prospect::Settled(outcome) => return Ok(outcome),
                 Prospect::Free(template) => template,
             };
-        let is_kept = self.is_kept(key)?;
+        let keep = self.view().key_rules(&key.namespace, &key.name)?.keep;
+        let is_kept = keep.is_some();
+        let failed = match keep.filter(|keep| keep.quick_ends > 0).and_then(|keep| keep.last_backend) {
+            Some(id) => self.view().backend(&id)?,
+            None => self.view().failed_start(key)?,
+        };
+        // A drone that fails every spawn has the fewest backends, and would be chosen forever.
+        let mut candidates = start.candidates.clone();
+        if let Some(failed) = failed.filter(|_| candidates.len() > 1) {
+            candidates.retain(|drone_id| *drone_id != failed.drone.id);
+        }
         let spawn = Spawn {
             backend_id: start.backend_id.clone(),
             id_supplied: false,
             cluster: template.cluster,
             pool: template.pool,
             labels: template.labels,
-            candidates: start.candidates.clone(),
+            candidates,
             executable_json: template.executable_json,
             lifetime_limit_seconds: template.lifetime_limit_seconds,
             max_idle_seconds: template.max_idle_seconds.filter(|_| !is_kept),
