@@ -1,8 +1,10 @@
 //! One log line for each request, written when its response has been sent or has failed.
 //!
-//! Tokens are secrets, so the first part of a path is left out.
+//! Tokens are secrets, so the query is left out, and the first part of a path if it can be one.
 
 use crate::metrics::Metrics;
+use crate::prefix::STATIC_TOKEN_BYTES_MIN;
+use holdfast_api::key_url::PARAMETER;
 use hyper::header::HeaderValue;
 use hyper::{Method, StatusCode, Uri};
 use std::net::IpAddr;
@@ -37,6 +39,8 @@ pub(crate) fn request_id(given: Option<&HeaderValue>) -> HeaderValue {
 #[derive(Debug)]
 pub(crate) struct Record {
     pub(crate) id: HeaderValue,
+    /// Whether the request is to a key's host.
+    pub(crate) for_key: bool,
     metrics: Arc<Metrics>,
     begun: Instant,
     peer: IpAddr,
@@ -55,7 +59,18 @@ impl Record {
         method: Method,
         uri: Uri,
     ) -> Self {
-        Self { id, metrics, begun: Instant::now(), peer, method, uri, status: None, backend: None, bytes: 0 }
+        Self {
+            id,
+            for_key: false,
+            metrics,
+            begun: Instant::now(),
+            peer,
+            method,
+            uri,
+            status: None,
+            backend: None,
+            bytes: 0,
+        }
     }
 
     /// The head of the response is known.
@@ -80,7 +95,7 @@ impl Drop for Record {
             id = self.id.to_str().unwrap_or_default(),
             peer = %self.peer,
             method = %self.method,
-            path = without_token(self.uri.path()),
+            path = if self.for_key { key_path(self.uri.path()) } else { without_token(self.uri.path()) },
             status = self.status.map_or(CLIENT_GONE, |status| status.as_u16()),
             backend = self.backend.as_deref().unwrap_or("-"),
             bytes = self.bytes,
@@ -94,6 +109,13 @@ fn without_token(path: &str) -> &str {
     // `//TOKEN/path` comes from a base URL with a `/` too many.
     let rest = path.trim_start_matches('/');
     rest.find('/').map_or("/", |slash| &rest[slash..])
+}
+
+/// The path at a key's host, where a token can be only by mistake: as `/TOKEN/`, or behind an encoded `?`.
+fn key_path(path: &str) -> &str {
+    let path = path.split(PARAMETER).next().unwrap_or_default();
+    let first = path.split('/').find(|part| !part.is_empty()).unwrap_or_default();
+    if first.len() < STATIC_TOKEN_BYTES_MIN { path } else { without_token(path) }
 }
 
 #[cfg(test)]
@@ -112,6 +134,13 @@ mod tests {
         ] {
             assert_eq!(without_token(path), logged);
         }
+    }
+
+    #[test]
+    fn a_keys_path_is_logged_whole_unless_it_holds_a_token() {
+        assert_eq!(key_path("/api/kernels"), "/api/kernels");
+        assert_eq!(key_path("/a/%3Fholdfast-token=secret"), "/a/%3F");
+        assert_eq!(key_path(&format!("//{}/a", "secret".repeat(6))), "/a");
     }
 
     #[test]

@@ -10,6 +10,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 /// Time between two keep-alives for a backend in use. Plane's proxies have the same.
 const KEEP_ALIVE_MS: u64 = 7_000;
@@ -18,6 +19,9 @@ const KEEP_ALIVE_MS: u64 = 7_000;
 const IDLE_MAX: Duration = Duration::from_secs(2);
 /// How long it waits for a request that cannot be repeated, in case the backend is just closing it.
 const IDLE_MAX_FOR_CHANGES: Duration = Duration::from_millis(500);
+/// How long it waits for a request by key URL. One that is written to a dead machine is lost, whereas one that cannot connect
+/// goes to the next backend. So only bursts of requests share connections.
+const IDLE_MAX_FOR_KEYS: Duration = Duration::from_millis(50);
 
 const NEVER: u64 = u64::MAX;
 
@@ -60,7 +64,9 @@ pub(crate) struct Backend {
     was_used: AtomicBool,
     /// When the last keep-alive was taken, or [`NEVER`].
     kept_alive_ms: AtomicU64,
-    has_ended: AtomicBool,
+    /// Cancelled when a controller says that it has ended.
+    pub(crate) ended: CancellationToken,
+    ending: Mutex<CancellationToken>,
     /// The last one was used last.
     idle: Mutex<Vec<Idle>>,
 }
@@ -73,7 +79,8 @@ impl Backend {
             uses: AtomicUsize::new(0),
             was_used: AtomicBool::new(false),
             kept_alive_ms: AtomicU64::new(NEVER),
-            has_ended: AtomicBool::new(false),
+            ended: CancellationToken::new(),
+            ending: Mutex::default(),
             idle: Mutex::default(),
         }
     }
@@ -92,14 +99,45 @@ impl Backend {
         is_used
     }
 
+    /// Makes the next keep-alive due at once. A controller responds to it if the backend has ended.
+    pub(crate) fn forget_keep_alive(&self) {
+        self.kept_alive_ms.store(NEVER, Ordering::Relaxed);
+    }
+
+    /// Cancelled when it must get no more requests by key URL.
+    pub(crate) fn ending(&self) -> CancellationToken {
+        self.ending.lock().clone()
+    }
+
+    /// A controller has routed a key URL here, which overrides an earlier notice that it is ending.
+    pub(crate) fn set_serving(&self) {
+        let mut ending = self.ending.lock();
+        if ending.is_cancelled() {
+            *ending = CancellationToken::new();
+        }
+    }
+
     pub(crate) fn set_ended(&self) {
-        self.has_ended.store(true, Ordering::Relaxed);
+        self.ended.cancel();
+        self.ending().cancel();
         self.idle.lock().clear();
     }
 
     /// A connection that waits. A request that `is_repeatable` can be sent again if the backend closes it at this moment.
     pub(crate) fn take_connection(&self, is_repeatable: bool) -> Option<Connection> {
-        let idle_max = if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES };
+        self.take_idle(if is_repeatable { IDLE_MAX } else { IDLE_MAX_FOR_CHANGES })
+    }
+
+    /// A connection for a request by key URL. Older ones are closed, since a backend may serve only one at a time.
+    pub(crate) fn take_fresh_connection(&self) -> Option<Connection> {
+        let fresh = self.take_idle(IDLE_MAX_FOR_KEYS).filter(|_| !self.ending.lock().is_cancelled());
+        if fresh.is_none() {
+            self.idle.lock().clear();
+        }
+        fresh
+    }
+
+    fn take_idle(&self, idle_max: Duration) -> Option<Connection> {
         let mut idle = self.idle.lock();
         while idle.last().is_some_and(|last| last.since.elapsed() <= idle_max) {
             let ready = idle.pop().map(|last| last.connection).filter(Connection::is_ready);
@@ -112,7 +150,7 @@ impl Backend {
 
     /// Keeps a connection for the next request, if there is a place.
     fn return_connection(&self, connection: Connection, places: &Places) {
-        if connection.is_closed() || self.has_ended.load(Ordering::Relaxed) {
+        if connection.is_closed() || self.ended.is_cancelled() {
             return;
         }
         if let Ok(place) = places.idle.clone().try_acquire_owned() {

@@ -15,6 +15,7 @@ use hyper::header::{self, HeaderValue};
 use hyper::{Method, Request, Response};
 use hyper_util::rt::TokioIo;
 use std::error::Error as _;
+use std::io;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -25,12 +26,21 @@ use tokio_util::task::AbortOnDropHandle;
 /// Largest head of a response, and most bytes of a body that are read ahead of the client.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
 
+/// How often a request may be sent.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// One that changes nothing is sent again if the backend closes an idle connection at that moment.
+    Repeatable,
+    /// At most once, and not to a backend that is ending. Whenever it was not sent, it is returned.
+    Once { connect_within: Duration },
+}
+
 /// Why there is no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ForwardError {
     /// The backend has seen nothing of the request, which is returned.
     #[error("cannot connect: {error}")]
-    NotConnected { error: std::io::Error, request: Box<Request<RequestBody>> },
+    NotConnected { error: io::Error, request: Box<Request<RequestBody>> },
     #[error("no connection within {0:?}")]
     ConnectTimedOut(Duration),
     #[error("no response within {0:?}")]
@@ -40,8 +50,9 @@ pub(crate) enum ForwardError {
 }
 
 impl ForwardError {
-    /// What the client gets.
-    pub(crate) fn response(&self) -> Own {
+    /// Logs it, and returns what the client gets.
+    pub(crate) fn report(&self, backend: &Backend, delivery: Delivery) -> Own {
+        tracing::info!(backend = backend.id, address = %backend.address, error = %self, "no response");
         match self {
             Self::NotConnected { .. } | Self::ConnectTimedOut(_) => Own::Unreachable,
             Self::ResponseTimedOut(_) => Own::TimedOut,
@@ -53,7 +64,8 @@ impl ForwardError {
                     }
                     cause = error.source();
                 }
-                Own::Invalid
+                let is_cut_off = delivery != Delivery::Repeatable || backend.ended.is_cancelled();
+                if is_cut_off && !error.is_parse() { Own::Interrupted } else { Own::Invalid }
             }
         }
     }
@@ -63,14 +75,18 @@ impl ForwardError {
 pub(crate) async fn forward(
     backend: &Backend,
     mut request: Request<RequestBody>,
+    delivery: Delivery,
     limits: &Limits,
 ) -> Result<(Response<Incoming>, Option<Connection>), ForwardError> {
     let has_body = !request.body().is_end_stream();
     if has_body {
         request.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
     }
-    let is_repeatable = matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
-    while !has_body && let Some(mut connection) = backend.take_connection(is_repeatable) {
+    let is_once = delivery != Delivery::Repeatable;
+    let is_repeatable = !is_once && matches!(*request.method(), Method::GET | Method::HEAD | Method::OPTIONS);
+    let take =
+        || if is_once { backend.take_fresh_connection() } else { backend.take_connection(is_repeatable) };
+    while !has_body && let Some(mut connection) = take() {
         let copy = is_repeatable.then(|| copy(&request));
         match answer(connection.try_send_request(request), None, limits).await? {
             Ok(response) => return Ok((response, Some(connection))),
@@ -86,10 +102,12 @@ pub(crate) async fn forward(
         }
     }
     let progress = request.body_mut().watch_progress();
-    let mut socket = match timeout(limits.connect, TcpStream::connect(backend.address)).await {
-        Ok(Ok(stream)) => Socket::new(stream, limits),
-        Ok(Err(error)) => return Err(ForwardError::NotConnected { error, request: Box::new(request) }),
-        Err(_) => return Err(ForwardError::ConnectTimedOut(limits.connect)),
+    let mut socket = match connect(backend, delivery, limits).await {
+        Ok(stream) => Socket::new(stream, limits).until(backend.ended.clone()),
+        Err(error) if error.kind() == io::ErrorKind::TimedOut && !is_once => {
+            return Err(ForwardError::ConnectTimedOut(limits.connect));
+        }
+        Err(error) => return Err(ForwardError::NotConnected { error, request: Box::new(request) }),
     };
     socket.ignores_reset = has_body;
     let mut builder = http1::Builder::new();
@@ -98,9 +116,27 @@ pub(crate) async fn forward(
     // Its errors reach the request that they concern. If the request is given up, it would first wait to send the rest.
     let driver = AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades()));
     let sent = answer(connection.try_send_request(request), progress.as_deref(), limits).await?;
-    let response = sent.map_err(|error| error.into_error())?;
+    let response =
+        sent.map_err(|mut error| match error.take_message().filter(|_| is_once).map(Box::new) {
+            Some(request) => {
+                ForwardError::NotConnected { error: io::Error::other(error.into_error()), request }
+            }
+            None => error.into_error().into(),
+        })?;
     drop(driver.detach());
     Ok((response, Some(connection).filter(|_| !has_body)))
+}
+
+async fn connect(backend: &Backend, delivery: Delivery, limits: &Limits) -> io::Result<TcpStream> {
+    let (within, gone) = match delivery {
+        Delivery::Repeatable => (limits.connect, backend.ended.clone()),
+        Delivery::Once { connect_within } => (limits.connect.min(connect_within), backend.ending()),
+    };
+    tokio::select! {
+        biased;
+        () = gone.cancelled() => Err(io::Error::other("the backend is ending or has ended")),
+        connected = timeout(within, TcpStream::connect(backend.address)) => connected?,
+    }
 }
 
 /// Waits for the head of the response. The backend's time begins again with each part of the request's body that it takes.

@@ -3,10 +3,11 @@
 use holdfast_api::headers::remove_connection_headers;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
-/// Whether a backend could take the name for one that only the proxy may set.
+/// Whether a backend could take the name for one that only the proxy may set or read.
 fn is_reserved(name: &HeaderName) -> bool {
     /// How such names begin, without `-`.
-    const RESERVED: [&[u8]; 7] = [
+    const RESERVED: [&[u8]; 8] = [
+        b"xholdfasttoken",
         b"xverified",
         b"xforwarded",
         b"xrequestid",
@@ -37,5 +38,20 @@ pub(crate) fn remove_hop_headers(headers: &mut HeaderMap) {
     remove_connection_headers(headers);
     for names in trailers {
         headers.append(header::TRAILER, names);
+    }
+}
+
+/// Whether the value contains the word, in any case.
+pub(crate) fn mentions(value: &[u8], word: &str) -> bool {
+    value.windows(word.len()).any(|part| part.eq_ignore_ascii_case(word.as_bytes()))
+}
+
+/// Removes some of a header's lines, and keeps the others in their order.
+pub(crate) fn remove_values(headers: &mut HeaderMap, name: &'static str, is_removed: impl Fn(&[u8]) -> bool) {
+    let kept: Vec<_> =
+        headers.get_all(name).iter().filter(|value| !is_removed(value.as_bytes())).cloned().collect();
+    headers.remove(name);
+    for value in kept {
+        headers.append(name, value);
     }
 }

@@ -10,7 +10,7 @@
 //! Invariants:
 //!
 //! 1. A request reaches only the backend to which a controller said that its token leads, and only under the host of that
-//!    backend's cluster.
+//!    backend's cluster, or of its key (see `key_url`).
 //! 2. The `x-verified-…` headers that a backend gets are the proxy's own, whatever the client sends.
 //! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never held as a whole;
 //!    connections, held requests and known routes have bounds.
@@ -25,12 +25,14 @@ mod forward;
 mod half_close;
 mod headers;
 mod in_flight;
+mod key_url;
 mod limits;
 mod listener;
 mod metrics;
 mod page;
 mod prefix;
 mod proxy;
+mod relay;
 mod request;
 mod request_body;
 mod response;
@@ -49,7 +51,7 @@ pub use server::{Server, StartError};
 /// What reads the requests of clients, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
-    use crate::{prefix, request};
+    use crate::{key_url, prefix, request};
     use hyper::http::{request::Parts, uri::PathAndQuery};
 
     /// Reads a head as the proxy does before it knows a route. Returns the token and the backend's target, unless it is refused.
@@ -61,5 +63,10 @@ pub mod fuzzed {
         ));
         request::host(parts).and(request::check_service_worker(parts)).ok()?;
         request::split_target(&parts.uri).ok()
+    }
+
+    /// The same at a key's host. Returns the URL without the token, unless the request is refused.
+    pub fn read_key_head(parts: &Parts, host: &str) -> Option<String> {
+        key_url::Access::read(parts, host, true).ok().map(|access| access.clean_url())
     }
 }

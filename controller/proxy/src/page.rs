@@ -1,6 +1,7 @@
 //! The page that a person sees in place of a backend's.
 
 const PAGE: &str = include_str!("page.html");
+const FORM: &str = r#"<form method="post"><a href="/">Do not switch</a><button>Switch</button></form>"#;
 
 /// Drawn inside a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -11,19 +12,28 @@ pub(crate) enum Sign {
     },
     Ended,
     Problem,
+    /// The page has a form that posts to its own URL.
+    Question,
 }
 
-/// The page. Its texts are the proxy's own: nothing is escaped.
+/// Makes a text safe between the tags of a page's advice.
+pub(crate) fn escape(text: &str) -> String {
+    text.replace('&', "&amp;").replace('<', "&lt;")
+}
+
+/// The page. Its texts are HTML.
 pub(crate) fn page(title: &str, advice: &str, sign: Sign) -> String {
+    let form = if sign == Sign::Question { FORM } else { "" };
     let (sign, reload) = match sign {
         Sign::Turning { reload_after_s } => (
             r#"<circle class="turning" cx="24" cy="24" r="20"/>"#,
             format!("\n<meta http-equiv=\"refresh\" content=\"{reload_after_s}\">"),
         ),
         Sign::Ended => (r#"<path class="sign" d="M16 24h16"/>"#, String::new()),
-        Sign::Problem => (r#"<path class="sign" d="M24 14v12M24 33v.1"/>"#, String::new()),
+        Sign::Problem | Sign::Question => (r#"<path class="sign" d="M24 14v12M24 33v.1"/>"#, String::new()),
     };
     PAGE.replace("{reload}", &reload)
+        .replace("{form}", form)
         .replace("{sign}", sign)
         .replace("{title}", title)
         .replace("{advice}", advice)

@@ -5,7 +5,9 @@
 //!
 //! Invariant: the token is only added to URLs of the origin that the client has already sent it to.
 
+use crate::headers::mentions;
 use crate::request::{self, STATIC_TOKEN};
+use holdfast_api::key_url::PARAMETER;
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::request::Parts;
 use std::net::SocketAddr;
@@ -13,7 +15,7 @@ use std::net::SocketAddr;
 /// No issued token is shorter: it holds a nonce, a tag and a secret.
 const ISSUED_TOKEN_BYTES_MIN: usize = 128;
 /// No static token is shorter: it holds a secret.
-const STATIC_TOKEN_BYTES_MIN: usize = 32;
+pub(crate) const STATIC_TOKEN_BYTES_MIN: usize = 32;
 /// Most bytes by which the headers of one response grow. Tokens are long, and a backend can send thousands of links.
 const GROWTH_BYTES_MAX: usize = 64 * 1024;
 
@@ -60,13 +62,14 @@ pub(crate) fn back_under(parts: &Parts) -> Option<HeaderValue> {
     (is_same_origin && looks_like_token(token)).then(|| format!("/{token}{target}").try_into().ok())?
 }
 
-/// Removes a `Referer` that would give this token's backend another token.
+/// Removes a `Referer` that would give this token's backend another token, or that of a key URL.
 pub(crate) fn hide_other_tokens(headers: &mut HeaderMap, token: &str) {
     let is_of_other = |referer: &HeaderValue| {
         let segment = referer.to_str().ok().and_then(split_authority).map(|(_, path)| first_segment(path));
         segment.is_some_and(|segment| segment != token && looks_like_token(segment))
+            || mentions(referer.as_bytes(), PARAMETER)
     };
-    if headers.get(header::REFERER).is_some_and(is_of_other) {
+    if headers.get_all(header::REFERER).iter().any(is_of_other) {
         headers.remove(header::REFERER);
     }
 }

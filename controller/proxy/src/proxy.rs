@@ -2,25 +2,27 @@
 
 use crate::access_log::{Record, request_id};
 use crate::backend::{Connection, InUse, Places};
-use crate::body::{BackendBody, Content, ResponseBody};
-use crate::early_hints::EarlyHints;
-use crate::forward::{ForwardError, forward};
+use crate::body::{Content, ResponseBody};
+use crate::forward::{Delivery, ForwardError, forward};
+use crate::key_url;
 use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics, State};
 use crate::prefix::{self, Prefix};
+use crate::relay::Relay;
 use crate::request::{self, Origin, REQUEST_ID};
 use crate::request_body::RequestBody;
 use crate::response::{self, Own};
 use crate::route::Route;
-use crate::routes::{Answer, Lookup, Routes};
+use crate::routes::{Answer, Found, Lookup, Routes};
 use crate::trusted::{self, Network};
 use crate::tunnel;
+use holdfast_api::key_url::is_key_host;
 use holdfast_program::metrics::Report;
-use hyper::body::{Body, Incoming};
-use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::body::Incoming;
+use hyper::header::HeaderValue;
 use hyper::http::request::Parts;
 use hyper::upgrade::OnUpgrade;
-use hyper::{Request, Response, StatusCode, Uri};
+use hyper::{Request, Response, StatusCode};
 use parking_lot::{Mutex, MutexGuard};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -32,12 +34,13 @@ use tokio_util::task::TaskTracker;
 
 /// What all connections of a proxy share.
 pub(crate) struct Proxy {
+    cluster: String,
     pub(crate) limits: Limits,
     pub(crate) metrics: Arc<Metrics>,
     root_redirect: Option<HeaderValue>,
     trusted_proxies: Vec<Network>,
     routes: Mutex<Routes>,
-    places: Arc<Places>,
+    pub(crate) places: Arc<Places>,
     /// Notified when a controller must be asked about a token.
     pub(crate) questions: Notify,
     /// Whether there is a session with a controller.
@@ -53,12 +56,14 @@ pub(crate) struct Proxy {
 
 impl Proxy {
     pub(crate) fn new(
+        cluster: String,
         limits: Limits,
         root_redirect: Option<HeaderValue>,
         trusted_proxies: Vec<Network>,
     ) -> Self {
         Self {
             places: Arc::new(Places::new(&limits)),
+            cluster,
             limits,
             metrics: Arc::default(),
             root_redirect,
@@ -113,8 +118,18 @@ impl Proxy {
         let metrics = self.metrics.clone();
         let mut record = Record::new(id, metrics, from.peer, parts.method.clone(), parts.uri.clone());
         let for_person = request::is_navigation(&parts);
-        let answered = self.try_answer(parts, body, from, for_person, &mut record).await;
-        let mut response = answered.unwrap_or_else(|own| own.response(for_person).map(Content::own));
+        let hold = if for_person { self.limits.hold_navigation } else { self.limits.hold };
+        let for_key = request::named_host(&parts).is_some_and(|host| is_key_host(host, &self.cluster));
+        record.for_key = for_key;
+        let answered = if for_key {
+            key_url::answer(&self, parts, body, from, hold, &mut record).await
+        } else {
+            self.try_answer(parts, body, from, hold, &mut record).await
+        };
+        let mut response = answered.unwrap_or_else(|own| own.response(for_person, for_key).map(Content::own));
+        if !for_key {
+            response::allow_other_origins(response.headers_mut());
+        }
         record.answered(response.status());
         response::add_general_headers(response.headers_mut(), record.id.clone());
         response.map(|content| ResponseBody::new(content, record, counted))
@@ -122,10 +137,10 @@ impl Proxy {
 
     async fn try_answer(
         self: &Arc<Self>,
-        mut parts: Parts,
+        parts: Parts,
         body: RequestBody,
         from: Origin,
-        for_person: bool,
+        hold: Duration,
         record: &mut Record,
     ) -> Result<Response<Content>, Own> {
         if let Some(to) = prefix::back_under(&parts) {
@@ -144,56 +159,35 @@ impl Proxy {
         let uri = parts.uri.clone();
         let (token, target) = request::split_target(&uri).map_err(Own::BadRequest)?;
         request::check_service_worker(&parts).map_err(Own::BadRequest)?;
-        let hold = if for_person { self.limits.hold_navigation } else { self.limits.hold };
         let route = self.route(token, hold).await?;
         if !request::is_allowed(&host, &route) {
             return Err(Own::WrongHost);
         }
         record.set_backend(&route.backend.id);
 
-        // The backend is asked to close a connection on which it gets a body.
-        let protocol = request::upgrade(&parts).filter(|_| body.is_end_stream());
-        let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
-        prefix::hide_other_tokens(&mut parts.headers, token);
-        request::prepare(&mut parts, &body, token, &route, host.clone(), record.id.clone(), from);
-        if let Some(protocol) = protocol {
-            add_upgrade(&mut parts.headers, protocol);
-        }
-        parts.uri = Uri::from(target);
-        let method = parts.method.clone();
-        let mut request = Request::from_parts(parts, body);
-        let hints = EarlyHints::collect(&mut request);
+        let (request, relay) = Relay::begin(parts, body, target, |parts, body| {
+            request::prepare(parts, body, Some(token), &route, host.clone(), record.id.clone(), from);
+        });
         let in_use = InUse::new(route.backend.clone(), &self.places).ok_or(Own::Busy)?;
-        let (response, connection) = self.forward(token, &route, hold, request).await?;
-        let (mut parts, body) = response.into_parts();
-        hints.add_to(&mut parts.headers);
-        Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(&mut parts.headers);
-        let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
-            let backend = parts.extensions.remove::<OnUpgrade>();
-            let protocol = parts.headers.get(header::UPGRADE).cloned();
-            let (Some(client), Some(backend), Some(protocol)) = (client, backend, protocol) else {
-                tracing::info!(id = ?record.id, backend = route.backend.id, "changed the protocol unasked");
-                return Err(Own::Invalid);
-            };
-            response::prepare(&mut parts, &method, token, &route.backend.id);
-            let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
-            add_upgrade(&mut parts.headers, protocol);
-            self.spawn_tunnel(client, backend, is_websocket, in_use);
-            Response::new(Content::own(""))
-        } else {
-            response::prepare(&mut parts, &method, token, &route.backend.id);
-            Response::new(Content::Backend(BackendBody::new(body, connection, in_use)))
-        };
-        *response.status_mut() = parts.status;
-        *response.headers_mut() = parts.headers;
+        let responded = self.forward(token, &route, hold, request).await?;
+        let mut response = relay.finish(self, responded, Some(token), in_use, record)?;
+        Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
         Ok(response)
     }
 
     /// Where the token leads. Waits for it at most for `hold`.
-    async fn route(&self, token: &str, hold: Duration) -> Result<Arc<Route>, Own> {
+    pub(crate) async fn route(&self, token: &str, hold: Duration) -> Result<Arc<Route>, Own> {
+        match self.look_up(token, hold).await? {
+            Found::Route(route) => Ok(route),
+            Found::Valid(_) => Err(Own::Gone),
+        }
+    }
+
+    /// What the controllers say about a connection token, or to a question about a key URL.
+    pub(crate) async fn look_up(&self, token: &str, hold: Duration) -> Result<Found, Own> {
         let lookup = self.routes().lookup(token, self.now_ms());
         let answer = match lookup {
-            Lookup::Known(route) => return Ok(route),
+            Lookup::Known(route) => return Ok(Found::Route(route)),
             Lookup::TooMany => return Err(Own::Busy),
             Lookup::Awaited(answer) => answer,
         };
@@ -221,23 +215,20 @@ impl Proxy {
         hold: Duration,
         request: Request<RequestBody>,
     ) -> Result<(Response<Incoming>, Option<Connection>), Own> {
-        let mut sent = forward(&route.backend, request, &self.limits).await;
+        let mut sent = forward(&route.backend, request, Delivery::Repeatable, &self.limits).await;
         if let Err(ForwardError::NotConnected { request, .. }) = sent {
             self.routes().forget(token);
             let again = self.route(token, hold).await?;
             if again.backend.id != route.backend.id {
                 return Err(Own::Ended);
             }
-            sent = forward(&again.backend, *request, &self.limits).await;
+            sent = forward(&again.backend, *request, Delivery::Repeatable, &self.limits).await;
         }
-        sent.map_err(|error| {
-            tracing::info!(backend = route.backend.id, address = %route.backend.address, %error, "no response");
-            error.response()
-        })
+        sent.map_err(|error| error.report(&route.backend, Delivery::Repeatable))
     }
 
     /// Passes on what is sent over an upgraded connection, in a task of its own.
-    fn spawn_tunnel(
+    pub(crate) fn spawn_tunnel(
         self: &Arc<Self>,
         client: OnUpgrade,
         backend: OnUpgrade,
@@ -255,11 +246,6 @@ impl Proxy {
             }
         });
     }
-}
-
-fn add_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
-    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
-    headers.insert(header::UPGRADE, protocol);
 }
 
 /// A request that waits for a route. When the last one for a token is dropped, the token is no longer awaited.

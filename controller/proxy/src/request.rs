@@ -10,6 +10,7 @@
 //! A backend that does not read the body of a request could take it for the next one: see [`crate::forward`].
 
 use crate::headers::{remove_hop_headers, remove_reserved};
+use crate::prefix::hide_other_tokens;
 use crate::route::Route;
 use holdfast_api::headers::connection_options;
 use hyper::body::Body;
@@ -78,7 +79,7 @@ pub(crate) fn check_service_worker(parts: &Parts) -> Result<(), Refusal> {
 
 /// Whether `..` leads above the beginning of the path, also if its dots are encoded. Backends differ in whether they decode
 /// before they split the path, and in whether a backslash separates, so each reading is checked.
-fn leads_above_root(path: &str) -> bool {
+pub(crate) fn leads_above_root(path: &str) -> bool {
     if !path.contains('%') && !path.contains("..") {
         return false;
     }
@@ -94,6 +95,11 @@ fn climbs_out<'a>(mut segments: impl Iterator<Item = &'a str>) -> bool {
         _ => Some(depth + 1),
     });
     depth.is_none()
+}
+
+/// The host that [`host`] returns unless it refuses the request.
+pub(crate) fn named_host(parts: &Parts) -> Option<&str> {
+    parts.uri.authority().map(Authority::as_str).or_else(|| parts.headers.get(header::HOST)?.to_str().ok())
 }
 
 /// The host that the request is for: `:authority`, the authority of an absolute target, or `Host`. If there are two they must
@@ -190,11 +196,11 @@ pub(crate) struct Origin {
     pub(crate) is_tls: bool,
 }
 
-/// Makes the headers for the backend from those of the client.
+/// Makes the headers for the backend from those of the client. `token` is the one in the path, if any.
 pub(crate) fn prepare(
     parts: &mut Parts,
     body: &impl Body,
-    token: &str,
+    token: Option<&str>,
     route: &Route,
     host: HeaderValue,
     id: HeaderValue,
@@ -209,6 +215,7 @@ pub(crate) fn prepare(
     // The HTTP library answers it.
     headers.remove(header::EXPECT);
     remove_reserved(headers);
+    hide_other_tokens(headers, token.unwrap_or_default());
     frame(headers, had_length, body);
     if takes_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));
@@ -222,7 +229,7 @@ pub(crate) fn prepare(
         headers.insert(VERIFIED_PATH, path);
     }
     // It names what was cut off the path. A backend that got it with a static token would add the token twice.
-    if !token.starts_with(STATIC_TOKEN)
+    if let Some(token) = token.filter(|token| !token.starts_with(STATIC_TOKEN))
         && let Ok(prefix) = HeaderValue::try_from(["/", token].concat())
     {
         headers.insert(FORWARDED_PREFIX, prefix);
@@ -400,7 +407,7 @@ mod tests {
         );
         let origin = Origin { peer: "::1".parse().unwrap(), is_tls: true };
         let (host, id) = (HeaderValue::from_static("c"), HeaderValue::from_static("7"));
-        prepare(&mut parts, &String::from("hello"), "t", &route("c", None), host, id, origin);
+        prepare(&mut parts, &String::from("hello"), Some("t"), &route("c", None), host, id, origin);
         let mut headers: Vec<_> = parts
             .headers
             .iter()

@@ -17,6 +17,7 @@ const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
 const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// After how many seconds the page of a starting backend loads itself again, and clients are asked to try again.
 const RETRY_AFTER_S: &str = "1";
+const OPEN_AGAIN: &str = "Go back to where you found it, and open it again.";
 
 /// What the proxy answers itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -25,6 +26,20 @@ pub(crate) enum Own {
     BadRequest(crate::request::Refusal),
     #[error("this address is not valid for this host")]
     WrongHost,
+    #[error("this address needs a token: open the key URL, or send holdfast-token or x-holdfast-token")]
+    NoToken,
+    #[error("the cookie counts only for requests from this key's own pages")]
+    Foreign,
+    #[error("the key is held by, or kept for, something other than this address's template and tag")]
+    Held,
+    #[error("an operator has suspended the starts of this key")]
+    Suspended,
+    #[error("this key's backends fail to start")]
+    Failing,
+    #[error("the backend accepts no connection and has not been replaced yet; the request was not sent")]
+    NotReplaced,
+    #[error("the backend went away before it responded; it may have processed the request")]
+    Interrupted,
     #[error("no session has this address")]
     Unknown,
     #[error("this address has expired; connect again for a new one")]
@@ -65,6 +80,10 @@ impl From<Option<NoRoute>> for Own {
             Some(NoRoute::Expired) => Self::Expired,
             Some(NoRoute::Revoked) => Self::Revoked,
             Some(NoRoute::Ended) => Self::Ended,
+            Some(NoRoute::WrongHost) => Self::WrongHost,
+            Some(NoRoute::Held) => Self::Held,
+            Some(NoRoute::Suspended) => Self::Suspended,
+            Some(NoRoute::Failing) => Self::Failing,
             Some(NoRoute::Other) | None => Self::Gone,
         }
     }
@@ -74,13 +93,18 @@ impl Own {
     pub(crate) fn status(self) -> StatusCode {
         match self {
             Self::BadRequest(_) => StatusCode::BAD_REQUEST,
-            Self::WrongHost => StatusCode::FORBIDDEN,
+            Self::NoToken => StatusCode::UNAUTHORIZED,
+            Self::WrongHost | Self::Foreign => StatusCode::FORBIDDEN,
+            Self::Held => StatusCode::CONFLICT,
+            Self::Suspended | Self::Failing | Self::NotReplaced => StatusCode::SERVICE_UNAVAILABLE,
             Self::Unknown => StatusCode::NOT_FOUND,
             Self::Expired | Self::Revoked | Self::Ended | Self::Gone => StatusCode::GONE,
             Self::Starting | Self::Busy | Self::NoController | Self::NotReady => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Self::Unreachable | Self::Invalid | Self::UnreadableRoute => StatusCode::BAD_GATEWAY,
+            Self::Unreachable | Self::Invalid | Self::Interrupted | Self::UnreadableRoute => {
+                StatusCode::BAD_GATEWAY
+            }
             Self::TimedOut => StatusCode::GATEWAY_TIMEOUT,
             Self::SlowBody => StatusCode::REQUEST_TIMEOUT,
             Self::Ready => StatusCode::OK,
@@ -88,36 +112,50 @@ impl Own {
     }
 
     /// The response: a page for a person, or one line of text.
-    pub(crate) fn response(self, for_person: bool) -> Response<Bytes> {
-        let text = if for_person { self.page() } else { format!("{self}\n") };
-        let mut response = Response::new(Bytes::from(text));
-        *response.status_mut() = self.status();
+    pub(crate) fn response(self, for_person: bool, for_key: bool) -> Response<Bytes> {
+        let text = if for_person { self.page(for_key) } else { format!("{self}\n") };
+        let mut response = own(self.status(), text, for_person);
         let headers = response.headers_mut();
-        headers.insert(header::CONTENT_TYPE, if for_person { HTML } else { TEXT });
-        headers.insert(header::CACHE_CONTROL, NO_STORE);
+        if self == Self::NoToken {
+            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Holdfast-Token"));
+        }
         if self.status() == StatusCode::SERVICE_UNAVAILABLE {
             headers.insert(header::RETRY_AFTER, HeaderValue::from_static(RETRY_AFTER_S));
         }
         response
     }
 
-    fn page(self) -> String {
+    fn page(self, for_key: bool) -> String {
+        // The reload is held like the request before it, so it does not spin, and a pause would only prolong a take-over.
+        let was_held = matches!(self, Self::Starting | Self::NotReplaced | Self::NoController);
+        let turning = Sign::Turning { reload_after_s: if for_key && was_held { "0" } else { RETRY_AFTER_S } };
         let (title, advice, sign) = match self {
-            Self::Starting => (
-                "Your session is starting",
-                "This page will open automatically in a moment.",
-                Sign::Turning { reload_after_s: RETRY_AFTER_S },
-            ),
-            Self::Busy | Self::NoController | Self::NotReady => (
-                "Your session cannot be reached right now",
-                "This page will keep trying.",
-                Sign::Turning { reload_after_s: RETRY_AFTER_S },
-            ),
+            Self::Starting => {
+                ("Your session is starting", "This page will open automatically in a moment.", turning)
+            }
+            Self::Busy | Self::NoController | Self::NotReady | Self::NotReplaced => {
+                ("Your session cannot be reached right now", "This page will keep trying.", turning)
+            }
             Self::Unknown => (
                 "There is no session at this address",
                 "The address may be incomplete. Go back, or open the session again from where you started it.",
                 Sign::Problem,
             ),
+            Self::NoToken => ("This session needs its link", OPEN_AGAIN, Sign::Problem),
+            Self::Foreign => {
+                ("Another page cannot open this session", "Open it in a tab of its own.", Sign::Problem)
+            }
+            Self::Held => ("This session is in use by something else", "Try again later.", Sign::Problem),
+            Self::Suspended => {
+                ("This session is suspended", "An operator must allow it to start again.", Sign::Ended)
+            }
+            Self::Failing => ("This session fails to start", "Reload the page to try again.", Sign::Problem),
+            Self::Interrupted => (
+                "This session was interrupted",
+                "Your request may have been carried out, so it was not sent again. Reload the page to continue.",
+                Sign::Problem,
+            ),
+            Self::Expired if for_key => ("This address has expired", OPEN_AGAIN, Sign::Ended),
             Self::Expired => (
                 "This address has expired",
                 "Your session is still running. Go back to where you opened it, and open it again.",
@@ -137,14 +175,19 @@ impl Own {
             | Self::Gone
             | Self::UnreadableRoute
             | Self::SlowBody
-            | Self::Ready => (
-                "This address does not work",
-                "Go back to where you found it, and open it again.",
-                Sign::Problem,
-            ),
+            | Self::Ready => ("This address does not work", OPEN_AGAIN, Sign::Problem),
         };
         page(title, advice, sign)
     }
+}
+
+/// A response of the proxy's own, which is never cached.
+pub(crate) fn own(status: StatusCode, text: String, is_page: bool) -> Response<Bytes> {
+    let mut response = Response::new(Bytes::from(text));
+    *response.status_mut() = status;
+    response.headers_mut().insert(header::CONTENT_TYPE, if is_page { HTML } else { TEXT });
+    response.headers_mut().insert(header::CACHE_CONTROL, NO_STORE);
+    response
 }
 
 /// A redirect. It must not be cached, since the same URL leads elsewhere with another `Referer`.
@@ -156,8 +199,8 @@ pub(crate) fn redirect(status: StatusCode, to: HeaderValue) -> Response<Bytes> {
     response
 }
 
-/// Adds what every response gets. Headers that allow other origins to read it are added only if the backend sets none.
-pub(crate) fn add_general_headers(headers: &mut HeaderMap, id: HeaderValue) {
+/// Lets other origins read a response, unless the backend says who may.
+pub(crate) fn allow_other_origins(headers: &mut HeaderMap) {
     const CORS: [(HeaderName, HeaderValue); 3] = [
         (header::ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*")),
         (header::ACCESS_CONTROL_ALLOW_METHODS, HeaderValue::from_static("*")),
@@ -167,13 +210,17 @@ pub(crate) fn add_general_headers(headers: &mut HeaderMap, id: HeaderValue) {
     if !CORS.iter().any(|(name, _)| headers.contains_key(name)) {
         headers.extend(CORS);
     }
+}
+
+/// Adds what every response gets.
+pub(crate) fn add_general_headers(headers: &mut HeaderMap, id: HeaderValue) {
     headers.entry(header::SERVER).or_insert(SERVER);
     headers.insert(REQUEST_ID, id);
 }
 
 /// Removes headers by which a backend could learn other tokens. Backends under one host share an origin: what one of them says
 /// about the origin applies to the paths of all.
-fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: &str) {
+fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: Option<&str>) {
     /// Where a browser sends reports about each request to this origin, with its URL.
     const REPORTS: [&str; 2] = ["nel", "report-to"];
     /// Lets a service worker control more than the directory of its script.
@@ -181,6 +228,8 @@ fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: &str) {
     for name in REPORTS {
         headers.remove(name);
     }
+    // A key has its origin to itself.
+    let Some(token) = token else { return };
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-_".contains(&byte);
     let is_own = |scope: &HeaderValue| {
         let below = scope.as_bytes().strip_prefix(b"/").and_then(|path| path.strip_prefix(token.as_bytes()));
@@ -193,7 +242,7 @@ fn remove_headers_about_the_origin(headers: &mut HeaderMap, token: &str) {
 
 /// Makes the head of a response for the client from that of the backend. For an upgrade, the caller adds the two headers about
 /// the connection again.
-pub(crate) fn prepare(parts: &mut Parts, request: &Method, token: &str, backend: &str) {
+pub(crate) fn prepare(parts: &mut Parts, request: &Method, token: Option<&str>, backend: &str) {
     let is_empty = !parts.headers.contains_key(header::TRANSFER_ENCODING)
         && parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
     remove_hop_headers(&mut parts.headers);
@@ -217,7 +266,7 @@ mod tests {
         let left = |name: &'static str, value: &'static str| {
             let mut headers = HeaderMap::new();
             headers.insert(name, HeaderValue::from_static(value));
-            remove_headers_about_the_origin(&mut headers, "t0");
+            remove_headers_about_the_origin(&mut headers, Some("t0"));
             !headers.is_empty()
         };
         assert!(!left("nel", r#"{"report_to":"a","max_age":9,"success_fraction":1}"#));

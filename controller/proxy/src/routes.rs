@@ -8,6 +8,8 @@
 //!       └────────────────────────┴───── BackendRemoved, answered: none ────────┘  └───┘
 //! ```
 //!
+//! For a key URL, the text of a [`Question`] takes the place of the token.
+//!
 //! Invariants:
 //!
 //! 1. That a token leads nowhere is never remembered: the next request asks again.
@@ -21,6 +23,7 @@
 use crate::backend::Backend;
 use crate::response::Own;
 use crate::route::Route;
+use holdfast_api::key_url::Question;
 use holdfast_api::proxy::{LeasedRoute, ROUTES_AWAITED_MAX};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -43,7 +46,21 @@ const ASK_AGAIN_AFTER_MS: u64 = 5_000;
 const TRUST_MS_DEFAULT: u64 = 60_000;
 
 /// Tells those who wait for a route: none yet, the route, or the response that they get instead.
-pub(crate) type Answer = watch::Sender<Option<Result<Arc<Route>, Own>>>;
+pub(crate) type Answer = watch::Sender<Option<Result<Found, Own>>>;
+
+/// A controller's answer about a valid token.
+#[derive(Debug, Clone)]
+pub(crate) enum Found {
+    Route(Arc<Route>),
+    Valid(Valid),
+}
+
+/// The answer to a [`Question`] that starts nothing.
+#[derive(Debug, Clone)]
+pub(crate) struct Valid {
+    pub(crate) user: Option<String>,
+    pub(crate) expires_in_ms: u64,
+}
 
 /// The result of [`Routes::lookup`].
 pub(crate) enum Lookup {
@@ -177,6 +194,9 @@ impl Routes {
         let trust_ms = found.as_ref().ok().and_then(|found| found.ttl_ms).unwrap_or(self.default_trust_ms);
         let route = found.map(|found| Arc::new(self.route(found)));
         if let Ok(route) = &route {
+            if Question::parse(token).is_some() {
+                route.backend.set_serving();
+            }
             self.known_bytes += token.len() + route.bytes();
             let known = Known {
                 route: route.clone(),
@@ -189,7 +209,14 @@ impl Routes {
             self.evict();
         }
         if let Some(answer) = awaited {
-            answer.send_replace(Some(route));
+            answer.send_replace(Some(route.map(Found::Route)));
+        }
+    }
+
+    /// Tells those who wait that a token is valid. This is not remembered.
+    pub(crate) fn validated(&mut self, token: &str, valid: Valid) {
+        if let Some(answer) = self.take_awaited(token) {
+            answer.send_replace(Some(Ok(Found::Valid(valid))));
         }
     }
 
@@ -214,14 +241,22 @@ impl Routes {
     pub(crate) fn remove_backend(&mut self, id: &str) {
         if let Some(backend) = self.backends.remove(id) {
             backend.set_ended();
-            self.retain(|known| known.route.backend.id != id);
+            self.retain(|_, known| known.route.backend.id != id);
         }
     }
 
-    fn retain(&mut self, keep: impl Fn(&Known) -> bool) {
+    /// A backend is about to end. Key URLs wait for the next one; its connection tokens have no other.
+    pub(crate) fn drain_backend(&mut self, id: &str) {
+        if let Some(backend) = self.backends.get(id) {
+            backend.ending().cancel();
+            self.retain(|token, known| known.route.backend.id != id || Question::parse(token).is_none());
+        }
+    }
+
+    fn retain(&mut self, keep: impl Fn(&str, &Known) -> bool) {
         let bytes = &mut self.known_bytes;
         self.known.retain(|token, known| {
-            let keeps = keep(known);
+            let keeps = keep(token, known);
             if !keeps {
                 *bytes -= token.len() + known.route.bytes();
             }
@@ -235,7 +270,7 @@ impl Routes {
             let mut uses: Vec<u64> = self.known.values().map(|known| known.last_use).collect();
             let quarter = uses.len() / 4;
             let (_, &mut last, _) = uses.select_nth_unstable(quarter);
-            self.retain(|known| known.last_use > last);
+            self.retain(|_, known| known.last_use > last);
         }
     }
 
@@ -248,6 +283,7 @@ impl Routes {
             known.confirmed_ms = known.confirmed_ms.min(now_ms.saturating_sub(CONFIRMED_WITHIN_MS));
         }
         self.awaited.values_mut().for_each(|awaited| awaited.asked_ms = now_ms);
+        self.backends.values().for_each(|backend| backend.forget_keep_alive());
         self.to_ask = self.awaited.keys().cloned().collect();
         self.is_connected = true;
     }
@@ -264,7 +300,7 @@ impl Routes {
         let usable: Vec<_> = self.awaited.keys().filter_map(usable).collect();
         for (token, route) in usable {
             if let Some(answer) = self.take_awaited(&token) {
-                answer.send_replace(Some(Ok(route)));
+                answer.send_replace(Some(Ok(Found::Route(route))));
             }
         }
     }
@@ -341,6 +377,11 @@ mod tests {
         }
     }
 
+    fn backend_of(answer: &Answer) -> String {
+        let Some(Ok(Found::Route(route))) = answer.borrow().clone() else { panic!("no route") };
+        route.backend.id.clone()
+    }
+
     fn questions(routes: &mut Routes) -> Vec<String> {
         routes.take_questions().iter().map(|token| token.to_string()).collect()
     }
@@ -363,7 +404,7 @@ mod tests {
         assert_eq!(questions(&mut routes), [""; 0]);
         routes.answered("t", info("ba-1"), 0);
         for answer in waiting {
-            assert_eq!(answer.borrow().clone().unwrap().unwrap().backend.id, "ba-1");
+            assert_eq!(backend_of(&answer), "ba-1");
         }
         assert_eq!(known(&mut routes, "t", 1), Some("ba-1".into()));
         assert_eq!(questions(&mut routes), [""; 0]);
@@ -433,7 +474,7 @@ mod tests {
         let [known, old, unknown] =
             ["known", "old", "unknown"].map(|token| awaited_at(&mut routes, token, TRUST_MS_DEFAULT));
         routes.end_session(TRUST_MS_DEFAULT);
-        assert_eq!(known.borrow().clone().unwrap().unwrap().backend.id, "ba-1");
+        assert_eq!(backend_of(&known), "ba-1");
         assert!(old.borrow().is_none() && unknown.borrow().is_none());
         assert_eq!(routes.counts(), (2, 2));
     }

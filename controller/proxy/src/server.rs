@@ -77,7 +77,12 @@ impl Server {
             None => None,
         };
         let metrics_address = metrics.as_ref().map(|(_, address)| *address);
-        let proxy = Arc::new(Proxy::new(limits, config.root_redirect_url, config.trusted_proxies));
+        let proxy = Arc::new(Proxy::new(
+            config.cluster.clone(),
+            limits,
+            config.root_redirect_url,
+            config.trusted_proxies,
+        ));
         tracing::info!(name, cluster = config.cluster, %address, tls = tls.is_some(), "proxy starts");
         let mut tasks = JoinSet::new();
         tasks.spawn(listener::serve(proxy.clone(), listener, tls.clone()));

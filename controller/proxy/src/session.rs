@@ -12,6 +12,7 @@
 
 use crate::proxy::Proxy;
 use crate::response::Own;
+use crate::routes::Valid;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
@@ -144,6 +145,10 @@ impl Session {
                 }
                 Ok(ToProxy::BackendRemoved { backend }) => {
                     self.proxy.routes().remove_backend(&backend);
+                }
+                Ok(ToProxy::BackendEnding { backend }) => self.proxy.routes().drain_backend(&backend),
+                Ok(ToProxy::TokenValid { token, user, expires_in_ms }) => {
+                    self.proxy.routes().validated(&token, Valid { user, expires_in_ms });
                 }
                 // This proxy asks for no certificates.
                 Ok(ToProxy::CertManagerResponse(_)) => {}

@@ -8,11 +8,12 @@ use nix::libc;
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 use tokio::time::{Instant, Sleep, sleep};
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 /// After this time a silent connection is probed.
 const PROBE_AFTER: Duration = Duration::from_secs(20);
@@ -23,6 +24,9 @@ const PROBE_EVERY: Duration = Duration::from_secs(10);
 const UNANSWERED_MIN: u8 = 3;
 /// How often a waiting connection is checked within the silence that ends it.
 const CHECKS_PER_SILENCE: u32 = 3;
+/// How long a read waits once the backend has ended. A live machine still delivers the last bytes, and may have to retransmit one
+/// packet; a dead one never closes the connection.
+const LAST_BYTES_WITHIN: Duration = Duration::from_millis(500);
 
 /// See the module.
 #[derive(Debug)]
@@ -33,6 +37,9 @@ pub(crate) struct Socket {
     pub(crate) ignores_reset: bool,
     silence_max: Duration,
     next_check: Pin<Box<Sleep>>,
+    backend_ended: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
+    /// Runs while a read waits for a backend that has ended.
+    last_bytes: Option<Pin<Box<Sleep>>>,
 }
 
 impl Socket {
@@ -50,7 +57,18 @@ impl Socket {
         }
         let silence_max = limits.client_silence;
         let next_check = Box::pin(sleep(silence_max / CHECKS_PER_SILENCE));
-        Self { stream, ignores_reset: false, silence_max, next_check }
+        Self { stream, ignores_reset: false, silence_max, next_check, backend_ended: None, last_bytes: None }
+    }
+
+    /// Makes reads fail once the backend has ended and nothing more arrives.
+    pub(crate) fn until(self, backend_ended: CancellationToken) -> Self {
+        Self { backend_ended: Some(Box::pin(backend_ended.cancelled_owned())), ..self }
+    }
+
+    fn poll_backend_gone(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(ended) = &mut self.backend_ended else { return Poll::Pending };
+        ready!(ended.as_mut().poll(cx));
+        self.last_bytes.get_or_insert_with(|| Box::pin(sleep(LAST_BYTES_WITHIN))).as_mut().poll(cx)
     }
 
     fn is_peer_dead(&self) -> bool {
@@ -108,6 +126,11 @@ impl AsyncRead for Socket {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        if polled.is_ready() {
+            self.last_bytes = None;
+        } else if self.poll_backend_gone(cx).is_ready() {
+            return Poll::Ready(Err(io::Error::other("the backend has ended")));
+        }
         self.watch(cx, polled)
     }
 }

@@ -1,0 +1,82 @@
+//! The steps before and after forwarding that do not depend on how the backend was found: upgrades and early hints.
+
+use crate::access_log::Record;
+use crate::backend::{Connection, InUse};
+use crate::body::{BackendBody, Content};
+use crate::early_hints::EarlyHints;
+use crate::proxy::Proxy;
+use crate::request;
+use crate::request_body::RequestBody;
+use crate::response::{self, Own};
+use hyper::body::{Body, Incoming};
+use hyper::header::{self, HeaderMap, HeaderValue};
+use hyper::http::{request::Parts, uri::PathAndQuery};
+use hyper::upgrade::OnUpgrade;
+use hyper::{Method, Request, Response, StatusCode, Uri};
+use std::sync::Arc;
+
+/// What is kept of a request until its response comes.
+pub(crate) struct Relay {
+    method: Method,
+    client: Option<OnUpgrade>,
+    hints: EarlyHints,
+}
+
+impl Relay {
+    /// Makes the request for the backend. `prepare` rewrites its headers.
+    pub(crate) fn begin(
+        mut parts: Parts,
+        body: RequestBody,
+        target: PathAndQuery,
+        prepare: impl FnOnce(&mut Parts, &RequestBody),
+    ) -> (Request<RequestBody>, Self) {
+        // The backend is asked to close a connection on which it gets a body.
+        let protocol = request::upgrade(&parts).filter(|_| body.is_end_stream());
+        let client = protocol.is_some().then(|| parts.extensions.remove::<OnUpgrade>()).flatten();
+        prepare(&mut parts, &body);
+        if let Some(protocol) = protocol {
+            add_upgrade(&mut parts.headers, protocol);
+        }
+        parts.uri = Uri::from(target);
+        let method = parts.method.clone();
+        let mut request = Request::from_parts(parts, body);
+        let hints = EarlyHints::collect(&mut request);
+        (request, Self { method, client, hints })
+    }
+
+    /// Makes the response for the client. `token` is the one in the path, if any.
+    pub(crate) fn finish(
+        self,
+        proxy: &Arc<Proxy>,
+        (response, connection): (Response<Incoming>, Option<Connection>),
+        token: Option<&str>,
+        in_use: InUse,
+        record: &Record,
+    ) -> Result<Response<Content>, Own> {
+        let (mut parts, body) = response.into_parts();
+        let protocol = parts.headers.get(header::UPGRADE).cloned();
+        self.hints.add_to(&mut parts.headers);
+        response::prepare(&mut parts, &self.method, token, &in_use.backend.id);
+        let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
+            let backend = parts.extensions.remove::<OnUpgrade>();
+            let (Some(client), Some(backend), Some(protocol)) = (self.client, backend, protocol) else {
+                tracing::info!(id = ?record.id, backend = in_use.backend.id, "changed the protocol unasked");
+                return Err(Own::Invalid);
+            };
+            let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
+            add_upgrade(&mut parts.headers, protocol);
+            proxy.spawn_tunnel(client, backend, is_websocket, in_use);
+            Response::new(Content::own(""))
+        } else {
+            Response::new(Content::Backend(BackendBody::new(body, connection, in_use)))
+        };
+        *response.status_mut() = parts.status;
+        *response.headers_mut() = parts.headers;
+        Ok(response)
+    }
+}
+
+fn add_upgrade(headers: &mut HeaderMap, protocol: HeaderValue) {
+    headers.insert(header::CONNECTION, HeaderValue::from_static("upgrade"));
+    headers.insert(header::UPGRADE, protocol);
+}
