@@ -1,14 +1,14 @@
 //! Backups of running replicas, and new clusters made from them.
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
-use holdfast_core::command::{Command, FromDrone, Renew, RenewKey};
+use holdfast_core::command::{Command, FromDrone, Renew, RenewKey, Start, Starter};
 use holdfast_core::kv::Table;
 use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::SubdomainRecord;
+use holdfast_core::records::{SubdomainRecord, Template, TemplateCounts};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
-use holdfast_types::{AccessGrant, AccessRole, BackendStatus};
+use holdfast_types::{AccessGrant, AccessRole, BackendStatus, KeyConfig};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -246,6 +246,75 @@ async fn a_restore_brings_back_no_administrator_unasked() {
         assert_eq!((admins.len(), admins[0].0.as_str(), admins[0].1.expires_at_ms), (1, "new hash", None));
         new.stop_all().await;
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_early() {
+    let mut old = Cluster::plan_members(1, 10_000);
+    old.form().await;
+    let drone_id = drone(old.store(1), "s1").await;
+    old.store(1).raise_format_level(2, DEADLINE).await.unwrap();
+    let key = |name: &str| KeyConfig { name: name.into(), namespace: String::new(), tag: "v1".into() };
+    let keep = |name| Command::Keep { key: key(name), template: Some("t".into()) };
+    let allow =
+        |name: &str, allow| Command::SetAllowRenew { namespace: String::new(), name: name.into(), allow };
+    let start = |name, backend_id: &str| {
+        Command::Start(Box::new(Start {
+            key: key(name),
+            template: "t".into(),
+            by: Starter::Leader,
+            backend_id: backend_id.into(),
+            secret_token: "x".into(),
+            candidates: vec![drone_id],
+        }))
+    };
+    let template = Box::new(Template { cluster: "c".into(), ..Template::default() });
+    for command in [
+        Command::PutTemplate { name: "t".into(), template },
+        keep("backs-off"),
+        keep("free"),
+        keep("held"),
+        keep("suspended"),
+        allow("suspended", false),
+        allow("not-kept", false),
+        Command::RevokeKeyTokens { namespace: String::new(), name: "held".into(), user: None },
+        Command::CreateRestrictedToken {
+            digest: "hash".into(),
+            name: "web".into(),
+            grant: AccessGrant { role: AccessRole::Connect, drone: None, namespace: None },
+            expires_in_ms: None,
+            templates: vec!["t".into()],
+        },
+    ] {
+        let outcome = propose(old.store(1), command).await.outcome;
+        assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+    }
+    take(old.store(1), drone_id, "s1", start("held", "ba-1")).await;
+    take(old.store(1), drone_id, "s1", start("backs-off", "ba-2")).await;
+    end(old.store(1), drone_id, vec!["ba-2".into()]).await;
+    let stored = old.store(1).local().view.template("t").unwrap().unwrap();
+    let file = old.dir.path().join("backup");
+    save(old.store(1), &file).await;
+    old.stop_all().await;
+
+    let mut new = Cluster::plan_members(1, 10_000);
+    assert_eq!(restore(&options(&file, &new)).await.unwrap().kept_keys, 3);
+    new.open(1).await;
+    drone(new.store(1), "s2").await;
+    let view = || new.store(1).local().view;
+    let counts =
+        TemplateCounts { templates: 1, key_rules: 5, kept_keys: 4, due_starts: 3, key_revocations: 0 };
+    assert_eq!(view().template_counts().unwrap(), counts);
+    assert_eq!(view().due_keys("t", stored.version, 0, 10).unwrap(), ["backs-off", "free", "held"].map(key));
+    assert_eq!(view().template("t").unwrap(), Some(stored));
+    assert_eq!(view().access_token("hash").unwrap().unwrap().templates, Some(vec!["t".into()]));
+    assert!(view().key_rules("", "not-kept").unwrap().is_suspended);
+    assert!(!view().is_revoked(&key("held"), None, 0).unwrap(), "a row that the counts do not have");
+    let early = propose(new.store(1), start("held", "ba-3")).await.outcome;
+    assert!(matches!(early, Outcome::Refused(Refusal::Restored { .. })), "{early:?}");
+    propose(new.store(1), allow("suspended", true)).await;
+    assert_eq!(view().template_counts().unwrap().due_starts, 4);
+    new.stop_all().await;
 }
 
 /// Two restores of one backup are two clusters, and the members that are added to one have its very rows.

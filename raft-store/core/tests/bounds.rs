@@ -1,17 +1,20 @@
 //! Bounds that are too large for a script.
 
+use crate::common::templates::{keep, put, revoke_key_tokens, start, template};
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, spawn, stamp,
     with_ceiling,
 };
 use holdfast_core::codec::encode;
-use holdfast_core::command::{Command, Lock, Spawn, Sweep};
+use holdfast_core::command::{Command, Lock, Spawn, Starter, Sweep};
 use holdfast_core::kv::{Table, Writes, keys};
 use holdfast_core::limits::{
-    IDEMPOTENCY_RECORDS_MAX, KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX,
+    IDEMPOTENCY_RECORDS_MAX, KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, KEY_RULES_MAX,
+    KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX, SWEEP_RECORDS_MAX,
+    TEMPLATES_MAX,
 };
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::ProgressRecord;
+use holdfast_core::records::{ProgressRecord, TemplateCounts};
 use holdfast_types::KeyConfig;
 
 fn at_level_2() -> Replica {
@@ -118,4 +121,70 @@ fn a_full_table_of_idempotency_records_refuses_nothing_at_level_2() {
         IDEMPOTENCY_RECORDS_MAX + 1,
         "only the connect has a record"
     );
+}
+
+/// Whether a bound refuses a command, which then writes only the progress. No other refusal is expected.
+fn is_full(replica: &mut Replica, command: Command) -> bool {
+    let (applied, writes) = replica.apply(1, stamp(0), &plain(command));
+    let Outcome::Refused(refusal) = applied.outcome else { return false };
+    assert!(matches!(refusal, Refusal::Full(_)) && writes.len() == 1, "{refusal:?} {writes:?}");
+    true
+}
+
+/// A cluster with the template `t`, and room for one more template, rule and revocation.
+fn nearly_full() -> Replica {
+    let mut replica = at_level_2();
+    replica.apply(1, stamp(0), &plain(put("t", template())));
+    let counts = TemplateCounts {
+        templates: TEMPLATES_MAX - 1,
+        key_rules: KEY_RULES_MAX - 1,
+        key_revocations: KEY_REVOCATIONS_MAX - 1,
+        ..TemplateCounts::default()
+    };
+    replica
+        .state
+        .commit(Writes::from([((Table::Meta, keys::TEMPLATE_COUNTS.to_vec()), Some(encode(&counts)))]));
+    replica
+}
+
+#[test]
+fn past_their_bounds_only_new_templates_rules_and_revocations_are_refused() {
+    let mut replica = nearly_full();
+    let suspend =
+        |name: &str| Command::SetAllowRenew { namespace: String::new(), name: name.to_owned(), allow: false };
+    for (command, is_refused) in [
+        (put("last", template()), false),
+        (put("more", template()), true),
+        (put("last", template()), false),
+        (Command::DeleteTemplate { name: "last".to_owned() }, false),
+        (put("more", template()), false),
+        (keep("last", Some("t")), false),
+        (keep("more", Some("t")), true),
+        (suspend("more"), true),
+        (start(key("last", ""), "t", Starter::Leader, "b1", &[1]), false),
+        (keep("last", None), false),
+        (keep("more", Some("t")), false),
+        (suspend("more"), false),
+        // Its backend would end, and a key URL would start the next.
+        (suspend("last"), true),
+        (revoke_key_tokens("last", None), false),
+        (revoke_key_tokens("last", Some("ann")), true),
+        (revoke_key_tokens("last", None), false),
+    ] {
+        assert_eq!(is_full(&mut replica, command.clone()), is_refused, "{command:?}");
+    }
+}
+
+#[test]
+fn revocations_of_keys_are_swept_in_bounded_steps() {
+    let mut replica = at_level_2();
+    for name in 0..=SWEEP_RECORDS_MAX {
+        replica.apply(1, stamp(0), &plain(revoke_key_tokens(&name.to_string(), None)));
+    }
+    for left in [1, 0] {
+        let sweep = replica.view().due_sweep(KEY_REVOCATION_KEEP_MS).unwrap().unwrap();
+        replica.apply(1, stamp(KEY_REVOCATION_KEEP_MS), &plain(sweep));
+        assert_eq!(replica.view().template_counts().unwrap().key_revocations, left);
+    }
+    assert_eq!(replica.view().due_sweep(KEY_REVOCATION_KEEP_MS).unwrap(), None);
 }

@@ -1,6 +1,7 @@
 //! The bytes of the log and of the records at format level 1 are fixed: these tests pin them, also those that a program of a
 //! later level writes. A new variant adds a line (`UPDATE_GOLDENFILES=1` writes it); no other line ever changes.
 
+use crate::common::templates::{put, revoke_key_tokens, start};
 use crate::common::{
     LEASE, STATUSES, acquire, confined, form, heartbeat, idempotent, plain, proxy, register, register_from,
     spawn, state_of, with_ceiling, with_leases, with_ttl,
@@ -9,15 +10,16 @@ use bincode::{Decode, Encode};
 use holdfast_core::codec::{Format, OneVersion, decode, encode, encode_at};
 use holdfast_core::command::{
     ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, Renew,
-    RenewKey, ReportStates, Stamp, StateReport, Sweep, SweepKey, Withdrawal,
+    RenewKey, ReportStates, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, BackendAccess, BackendDrone,
-    BackendLimits, BackendRecord, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord,
-    DroneRecord, DroneSession, HeartbeatRecord, IdempotencyRecord, KeyChange, KeyEventRecord, KeyHolder,
-    KeyRecord, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence,
-    ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget, SubdomainRecord,
+    BackendLimits, BackendRecord, BackendTemplate, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim,
+    ClusterRecord, DroneRecord, DroneSession, Due, HeartbeatRecord, IdempotencyRecord, Keep, KeyChange,
+    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LeasePage, LostDroneRecord,
+    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
+    RestoredRecord, Revocation, SpawnTarget, SubdomainRecord, Template, TemplateCounts, TemplateRecord,
 };
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Offer, TerminationKind,
@@ -46,6 +48,20 @@ fn drone_grant() -> AccessGrant {
     AccessGrant { role: AccessRole::Drone, drone: Some("dr-a".to_owned()), namespace: None }
 }
 
+fn template() -> Template {
+    Template {
+        cluster: "c".to_owned(),
+        pool: "gpu".to_owned(),
+        labels: [("zone".to_owned(), "a".to_owned())].into(),
+        executable_json: "{}".to_owned(),
+        lifetime_limit_seconds: Some(3600),
+        max_idle_seconds: Some(60),
+        ttl_ms: Some(6_000),
+        key_domain: Some("keys".to_owned()),
+        source_json: "{ }".to_owned(),
+    }
+}
+
 fn proposals() -> Vec<(&'static str, Proposal)> {
     let mut full = spawn("b1", &[1, 300]);
     full.id_supplied = true;
@@ -54,6 +70,8 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
     full.static_token = Some("static".to_owned());
     full.subdomain = Some("sub".to_owned());
     let text = str::to_owned;
+    let start = |by| plain(start(key(), "t", by, "b1", &[1, 300]));
+    let (user, issuer) = (Some(text("alice")), Some(text("ab12")));
     vec![
         ("form_cluster", plain(form(LEASE, 3_600_000))),
         ("acquire", plain(acquire(key(), Some(full)))),
@@ -188,6 +206,23 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
             }),
         ),
         ("revoke_access_token", plain(Command::RevokeAccessToken { name: text("dr-a") })),
+        ("put_template", plain(put("t", template()))),
+        ("delete_template", plain(Command::DeleteTemplate { name: text("t") })),
+        ("start_by_connect", start(Starter::Connect { is_generated: true })),
+        ("start_by_leader", start(Starter::Leader)),
+        ("start_by_url", start(Starter::Url { user, issuer, issued_index: 77, expires_at_ms: 61_000 })),
+        ("keep", plain(Command::Keep { key: key(), template: Some(text("t")) })),
+        ("revoke_key_tokens", plain(revoke_key_tokens("room", Some("alice")))),
+        (
+            "create_restricted_token",
+            plain(Command::CreateRestrictedToken {
+                digest: text("ab12"),
+                name: text("web"),
+                grant: drone_grant(),
+                expires_in_ms: Some(60_000),
+                templates: vec![text("t")],
+            }),
+        ),
     ]
 }
 
@@ -250,6 +285,15 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         ("no_such_access_token", refused(Refusal::NoSuchAccessToken(text("x")))),
         ("last_admin", refused(Refusal::LastAdmin)),
         ("subdomain_taken", refused(Refusal::SubdomainTaken(text("sub")))),
+        ("no_such_template", refused(Refusal::NoSuchTemplate(text("t")))),
+        ("template_in_use", refused(Refusal::TemplateInUse(300))),
+        ("other_template", refused(Refusal::OtherTemplate)),
+        ("kept", refused(Refusal::Kept)),
+        ("not_kept", refused(Refusal::NotKept)),
+        ("suspended", refused(Refusal::Suspended)),
+        ("url_expired", refused(Refusal::UrlExpired)),
+        ("url_revoked", refused(Refusal::UrlRevoked)),
+        ("stored", Outcome::Stored { version: 77, kept_keys: 300 }),
         (
             "renewed",
             Outcome::Renewed(vec![
@@ -310,6 +354,7 @@ fn backend() -> BackendRecord {
         end_filed_at_ms: Some(5000),
         failed_starts: 2,
         ttl_ms: None,
+        template: None,
     }
 }
 
@@ -347,6 +392,28 @@ fn line<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &str,
     }
     let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
     writeln!(out, "{kind} {name} {hex}").unwrap();
+}
+
+fn template_records(out: &mut String) {
+    let text = str::to_owned;
+    line(
+        out,
+        "record",
+        "template",
+        &TemplateRecord { template: template(), version: 77, first_version: 70, kept_keys: 300 },
+    );
+    let counts =
+        TemplateCounts { templates: 1, key_rules: 2, kept_keys: 3, due_starts: 4, key_revocations: 5 };
+    line(out, "record", "template-counts", &counts);
+    let due = Some(Due { version: 77, at_ms: 1000 });
+    let keep =
+        Keep { template: text("t"), tag: text("v2"), due, quick_ends: 2, last_backend: Some(text("b1")) };
+    line(out, "record", "key-rules", &KeyRules { keep: Some(keep), is_suspended: true });
+    line(out, "record", "key-revocation", &KeyRevocation { index: 77, forget_at_ms: 1000 });
+    let from = BackendTemplate { name: text("t"), version: 70, has_urls: true, drains_until_ms: Some(1200) };
+    let started = BackendRecord { template: Some(from), ..backend() };
+    line(out, "record", "backend-with-template", &started);
+    line(out, "record", "backend-with-template-and-ttl", &BackendRecord { ttl_ms: Some(6_000), ..started });
 }
 
 #[test]
@@ -532,8 +599,12 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         grant: drone_grant(),
         created_at_ms: 1000,
         expires_at_ms: Some(61_000),
+        templates: None,
     };
     line(&mut out, "record", "access-token", &access_token);
+    let templates = Some(vec!["t".to_owned()]);
+    line(&mut out, "record", "restricted-token", &AccessTokenRecord { templates, ..access_token });
+    template_records(&mut out);
     let subdomain = SubdomainRecord {
         namespace: "games".to_owned(),
         first_token: 77,

@@ -3,12 +3,13 @@
 use crate::common::Replica;
 use crate::show::{
     seconds, show_action, show_backend, show_drone, show_key, show_key_event, show_outcome, show_pair,
+    show_rules,
 };
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
-    AccessTokenRecord, CertificateRecord, IdempotencyRecord, LeasePage, LostDroneRecord, MemberIdsRecord,
-    ProxiesRecord, Renewable, SubdomainRecord,
+    AccessTokenRecord, CertificateRecord, IdempotencyRecord, KeyRevocation, LeasePage, LostDroneRecord,
+    MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord,
 };
 use std::error::Error;
 use std::fmt::Write as _;
@@ -45,6 +46,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::Meta if key == keys::FORMAT_SINCE => {
                 format!("format level since entry {}", replica.view().format_since()?)
             }
+            Table::Meta if key == keys::TEMPLATE_COUNTS => format!("{:?}", replica.view().template_counts()?),
             Table::Meta => {
                 let c = replica.view().cluster()?.ok_or("no cluster")?;
                 format!("cluster={} lease={} keep={}", c.cluster_id, c.lease, seconds(c.terminated_keep_ms))
@@ -79,9 +81,10 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             | Table::IdempotencyExpiry
             | Table::BackendEnds
             | Table::SuppliedEnds
+            | Table::KeyRevocationEnds
             | Table::AccessTokenEnds => {
                 let (at, name) = keys::split_timed(&key).ok_or("an entry")?;
-                format!("{} {}", seconds(at), String::from_utf8_lossy(name))
+                format!("{} {}", seconds(at), String::from_utf8_lossy(name).replace('\0', "/"))
             }
             Table::DroneBackends => {
                 let drone = keys::split_drone(&key[..4]).ok_or("a drone")?;
@@ -145,14 +148,29 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{} refuses {incarnations}{plane} since {}", show_pair(&key), seconds(lost.at_ms))
             }
             Table::AccessTokens => {
-                let AccessTokenRecord { name, grant, expires_at_ms, .. } = decode(&value)?;
+                let AccessTokenRecord { name, grant, expires_at_ms, templates, .. } = decode(&value)?;
                 let digest = String::from_utf8_lossy(&key);
                 let only = grant.namespace.map_or_else(String::new, |namespace| format!(" of {namespace}"));
                 let until = expires_at_ms.map_or_else(String::new, |at| format!(" until {}", seconds(at)));
-                format!("{digest} {name}: {}{only}{until}", grant.role.as_str())
+                let templates = templates.map_or_else(String::new, |names| format!(" for {names:?}"));
+                format!("{digest} {name}: {}{only}{until}{templates}", grant.role.as_str())
             }
             Table::FailedStarts => {
                 format!("{} last={}", show_pair(&key), String::from_utf8_lossy(&value))
+            }
+            Table::Templates => {
+                let TemplateRecord { version, first_version, kept_keys, .. } = decode(&value)?;
+                format!("{}@{version} first={first_version} kept={kept_keys}", String::from_utf8_lossy(&key))
+            }
+            Table::KeyRules => show_rules(&key, &decode(&value)?),
+            Table::DueStarts => {
+                let (template, (namespace, name)) = keys::split_due_start(&key).ok_or("an entry")?;
+                format!("{template} {}", show_pair(&keys::pair(namespace, name)))
+            }
+            Table::KeyRevocations => {
+                let KeyRevocation { index, forget_at_ms } = decode(&value)?;
+                let of = show_pair(&key).replace('\0', " user=");
+                format!("{of} before #{index} until {}", seconds(forget_at_ms))
             }
             Table::KeyEvents => show_key_event(&decode(&value)?),
         };

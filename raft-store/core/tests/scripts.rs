@@ -16,24 +16,29 @@
 //! `lock KEY PROGRAM [expiry= claim= attempt=]` · `renew_lock KEY TOKEN` · `unlock KEY TOKEN` ·
 //! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role= [ns= expires=]` · `revoke_token NAME` ·
 //! `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` · `certificate CLUSTER PROXY lease ID|txt VALUE|release` ·
+//! `put TEMPLATE [pool= labels= lifetime= max_idle= domain=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` ·
+//! `start KEY TEMPLATE BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
+//! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
 //! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //!
 //! The rest: `advance TIME` (the leader's clock), `clock TIME`, `leader TERM [own_term_only=]`, `skip ENTRIES`,
-//! `due DRONE [after=ACTION session=]`, `published`, `dump TABLE`. TIME is in seconds.
+//! `due DRONE [after=ACTION session=]`, `due_keys` (what the leader would start), `published`, `dump TABLE`. TIME is in seconds.
 
 use crate::common;
+use crate::common::templates;
 use crate::common::{Replica, form, from_drone, idempotent, plain, register, state_of};
 use crate::dump::dump;
 use crate::show::{seconds, show_action, show_outcome, show_wakeup, show_writes};
 use goldenscript::{ArgumentConsumer, Command as ScriptCommand};
 use holdfast_core::command::{
     ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, Renew,
-    RenewKey, ReportStates, Stamp, StateReport, Sweep, SweepKey, Withdrawal,
+    RenewKey, ReportStates, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::keys;
+use holdfast_core::records::Template;
 use holdfast_types::{
-    AccessGrant, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
-    TerminationReason,
+    AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer,
+    TerminationKind, TerminationReason,
 };
 use std::error::Error;
 use std::fmt::Write as _;
@@ -119,6 +124,65 @@ fn status(text: &str) -> Result<BackendStatus> {
         .ok_or_else(|| format!("{text} is no status").into())
 }
 
+fn key_arg(args: &mut ArgumentConsumer<'_>) -> Result<KeyConfig> {
+    Ok(KeyConfig {
+        name: next(args, "the key")?,
+        namespace: text_arg(args, "ns"),
+        tag: text_arg(args, "tag"),
+    })
+}
+
+fn starter_arg(args: &mut ArgumentConsumer<'_>) -> Result<Starter> {
+    Ok(match args.lookup_parse("issued")? {
+        Some(issued_index) => Starter::Url {
+            user: args.lookup_parse("user")?,
+            issuer: args.lookup_parse("issuer")?,
+            issued_index,
+            expires_at_ms: time_arg(args, "expires")?.unwrap_or(u64::MAX),
+        },
+        None if args.lookup_parse("leader")?.unwrap_or(false) => Starter::Leader,
+        None => templates::CONNECT,
+    })
+}
+
+fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
+    Ok(match name {
+        "put" => {
+            let template = Template {
+                pool: text_arg(args, "pool"),
+                labels: labels_arg(args),
+                lifetime_limit_seconds: args.lookup_parse("lifetime")?,
+                max_idle_seconds: args.lookup_parse("max_idle")?,
+                key_domain: args.lookup_parse("domain")?,
+                ..templates::template()
+            };
+            templates::put(&next(args, "the template")?, template)
+        }
+        "delete" => Command::DeleteTemplate { name: next(args, "the template")? },
+        "start" => {
+            let (key, template, id) =
+                (key_arg(args)?, next(args, "the template")?, next(args, "the backend")?);
+            let drones =
+                rest(args).iter().map(|id| id.parse()).collect::<std::result::Result<Vec<_>, _>>()?;
+            templates::start(key, &template, starter_arg(args)?, &id, &drones)
+        }
+        "keep" => Command::Keep { key: key_arg(args)?, template: Some(next(args, "the template")?) },
+        "unkeep" => Command::Keep { key: key_arg(args)?, template: None },
+        "revoke_key_tokens" => {
+            let user: Option<String> = args.lookup_parse("user")?;
+            templates::revoke_key_tokens(&next(args, "the key")?, user.as_deref())
+        }
+        "create_restricted_token" => Command::CreateRestrictedToken {
+            name: next(args, "the name")?,
+            digest: next(args, "the hash")?,
+            grant: AccessGrant { role: AccessRole::Connect, drone: None, namespace: None },
+            expires_in_ms: None,
+            templates: rest(args),
+        },
+        other => return Err(format!("there is no command {other}").into()),
+    })
+}
+
 impl World {
     fn new() -> Self {
         Self {
@@ -176,11 +240,7 @@ impl World {
                 Command::Heartbeats(vec![common::heartbeat(drone_id, &session, local_time_ms)])
             }
             "acquire" => {
-                let key = KeyConfig {
-                    name: next(args, "the key")?,
-                    namespace: text_arg(args, "ns"),
-                    tag: text_arg(args, "tag"),
-                };
+                let key = key_arg(args)?;
                 let id_supplied = args.lookup_parse("supplied")?.unwrap_or(false);
                 let pool = text_arg(args, "pool");
                 let labels = labels_arg(args);
@@ -404,7 +464,7 @@ impl World {
                     rest(args).iter().map(|id| id.parse()).collect::<std::result::Result<_, _>>()?;
                 Command::RaiseFormatLevel { level, members }
             }
-            other => return Err(format!("there is no command {other}").into()),
+            other => template_command(other, args)?,
         })
     }
 
@@ -434,6 +494,16 @@ impl World {
             writeln!(out, "    to end at once: {}", std::mem::take(&mut self.not_held))?;
         }
         Ok(out)
+    }
+
+    fn due_keys(&self) -> Result<String> {
+        let (view, mut due) = (self.replica.view(), Vec::new());
+        for template in view.awaited_templates()? {
+            let version = view.template(&template)?.ok_or("no such template")?.version;
+            let keys = view.due_keys(&template, version, self.clock_ms, 100)?;
+            due.extend(keys.iter().map(|key| format!("{} from {template}", key.name)));
+        }
+        Ok(format!("to start: [{}]", due.join(", ")))
     }
 
     fn due(&self, args: &mut ArgumentConsumer<'_>) -> Result<String> {
@@ -498,6 +568,7 @@ impl goldenscript::Runner for World {
                 ));
             }
             "due" => return self.due(&mut args),
+            "due_keys" => return self.due_keys(),
             "dump" => return dump(&self.replica, &next(&mut args, "the table")?),
             name => return self.entry(name, &mut args),
         }

@@ -3,8 +3,8 @@
 use holdfast_core::kv::{ReadState, StateError, Table, Writes, keys};
 use holdfast_core::outcome::{Holder, Outcome, Wakeup};
 use holdfast_core::records::{
-    ActionRecord, BackendRecord, DroneRecord, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, PendingAction,
-    Presence, SpawnTarget,
+    ActionRecord, BackendRecord, DroneRecord, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, KeyRules,
+    PendingAction, Presence, SpawnTarget,
 };
 use holdfast_types::BackendState;
 use std::collections::BTreeMap;
@@ -46,6 +46,15 @@ pub fn show_key(name: &[u8], key: &KeyRecord) -> String {
     )
 }
 
+pub fn show_rules(name: &[u8], rules: &KeyRules) -> String {
+    let mut out = show_pair(name);
+    if let Some(keep) = &rules.keep {
+        let due = keep.due.map_or("held".to_owned(), |due| format!("due={}", seconds(due.at_ms)));
+        write!(out, " kept by {} {due} quick_ends={}", keep.template, keep.quick_ends).unwrap();
+    }
+    out + if rules.is_suspended { " suspended" } else { "" }
+}
+
 fn show_state(state: &BackendState) -> String {
     match state {
         BackendState::Terminated { reason: Some(reason), .. } => format!("terminated({reason:?})"),
@@ -64,6 +73,9 @@ pub fn show_backend(id: &[u8], backend: &BackendRecord) -> String {
         backend.token,
         history.join(" ")
     );
+    if let Some(template) = &backend.template {
+        write!(out, " template={}@{}", template.name, template.version).unwrap();
+    }
     match backend.drone.presence {
         Presence::Expected => {}
         Presence::Doubtful => out.push_str(" doubtful"),

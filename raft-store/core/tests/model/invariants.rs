@@ -1,6 +1,7 @@
 //! What must hold after every step; the numbers are those of the design.
 
 use super::sim::{ModelKey, Sim, key_name};
+use super::templates::invariant_13_free_kept_keys_are_due;
 use crate::common::tables_agree;
 use holdfast_core::records::{KeyHolder, KeyRecord};
 use std::collections::BTreeMap;
@@ -11,6 +12,7 @@ pub fn all(sim: &mut Sim) -> Result<(), String> {
     invariant_1_exclusion(sim)?;
     invariant_2_tokens_grow(sim)?;
     invariant_4_no_resurrection(sim)?;
+    invariant_13_free_kept_keys_are_due(sim)?;
     lost_drones_stay_away(sim)?;
     tables_agree(&sim.replica.state);
     Ok(())

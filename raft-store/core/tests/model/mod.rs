@@ -14,9 +14,11 @@ mod drone;
 mod invariants;
 mod ops;
 mod sim;
+mod templates;
 mod tenants;
 
 use ops::{Faults, Op, Stats};
+use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::strategy::ValueTree;
 use proptest::test_runner::TestRunner;
@@ -27,8 +29,8 @@ fn ttl_ms() -> impl Strategy<Value = u64> {
     prop_oneof![2 => Just(6_000), 1 => Just(LEASE.expiry_ms), 5 => 6_000..CEILING_MS + 30_000]
 }
 
-fn ops(len: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Op>> {
-    let op = prop_oneof![
+fn op() -> impl Strategy<Value = Op> {
+    prop_oneof![
         6 => (0..KEYS, 0..2u8, 0..DRONES, 0..DRONES, prop::option::weighted(0.4, ttl_ms()))
             .prop_map(|(key, tag, first, second, ttl_ms)| Op::Connect { key, tag, first, second, ttl_ms }),
         4 => (0..DRONES).prop_map(Op::Heartbeat),
@@ -65,8 +67,11 @@ fn ops(len: std::ops::Range<usize>) -> impl Strategy<Value = Vec<Op>> {
         2 => (prop_oneof![0..6_000u64, 0..90_000u64], 950..=1050u64, 0..1_000_000_000u64).prop_map(
             |(outage_ms, rate_permille, boot_ms)| Op::LeaderChange { outage_ms, rate_permille, boot_ms }
         ),
-    ];
-    prop::collection::vec(op, len)
+    ]
+}
+
+fn op_with_templates() -> impl Strategy<Value = Op> {
+    prop_oneof![2 => op(), 1 => templates::op().prop_map(Op::Template)]
 }
 
 const KEYS: usize = 3;
@@ -88,7 +93,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_invariants_hold_whatever_happens(ops in ops(1..120)) {
+    fn the_invariants_hold_whatever_happens(ops in prop_oneof![vec(op(), 1..120), vec(op_with_templates(), 1..120)]) {
         if let Err(broken) = run(&ops, Faults::none()) {
             return Err(TestCaseError::fail(broken));
         }
@@ -96,12 +101,12 @@ proptest! {
 }
 
 /// Runs of the same operations each time: what happened in those that kept the invariants, and what broke in the others.
-fn fixed_runs(count: usize, faults: Faults) -> (Stats, Vec<String>) {
+fn fixed_runs(count: usize, op: impl Strategy<Value = Op>, faults: Faults) -> (Stats, Vec<String>) {
     let mut runner = TestRunner::deterministic();
     let mut total = Stats::default();
     let mut broken = Vec::new();
     for _ in 0..count {
-        let ops = ops(60..120).new_tree(&mut runner).unwrap().current();
+        let ops = vec(&op, 60..120).new_tree(&mut runner).unwrap().current();
         match run(&ops, faults) {
             Ok(stats) => total.add(stats),
             Err(what) => broken.push(what),
@@ -113,7 +118,7 @@ fn fixed_runs(count: usize, faults: Faults) -> (Stats, Vec<String>) {
 /// The runs would prove nothing if these things did not happen.
 #[test]
 fn the_runs_reach_what_matters() {
-    let (stats, broken) = fixed_runs(1_400, Faults::none());
+    let (stats, broken) = fixed_runs(1_400, op(), Faults::none());
     assert!(broken.is_empty(), "{broken:?}");
     println!("{stats:?}");
     for (what, count) in [
@@ -154,19 +159,36 @@ fn the_runs_reach_what_matters() {
 }
 
 #[test]
+fn the_runs_with_templates_reach_what_matters() {
+    let (stats, broken) = fixed_runs(400, op_with_templates(), Faults::none());
+    assert!(broken.is_empty(), "{broken:?}");
+    for (what, count) in [
+        ("started by the leader", stats.started_by_leader),
+        ("started by a key URL", stats.started_by_url),
+        ("kept keys taken over before a sweep", stats.kept_taken_over),
+        ("connects without a template refused for a kept key", stats.refused_as_kept),
+        ("refused for a backend of another template", stats.other_template),
+        ("refused as suspended", stats.suspended),
+        ("refused for a void key URL", stats.void_urls),
+    ] {
+        assert!(count >= 20, "only {count} times: {what} ({stats:?})");
+    }
+}
+
+#[test]
 fn drones_that_do_not_kill_at_the_deadline_are_caught() {
-    let (_, broken) = fixed_runs(400, Faults { ignore_deadlines: true, ..Faults::none() });
+    let (_, broken) = fixed_runs(400, op(), Faults { ignore_deadlines: true, ..Faults::none() });
     assert!(broken.iter().any(|what| what.contains("invariant 1")), "{broken:?}");
 }
 
 #[test]
 fn clocks_outside_the_tolerance_are_caught() {
-    let (_, broken) = fixed_runs(400, Faults { drone_rate_permille: Some(850), ..Faults::none() });
+    let (_, broken) = fixed_runs(400, op(), Faults { drone_rate_permille: Some(850), ..Faults::none() });
     assert!(broken.iter().any(|what| what.contains("invariant 1")), "{broken:?}");
 }
 
 #[test]
 fn a_cluster_clock_that_runs_ahead_is_caught() {
-    let (_, broken) = fixed_runs(100, Faults { leader_rate_permille: Some(1300), ..Faults::none() });
+    let (_, broken) = fixed_runs(100, op(), Faults { leader_rate_permille: Some(1300), ..Faults::none() });
     assert!(broken.iter().any(|what| what.contains("invariant 3")), "{broken:?}");
 }

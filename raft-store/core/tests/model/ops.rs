@@ -1,5 +1,6 @@
 //! What can happen in a run, the messages in flight, and what is counted.
 
+use super::templates::TemplateOp;
 use holdfast_core::command::{HeartbeatItem, RenewKey, Sweep};
 use holdfast_core::listing::Differences;
 use holdfast_core::view::DueAction;
@@ -16,6 +17,7 @@ pub enum Op {
         second: usize,
         ttl_ms: Option<u64>,
     },
+    Template(TemplateOp),
     Heartbeat(usize),
     Renew(usize),
     ReadActions(usize),
@@ -207,4 +209,11 @@ stats!(
     renewed_shorter,
     renewed_longer,
     pages_filed_earlier,
+    started_by_leader,
+    started_by_url,
+    kept_taken_over,
+    refused_as_kept,
+    other_template,
+    suspended,
+    void_urls,
 );

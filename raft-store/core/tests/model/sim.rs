@@ -2,6 +2,7 @@
 
 use super::drone::{SimBackend, SimDrone};
 use super::ops::{Faults, Message, Op, Stats};
+use super::templates::Rules;
 use crate::common::{Replica, acquire, form, key, plain, spawn};
 use holdfast_core::clock::ClusterClock;
 use holdfast_core::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
@@ -25,6 +26,7 @@ pub struct ModelKey {
     pub backend_id: String,
     pub drone: usize,
     pub tag: String,
+    pub template: Option<&'static str>,
     pub token: u64,
     pub own_ttl_ms: Option<u64>,
     pub expires_at_ms: u64,
@@ -54,6 +56,7 @@ pub struct Sim {
     pub model: BTreeMap<usize, ModelKey>,
     /// Tokens that held a key and no longer do.
     pub gone: BTreeMap<usize, BTreeSet<u64>>,
+    pub rules: Rules,
     pub stats: Stats,
     ceiling_ms: u64,
     faults: Faults,
@@ -88,6 +91,7 @@ impl Sim {
             sent_once: BTreeSet::new(),
             model: BTreeMap::new(),
             gone: BTreeMap::new(),
+            rules: Rules::default(),
             stats: Stats::default(),
             ceiling_ms: if is_released { LEASE.expiry_ms } else { CEILING_MS },
             faults,
@@ -258,6 +262,7 @@ impl Sim {
             Op::Connect { key, tag, first, second, ttl_ms } => {
                 return self.connect(*key, *tag, [*first, *second], *ttl_ms);
             }
+            Op::Template(op) => return self.template_step(*op),
             Op::Heartbeat(drone) => self.send_heartbeat(*drone),
             Op::Renew(drone) => self.send_renewals(*drone),
             Op::ReadActions(drone) => self.read_actions(*drone),
@@ -354,6 +359,7 @@ impl Sim {
                 if let (Outcome::Updated(_), Some(held)) = (outcome, self.model.get_mut(key)) {
                     held.allow_renew = *allow;
                 }
+                self.suspend(*key, !allow);
             }
             Op::EnforceTimeLimits => return self.enforce_time_limits(),
             Op::Drain { drone, deadline_ms, undo } => {
@@ -419,6 +425,11 @@ impl Sim {
         }
     }
 
+    pub fn next_backend_id(&mut self) -> String {
+        self.next_backend += 1;
+        backend_id(self.next_backend - 1)
+    }
+
     fn connect(
         &mut self,
         at: usize,
@@ -427,18 +438,30 @@ impl Sim {
         ttl_ms: Option<u64>,
     ) -> Result<(), String> {
         let tag = if tag == 0 { String::new() } else { "other".to_owned() };
-        let backend_id = backend_id(self.next_backend);
-        self.next_backend += 1;
+        let backend_id = self.next_backend_id();
         let ids = candidates.map(|drone| self.drones[drone].id);
         let mut spawn = spawn(&backend_id, &ids);
         // One of the keys.
         spawn.lifetime_limit_seconds = (at == 0).then_some(45);
         let ttl_ms = ttl_ms.filter(|_| self.has_own_leases());
-        let own_ttl_ms = ttl_ms.map(|ms| ms.min(self.ceiling_ms)).filter(|ms| *ms != LEASE.expiry_ms);
         let outcome = self.propose(match (acquire(key(&key_name(at), &tag), Some(spawn)), ttl_ms) {
             (Command::Acquire(acquire), Some(ttl_ms)) => Command::AcquireFor { acquire, ttl_ms },
             (command, _) => command,
         });
+        self.follow(at, tag, backend_id, (None, ttl_ms), outcome)
+    }
+
+    /// Compares the outcome of an acquisition with the model, and records a new holder.
+    pub fn follow(
+        &mut self,
+        at: usize,
+        tag: String,
+        backend_id: String,
+        (template, ttl_ms): (Option<&'static str>, Option<u64>),
+        outcome: Outcome,
+    ) -> Result<(), String> {
+        let own_ttl_ms = ttl_ms.map(|ms| ms.min(self.ceiling_ms)).filter(|ms| *ms != LEASE.expiry_ms);
+        let is_reserved = template.is_none() && self.rules.kept.contains_key(&at);
         let (outcome, answered_ms) = match outcome {
             Outcome::HeldFor { holder, is_new, ttl_ms } => {
                 (Outcome::held(holder, is_new, None), Some(ttl_ms))
@@ -467,7 +490,8 @@ impl Sim {
                 self.stats.leaving += 1;
             }
             (Outcome::Refused(Refusal::NoDrone), None) => self.stats.no_drone += 1,
-            (Outcome::Acquired(holder), None) if answered_ms == own_ttl_ms => {
+            (Outcome::Refused(Refusal::Kept), None) if is_reserved => self.stats.refused_as_kept += 1,
+            (Outcome::Acquired(holder), None) if answered_ms == own_ttl_ms && !is_reserved => {
                 self.stats.acquired += 1;
                 if let Some(expired) = held {
                     self.stats.taken_over += 1;
@@ -480,6 +504,7 @@ impl Sim {
                     backend_id,
                     drone,
                     tag,
+                    template,
                     token: self.replica.index,
                     own_ttl_ms,
                     expires_at_ms: now_ms + LEASE.or_ttl(own_ttl_ms).expiry_ms,
