@@ -5,7 +5,8 @@
 //! | --- | --- |
 //! | `HOST`, `PORT`, `SESSION_BACKEND_…` | set by the drone |
 //! | `JOURNAL` | file of the journal |
-//! | `LOCKDIR`, `LOCK_NAME` | directory and name of the file that it locks while it runs |
+//! | `LOCKDIR`, `LOCK_NAME` | directory and name of the file that it locks while it runs; by default the key's name |
+//! | `REQUESTS` | file to which it appends each request's path. It then never responds to `/hang`, and exits on `/crash` |
 //! | `OUTPUT` | a line that it writes to standard output at its start |
 //! | `START_DELAY_MS` | time before it listens |
 //! | `IGNORE_TERM=1` | SIGTERM does not end it |
@@ -20,8 +21,9 @@ use holdfast_tests::harness::OVERLAP;
 use nix::sys::signal::{SigSet, Signal};
 use nix::time::{ClockId, clock_gettime};
 use std::fs::{File, OpenOptions};
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::os::fd::AsRawFd;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio, exit};
@@ -48,6 +50,10 @@ fn env(name: &str) -> String {
     std::env::var(name).unwrap_or_default()
 }
 
+fn lock_name() -> String {
+    Some(env("LOCK_NAME")).filter(|name| !name.is_empty()).unwrap_or_else(|| env("SESSION_BACKEND_KEY"))
+}
+
 fn env_ms(name: &str) -> Option<Duration> {
     std::env::var(name).ok()?.parse().ok().map(Duration::from_millis)
 }
@@ -67,7 +73,7 @@ impl Life {
             &env("SESSION_BACKEND_ID"),
             &self.instance,
             &boot_ms.to_string(),
-            &env("LOCK_NAME"),
+            &lock_name(),
         ];
         let line = words.join("\t") + "\n";
         (&*journal).write_all(line.as_bytes()).expect("writing the journal");
@@ -80,10 +86,30 @@ impl Life {
     }
 }
 
+/// Returns the request line. The body is read too, because closing a socket with unread data resets the connection.
+fn read_request(stream: &TcpStream) -> std::io::Result<String> {
+    let mut reader = BufReader::new(stream);
+    let mut lines = (&mut reader).lines();
+    let (head, mut body_bytes) = (lines.next().transpose()?.unwrap_or_default(), 0);
+    while let Some(line) = lines.next().transpose()?.filter(|line| !line.is_empty()) {
+        if let Some(length) = line.to_ascii_lowercase().strip_prefix("content-length:") {
+            body_bytes = length.trim().parse().unwrap_or(0);
+        }
+    }
+    std::io::copy(&mut reader.take(body_bytes), &mut std::io::sink())?;
+    Ok(head)
+}
+
 fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
-    let mut lines = BufReader::new(stream).lines();
-    let head = lines.next().transpose()?.unwrap_or_default();
-    while lines.next().transpose()?.is_some_and(|line| !line.is_empty()) {}
+    let head = read_request(stream)?;
+    if let (Ok(file), Some(path)) = (std::env::var("REQUESTS"), head.split(' ').nth(1)) {
+        OpenOptions::new().create(true).append(true).open(file)?.write_all(format!("{path}\n").as_bytes())?;
+        match path {
+            "/hang" => sleep(Duration::MAX),
+            "/crash" => exit(1),
+            _ => {}
+        }
+    }
     let mut all: serde_json::Map<String, serde_json::Value> =
         std::env::vars().map(|(name, value)| (name, value.into())).collect();
     all.insert("instance".to_owned(), instance.into());
@@ -92,7 +118,7 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
     let sent = if head.starts_with("HEAD") { "" } else { body.as_str() };
     let length = body.len();
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
-    write!(&*stream, "{head}\r\ncontent-length: {length}\r\n\r\n{sent}")
+    (&*stream).write_all(format!("{head}\r\ncontent-length: {length}\r\n\r\n{sent}").as_bytes())
 }
 
 /// Keeps writing to the resource, and connects again after an error.
@@ -172,7 +198,7 @@ fn main() {
 
     let dir = env("LOCKDIR");
     std::fs::create_dir_all(&dir).expect("the directory of locks");
-    let lock = File::create(Path::new(&dir).join(env("LOCK_NAME"))).expect("the lock file");
+    let lock = File::create(Path::new(&dir).join(lock_name())).expect("the lock file");
     if lock.try_lock().is_err() {
         life.write(OVERLAP);
         exit(EXIT_OVERLAP);
@@ -219,6 +245,9 @@ fn main() {
     let port: u16 = env("PORT").parse().expect("PORT");
     let host = env("HOST").parse().unwrap_or(Ipv4Addr::LOCALHOST);
     let listener = TcpListener::bind((host, port)).expect("listening on PORT");
+    // A burst would overflow the standard library's backlog of 128.
+    // SAFETY: the descriptor is open, and no memory is passed.
+    unsafe { libc::listen(listener.as_raw_fd(), libc::SOMAXCONN) };
     for stream in listener.incoming().flatten() {
         let life = Arc::clone(&life);
         // Fails only if the caller has gone.

@@ -19,7 +19,8 @@ pub struct TestBackend {
 }
 
 impl TestBackend {
-    pub(super) fn new(dir: &Path) -> Self {
+    /// One that keeps its journal and its locks in `dir`.
+    pub fn new(dir: &Path) -> Self {
         let path = |name: &str| dir.join(name).display().to_string();
         let env = [("JOURNAL", path("journal")), ("LOCKDIR", path("locks"))];
         let env = env.into_iter().map(|(name, value)| (name.to_owned(), value)).collect();
@@ -153,7 +154,8 @@ pub struct Journal {
 }
 
 impl Journal {
-    pub(super) fn new(path: PathBuf) -> Self {
+    /// The journal in this file, which need not exist yet.
+    pub fn new(path: PathBuf) -> Self {
         Self { path }
     }
 

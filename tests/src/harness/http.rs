@@ -5,7 +5,7 @@ use super::wait::{LONG, POLL};
 use holdfast_api::http::{ConnectRequest, LEADER_HEADER, REPLAYED_HEADER};
 use holdfast_api::{ApiError, ApiErrorKind};
 use reqwest::header::{AUTHORIZATION, HeaderMap, HeaderValue};
-use reqwest::{Method, StatusCode};
+use reqwest::{Method, RequestBuilder, StatusCode};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use std::time::Duration;
@@ -26,6 +26,13 @@ pub struct Answer {
 }
 
 impl Answer {
+    /// Sends the request and reads the whole response.
+    pub(crate) async fn to(request: RequestBuilder) -> Result<Self, reqwest::Error> {
+        let response = request.send().await?;
+        let (status, headers) = (response.status(), response.headers().clone());
+        Ok(Self { status, headers, text: response.text().await? })
+    }
+
     /// The body as JSON.
     pub fn json(&self) -> Value {
         self.read()
@@ -103,9 +110,7 @@ impl Http {
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body);
         }
-        let response = request.send().await?;
-        let (status, headers) = (response.status(), response.headers().clone());
-        Ok(Answer { status, headers, text: response.text().await? })
+        Answer::to(request).await
     }
 
     /// As [`Http::send`], but waits for a process that does not listen yet: a controller that was just restarted, say.

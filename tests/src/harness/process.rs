@@ -247,7 +247,8 @@ impl Process {
         .await;
     }
 
-    pub(crate) fn log_tail(&self) -> String {
+    /// The last lines of its log, each after its label.
+    pub fn log_tail(&self) -> String {
         let log = self.log();
         let skip = log.lines().count().saturating_sub(LOG_TAIL_LINES);
         log.lines().skip(skip).map(|line| format!("  {}: {line}\n", self.label)).collect()

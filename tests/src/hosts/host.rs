@@ -2,15 +2,17 @@
 
 use super::net::Network;
 use crate::checker::Checker;
-use crate::harness::{Answer, Http, LONG, Namespace, Process, binary, command, copy_dir, wait_until};
+use crate::harness::{Answer, Http, KeyUrl, LONG, Namespace, Process, binary, command, copy_dir, wait_until};
 use holdfast_api::LeaseConfig;
 use holdfast_api::http::{ClusterInfo, DronePage, InitCluster};
 use reqwest::Method;
 use serde_json::{Value, json};
 use std::fmt;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::runtime::{Builder, Handle, Runtime};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Port of every controller's HTTP API.
 const HTTP_PORT: u16 = 7100;
@@ -27,6 +29,8 @@ const STATUS_TIMEOUT: &str = "1s";
 
 /// The cluster that the drones serve.
 pub const CLUSTER: &str = "test.local:9090";
+/// Where a proxy serves the clients on its own host.
+pub const LOCAL_PROXY: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 9090);
 
 /// Why a request has no answer.
 #[derive(Debug, thiserror::Error)]
@@ -47,6 +51,24 @@ pub struct HostClient {
 }
 
 impl HostClient {
+    /// A client in the test's own namespace.
+    pub fn local(http: Http) -> Self {
+        Self { handle: Handle::current(), http }
+    }
+
+    /// Sends one request to a key URL through a proxy. Dropping the future closes the connection.
+    pub async fn open(
+        &self,
+        url: &KeyUrl,
+        proxy: SocketAddr,
+        method: Method,
+        path: &str,
+    ) -> Result<Answer, String> {
+        let request = url.request(&self.http, proxy, method, path);
+        let sending = AbortOnDropHandle::new(self.handle.spawn(Answer::to(request)));
+        sending.await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:?}"))
+    }
+
     /// Sends a request; `Err` if no answer came.
     pub async fn send(&self, method: Method, url: &str, body: Option<Value>) -> Result<Answer, String> {
         self.try_send(method, url, body).await.map_err(|error| error.to_string())
@@ -174,6 +196,17 @@ impl HostThreads {
         let http = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).timeout(ANSWER_WITHIN);
         let http = Http { raw: http.build().expect("an HTTP client") };
         Self { namespace, runtime: Some(runtime), http }
+    }
+
+    /// Starts `holdfast-proxy` on this host, at [`LOCAL_PROXY`] and with its log in `dir`.
+    pub fn start_proxy(&self, label: &str, controllers: &[String], dir: &Path) -> Process {
+        let log = dir.join(format!("{label}.log"));
+        let mut proxy = Process::in_namespace(label, binary("holdfast-proxy"), self.namespace.clone(), log);
+        proxy.set_flag("--controller", &controllers.join(","));
+        proxy.set_flag("--cluster", CLUSTER);
+        proxy.set_flag("--listen", &LOCAL_PROXY.to_string());
+        proxy.start();
+        proxy
     }
 
     /// A client on this host.

@@ -15,7 +15,7 @@ mod throttle;
 mod trial;
 
 pub use fleet::{Held, Hosts};
-pub use host::{CLUSTER, Host, HostClient, HostThreads, NoAnswer, Said};
+pub use host::{CLUSTER, Host, HostClient, HostThreads, LOCAL_PROXY, NoAnswer, Said};
 pub use lasting::LastingFault;
 pub use line::{Line, Lines};
 pub use net::{Network, remove_networks_of};
