@@ -6,8 +6,8 @@ use std::io::Write;
 /// Exit code of the program where it cannot make hosts.
 const SKIPPED: i32 = 77;
 
-/// The run itself fails if a key had two holders, an answer cannot be explained, or something did not recover. It needs no
-/// container engine.
+/// The run itself fails if a key had two holders, an answer cannot be explained, a kept key stayed down, or something did not
+/// recover. It needs no container engine.
 #[test]
 fn a_minute_of_faults_leaves_every_answer_explained() {
     let dir = tempfile::Builder::new().prefix("torture-").tempdir_in(target_tmp()).unwrap();

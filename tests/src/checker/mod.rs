@@ -16,11 +16,13 @@
 //! 4. The answers to clients can be explained by one key that does one thing at a time: [`linearizable`].
 //! 5. Nothing is judged that was not looked at: a run with too few looks, or with backends that wrote nothing, fails.
 //! 6. No key is renewed after nothing of its backend has run for a lease (12).
+//! 7. A kept key runs again within its lease and 5 s (13): [`kept`].
 //!
 //! Each rule reports only what is certain from the order of reads; an overlap shorter than the time between two looks can
 //! be missed by the first, but not by the lock and the record that each `test-backend` keeps (`Journal`).
 
 pub mod history;
+pub mod kept;
 pub mod linearizable;
 mod processes;
 mod resource;

@@ -17,6 +17,8 @@ const EXIT_WITHIN: Duration = Duration::from_secs(60);
 const CLOCKS: [&str; 6] = ["+90", "-90", "+3600", "-86400", "+3650d", "-2y"];
 /// Shortest and longest time of a slow sync, in milliseconds.
 const SLOW_SYNC_MS: (u64, u64) = (20, 2_000);
+/// How the name of a host of clients begins.
+const CLIENT_HOST: &str = "clients-";
 
 /// A fault that was made. Times are those of the history.
 #[derive(Debug, Clone, Serialize)]
@@ -31,6 +33,13 @@ pub(super) struct Made {
     pub(super) recovered_us: u64,
     /// Why not.
     pub(super) problem: Option<String>,
+}
+
+impl Made {
+    /// Whether it can keep controllers or drones from their work.
+    pub(super) fn disturbs_cluster(&self) -> bool {
+        self.fault != Fault::ClockStep && !self.target.starts_with(CLIENT_HOST)
+    }
 }
 
 /// The index among `count` that a random number chooses.
@@ -140,7 +149,7 @@ impl Site {
         if nodes.is_empty() {
             let number = index(choice, self.clients.len());
             let at = self.controllers.len() + self.drones.len() + number;
-            return (at, format!("clients-{number}"), None);
+            return (at, format!("{CLIENT_HOST}{number}"), None);
         }
         let node = pick(&nodes, choice);
         (node.at, node.name.clone(), Some(node))

@@ -13,6 +13,8 @@
 //! - [`schedule()`] chooses kinds, moments and durations from the seed alone. What they meet differs from run to run.
 //! - Keys `sim/…` are held by simulated drones (`holders`), so that each renewal and each end is in the history. Keys `real/…`
 //!   are held by processes and containers under real drones: there the process table tells who lives.
+//! - Keys `kept-…` are started by the leader, and keys `url-…` by requests through proxies (`templates`). The process table and
+//!   the resource judge them too, and a kept key must run again in time.
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
@@ -28,6 +30,7 @@ mod report;
 mod run;
 mod schedule;
 mod site;
+mod templates;
 mod timeline;
 
 pub use progress::LastingPlan;

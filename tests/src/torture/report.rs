@@ -133,8 +133,8 @@ impl Seen<'_> {
         too_few.map(|(what, seen, least)| format!("too few to count: {what}: {seen} of {least}")).collect()
     }
 
-    /// The report for people.
-    pub(super) fn report(&self, judged: &Judged, problems: &[String]) -> String {
+    /// When writes were acknowledged, in order.
+    pub(super) fn writes_us(&self) -> Vec<u64> {
         let mut writes: Vec<u64> = self
             .operations
             .iter()
@@ -142,6 +142,12 @@ impl Seen<'_> {
             .filter_map(|one| one.ended_us)
             .collect();
         writes.sort_unstable();
+        writes
+    }
+
+    /// The report for people.
+    pub(super) fn report(&self, judged: &Judged, of_templates: &str, problems: &[String]) -> String {
+        let writes = self.writes_us();
         let mut text = String::new();
         let mut line = |line: std::fmt::Arguments<'_>| {
             // Writing into a string cannot fail.
@@ -171,6 +177,7 @@ impl Seen<'_> {
             judged.takeovers,
             self.looks,
         ));
+        line(format_args!("{of_templates}"));
         line(format_args!("{} problems", problems.len()));
         problems.iter().take(SHOWN_MAX).for_each(|problem| line(format_args!("- {problem}")));
         text

@@ -7,6 +7,7 @@ use super::progress::{self, LastingPlan};
 use super::report::{Seen, judge, panics};
 use super::schedule::{Bars, Fault, Planned, schedule};
 use super::site::{Site, patiently};
+use super::templates::TemplateKeys;
 use super::timeline;
 use crate::checker::history::boot_us;
 use futures::future::join_all;
@@ -143,6 +144,10 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
 
     let site = Site::make(dir, planned.iter().any(|planned| planned.fault == Fault::EngineRestart))?;
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
+    let mut template_keys = TemplateKeys::new(&site);
+    if problems.is_empty() {
+        problems.extend(template_keys.start().await.err());
+    }
     let (began_us, stop) = (boot_us(), Arc::new(AtomicBool::new(false)));
     let urls: Vec<String> = site.controllers.iter().map(|node| node.url.clone()).collect();
     let holders: Vec<_> = (0..HOLDERS)
@@ -166,11 +171,12 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
             // Nothing is broken any more, so everything works within a short time, and all replicas agree.
             problems.extend(site.wait_all().await.err());
             problems.extend(all_agree(&site).await.err());
+            problems.extend(template_keys.lose_a_drone().await.err());
         }
         stop.store(true, Ordering::Relaxed);
         made
     };
-    let (made, _) = tokio::join!(faults, clients);
+    let (made, _, visits) = tokio::join!(faults, clients, template_keys.visit(&stop));
     let made = made?;
     for holder in holders {
         holder.await.map_err(io::Error::other)?;
@@ -178,15 +184,16 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let ended_us = boot_us();
     problems.extend(site.checker.problems());
     let (looks, operations) = (site.checker.processes.looks(), site.history.operations());
+    let seen = Seen { operations: &operations, made: &made, began_us, ended_us, looks };
+    let of_templates = template_keys.judge(&seen, &visits, &mut problems);
     drop(site);
     problems.extend(panics(dir)?);
 
     println!("judging {} operations", operations.len());
     let judged = judge(&operations);
     problems.extend(judged.problems.iter().cloned());
-    let seen = Seen { operations: &operations, made: &made, began_us, ended_us, looks };
     problems.extend(seen.missing(&judged, Bars::of_minutes(minutes), &options.without));
-    let report = seen.report(&judged, &problems);
+    let report = seen.report(&judged, &of_templates, &problems);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     fs::write(dir.join("timeline.svg"), timeline::draw(&seen))?;
     Ok((report, problems.is_empty()))
