@@ -201,6 +201,12 @@ takeover: build-bench $(ETCD_35)ctl $(CONSUL) ## overlap and take-over after a h
 bench-leases: build-bench prerequisites-failover ## check what short and long leases promise, 20 runs each
 	target/release/bench bars $(BENCH_FLAGS)
 
+# Needs root and an idle machine.
+.PHONY: bench-templates
+bench-templates: prerequisites-test ## check what templates promise: cold starts, 1,000 kept keys, a roll of 100
+	$(CARGO) build --release --workspace --all-targets
+	$(CARGO) test --release --workspace --test integration -- --ignored --nocapture --test-threads=1 templates::
+
 # A run that was interrupted continues.
 failover: SYSTEMS ?= holdfast,etcd,$(ETCD_35)
 failover: takeover ## `make takeover`, and the pause of writes after the leader is lost, into docs/reference/performance.md

@@ -44,6 +44,7 @@ mod reconnect;
 mod renewal;
 mod run;
 mod schedules;
+mod templates;
 mod tidy;
 mod tls;
 mod torture;
