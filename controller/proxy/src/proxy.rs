@@ -120,13 +120,19 @@ impl Proxy {
         let for_person = request::is_navigation(&parts);
         let hold = if for_person { self.limits.hold_navigation } else { self.limits.hold };
         let for_key = request::named_host(&parts).is_some_and(|host| is_key_host(host, &self.cluster));
+        let is_displayed = for_key && key_url::navigates(&parts);
         record.for_key = for_key;
         let answered = if for_key {
             key_url::answer(&self, parts, body, from, hold, &mut record).await
         } else {
             self.try_answer(parts, body, from, hold, &mut record).await
         };
-        let mut response = answered.unwrap_or_else(|own| own.response(for_person, for_key).map(Content::own));
+        let mut response = answered.unwrap_or_else(|own| {
+            // A refused form gets a page too: for a text, the browser would fetch the key's icon, and so start the key. But a page
+            // that reloads itself would silently drop the form.
+            let is_page = for_person || (is_displayed && own.status() != StatusCode::SERVICE_UNAVAILABLE);
+            own.response(is_page, for_key).map(Content::own)
+        });
         if !for_key {
             response::allow_other_origins(response.headers_mut());
         }

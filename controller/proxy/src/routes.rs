@@ -633,6 +633,9 @@ mod tests {
         // It was in use since the last one.
         assert_eq!([21_000, 28_000].map(|ms| routes.take_keep_alives(ms).len()), [1, 0]);
         let _open = InUse::new(route.backend.clone(), &places);
+        assert_eq!(routes.take_keep_alives(29_000), ["ba-1"]);
+        routes.begin_session(None, 30_000);
+        assert_eq!(routes.take_keep_alives(30_000), ["ba-1"], "its end may have been missed");
         routes.remove_backend("ba-1");
         assert_eq!(routes.take_keep_alives(40_000), [""; 0]);
     }

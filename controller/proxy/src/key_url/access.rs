@@ -44,9 +44,8 @@ impl Access {
         let (parameter, target) = split_target(&parts.uri).ok_or(Own::BadRequest(Refusal::AboveRoot))?;
         let origin = origin(host, is_tls);
         let cookie = cookie::read(&parts.headers);
-        let navigates = has(parts, "sec-fetch-mode", "navigate") || has(parts, "sec-fetch-dest", "document");
         let (token, via) = match (parameter, parts.headers.get(TOKEN_HEADER)) {
-            (Some(token), _) if navigates => {
+            (Some(token), _) if navigates(parts) => {
                 let is_confirmed = parts.method == Method::POST && has(parts, "origin", &origin);
                 let replaces = cookie.filter(|old| !is_confirmed && *old != token && is_token(old));
                 (token, Via::Exchange { replaces: replaces.map(str::to_owned) })
@@ -73,6 +72,11 @@ impl Access {
     pub(crate) fn clean_url(&self) -> String {
         format!("{}{}", self.origin, self.target)
     }
+}
+
+/// Whether a browser will display the response, be it to a link or to a form.
+pub(crate) fn navigates(parts: &Parts) -> bool {
+    has(parts, "sec-fetch-mode", "navigate") || has(parts, "sec-fetch-dest", "document")
 }
 
 fn has(parts: &Parts, name: &str, value: &str) -> bool {
@@ -112,4 +116,21 @@ fn split_target(uri: &Uri) -> Option<(Option<&str>, PathAndQuery)> {
     let rest: Vec<&str> = pairs().filter(|pair| token(pair).is_none()).collect();
     let target = if rest.is_empty() { path.to_owned() } else { format!("{path}?{}", rest.join("&")) };
     Some((pairs().find_map(token), target.try_into().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_origin_below_localhost_is_plain_http() {
+        for (host, is_tls, expected) in [
+            ("A.keys.example:443", true, "https://a.keys.example"),
+            ("a.keys.example:8443", false, "https://a.keys.example:8443"),
+            ("a.keys.localhost:7100", false, "http://a.keys.localhost:7100"),
+            ("a.keys.localhost", true, "https://a.keys.localhost"),
+        ] {
+            assert_eq!(origin(host, is_tls), expected);
+        }
+    }
 }

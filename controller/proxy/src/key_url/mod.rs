@@ -10,7 +10,7 @@ mod access;
 mod cookie;
 mod responses;
 
-pub(crate) use access::Access;
+pub(crate) use access::{Access, navigates};
 pub(crate) use cookie::protect as protect_cookie;
 
 use crate::access_log::Record;

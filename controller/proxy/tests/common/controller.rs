@@ -21,7 +21,7 @@ pub struct Shared {
     routes: Mutex<HashMap<String, Value>>,
     received: Mutex<Vec<MessageFromProxy>>,
     /// None: the routes have changed.
-    to_proxies: broadcast::Sender<Option<MessageToProxy>>,
+    to_proxies: broadcast::Sender<Option<Value>>,
 }
 
 /// A controller. It ends when this is dropped, and its sockets with it.
@@ -107,11 +107,20 @@ impl Controller {
     /// The same with any fields of a response.
     pub fn set_answer(&self, token: &str, mut answer: Value) {
         answer["token"] = token.into();
-        self.shared.routes.lock().unwrap().insert(token.to_owned(), json!({"RouteInfoResponse": answer}));
+        self.set_message(token, json!({"RouteInfoResponse": answer}));
+    }
+
+    /// The same with any message.
+    pub fn set_message(&self, token: &str, message: Value) {
+        self.shared.routes.lock().unwrap().insert(token.to_owned(), message);
         let _ = self.shared.to_proxies.send(None);
     }
 
     pub fn push(&self, message: MessageToProxy) {
+        self.push_json(json!(message));
+    }
+
+    pub fn push_json(&self, message: Value) {
         let _ = self.shared.to_proxies.send(Some(message));
     }
 
@@ -186,7 +195,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
                 Some(Ok(_)) => {}
                 _ => return,
             },
-            message = to_proxies.recv() => messages.extend(message.unwrap().map(|message| json!(message))),
+            message = to_proxies.recv() => messages.extend(message.unwrap()),
         }
         asked.retain(|token| {
             let answer = app.shared.routes.lock().unwrap().get(token).cloned();
