@@ -40,6 +40,9 @@ struct Arguments {
     /// Give every seed a lasting fault of one of these kinds, or of any kind if none is named.
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     lasting: Option<Vec<Lasting>>,
+    /// Whether templates, kept keys and key URLs are used. By default half of the seeds use them.
+    #[arg(long)]
+    templates: Option<bool>,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
     #[arg(long)]
     only_exclusion: bool,
@@ -83,6 +86,7 @@ impl Arguments {
             minutes: self.minutes,
             checks_identity: usual.checks_identity && !self.without_identity_check,
             disks_lie: usual.disks_lie || self.disks_lie,
+            has_templates: self.templates.unwrap_or(usual.has_templates),
             faults: self.faults.clone(),
             lasting: self.lasting(seed),
             only_exclusion: self.only_exclusion,
@@ -110,6 +114,9 @@ impl Arguments {
             (self.only_exclusion, " --only-exclusion"),
         ] {
             command += if is_set { flag } else { "" };
+        }
+        if let Some(templates) = self.templates {
+            command += &format!(" --templates {templates}");
         }
         for fault in self.faults.iter().filter_map(Fault::to_possible_value) {
             command += &format!(" --faults {}", fault.get_name());

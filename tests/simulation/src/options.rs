@@ -1,5 +1,6 @@
 //! What a run is asked to be.
 
+use crate::dice::Dice;
 use crate::world::{Fault, Lasting};
 use holdfast_types::planted::{Bug, planted};
 
@@ -13,6 +14,10 @@ pub struct Options {
     pub checks_identity: bool,
     /// Disks say that entries are durable before they are.
     pub disks_lie: bool,
+    /// Templates, kept keys and key URLs are used. Half of the seeds do.
+    pub has_templates: bool,
+    /// Leaders start kept keys.
+    pub starts_kept_keys: bool,
     /// The kinds of faults. If it is empty, the seed draws them for each phase.
     pub faults: Vec<Fault>,
     /// A fault that lasts, in place of the phases of random faults.
@@ -43,6 +48,8 @@ impl Options {
             minutes: MINUTES_DEFAULT,
             checks_identity: !planted(Bug::IdentityNotChecked),
             disks_lie: planted(Bug::LogNotSynced),
+            has_templates: Dice::new(seed).chance(500),
+            starts_kept_keys: true,
             faults: Vec::new(),
             lasting: None,
             lasting_election_timeout_ms: ELECTION_TIMEOUT_MS_DEFAULT,

@@ -47,6 +47,13 @@ pub struct Counts {
     /// Keys that were acquired with a ttl below the formed expiry, and above it.
     pub shorter: u64,
     pub longer: u64,
+    pub started_by_leader: u64,
+    pub started_by_url: u64,
+    /// Starts that reached the log with a void key URL, and for a suspended key.
+    pub void_starts: u64,
+    pub suspended_starts: u64,
+    /// Kept keys that expired and ran again while invariant 13 was checked.
+    pub kept_taken_over: u64,
     /// Journals that a released drone could not read.
     pub unadopted: u64,
     /// Sessions that a drone left because a renewal was overdue.
@@ -90,6 +97,10 @@ impl Counts {
         self.taken_over = invariants.keys.taken_over;
         self.released = invariants.keys.released;
         (self.shorter, self.longer) = (invariants.keys.shorter, invariants.keys.longer);
+        let starts = &invariants.starts_are_allowed;
+        (self.started_by_leader, self.started_by_url) = (starts.by_leader, starts.by_url);
+        (self.void_starts, self.suspended_starts) = (starts.void, starts.suspended);
+        self.kept_taken_over = invariants.kept_keys_run.taken_over;
         self.entries = invariants.replicas_agree.entries();
         self.terms = invariants.one_leader_per_term.terms();
         self.leader_changes = invariants.one_leader_per_term.changes();
@@ -113,7 +124,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 35] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 40] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -144,6 +155,11 @@ impl Counts {
             ("keys released", &mut self.released),
             ("keys with a shorter ttl", &mut self.shorter),
             ("keys with a longer ttl", &mut self.longer),
+            ("keys started by the leader", &mut self.started_by_leader),
+            ("keys started by a key URL", &mut self.started_by_url),
+            ("starts proposed with a void key URL", &mut self.void_starts),
+            ("starts proposed for a suspended key", &mut self.suspended_starts),
+            ("kept keys that ran in time after their expiry", &mut self.kept_taken_over),
             ("backends that a released drone could not adopt", &mut self.unadopted),
             ("sessions left for an overdue renewal", &mut self.sessions_left),
             ("format levels raised", &mut self.levels_raised),

@@ -19,7 +19,7 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
 /// Of these seeds 42 have random faults, and the others have every kind of lasting fault.
 #[test]
 fn all_invariants_hold_in_simulated_clusters() {
-    let (passed, printed) = simulate(&["--seeds", "0..63"]);
+    let (passed, printed) = simulate(&["--seeds", "0..63", "--minutes", "9"]);
     assert!(passed, "{printed}");
     for event in [
         "early elections",
@@ -30,6 +30,11 @@ fn all_invariants_hold_in_simulated_clusters() {
         "keys with a longer ttl",
         "backends that a released drone could not adopt",
         "sessions left for an overdue renewal",
+        "keys started by the leader",
+        "keys started by a key URL",
+        "starts proposed with a void key URL",
+        "starts proposed for a suspended key",
+        "kept keys that ran in time after their expiry",
         "format levels raised",
         "restores during a quarantine",
     ] {
@@ -51,6 +56,13 @@ fn a_failover_that_takes_too_long_breaks_progress() {
     assert!(violation.what.contains("no write through the core was acknowledged"), "{}", violation.what);
 }
 
+#[test]
+fn a_leader_that_starts_no_kept_key_is_caught() {
+    let lasting = Some(Lasting::LeaderCrash);
+    let options = Options { lasting, has_templates: true, starts_kept_keys: false, ..Options::new(0) };
+    assert_eq!(run(&options).result.unwrap_err().violation.invariant, "kept_keys_run");
+}
+
 /// `progress` fails if a renewed key ends here, however short its ttl.
 #[test]
 fn short_keys_survive_a_leader_that_is_killed_frozen_or_cut_off() {
@@ -64,6 +76,7 @@ fn short_keys_survive_a_leader_that_is_killed_frozen_or_cut_off() {
 fn without_the_identity_check_seeds_break(invariant: &str) {
     let options = |seed| Options {
         checks_identity: false,
+        has_templates: false,
         faults: vec![Fault::LostDisk, Fault::MovingCut],
         only_exclusion: invariant == "exclusion",
         ..Options::new(seed)
@@ -109,7 +122,8 @@ fn a_campaign_continues_from_its_journal() {
 #[test]
 fn the_same_seed_gives_the_same_run() {
     for (seed, lasting) in [(1, None), (2, None), (3, None), (4, Some(Lasting::AfterChaos))] {
-        let options = Options { logs: true, minutes: 4, lasting, ..Options::new(seed) };
+        let options =
+            Options { logs: true, has_templates: seed % 2 == 0, minutes: 4, lasting, ..Options::new(seed) };
         let (first, second) = (run(&options), run(&options));
         assert_eq!(first.log, second.log);
         assert_eq!(first.digest, second.digest);

@@ -52,7 +52,7 @@ pub enum Connected {
     Unknown,
 }
 
-fn backend_id() -> String {
+pub(super) fn backend_id() -> String {
     format!("ba-{:012x}", random() >> 16)
 }
 

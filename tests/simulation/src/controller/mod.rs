@@ -5,10 +5,12 @@ mod connect;
 mod duties;
 mod follower;
 mod leader;
+mod starts;
 
 pub use connect::{Connect, Connected, connect};
 pub use duties::{TERMINATED_KEEP_MS, lead, watch};
 pub use leader::{propose, read, submit};
+pub use starts::{keep_keys, start_if_free};
 
 use crate::raft::{Answer, Ask, LogStore, Owner, Raft, SharedState, Snapshot};
 use crate::runtime::SimRuntime;

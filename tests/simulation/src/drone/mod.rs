@@ -39,6 +39,8 @@ pub struct Machine {
     pub data_id: String,
     pub cluster_id: Option<String>,
     pub directories: BTreeMap<String, Directory>,
+    /// It has no power, so its drone cannot be started.
+    pub is_off: bool,
     /// Nothing can be written.
     pub is_full: bool,
     /// Until when whatever needs the disk waits, in real time.
@@ -83,6 +85,7 @@ impl World {
                 data_id: format!("data-{machine}-0"),
                 cluster_id: None,
                 directories: BTreeMap::new(),
+                is_off: false,
                 is_full: false,
                 disk_hangs_until_ns: 0,
                 guards: BTreeMap::new(),

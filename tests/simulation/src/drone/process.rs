@@ -54,7 +54,7 @@ impl Machine {
 impl World {
     /// Starts the drone of a machine, unless it runs.
     pub fn start_drone(&mut self, machine: usize) {
-        if self.machines[machine].process.is_some() {
+        if self.machines[machine].process.is_some() || self.machines[machine].is_off {
             return;
         }
         let start = self.number();

@@ -4,12 +4,13 @@
 use super::{Committed, KeyTimeline};
 use holdfast_api::{BackendStatus, LeaseConfig};
 use holdfast_core::command::{Command, FromDrone, RenewKey};
-use holdfast_core::outcome::{Outcome, Wakeup};
+use holdfast_core::outcome::{Outcome, RenewOutcome, Wakeup};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// A key that is held.
 #[derive(Debug, Clone)]
 pub struct Held {
+    pub key: String,
     pub backend: String,
     pub token: u64,
     pub ttl_ms: u64,
@@ -18,6 +19,8 @@ pub struct Held {
     /// When its leader appended the entry that acquired or renewed it last, in real time.
     pub extended_ns: u64,
     pub allow_renew: bool,
+    /// Its last renewal was refused as prevented. Its drone may not ask again, even if renewals are allowed by now.
+    pub was_refused: bool,
 }
 
 /// Who has renewed a key.
@@ -56,6 +59,8 @@ pub enum KeyEvent {
 pub struct Keys {
     formed: LeaseConfig,
     ceiling_ms: u64,
+    /// The ttl that the newest version of each template asks for.
+    template_ttls: BTreeMap<String, Option<u64>>,
     /// Of every holder that there was. Of a program's only the expiry is certain.
     timelines: BTreeMap<String, KeyTimeline>,
     held: BTreeMap<String, Held>,
@@ -84,10 +89,18 @@ impl Keys {
 
     /// The timeline that an acquisition must get.
     fn timeline_for(&self, command: &Command) -> KeyTimeline {
-        let asked_ms = match command {
-            Command::AcquireFor { ttl_ms, .. } => Some(*ttl_ms),
-            _ => command.lock().and_then(|lock| lock.expiry_ms),
-        };
+        match command {
+            Command::Start(start) => self.timeline_of_template(&start.template),
+            Command::AcquireFor { ttl_ms, .. } => self.timeline_of_ttl(Some(*ttl_ms)),
+            _ => self.timeline_of_ttl(command.lock().and_then(|lock| lock.expiry_ms)),
+        }
+    }
+
+    pub fn timeline_of_template(&self, name: &str) -> KeyTimeline {
+        self.timeline_of_ttl(self.template_ttls.get(name).copied().flatten())
+    }
+
+    fn timeline_of_ttl(&self, asked_ms: Option<u64>) -> KeyTimeline {
         let own_ms = asked_ms.map(|ms| ms.min(self.ceiling_ms)).filter(|ms| *ms != self.formed.expiry_ms);
         KeyTimeline { lease: self.formed.or_ttl(own_ms), is_own: own_ms.is_some() }
     }
@@ -116,6 +129,9 @@ impl Keys {
             (Command::FormWithCeiling { form, max_ttl_ms }, Outcome::Formed(true)) => {
                 (self.formed, self.ceiling_ms) = (form.lease, *max_ttl_ms);
             }
+            (Command::PutTemplate { name, template }, Outcome::Stored { .. }) => {
+                self.template_ttls.insert(name.clone(), template.ttl_ms);
+            }
             (Command::SetAllowRenew { name, allow, .. }, Outcome::Updated(_)) => {
                 if let Some(held) = self.held.get_mut(name) {
                     held.allow_renew = *allow;
@@ -124,10 +140,15 @@ impl Keys {
             (Command::Batch(commands), Outcome::Batch(outcomes)) => {
                 for pair in commands.iter().zip(outcomes) {
                     if let (FromDrone::Renew(renew), Outcome::Renewed(renewed)) = pair {
-                        let renewals = renew.keys.iter().zip(renewed);
-                        let formed = self.formed;
-                        for (item, _) in renewals.filter(|(_, outcome)| outcome.granted(&formed).is_some()) {
-                            events.push(self.renewed(item, committed));
+                        for (item, outcome) in renew.keys.iter().zip(renewed) {
+                            if outcome.granted(&self.formed).is_some() {
+                                events.push(self.renewed(item, committed));
+                            }
+                            if let Some(held) =
+                                self.held.values_mut().find(|held| held.backend == item.backend_id)
+                            {
+                                held.was_refused = *outcome == RenewOutcome::Prevented;
+                            }
                         }
                     }
                 }
@@ -164,12 +185,14 @@ impl Keys {
             self.shorter += u64::from(ttl_ms < self.formed.expiry_ms);
             self.longer += u64::from(ttl_ms > self.formed.expiry_ms);
             let held = Held {
+                key: key.clone(),
                 backend,
                 ttl_ms,
                 token: committed.entry.log_id.index,
                 expires_at_ms: now_ms + ttl_ms,
                 extended_ns: committed.appended_ns,
                 allow_renew: true,
+                was_refused: false,
             };
             self.taken_over += u64::from(self.lapsed.remove(&key));
             let is_held = self.held.insert(key.clone(), held).is_some();

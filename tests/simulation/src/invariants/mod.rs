@@ -1,6 +1,6 @@
 //! What must hold at every moment, one file for each. Whatever happens that could break an invariant is reported to it at
-//! once, so the first step that breaks one ends the run. (Two invariants are a matter of time: `progress` while a
-//! fault lasts, and that everything heals afterwards, in `world::heals`.)
+//! once, so the first step that breaks one ends the run. (Three invariants are a matter of time: `progress` while a
+//! fault lasts, `kept_keys_run`, and that everything heals afterwards, in `world::heals`.)
 //!
 //! The invariants look at what *is*, not at what some controller believes: at the processes that run on the machines, at
 //! the entries that are on the disks, at real time.
@@ -11,6 +11,7 @@ mod exclusion;
 mod held_for_something;
 mod intentions_survive;
 mod keeps_its_timeline;
+mod kept_keys_run;
 mod keys;
 mod newest_session_counts;
 mod no_early_expiry;
@@ -21,6 +22,7 @@ pub mod progress;
 mod quarantine;
 mod replicas_agree;
 pub mod runs_under_its_key;
+mod starts_are_allowed;
 mod tokens_grow;
 mod unknown_is_unknown;
 
@@ -75,6 +77,8 @@ pub struct Invariants {
     pub held_for_something: held_for_something::HeldForSomething,
     pub intentions_survive: intentions_survive::IntentionsSurvive,
     pub newest_session_counts: newest_session_counts::NewestSessionCounts,
+    pub starts_are_allowed: starts_are_allowed::StartsAreAllowed,
+    pub kept_keys_run: kept_keys_run::KeptKeysRun,
     quarantine: quarantine::Quarantine,
     /// While a fault lasts.
     pub progress: Option<progress::Progress>,
@@ -116,6 +120,7 @@ impl Invariants {
     /// A backend's process has begun to run.
     pub fn backend_started(&mut self, key: &str, backend: &str, token: u64) {
         self.held_for_something.runs(backend);
+        self.kept_keys_run.started(key);
         let started = self.exclusion.started(key, backend, token);
         self.check("exclusion", started);
         let started = self.tokens_grow.started(key, token);
@@ -148,6 +153,7 @@ impl Invariants {
             let held_until_ns = self.runs_under_its_key.held_until_ns(&held);
             self.quarantine.abandoned(held.backend, held_until_ns);
         }
+        self.starts_are_allowed.rules = Default::default();
         // The new cluster has another time.
         self.runs_under_its_key = Default::default();
         self.acknowledged_is_durable.restored(at, member);
@@ -189,6 +195,8 @@ impl Invariants {
         self.check("unknown_is_unknown", known);
         let newest = self.newest_session_counts.committed(committed);
         self.check("newest_session_counts", newest);
+        let allowed = self.starts_are_allowed.committed(committed, &self.keys);
+        self.check("starts_are_allowed", allowed);
         for event in self.keys.follow(committed) {
             match event {
                 KeyEvent::Acquired { key, is_held } => {
@@ -200,6 +208,9 @@ impl Invariants {
                     self.check("quarantine", self.quarantine.acquired(&key, committed.appended_ns));
                 }
                 KeyEvent::Freed { key, held, is_reported } => {
+                    if !is_reported {
+                        self.kept_keys_run.expired(&key);
+                    }
                     let ended = no_early_expiry::freed(&key, &held, is_reported, committed);
                     self.check("no_early_expiry", ended);
                     let gone = runs_under_its_key::freed(&key, self.exclusion.running(&key));
@@ -217,6 +228,8 @@ impl Invariants {
                         .ok_or(format!("{holder} is told a ttl of {expiry_ms} ms: {timeline:?}"))
                 }),
                 KeyEvent::Renewed { held, by } => {
+                    // `held_for_something` bounds how long a key is renewed while nothing runs.
+                    held.iter().for_each(|held| self.kept_keys_run.excuse(&held.key));
                     let renewed = no_resurrection::renewed(held.as_ref(), &by, committed.cluster_time_ms);
                     self.check("no_resurrection", renewed);
                 }

@@ -1,7 +1,7 @@
 //! Invariant 8. An unknown outcome is reported as unknown: what a controller calls certainly not done never takes effect,
 //! and what it calls done has taken effect. An acquisition is known by the id of its backend, and each attempt has another.
 
-use holdfast_core::command::Proposal;
+use holdfast_core::command::{Command, Proposal};
 use std::collections::BTreeSet;
 
 #[derive(Default)]
@@ -14,14 +14,14 @@ pub struct UnknownIsUnknown {
 
 impl UnknownIsUnknown {
     pub fn committed(&mut self, proposal: Option<&Proposal>) -> Result<(), String> {
-        let Some(acquire) = proposal.and_then(|proposal| proposal.command.acquire()) else { return Ok(()) };
-        let Some(spawn) = &acquire.spawn else { return Ok(()) };
-        self.done.insert(spawn.backend_id.clone());
-        if self.refused.contains(&spawn.backend_id) {
-            return Err(format!(
-                "the acquisition of {} took effect, and was called not done",
-                spawn.backend_id
-            ));
+        let backend = proposal.and_then(|proposal| match &proposal.command {
+            Command::Start(start) => Some(&start.backend_id),
+            command => Some(&command.acquire()?.spawn.as_ref()?.backend_id),
+        });
+        let Some(backend) = backend else { return Ok(()) };
+        self.done.insert(backend.clone());
+        if self.refused.contains(backend) {
+            return Err(format!("the acquisition of {backend} took effect, and was called not done"));
         }
         Ok(())
     }

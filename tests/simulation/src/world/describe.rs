@@ -2,6 +2,7 @@
 
 use super::World;
 use super::clients::key_names;
+use super::templates::template_keys;
 use crate::controller::index_of;
 use crate::invariants::observe;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -38,7 +39,7 @@ impl World {
             lines.push(format!("  machine {number}: drone {session:?}, backends {backends:?}"));
         }
         observe(|it| {
-            for key in key_names() {
+            for key in key_names().chain(template_keys()) {
                 lines.push(format!(
                     "  {key}: runs {:?}, held by {:?}",
                     it.exclusion.running(&key),

@@ -58,6 +58,7 @@ impl World {
 
     pub(super) fn heal_machines(&mut self) {
         for machine in 0..self.machines.len() {
+            self.machines[machine].is_off = false;
             self.machines[machine].is_full = false;
             self.machines[machine].disk_hangs_until_ns = 0;
             self.resume_drone(machine);
@@ -111,6 +112,9 @@ impl World {
         }
         if let Some(key) = key_names().find(|key| !self.served.contains(key)) {
             return Err(format!("key {key} has no backend that is ready"));
+        }
+        if let Some(key) = observe(|it| it.kept_keys_run.awaited()) {
+            return Err(format!("key {key} is kept, and does not run"));
         }
         let leaders = leader.state.image();
         is_swept(&leaders.rows, leader.state.cluster_time_ms())?;

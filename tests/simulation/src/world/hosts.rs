@@ -1,7 +1,7 @@
 //! The machines of the controllers, and their processes.
 
 use super::{Job, SECOND, World};
-use crate::controller::{Controller, lead, watch};
+use crate::controller::{Controller, keep_keys, lead, watch};
 use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
@@ -143,6 +143,7 @@ impl World {
         let (config, sweep_pause_ms) = (self.raft_config(host), self.sweep_pause_ms);
         let (timeout_ms, formation, checks) =
             (self.election_timeout_ms, self.formation, self.options.checks_identity);
+        let keeps_keys = self.options.has_templates && self.options.starts_kept_keys;
         spawn_in(process, async move {
             let stamper = Arc::new(Stamper::with_clock(boot_ms));
             let members = tokio::sync::watch::Sender::default();
@@ -179,6 +180,9 @@ impl World {
             spawn_in(process, async move { elect(&*elector).await });
             spawn_in(process, async move { elect_early(&*follower).await });
             spawn_in(process, watch(controller.clone()));
+            if keeps_keys {
+                spawn_in(process, keep_keys(controller.clone()));
+            }
             spawn_in(process, lead(controller, formation, sweep_pause_ms));
             if let Some(members) = initialises {
                 raft.initialize(members).await.expect("the log is empty");

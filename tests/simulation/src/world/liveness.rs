@@ -176,6 +176,9 @@ impl World {
             is_leader_alone: false,
         });
         self.after_in_phase(0, Self::poll_phase);
+        if self.options.has_templates {
+            self.plan_power_off();
+        }
         self.after(self.options.minutes * LASTS_NS_PER_MINUTE, Self::end_phase);
     }
 
@@ -229,7 +232,7 @@ impl World {
     }
 
     /// How long a commit takes a leader at least, on average, by the faults alone. `None` if it reaches no quorum.
-    fn commit_ns_min(&self, leader: usize) -> Option<u64> {
+    pub(super) fn commit_ns_min(&self, leader: usize) -> Option<u64> {
         let durable_ns = |member: &u64| {
             let host = self.host_of(*member).filter(|host| self.answers(*host, leader))?;
             let disk = self.hosts[host].disk();
@@ -279,7 +282,9 @@ impl World {
             return;
         };
         let is_renewable = observe(|it| {
-            it.keys.held(&guard.key).is_some_and(|held| held.backend == backend && held.allow_renew)
+            it.keys
+                .held(&guard.key)
+                .is_some_and(|held| held.backend == backend && held.allow_renew && !held.was_refused)
         });
         let lease = observe(|it| it.keys.timeline(backend)).lease;
         let room_ms = lease.soft_terminate_ms - lease.renew_ms;

@@ -8,6 +8,7 @@ mod faults;
 mod formation;
 mod heals;
 mod hosts;
+mod kept_keys;
 mod lasting;
 mod liveness;
 mod net;
@@ -19,6 +20,7 @@ mod proposals;
 mod registration;
 mod restores;
 mod sessions;
+mod templates;
 
 pub use clients::{Client, Operation};
 pub use faults::Fault;
@@ -168,6 +170,7 @@ impl World {
         if world.options.lasting.is_some() {
             world.formation = Formation::usual();
             world.election_timeout_ms = world.options.lasting_election_timeout_ms;
+            world.sweep_pause_ms = 0;
         }
         world.make_hosts();
         world.make_machines();
@@ -175,6 +178,10 @@ impl World {
         world.make_program();
         world.net = Net::new(world.hosts.len() + world.machines.len() + world.clients.len());
         world.begin_operator();
+        if world.options.has_templates {
+            world.use_templates();
+            world.poll_kept_keys();
+        }
         if world.formation.format_level < FORMAT_LEVEL_MAX {
             world.plan_raise();
         }

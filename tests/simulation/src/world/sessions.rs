@@ -83,6 +83,11 @@ impl Session {
             is_broken: false,
         }
     }
+
+    /// Whether actions can reach its drone.
+    pub fn is_usable(&self) -> bool {
+        self.is_listed && !self.is_broken
+    }
 }
 
 impl World {
