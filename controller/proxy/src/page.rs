@@ -27,7 +27,12 @@ pub(crate) fn page(title: &str, advice: &str, sign: Sign) -> String {
     let (sign, reload) = match sign {
         Sign::Turning { reload_after_s } => (
             r#"<circle class="turning" cx="24" cy="24" r="20"/>"#,
-            format!("\n<meta http-equiv=\"refresh\" content=\"{reload_after_s}\">"),
+            // At an address with a fragment, a refresh only scrolls.
+            format!(
+                r#"
+<script>onload = () => setTimeout(() => location.reload(), {reload_after_s} * 1000)</script>
+<noscript><meta http-equiv="refresh" content="{reload_after_s}"></noscript>"#
+            ),
         ),
         Sign::Ended => (r#"<path class="sign" d="M16 24h16"/>"#, String::new()),
         Sign::Problem | Sign::Question => (r#"<path class="sign" d="M24 14v12M24 33v.1"/>"#, String::new()),
