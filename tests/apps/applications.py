@@ -1,57 +1,27 @@
 """Uses each application of the guide through the proxy, as a person would. run.sh gives it namespaces of its own."""
 
-import json
-import re
 import shutil
-import sqlite3
 import sys
-from contextlib import closing
+from collections.abc import Callable
 from pathlib import Path
 
+import key_urls
+from machines import machines
 from playwright.sync_api import expect
-from rig import Backend, chromium, cluster, run, tab
+from rig import Backend, chromium, cluster, tab
+from uses import IDLE_KERNEL, browse_planets, create_password, create_planets, write_notebook
 
 HERE = Path(__file__).resolve().parent
 #: Holds the guide's commands, and receives screenshots and the cluster's logs.
 OUTPUT = Path(sys.argv[1])
 FAILURE = OUTPUT / "failure.png"
-IDLE_KERNEL = "Python 3 (ipykernel) | Idle"
-PLANETS = [
-    ("Mercury", "rocky", 2440),
-    ("Venus", "rocky", 6052),
-    ("Earth", "rocky", 6371),
-    ("Mars", "rocky", 3390),
-    ("Jupiter", "gas giant", 69911),
-    ("Saturn", "gas giant", 58232),
-    ("Uranus", "ice giant", 25362),
-    ("Neptune", "ice giant", 24622),
-]
 
 
 def jupyterlab(browser):
-    run("bash", "-eu", "jupyterlab-password.sh", cwd=OUTPUT)
-    password = (OUTPUT / "lab.env").read_text().strip().removeprefix("JUPYTER_TOKEN=")
-
+    password = create_password(OUTPUT)
     backend = Backend("jupyterlab.sh", OUTPUT)
     with tab(browser, backend.url, FAILURE) as page:
-        result = page.locator(".jp-OutputArea-output")
-        page.get_by_label("Password or token").fill(password)
-        page.get_by_role("button", name="Log in", exact=True).click()
-        page.get_by_role("button", name="No", exact=True).click()  # Jupyter's news
-        page.locator('.jp-LauncherCard[data-category="Notebook"]').click()
-        expect(page.get_by_text(IDLE_KERNEL)).to_be_visible()
-        page.locator(".jp-Cell .cm-content").fill('import os\nprint(os.environ["SESSION_BACKEND_KEY"], "computes", 6 * 7)')
-        page.keyboard.press("Shift+Enter")
-        expect(result).to_have_text("lab computes 42")
-
-        # The first save offers to rename the notebook.
-        with page.expect_response(lambda response: response.request.method == "PUT" and "/api/contents/" in response.url):
-            page.keyboard.press("Control+s")
-            page.get_by_role("button", name="Rename").click()
-        page.wait_for_url("**/Untitled.ipynb")
-        page.reload()
-        expect(result).to_have_text("lab computes 42")
-        expect(page.get_by_text(IDLE_KERNEL)).to_be_visible()
+        write_notebook(page, password)
         page.screenshot(path=OUTPUT / "jupyterlab.png")
     backend.terminate()
 
@@ -88,47 +58,32 @@ def streamlit(browser):
 
 
 def datasette(browser):
-    with closing(sqlite3.connect(OUTPUT / "space.db")) as database, database:
-        database.execute("create table planets (name text, kind text, radius_km integer)")
-        database.executemany("insert into planets values (?, ?, ?)", PLANETS)
+    create_planets(OUTPUT)
     backend = Backend("datasette.sh", OUTPUT)
     with tab(browser, backend.url, FAILURE) as page:
-        rows = page.locator("table.rows-and-columns tbody tr")
-        page.get_by_role("link", name="planets").click()
-        expect(rows).to_have_count(8)
-        page.locator(".suggested-facets").get_by_role("link", name="kind").click()
-        page.locator(".facet-results").get_by_role("link", name="rocky").click()
-        expect(rows).to_have_count(4)
-        page.screenshot(path=OUTPUT / "datasette.png")
-
-        # Datasette answers this form with a redirect.
-        page.locator("select[name=_filter_column]").select_option("radius_km")
-        page.locator("select[name=_filter_op]").select_option("gt")
-        page.locator("input[name=_filter_value]").fill("6000")
-        page.get_by_role("button", name="Apply").click()
-        expect(rows).to_have_count(2)
-
-        page.get_by_role("link", name="View and edit SQL").click()
-        page.locator(".CodeMirror").click()
-        page.keyboard.press("Control+a")
-        page.keyboard.insert_text("select max(radius_km) as largest from planets")
-        page.get_by_role("button", name="Run SQL").click()
-        expect(rows).to_have_text(["69911"])
-        page.get_by_role("link", name="json", exact=True).click()
-        page.wait_for_url(re.compile(r"/space\.json\?"))
-        assert json.loads(page.locator("pre").inner_text())["rows"] == [[69911]]
+        browse_planets(page, OUTPUT)
     backend.terminate()
 
 
+def run_all(tests: list[Callable[..., None]], *arguments: object) -> None:
+    for test in tests:
+        test(*arguments)
+        print(f"  ✓ {test.__name__}", flush=True)
+
+
 def main():
-    applications = {use.__name__: use for use in (jupyterlab, streamlit, datasette)}
-    chosen = sys.argv[2:] or list(applications)
-    if unknown := set(chosen) - set(applications):
-        sys.exit(f"unknown applications {sorted(unknown)}: choose from {list(applications)}")
-    with cluster(OUTPUT / "cluster"), chromium() as browser:
-        for name in chosen:
-            applications[name](browser)
-            print(f"  ✓ {name}", flush=True)
+    by_token = (jupyterlab, streamlit, datasette)
+    names = [test.__name__ for test in by_token + key_urls.TESTS]
+    chosen = sys.argv[2:] or names
+    if unknown := set(chosen) - set(names):
+        sys.exit(f"unknown tests {sorted(unknown)}: choose from {names}")
+    with chromium() as browser:
+        if tests := [test for test in by_token if test.__name__ in chosen]:
+            with cluster(OUTPUT / "cluster"):
+                run_all(tests, browser)
+        if tests := [test for test in key_urls.TESTS if test.__name__ in chosen]:
+            with machines(OUTPUT / "machines") as started:
+                run_all(tests, browser, started, OUTPUT)
 
 
 if __name__ == "__main__":

@@ -64,11 +64,11 @@ def chromium():
 
 
 @contextmanager
-def tab(browser, url, screenshot):
+def tab(browser, url, screenshot, may_start=False):
     """Opens `url` in a new profile, and leaves a screenshot if anything fails.
 
     A fault is a status of 400 or more, a request without a response, a request for another site, or an uncaught exception of
-    the page. All of the proxy's own pages have such a status.
+    the page. All of the proxy's own pages have such a status. With `may_start`, the page of a starting backend is no fault.
     """
     faults = []
 
@@ -78,7 +78,8 @@ def tab(browser, url, screenshot):
             faults.append(f"another site: {request.url}")
 
     def on_response(response):
-        if response.status >= 400:
+        is_starting = may_start and response.status == 503 and response.request.is_navigation_request()
+        if response.status >= 400 and not is_starting:
             faults.append(f"{response.status} {response.request.method} {response.url}")
 
     def on_failure(request):

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # `make test-apps`: installs the applications below target/, starts them with the commands of docs/guides/applications.md, and
-# uses them in Chromium. The arguments select applications; by default all run. Screenshots and logs go to target/apps.
+# uses them in Chromium. The arguments select tests; by default all run. Screenshots and logs go to target/apps.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 . tests/deploy/lib.sh
@@ -19,6 +19,8 @@ block guides/applications JupyterLab 1 >"$OUTPUT/jupyterlab-password.sh"
 block guides/applications JupyterLab 2 >"$OUTPUT/jupyterlab.sh"
 block guides/applications Streamlit >"$OUTPUT/streamlit.sh"
 block guides/applications Datasette >"$OUTPUT/datasette.sh"
+block guides/applications 'At a key URL' 1 >"$OUTPUT/lab-template.sh"
+block guides/applications 'At a key URL' 2 >"$OUTPUT/data-template.sh"
 
 # The settings of whoever runs the test must not apply.
 unset "${!HOLDFAST_@}" "${!JUPYTER_@}" "${!STREAMLIT_@}" "${!XDG_@}"
