@@ -89,6 +89,30 @@ async fn the_released_examples_run_with_todays_clients() {
     assert_continues_after_the_leaders_death(example).await;
 }
 
+#[tokio::test]
+async fn both_clients_start_a_template_and_get_a_key_url() {
+    const PYTHON: &str = "import asyncio, holdfast
+backend = asyncio.run(holdfast.aio.Client().connect('py', template='app', key_url_ttl_s=60))
+[key] = holdfast.Client().keys(prefix='py').keys
+print(key.template, key.template_version, backend.key_url)";
+    const JS: &str = "import { Client } from './js/src/index.js';
+const backend = await new Client().connectReady('js', undefined, { template: 'app', keyUrlTtlMs: 60000 });
+const [key] = (await new Client().keys({ prefix: 'js' })).keys;
+console.log(`${key.template} ${key.template_version} ${backend.key_url}`);";
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
+    let config = serde_json::json!({"executable": {"command": ["sleep", "600"]}, "ready": "none", "key_domain": "keys.invalid"});
+    let version = cluster.client().put_template("app", &config).await.unwrap().version;
+    for (mut command, arguments) in
+        [(python(), &["-c", PYTHON][..]), (Command::new("node"), &["--input-type=module", "-e", JS])]
+    {
+        command.args(arguments).current_dir(CLIENTS).env("HOLDFAST_CONTROLLER", cluster.url(0));
+        let output = timeout(LONG, command.kill_on_drop(true).output()).await.unwrap().unwrap();
+        let said = String::from_utf8_lossy(&output.stdout);
+        assert!(said.starts_with(&format!("app {version} http")), "{output:?}");
+        assert!(said.contains(".keys.invalid/?holdfast-token="), "{output:?}");
+    }
+}
+
 /// What the next line says after `word`.
 async fn next_line(lines: &mut Lines<BufReader<ChildStdout>>, word: &str) -> String {
     let line = timeout(LONG, lines.next_line()).await.unwrap().unwrap();

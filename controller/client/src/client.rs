@@ -8,8 +8,8 @@ use crate::targets::normal_url;
 use crate::transport::{Attempts, Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
 use crate::watch::KeyWatch;
 use bytes::Bytes;
-use futures::Stream;
-use holdfast_api::access_tokens::{AccessTokenInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
+use futures::{Stream, TryStreamExt};
+use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
 use holdfast_api::http::{
     BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClusterInfo, ClusterState, ClusterView,
@@ -19,11 +19,13 @@ use holdfast_api::http::{
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
 use holdfast_api::lock::{HeldLock, LockLease};
+use holdfast_api::templates::{Extended, Restriction, StartedFrom};
 use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl, TerminationKind};
 use holdfast_tls::ClientTls;
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use serde_json::{Map, Value};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -72,7 +74,7 @@ impl Client {
         Ok(self.connect_with(request, &ConnectOptions::default()).await?.backend)
     }
 
-    /// As [`Self::connect`], with more fields, such as the ttl of a new backend's key.
+    /// As [`Self::connect`], with more fields, such as a template or the ttl of a new backend's key.
     ///
     /// The ttl in the result may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
     /// own. A controller that is too old to know these fields ignores them, which is a [`ClientError::BadResponse`].
@@ -94,11 +96,27 @@ impl Client {
                     if matches!(error.kind, ApiErrorKind::KeyHeld | ApiErrorKind::NoDroneAvailable)
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
                         && wait.left_ms() > 0 => {}
+                Err(ClientError::Refused(mut error, status))
+                    if error.kind == ApiErrorKind::KeyUnheldNoSpawnConfig && options.template.is_some() =>
+                {
+                    error.message =
+                        "this controller's version does not support template. Upgrade the controllers; \
+                                     `holdfast cluster status` shows their versions"
+                            .to_owned();
+                    return Err(ClientError::Refused(error, status));
+                }
                 reply => break reply?,
             }
         };
         let connected: Connected = reply.json()?;
-        if let Some(field) = options.field_added_to(request).filter(|_| connected.ttl_ms.is_none()) {
+        let ignored = if connected.template != options.template {
+            Some("template")
+        } else if options.key_url_ttl_ms.is_some() && connected.key_url.is_none() {
+            Some("key_url_ttl_ms")
+        } else {
+            options.field_added_to(request).filter(|_| connected.ttl_ms.is_none())
+        };
+        if let Some(field) = ignored {
             let detail = format!(
                 "its version does not support {field}, and has connected to the backend {} without it. Upgrade the \
                  controllers, or omit the field",
@@ -179,14 +197,16 @@ impl Client {
 
     /// Streams all held keys, page by page.
     pub fn keys(&self, filter: KeyFilter) -> impl Stream<Item = Result<KeyInfo, ClientError>> + Send + use<> {
-        let client = self.clone();
-        rows(move |cursor| {
-            let (client, filter) = (client.clone(), filter.clone());
-            async move {
-                let page = client.keys_page(&filter, cursor).await?;
-                Ok((page.keys, page.next_cursor))
-            }
-        })
+        self.keys_with_templates(filter).map_ok(|key| key.base)
+    }
+
+    /// As [`Self::keys`], with the template of each key's backend.
+    pub fn keys_with_templates(
+        &self,
+        filter: KeyFilter,
+    ) -> impl Stream<Item = Result<Extended<KeyInfo, StartedFrom>, ClientError>> + Send + use<> {
+        let fields = vec![("namespace", filter.namespace), ("prefix", filter.prefix)];
+        self.listing(&["ctrl", "keys"], "keys", fields, filter.page_rows)
     }
 
     pub(crate) async fn open_watch(&self, watch: &KeyWatch) -> Result<Reply, ClientError> {
@@ -198,12 +218,22 @@ impl Client {
 
     /// Gets one held key. If it is free, the request is refused as `NotFound`.
     pub async fn key(&self, name: &str, namespace: &str) -> Result<KeyInfo, ClientError> {
+        Ok(self.key_with_template(name, namespace).await?.base)
+    }
+
+    /// As [`Self::key`], with the template of its backend.
+    pub async fn key_with_template(
+        &self,
+        name: &str,
+        namespace: &str,
+    ) -> Result<Extended<KeyInfo, StartedFrom>, ClientError> {
         let mut call = self.get(["ctrl", "key"]);
         call.query = key_query(name, namespace);
         self.run(&call).await?.json()
     }
 
-    /// Refuses further renewals of a key, so that its backend ends when the lease does.
+    /// Refuses further renewals of a key, so that its backend ends when the lease does. Its starts by the leader and by key URLs
+    /// are suspended too.
     pub async fn prevent_renewal(&self, name: &str, namespace: &str) -> Result<(), ClientError> {
         self.set_renewal("prevent-renewal", name, namespace).await
     }
@@ -247,23 +277,32 @@ impl Client {
         &self,
         filter: BackendFilter,
     ) -> impl Stream<Item = Result<BackendInfo, ClientError>> + Send + use<> {
-        let client = self.clone();
-        rows(move |cursor| {
-            let (client, filter) = (client.clone(), filter.clone());
-            async move {
-                let page = client.backends_page(&filter, cursor).await?;
-                Ok((page.backends, page.next_cursor))
-            }
-        })
+        self.backends_with_templates(filter).map_ok(|backend| backend.base)
+    }
+
+    /// As [`Self::backends`], with the template of each.
+    pub fn backends_with_templates(
+        &self,
+        filter: BackendFilter,
+    ) -> impl Stream<Item = Result<Extended<BackendInfo, StartedFrom>, ClientError>> + Send + use<> {
+        self.listing(&["ctrl", "backends"], "backends", vec![("prefix", filter.prefix)], filter.page_rows)
     }
 
     /// Gets one backend, if the service knows it.
     pub async fn backend(&self, id: &str) -> Result<Option<BackendInfo>, ClientError> {
+        Ok(self.backend_with_template(id).await?.map(|backend| backend.base))
+    }
+
+    /// As [`Self::backend`], with its template.
+    pub async fn backend_with_template(
+        &self,
+        id: &str,
+    ) -> Result<Option<Extended<BackendInfo, StartedFrom>>, ClientError> {
         // The API has no path for one backend. A listing is sorted by id, so the backend is the first row of those whose id
         // begins with it.
         let filter = BackendFilter { prefix: Some(id.to_owned()), page_rows: Some(1) };
-        let page = self.backends_page(&filter, None).await?;
-        Ok(page.backends.into_iter().find(|backend| backend.id == id))
+        let first = std::pin::pin!(self.backends_with_templates(filter)).try_next().await?;
+        Ok(first.filter(|backend| backend.base.id == id))
     }
 
     /// Gets one page of the drones.
@@ -281,14 +320,7 @@ impl Client {
         &self,
         filter: DroneFilter,
     ) -> impl Stream<Item = Result<DroneInfo, ClientError>> + Send + use<> {
-        let client = self.clone();
-        rows(move |cursor| {
-            let (client, filter) = (client.clone(), filter.clone());
-            async move {
-                let page = client.drones_page(&filter, cursor).await?;
-                Ok((page.drones, page.next_cursor))
-            }
-        })
+        self.listing(&["ctrl", "drones"], "drones", vec![("cluster", filter.cluster)], filter.page_rows)
     }
 
     /// Gets the state of the cluster and its members, as the leader sees it.
@@ -409,15 +441,15 @@ impl Client {
         &self,
         page_rows: Option<usize>,
     ) -> impl Stream<Item = Result<AccessTokenInfo, ClientError>> + Send + use<> {
-        let client = self.clone();
-        rows(move |cursor| {
-            let client = client.clone();
-            async move {
-                let page: AccessTokenPage =
-                    client.list(["ctrl", "tokens"], query([], page_rows, cursor)).await?;
-                Ok((page.tokens, page.next_cursor))
-            }
-        })
+        self.access_tokens_with_templates(page_rows).map_ok(|token| token.base)
+    }
+
+    /// As [`Self::access_tokens`], with the templates to which each is restricted.
+    pub fn access_tokens_with_templates(
+        &self,
+        page_rows: Option<usize>,
+    ) -> impl Stream<Item = Result<Extended<AccessTokenInfo, Restriction>, ClientError>> + Send + use<> {
+        self.listing(&["ctrl", "tokens"], "tokens", Vec::new(), page_rows)
     }
 
     /// Revokes the access token of that name: it is refused from now on, and its sockets are closed.
@@ -472,11 +504,35 @@ impl Client {
         self.run(&call).await?.json()
     }
 
+    /// Streams the rows that the pages of a listing have in `field`.
+    pub(crate) fn listing<T: DeserializeOwned + Send>(
+        &self,
+        path: &[&str],
+        field: &'static str,
+        filter: Vec<(&'static str, Option<String>)>,
+        page_rows: Option<usize>,
+    ) -> impl Stream<Item = Result<T, ClientError>> + Send + use<T> {
+        let (client, call) = (self.clone(), self.get(path.iter().copied()));
+        rows(move |cursor| {
+            let client = client.clone();
+            let call = Call { query: query(filter.clone(), page_rows, cursor), ..call.clone() };
+            async move {
+                let reply = client.run(&call).await?;
+                let mut page: Map<String, Value> = reply.json()?;
+                let parts = [field, "next_cursor"].map(|name| page.remove(name).unwrap_or_default());
+                serde_json::from_value(Value::Array(parts.into())).map_err(|error| ClientError::BadResponse {
+                    url: reply.url,
+                    detail: format!("{error} in its {field}"),
+                })
+            }
+        })
+    }
+
     pub(crate) async fn run(&self, call: &Call) -> Result<Reply, ClientError> {
         self.transport.run(call, &self.options).await
     }
 
-    fn get<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Call {
+    pub(crate) fn get<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Call {
         Call {
             method: Method::GET,
             path: path.into_iter().map(str::to_owned).collect(),
@@ -494,7 +550,7 @@ impl Client {
         }
     }
 
-    fn post_without_body<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Call {
+    pub(crate) fn post_without_body<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Call {
         let idempotency_key = self.options.idempotency_key.clone();
         Call { method: Method::POST, changes_state: true, idempotency_key, ..self.get(path) }
     }

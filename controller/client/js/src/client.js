@@ -26,7 +26,9 @@ export class Client {
     this.#deadlineMs = deadlineMs;
   }
 
-  async connect(key, spawnConfig, { namespace = "", tag = "", user, auth = {}, waitMs = 40_000, tokenTtlMs, requestId, signal } = {}) {
+  async connect(key, spawnConfig, options = {}) {
+    const { namespace = "", tag = "", user, auth = {}, waitMs = 40_000, requestId, signal } = options;
+    const { tokenTtlMs, template, keyUrlTtlMs } = options;
     const wait = new Wait(Math.min(waitMs, WAIT_MS_MAX));
     const hasKey = key !== undefined;
     const body = {
@@ -36,6 +38,8 @@ export class Client {
       auth,
       wait_ms: wait.wholeMs,
       token_ttl_ms: tokenTtlMs,
+      template,
+      key_url_ttl_ms: keyUrlTtlMs,
     };
     const more = { "spawn_config.ttl_ms": spawnConfig?.ttl_ms, "spawn_config.live": spawnConfig?.live, token_ttl_ms: tokenTtlMs };
     const added = Object.keys(more).find((field) => more[field] != null);
@@ -47,14 +51,21 @@ export class Client {
       try {
         const text = await this.#run(call, signal, wait.leftMs);
         const connection = parse(text, { backend_id: "string", key: "object" }, "a controller");
-        if (added && connection.ttl_ms === undefined) {
+        const ignored =
+          (connection.ttl_ms === undefined && added) ||
+          (template != null && connection.template !== template && "template") ||
+          (keyUrlTtlMs != null && !connection.key_url && "key_url_ttl_ms");
+        if (ignored) {
           throw new BadAnswer(
-            `the controller does not support ${added}, and has connected to the backend ${connection.backend_id} ` +
+            `the controller does not support ${ignored}, and has connected to the backend ${connection.backend_id} ` +
               "without it. Upgrade the controllers, or omit the field",
           );
         }
         return connection;
       } catch (error) {
+        if (template != null && error?.code === "KeyUnheldNoSpawnConfig") {
+          throw new BadAnswer("the controller does not support template. Upgrade the controllers");
+        }
         // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
         const hasWaited = ["KeyHeld", "NoDroneAvailable"].includes(error?.code) && bootMs() - wait.lastSentAtMs >= SLICE_MS / 2;
         if (!hasWaited || wait.leftMs === 0) throw error;

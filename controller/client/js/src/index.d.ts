@@ -32,6 +32,10 @@ export interface ConnectOptions extends Cancellable {
   waitMs?: number;
   /** How long the URL is valid (an hour). */
   tokenTtlMs?: number;
+  /** A stored spawn config to start, in place of `spawnConfig`. If the controller is too old for it, `BadAnswer` is thrown. */
+  template?: string;
+  /** With `template`: asks for a `key_url` that is valid this long (at most 30 days). */
+  keyUrlTtlMs?: number;
 }
 
 export interface KeyOptions extends Cancellable {
@@ -160,6 +164,11 @@ export interface Connection {
   ttl_ms?: number;
   /** When `token` and `url` expire, in cluster time. Absent for a static token. */
   token_expires_at_ms?: number;
+  /** The template that was asked for. */
+  template?: string;
+  /** A URL that belongs to the key, and starts the template whenever the key is free; if `keyUrlTtlMs` was given. */
+  key_url?: string;
+  key_url_expires_at?: number;
 }
 
 export interface Status {
@@ -183,6 +192,9 @@ export interface HeldKey extends Key {
   allow_renew: boolean;
   acquired_at: number;
   expires_at: number;
+  /** The template that its backend was started from. */
+  template?: string;
+  template_version?: number;
 }
 
 export interface KeyList {

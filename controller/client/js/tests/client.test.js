@@ -44,6 +44,23 @@ test("a ttl that the controller ignores is an error", async (t) => {
   assert.equal(requests.at(-1).body.spawn_config.ttl_ms, 90_000);
 });
 
+test("a template or key URL that the controller ignores is an error", async (t) => {
+  const held = { ...CONNECTION, key: { name: "k" }, ttl_ms: 6000 };
+  for (const [reply, message] of [
+    [refused(409, "KeyUnheldNoSpawnConfig"), /does not support template/],
+    [[200, held], /does not support template/],
+    [[200, { ...held, template: "t" }], /does not support key_url_ttl_ms/],
+  ]) {
+    const { url } = await fakeController(t, () => reply);
+    await assert.rejects(new Client(url).connect("k", undefined, { template: "t", keyUrlTtlMs: 1000 }), { name: "BadAnswer", message });
+  }
+});
+
+test("a listing continues after an empty page", async (t) => {
+  const { url } = await fakeController(t, ({ query }) => [200, query.cursor ? { keys: [{ name: "k" }] } : { keys: [], next_cursor: "x" }]);
+  assert.deepEqual((await new Client(url).keys()).keys, [{ name: "k" }]);
+});
+
 test("errors tell what happened", async (t) => {
   for (const [reply, kind] of [
     [refused(409, "KeyHeld"), Refused],

@@ -52,6 +52,22 @@ class RequestsTest(unittest.TestCase):
             self.assertEqual(client.connect("k", {"executable": {}, "ttl_ms": 90_000}).ttl_ms, 60_000)
             self.assertEqual(fake.requests[-1].body["spawn_config"]["ttl_ms"], 90_000)
 
+    def test_a_template_or_key_url_that_the_controller_ignores_is_an_error(self) -> None:
+        held: dict[str, Any] = {"backend_id": "b", "spawned": False, "status": "ready", "url": "u", "token": "t"}
+        held |= {"fencing_token": 3, "key": {"name": "k"}, "ttl_ms": 6000}
+        replies = [refused(409, "KeyUnheldNoSpawnConfig"), (200, held), (200, {**held, "template": "t"})]
+        with FakeController(lambda _: replies.pop(0)) as fake:
+            for field in ("template", "template", "key_url_ttl_ms"):
+                with self.assertRaisesRegex(holdfast.BadAnswer, f"does not support {field}"):
+                    holdfast.Client(fake.url).connect("k", template="t", key_url_ttl_s=1.5)
+            self.assertEqual(fake.requests[-1].body["key_url_ttl_ms"], 1500)
+
+    def test_a_listing_continues_after_an_empty_page(self) -> None:
+        key = {"name": "k", "namespace": "", "tag": "", "token": 1, "allow_renew": True, "acquired_at": 0, "expires_at": 1}
+        pages = {None: {"keys": [], "next_cursor": "x"}, "x": {"keys": [key]}}
+        with FakeController(lambda request: (200, pages[request.query.get("cursor")])) as fake:
+            self.assertEqual([key.name for key in holdfast.Client(fake.url).keys().keys], ["k"])
+
     def test_errors_tell_what_happened(self) -> None:
         for reply, error in (
             (refused(409, "KeyHeld"), holdfast.Refused),

@@ -130,12 +130,14 @@ class Client:
         wait_s: float = 40.0,
         request_id: str | None = None,
         token_ttl_s: float | None = None,
+        template: str | None = None,
+        key_url_ttl_s: float | None = None,
     ) -> Connection:
-        """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says."""
+        """Returns the backend that holds a key. If the key is free, a backend is started from `spawn_config` or `template`."""
         return await self._call(
             lambda client: client.connect(
                 key, spawn_config, namespace=namespace, tag=tag, user=user, auth=auth, wait_s=wait_s, request_id=request_id,
-                token_ttl_s=token_ttl_s,
+                token_ttl_s=token_ttl_s, template=template, key_url_ttl_s=key_url_ttl_s,
             )
         )
 

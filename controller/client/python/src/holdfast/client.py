@@ -62,14 +62,19 @@ class Client:
         wait_s: float = 40.0,
         request_id: str | None = None,
         token_ttl_s: float | None = None,
+        template: str | None = None,
+        key_url_ttl_s: float | None = None,
     ) -> Connection:
         """Returns the backend that holds a key. If the key is free, a backend is started as `spawn_config` says.
 
         Without a key a new one with a random name is made. `wait_s` is how long to wait for a key whose backend is ending.
         Controllers allow two minutes at most. `token_ttl_s` is how long the URL is valid, by default an hour.
 
+        `template` names a stored spawn config, in place of `spawn_config`. With it, `key_url_ttl_s` (at most 30 days) asks for
+        a `key_url`, which starts the key again whenever it is free.
+
         `ttl_ms` of the result may differ from that of `spawn_config`: it is lowered to the cluster's ceiling, and a held key
-        keeps its own. Raises `BadAnswer` if the controller is too old to know `ttl_ms`, `live` or `token_ttl_s`.
+        keeps its own. Raises `BadAnswer` if the controller is too old to know `ttl_ms`, `live`, `token_ttl_s` or `template`.
         """
         wait = Wait(min(wait_s, WAIT_S_MAX))
         body: dict[str, Any] = {"auth": auth or {}, "wait_ms": wait.whole_ms}
@@ -82,13 +87,23 @@ class Client:
         body |= {} if spawn_config is None else {"spawn_config": spawn_config}
         body |= {} if user is None else {"user": user}
         body |= {} if token_ttl_s is None else {"token_ttl_ms": round(token_ttl_s * 1000)}
+        body |= {} if template is None else {"template": template}
+        body |= {} if key_url_ttl_s is None else {"key_url_ttl_ms": round(key_url_ttl_s * 1000)}
         call = Call("POST", ("ctrl", "connect"), {}, body, headers)
-        connection = run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
+        try:
+            connection = run_waiting(self._transport, call, self._cancel, self._deadline_s, wait, Attempts()).read(Connection.of)
+        except Refused as error:
+            if template is not None and error.code == "KeyUnheldNoSpawnConfig":
+                raise BadAnswer("the controller does not support template. Upgrade the controllers") from None
+            raise
         added = [f"spawn_config.{name}" for name in ("ttl_ms", "live") if (spawn_config or {}).get(name) is not None]
         added += [] if token_ttl_s is None else ["token_ttl_ms"]
-        if added and connection.ttl_ms is None:
+        ignored = added if connection.ttl_ms is None else []
+        ignored += [] if connection.template == template else ["template"]
+        ignored += [] if key_url_ttl_s is None or connection.key_url else ["key_url_ttl_ms"]
+        if ignored:
             raise BadAnswer(
-                f"the controller does not support {added[0]}, and has connected to the backend {connection.backend_id} "
+                f"the controller does not support {ignored[0]}, and has connected to the backend {connection.backend_id} "
                 "without it. Upgrade the controllers, or omit the field"
             )
         return connection

@@ -70,6 +70,11 @@ class Connection(_Json):
     ttl_ms: int | None = None
     #: When `token` and `url` expire, in cluster time. None for a static token.
     token_expires_at_ms: int | None = None
+    #: The template that was asked for.
+    template: str | None = None
+    #: A URL that belongs to the key, and starts the template whenever the key is free; if `key_url_ttl_s` was given.
+    key_url: str | None = None
+    key_url_expires_at: int | None = None
 
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:
@@ -106,6 +111,9 @@ class HeldKey(_Json):
     drone: str = ""
     #: What the program that holds it calls itself.
     holder: str | None = None
+    #: The template that its backend was started from.
+    template: str | None = None
+    template_version: int | None = None
 
 
 @dataclass(frozen=True)
