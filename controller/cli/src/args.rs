@@ -5,10 +5,11 @@ use crate::doctor::DoctorArgs;
 use crate::listing::Limit;
 use crate::snapshot::SnapshotCommand;
 use crate::spawn_args::SpawnArgs;
+use crate::templates::TemplatesCommand;
 use crate::tokens::TokensCommand;
 use clap::{Args, Parser, Subcommand};
 use holdfast_client::api::address::check_host_port;
-use holdfast_client::api::http::{TOKEN_TTL_MS, check_auth_numbers};
+use holdfast_client::api::http::{KEY_URL_TTL_MS, TOKEN_TTL_MS, check_auth_numbers};
 use holdfast_client::api::names::check_cluster;
 use holdfast_client::api::watch::KeyPosition;
 use holdfast_client::api::{ControllerUrl, FieldError, LeaseConfig, request_id};
@@ -94,9 +95,12 @@ pub(crate) enum Command {
     Dev(DevArgs),
     /// Get the backend that holds a key; start one if the key is free
     Connect(Box<ConnectArgs>),
-    /// List and watch held keys, prevent their renewal, or free an expired one
+    /// List and watch held keys, keep them running, prevent their renewal, or revoke their URLs
     #[command(subcommand)]
     Keys(KeysCommand),
+    /// Store the templates from which keys start, and roll out new versions
+    #[command(subcommand)]
+    Templates(TemplatesCommand),
     /// Hold a key while a command runs on this machine, without a drone
     Run(crate::run::RunArgs),
     /// Hold keys from scripts, without a drone
@@ -161,7 +165,8 @@ pub(crate) struct DevArgs {
 #[command(after_help = "\
 Examples:
   holdfast connect --key notes --wait -- python3 server.py    # the backend of notes; started if the key is free
-  holdfast connect --key notes                                # only if a backend is running")]
+  holdfast connect --key notes                                # only if a backend is running
+  holdfast connect --key notes --template app --key-url 1d    # a URL that starts the key whenever it is free")]
 pub(crate) struct ConnectArgs {
     /// Name of the key; by default a new key with a random name
     #[arg(long, value_name = "NAME")]
@@ -175,6 +180,12 @@ pub(crate) struct ConnectArgs {
     /// Pool of drones to start the backend in
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) pool: String,
+    /// Template to start if the key is free, in place of an --image or a command
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["executable", "How", "pool"])]
+    pub(crate) template: Option<String>,
+    /// With --template: also get a URL that outlasts the key's backends and is valid this long, at most 30d
+    #[arg(long = "key-url", value_name = "DURATION", value_parser = duration_ms("key-url", KEY_URL_TTL_MS))]
+    pub(crate) key_url_ttl_ms: Option<u64>,
     /// User to issue the connection token to
     #[arg(long)]
     pub(crate) user: Option<String>,
@@ -240,12 +251,42 @@ Example:
     },
     /// Show one held key
     Show(KeyArgs),
-    /// Stop renewing a key: its backend is terminated when the lease runs out
+    /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
+    /// starts it again
     PreventRenewal(KeyArgs),
-    /// Undo prevent-renewal, if the key has not expired
+    /// Undo prevent-renewal: renew the key if it has not expired, and let keep and key URLs start it
     AllowRenewal(KeyArgs),
     /// Free a key that has expired
     Revoke(KeyArgs),
+    /// Revoke the key URLs and connection tokens that were issued for a key; open connections continue
+    RevokeTokens {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Only those of this user; by default everyone's
+        #[arg(long)]
+        user: Option<String>,
+    },
+    /// Keep a key running: the cluster starts it whenever it is free
+    Keep {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Template to start
+        #[arg(long, value_name = "NAME")]
+        template: String,
+        /// Tag with which the key is acquired
+        #[arg(long, default_value = "", hide_default_value = true)]
+        tag: String,
+    },
+    /// Undo keep: the key's backend keeps running, but is not restarted
+    Unkeep(KeyArgs),
+    /// List the keys that are kept or suspended, with their state
+    Kept {
+        /// Only keys that are kept with this template
+        #[arg(long, value_name = "NAME")]
+        template: Option<String>,
+        #[command(flatten)]
+        limit: Limit,
+    },
 }
 
 #[derive(Debug, Args)]

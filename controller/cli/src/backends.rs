@@ -2,17 +2,20 @@
 
 use crate::args::BackendsCommand;
 use crate::error::CliError;
-use crate::format::{clean, duration, key, time};
+use crate::format::{clean, duration, key, started_from, time};
 use crate::output::{Column, Out, fields};
 use crate::{listing, logs};
 use holdfast_client::api::TerminationKind;
 use holdfast_client::api::http::{BackendInfo, BackendMetrics};
+use holdfast_client::api::templates::{Extended, StartedFrom};
 use holdfast_client::{BackendFilter, Client};
 use nix::sys::signal::Signal;
 use serde::Serialize;
 use serde_json::json;
 
-const COLUMNS: [Column; 7] = [
+type BackendRow = Extended<BackendInfo, StartedFrom>;
+
+const COLUMNS: [Column; 8] = [
     Column::Left("ID"),
     Column::Left("KEY"),
     Column::Left("DRONE"),
@@ -20,13 +23,14 @@ const COLUMNS: [Column; 7] = [
     Column::Maybe("ADDRESS"),
     Column::Right("TOKEN"),
     Column::Right("AGE"),
+    Column::Maybe("TEMPLATE"),
 ];
 
 pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) -> Result<(), CliError> {
     match command {
         BackendsCommand::List { prefix, limit } => {
             let filter = BackendFilter { prefix, page_rows: listing::page_rows(limit.rows) };
-            let backends = listing::collect(client.backends(filter), limit.rows, out).await?;
+            let backends = listing::collect(client.backends_with_templates(filter), limit.rows, out).await?;
             // Ages are counted in cluster time, which a listing does not tell.
             let now = match backends.is_empty() || out.json {
                 true => None,
@@ -48,13 +52,13 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
     }
 }
 
-async fn find(client: &Client, id: &str) -> Result<BackendInfo, CliError> {
-    client.backend(id).await?.ok_or_else(|| {
+async fn find(client: &Client, id: &str) -> Result<BackendRow, CliError> {
+    client.backend_with_template(id).await?.ok_or_else(|| {
         CliError::Failed(format!("there is no backend {}; `holdfast backends list` shows them", clean(id)))
     })
 }
 
-fn row(backend: &BackendInfo, now: Option<u64>) -> Vec<String> {
+fn row(Extended { base: backend, more }: &BackendRow, now: Option<u64>) -> Vec<String> {
     vec![
         backend.id.clone(),
         key(&backend.key.namespace, &backend.key.name),
@@ -63,14 +67,16 @@ fn row(backend: &BackendInfo, now: Option<u64>) -> Vec<String> {
         backend.address.map(|address| address.to_string()).unwrap_or_default(),
         backend.fencing_token.to_string(),
         now.map_or_else(|| "-".to_owned(), |now| duration(now.saturating_sub(backend.created_at))),
+        started_from(more),
     ]
 }
 
-fn shown(backend: &BackendInfo) -> String {
+fn shown(Extended { base: backend, more }: &BackendRow) -> String {
     fields(&[
         ("id", backend.id.clone()),
         ("key", key(&backend.key.namespace, &backend.key.name)),
         ("tag", clean(&backend.key.tag)),
+        ("template", started_from(more)),
         ("cluster", clean(&backend.cluster)),
         ("drone", backend.drone.clone()),
         ("status", format!("{} since {}", backend.status, time(backend.status_at))),

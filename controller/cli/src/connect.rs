@@ -3,10 +3,10 @@
 use crate::args::ConnectArgs;
 use crate::backends::{exit, word};
 use crate::error::CliError;
-use crate::format::{clean, duration, key, yes_no};
+use crate::format::{clean, duration, key, time, yes_no};
 use crate::output::{Out, fields};
 use futures::{Stream, TryStreamExt};
-use holdfast_client::api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse};
+use holdfast_client::api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse, Connected};
 use holdfast_client::api::{BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use std::net::SocketAddr;
@@ -18,7 +18,12 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
     let request = request(&args)?;
     let client = client
         .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
-    let options = args.spawn.options().with_token_ttl_ms(args.token_ttl_ms);
+    let options = args
+        .spawn
+        .options()
+        .with_token_ttl_ms(args.token_ttl_ms)
+        .with_template(args.template)
+        .with_key_url_ttl_ms(args.key_url_ttl_ms);
     let mut response = client.connect_with(&request, &options).await?;
     if let Some((asked_ms, ttl_ms)) =
         options.ttl_ms().zip(response.ttl_ms).filter(|(asked, got)| asked != got)
@@ -28,10 +33,10 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
         out.note(&format!("the key's ttl is {}, {why}, and not {}", duration(ttl_ms), duration(asked_ms)));
     }
     if !args.wait {
-        return out.result(&response, &shown(&response.backend));
+        return out.result(&response, &shown(&response, response.backend.address));
     }
     if !out.json {
-        out.text(&shown(&ConnectResponse { address: None, ..response.backend.clone() }))?;
+        out.text(&shown(&response, None))?;
     }
     let end = wait(&client, &mut response.backend, Duration::from_millis(args.wait_timeout_ms), out).await;
     match (&end, response.backend.address) {
@@ -52,9 +57,14 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
         None if named => Some(format!("lk-{:032x}", rand::random::<u128>())),
         None => None,
     };
-    if spawn_config.is_none() {
+    if args.key_url_ttl_ms.is_some() && args.template.is_none() {
+        return Err(CliError::Usage(
+            "--key-url needs a --template, from which the URL starts the key".to_owned(),
+        ));
+    }
+    if spawn_config.is_none() && args.template.is_none() {
         if args.key.is_none() {
-            let problem = "give a --key to connect to, or an --image or -- COMMAND to start";
+            let problem = "give a --key to connect to, or a --template, an --image or -- COMMAND to start";
             return Err(CliError::Usage(problem.to_owned()));
         }
         if !args.pool.is_empty() {
@@ -70,7 +80,8 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     })
 }
 
-fn shown(response: &ConnectResponse) -> String {
+fn shown(connected: &Connected, address: Option<SocketAddr>) -> String {
+    let response = &connected.backend;
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     fields(&[
         ("backend", response.backend_id.clone()),
@@ -78,13 +89,16 @@ fn shown(response: &ConnectResponse) -> String {
         ("status", response.status.to_string()),
         ("key", key(&response.key.namespace, &response.key.name)),
         ("tag", clean(&response.key.tag)),
+        ("template", text(&connected.template)),
         ("fencing token", response.fencing_token.to_string()),
         ("token", response.token.clone()),
         ("secret token", text(&response.secret_token)),
         ("url", clean(&response.url)),
+        ("key url", text(&connected.key_url)),
+        ("key url until", connected.key_url_expires_at.map(time).unwrap_or_default()),
         ("status url", clean(&response.status_url)),
         ("drone", text(&response.drone)),
-        ("address", response.address.map(|address| address.to_string()).unwrap_or_default()),
+        ("address", address.map(|address| address.to_string()).unwrap_or_default()),
     ])
 }
 
@@ -312,6 +326,13 @@ mod tests {
             &["--image", "app", "--cwd", "/"],
             &["--image", "app", "--", "sh"],
             &["--pull", "Never", "--", "sh"],
+            &["--template", "t", "--", "sh"],
+            &["--template", "t", "--image", "app"],
+            &["--template", "t", "--ttl", "6s"],
+            &["--template", "t", "--pool", "p"],
+            &["--template", "t", "--key-url", "31d"],
+            &["--key", "k", "--key-url", "1d"],
+            &["--key-url", "1d", "--", "sh"],
         ] {
             assert!(matches!(parsed(bad), Err(CliError::Usage(_))), "{bad:?}");
         }

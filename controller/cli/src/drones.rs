@@ -60,6 +60,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
         return out.result(&result, &format!("the name {name} {text} by Plane drones"));
     }
     let drone = find(client, &name, cluster).await?;
+    note_kept_keys(client, &drone.cluster, &name, "as soon as it is declared lost", out).await;
     if !yes {
         let cluster = client.cluster_view().await?;
         let ceiling_ms = cluster.max_ttl_ms.unwrap_or(cluster.info.lease.unwrap_or_default().expiry_ms);
@@ -75,6 +76,17 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
         (false, _) => "was already declared lost".to_owned(),
     };
     out.result(&result, &format!("{name} {text}"))
+}
+
+/// Says what happens to a drone's kept keys. Older controllers have no such listing, and its failure must not stop the command.
+async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
+    let counted = client.kept_keys(None, Some(LIST_LIMIT_MAX)).try_fold(0, |sum, kept| {
+        let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);
+        std::future::ready(Ok(sum + u64::from(is_here && !kept.suspended)))
+    });
+    if let Ok(kept @ 1..) = counted.await {
+        out.note(&format!("{name} has {}, which will start on other drones {when}", count(kept, "kept key")));
+    }
 }
 
 /// What an operator must know before a drone is declared lost.
@@ -118,6 +130,13 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
         None => client.drain(&cluster, &name).await?,
         Some(_) => client.drain_with(&cluster, &name, &DrainRequest { deadline_ms, undo: false }).await?,
     };
+    if result.remaining != Some(0) {
+        let when = match deadline_ms {
+            Some(_) => "at the deadline",
+            None => "only once terminated, as by --deadline: kept keys have no idle limit",
+        };
+        note_kept_keys(client, &cluster, &name, when, out).await;
+    }
     let mut text = drained(&result);
     if wait {
         let time_ms = wait_timeout_ms.saturating_add(deadline_ms.unwrap_or(0));

@@ -90,7 +90,9 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
             "`holdfast drones list` lists the drones. `connect --wait-for-drone` waits for one."
         }
         ApiErrorKind::KeyHeld => "`holdfast keys show` shows its holder.",
-        ApiErrorKind::KeyUnheldNoSpawnConfig => "To start a backend, add an --image or -- COMMAND.",
+        ApiErrorKind::KeyUnheldNoSpawnConfig => {
+            "To start a backend, add a --template, an --image or -- COMMAND."
+        }
         ApiErrorKind::NoClusterProvided => "Specify the cluster with --cluster HOST:PORT.",
         ApiErrorKind::KeyNotExpired => "`holdfast keys prevent-renewal` lets it expire.",
         ApiErrorKind::Unauthorized => "Provide an access token with --token-file or HOLDFAST_TOKEN.",
@@ -98,6 +100,7 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::BackendFailing => {
             "`holdfast backends list` and `holdfast backends logs` show what went wrong."
         }
+        ApiErrorKind::ChangeUnsafe if error.message.contains("kept") => "`holdfast keys kept` lists them.",
         ApiErrorKind::ChangeInProgress | ApiErrorKind::ChangeUnsafe => {
             "`holdfast cluster status` shows the members."
         }

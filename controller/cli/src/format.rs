@@ -1,5 +1,7 @@
 //! Times and texts for people.
 
+use holdfast_client::api::templates::StartedFrom;
+
 /// A duration in at most two units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3d 4h`.
 pub(crate) fn duration(ms: u64) -> String {
     let two = |big: u64, big_unit: &str, small: u64, small_unit: &str| match small {
@@ -45,6 +47,12 @@ pub(crate) fn key(namespace: &str, name: &str) -> String {
         "" => clean(name),
         _ => format!("{}/{}", clean(namespace), clean(name)),
     }
+}
+
+/// `TEMPLATE@VERSION`, or nothing for a backend without a template.
+pub(crate) fn started_from(from: &StartedFrom) -> String {
+    let both = from.template.as_ref().zip(from.template_version);
+    both.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default()
 }
 
 /// `yes` or `no`.

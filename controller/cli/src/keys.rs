@@ -2,17 +2,18 @@
 
 use crate::args::{KeyArgs, KeysCommand};
 use crate::error::CliError;
-use crate::format::{clean, duration, key, time, time_left, yes_no};
-use crate::listing;
+use crate::format::{clean, duration, key, started_from, time, time_left, yes_no};
 use crate::output::{Column, Out, fields};
+use crate::{kept, listing};
 use futures::StreamExt;
 use holdfast_client::api::http::KeyInfo;
+use holdfast_client::api::templates::{KeepKey, RevokeKeyTokens, StartedFrom};
 use holdfast_client::api::watch::KeyEvent;
 use holdfast_client::{Client, KeyFilter, KeyWatch};
 use serde_json::json;
 use std::pin::pin;
 
-const COLUMNS: [Column; 9] = [
+const COLUMNS: [Column; 10] = [
     Column::Maybe("NAMESPACE"),
     Column::Left("NAME"),
     Column::Maybe("TAG"),
@@ -22,21 +23,22 @@ const COLUMNS: [Column; 9] = [
     Column::Left("RENEWS"),
     Column::Right("EXPIRES IN"),
     Column::Maybe("TTL"),
+    Column::Maybe("TEMPLATE"),
 ];
 
 pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
     match command {
         KeysCommand::List { namespace, prefix, limit } => {
             let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
-            let keys = listing::collect(client.keys(filter), limit.rows, out).await?;
-            listing::print(&keys, out, "no keys held", &COLUMNS, row)
+            let keys = listing::collect(client.keys_with_templates(filter), limit.rows, out).await?;
+            listing::print(&keys, out, "no keys held", &COLUMNS, |key| row(&key.base, &key.more))
         }
         KeysCommand::Watch { namespace, prefix, from, renewals } => {
             watch(client, KeyWatch { namespace, prefix, from, renewals }, out).await
         }
         KeysCommand::Show(KeyArgs { name, namespace }) => {
-            let info = client.key(&name, &namespace).await?;
-            out.result(&info, &shown(&info))
+            let info = client.key_with_template(&name, &namespace).await?;
+            out.result(&info, &shown(&info.base, &info.more))
         }
         KeysCommand::PreventRenewal(KeyArgs { name, namespace }) => {
             client.prevent_renewal(&name, &namespace).await?;
@@ -55,6 +57,35 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             client.revoke_key(&name, &namespace).await?;
             done(out, &name, &namespace, "is free")
         }
+        KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user } => {
+            let whose =
+                user.as_deref().map_or_else(|| "all users".to_owned(), |user| format!("the user {user:?}"));
+            let text = format!(
+                "revoked the key URLs and connection tokens of {whose} for {}",
+                key(&namespace, &name)
+            );
+            let request = RevokeKeyTokens { name, namespace, user };
+            client.revoke_key_tokens(&request).await?;
+            out.result(&request, &text)
+        }
+        KeysCommand::Keep { key: KeyArgs { name, namespace }, template, tag } => {
+            let text =
+                format!("{} is kept: it starts from {template} whenever it is free", key(&namespace, &name));
+            let request = KeepKey { name, namespace, tag, template };
+            client.keep_key(&request).await?;
+            out.result(&request, &text)
+        }
+        KeysCommand::Unkeep(KeyArgs { name, namespace }) => {
+            let was_kept = client.unkeep_key(&name, &namespace).await?;
+            let text =
+                if was_kept { "is no longer kept; its backend is left running" } else { "was not kept" };
+            done(out, &name, &namespace, text)
+        }
+        KeysCommand::Kept { template, limit } => {
+            let keys = client.kept_keys(template, listing::page_rows(limit.rows));
+            let keys = listing::collect(keys, limit.rows, out).await?;
+            listing::print(&keys, out, "no kept keys", &kept::COLUMNS, kept::row)
+        }
     }
 }
 
@@ -62,7 +93,7 @@ fn done(out: &Out, name: &str, namespace: &str, what: &str) -> Result<(), CliErr
     out.result(&json!({ "name": name, "namespace": namespace }), &format!("{} {what}", key(namespace, name)))
 }
 
-fn row(info: &KeyInfo) -> Vec<String> {
+fn row(info: &KeyInfo, from: &StartedFrom) -> Vec<String> {
     vec![
         info.namespace.clone(),
         info.name.clone(),
@@ -73,6 +104,7 @@ fn row(info: &KeyInfo) -> Vec<String> {
         yes_no(info.allow_renew),
         time_left(info.expires_in_ms),
         info.ttl_ms.map(duration).unwrap_or_default(),
+        started_from(from),
     ]
 }
 
@@ -108,13 +140,14 @@ fn line(event: &KeyEvent) -> String {
     format!("{}  {kind:8}  {key}{by}{until}  token {}", time(event.time), event.token)
 }
 
-fn shown(info: &KeyInfo) -> String {
+fn shown(info: &KeyInfo, from: &StartedFrom) -> String {
     let held_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms).saturating_sub(info.acquired_at);
     fields(&[
         ("name", info.name.clone()),
         ("namespace", info.namespace.clone()),
         ("tag", info.tag.clone()),
         ("backend", info.backend.clone()),
+        ("template", started_from(from)),
         ("program", info.holder.clone().unwrap_or_default()),
         ("drone", info.drone.clone()),
         ("fencing token", info.token.to_string()),
@@ -137,6 +170,7 @@ mod tests {
 
     #[test]
     fn a_held_key_is_shown_with_its_times() {
+        let from = StartedFrom::default();
         let mut info = KeyInfo {
             name: "room".into(),
             namespace: String::new(),
@@ -152,16 +186,16 @@ mod tests {
             ttl_ms: None,
         };
         assert_eq!(
-            shown(&info),
+            shown(&info, &from),
             "name           room\ntag            t\nbackend        ba-1\ndrone          dr-a\nfencing token  7\n\
              renews         no\nacquired       1970-01-01T00:00:01Z (18s ago)\nexpires        in 42s"
         );
         info.expires_in_ms = -1;
-        assert!(shown(&info).ends_with("expired"));
+        assert!(shown(&info, &from).ends_with("expired"));
         info.ttl_ms = Some(600_000);
-        assert!(shown(&info).ends_with("expired\nttl            10m"));
+        assert!(shown(&info, &from).ends_with("expired\nttl            10m"));
         assert_eq!(
-            crate::output::table(&COLUMNS, &[row(&info)]),
+            crate::output::table(&COLUMNS, &[row(&info, &from)]),
             "NAME  TAG  BACKEND  DRONE  TOKEN  RENEWS  EXPIRES IN  TTL\n\
              room  t    ba-1     dr-a       7  no         expired  10m"
         );

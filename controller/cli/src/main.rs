@@ -31,6 +31,7 @@ mod drones;
 mod env_file;
 mod error;
 mod format;
+mod kept;
 mod keys;
 mod listing;
 mod lock;
@@ -40,9 +41,11 @@ mod output;
 mod programs;
 mod progress;
 mod retention;
+mod roll;
 mod run;
 mod snapshot;
 mod spawn_args;
+mod templates;
 mod tokens;
 
 use args::{CONFIG_VARIABLE, Cli, Command};
@@ -96,6 +99,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Dev(args) => dev::run(args, &out).await,
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
+        Command::Templates(command) => templates::run(&client()?, command, &out).await,
         Command::Run(args) => return run::run(&client()?, args, &out).await,
         Command::Lock(command) => return lock::run(&client()?, command, &out).await,
         Command::Backends(command) => backends::run(&client()?, command, &out).await,

@@ -7,14 +7,16 @@ use crate::output::{Column, Out};
 use clap::{Args, Subcommand};
 use holdfast_client::Client;
 use holdfast_client::api::access_tokens::{AccessTokenInfo, CreateAccessToken};
+use holdfast_client::api::templates::{Extended, Restriction};
 use holdfast_client::api::{AccessGrant, AccessRole};
 use holdfast_program::settings::duration_ms;
 use serde_json::json;
 
-const COLUMNS: [Column; 5] = [
+const COLUMNS: [Column; 6] = [
     Column::Left("NAME"),
     Column::Left("ROLE"),
     Column::Maybe("FOR"),
+    Column::Maybe("TEMPLATES"),
     Column::Left("CREATED"),
     Column::Right("EXPIRES IN"),
 ];
@@ -46,6 +48,7 @@ Roles:
 
 Examples:
   holdfast tokens create alice --role admin
+  holdfast tokens create web --role connect --templates notes,sheets
   holdfast tokens create dr-a --role drone --drone dr-a | install -m 0600 -o holdfast /dev/stdin /etc/holdfast/drone-token")]
 pub(crate) struct CreateArgs {
     /// Name of the access token, shown in listings and the audit log
@@ -59,6 +62,9 @@ pub(crate) struct CreateArgs {
     /// With --role connect: restrict the token to keys in this namespace
     #[arg(long, value_name = "NAMESPACE")]
     pub(crate) namespace: Option<String>,
+    /// With --role connect: the token starts only these templates, sees only their backends, and takes no locks
+    #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
+    pub(crate) templates: Option<Vec<String>>,
     /// How long the token is valid; by default until it is revoked
     #[arg(long = "expires-in", value_name = "DURATION", value_parser = duration_ms("expires-in", 1..=u64::MAX))]
     pub(crate) expires_in_ms: Option<u64>,
@@ -66,17 +72,17 @@ pub(crate) struct CreateArgs {
 
 pub(crate) async fn run(client: &Client, command: TokensCommand, out: &Out) -> Result<(), CliError> {
     match command {
-        TokensCommand::Create(CreateArgs { name, role, drone, namespace, expires_in_ms }) => {
+        TokensCommand::Create(CreateArgs { name, role, drone, namespace, templates, expires_in_ms }) => {
             let request = CreateAccessToken { name, role, drone, namespace, expires_in_ms };
             request.check()?;
-            let created = client.create_access_token(&request).await?;
+            let created = client.create_access_token_with(&request, &Restriction { templates }).await?;
             if !out.json {
                 out.note("keep this secret; it is not shown again:");
             }
-            out.result(&created, &created.secret)
+            out.result(&created, &created.base.secret)
         }
         TokensCommand::List { limit } => {
-            let tokens = client.access_tokens(listing::page_rows(limit.rows));
+            let tokens = client.access_tokens_with_templates(listing::page_rows(limit.rows));
             let tokens = listing::collect(tokens, limit.rows, out).await?;
             listing::print(&tokens, out, "no access tokens", &COLUMNS, row)
         }
@@ -87,12 +93,13 @@ pub(crate) async fn run(client: &Client, command: TokensCommand, out: &Out) -> R
     }
 }
 
-fn row(token: &AccessTokenInfo) -> Vec<String> {
+fn row(Extended { base: token, more }: &Extended<AccessTokenInfo, Restriction>) -> Vec<String> {
     let AccessGrant { role, drone, namespace } = &token.grant;
     vec![
         clean(&token.name),
         role.as_str().to_owned(),
         drone.as_ref().or(namespace.as_ref()).map_or_else(String::new, |only| clean(only)),
+        more.templates.as_deref().unwrap_or_default().join(","),
         time(token.created_at),
         token.expires_in_ms.map_or_else(|| "never".to_owned(), duration),
     ]

@@ -217,7 +217,7 @@ async fn a_drain_can_have_a_deadline_be_waited_for_and_be_undone() {
     .await;
     let drained = run(&controller.url, &["drones", "drain", "dr-a", "--deadline", "5m", "--wait"]).await;
     assert_eq!(stdout(&drained), "dr-a accepts no new backends and has none\n");
-    assert_eq!(controller.lines().iter().filter(|line| line.starts_with("GET")).count(), 4);
+    assert_eq!(controller.lines().iter().filter(|line| line.starts_with("GET /ctrl/drones")).count(), 4);
     let cluster = ["--cluster", "c"];
     let drained = run(&controller.url, &[&["drones", "drain", "dr-a"][..], &cluster].concat()).await;
     assert_eq!(stdout(&drained), "dr-a accepts no new backends and has 3 backends\n");

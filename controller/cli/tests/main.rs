@@ -13,6 +13,7 @@ mod commands;
 mod dev;
 mod lost;
 mod printed;
+mod templates;
 mod tokens;
 mod waiting;
 mod watch;

@@ -87,6 +87,7 @@ impl Plan {
                     ("--peer-listen", peer_listen.to_string()),
                     ("--advertise-url", url.clone()),
                     ("--default-cluster", cluster.clone()),
+                    ("--default-key-domain", format!("keys.{cluster}")),
                     // Only this machine reaches it.
                     ("--auth", "none".to_owned()),
                 ];
@@ -159,7 +160,8 @@ mod tests {
         assert_eq!(
             first.process.args.join(" "),
             "--data-dir /d/controller-1 --listen 127.0.0.1:7101 --peer-listen 127.0.0.1:7201 \
-             --advertise-url http://127.0.0.1:7101 --default-cluster localhost:7100 --auth none"
+             --advertise-url http://127.0.0.1:7101 --default-cluster localhost:7100 \
+             --default-key-domain keys.localhost:7100 --auth none"
         );
         assert_eq!(plan.init().cluster.members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
         assert_eq!(

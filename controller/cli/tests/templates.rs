@@ -1,0 +1,249 @@
+//! Templates and kept keys, against a controller that responds as the test says.
+
+use crate::commands::{assert_fails, command, run, stderr, stdout};
+use holdfast_client::api::ApiErrorKind;
+use holdfast_program::fake_controller::{CONNECTED, Fake, json, refusal};
+use serde_json::{Value, json as value};
+use std::process::Output;
+use std::sync::Mutex;
+
+async fn holdfast(controller: &Fake, line: &str) -> Output {
+    run(&controller.url, &line.split(' ').collect::<Vec<_>>()).await
+}
+
+fn last_request(controller: &Fake) -> (String, Value) {
+    let asked = controller.asked().pop().unwrap();
+    (asked.line, serde_json::from_str(&asked.body).unwrap_or_default())
+}
+
+fn template(version: u64) -> Value {
+    value!({"name": "t", "version": version, "kept_keys": 2, "spawn_config": {"cluster": "c"}})
+}
+
+fn kept(name: &str, version: u64) -> Value {
+    value!({"name": name, "template": "t", "suspended": name == "paused", "held": true, "quick_ends": 0, "backend": {
+        "id": name, "cluster": "c", "drone": "dr-a", "status": "ready", "ending": false, "age_ms": 0,
+        "template": "t", "template_version": version}})
+}
+
+fn crashed() -> Value {
+    value!({"id": "ba-1", "key": {"name": "a"}, "cluster": "c", "drone": "dr-a", "status": "terminated", "exit_code": 3,
+        "fencing_token": 7, "created_at": 0, "status_at": 1, "template": "t", "template_version": 2})
+}
+
+#[tokio::test]
+async fn a_template_is_read_from_a_file_or_standard_input_and_stored_once() {
+    let controller = Fake::start(|number, _| match number {
+        0 => refusal(ApiErrorKind::OutcomeUnknown),
+        _ => json(&template(9).to_string()),
+    })
+    .await;
+    let file = tempfile::NamedTempFile::new().unwrap();
+    let put = ["templates", "put", "t", file.path().to_str().unwrap()];
+    std::fs::write(&file, "\u{feff}{\"pool\":\r\n\"p\"}").unwrap();
+    let stored = run(&controller.url, &put).await;
+    assert_eq!(
+        stdout(&stored),
+        "t is stored as version 9; `holdfast templates roll t` restarts its 2 kept keys\n"
+    );
+    let asked = controller.asked();
+    assert!(asked[0].idempotency_key.is_some() && asked[0].idempotency_key == asked[1].idempotency_key);
+    let mut piped = command(&controller.url, &["templates", "put", "u", "-"]);
+    assert!(piped.stdin(file.reopen().unwrap()).output().await.unwrap().status.success());
+    assert_eq!(last_request(&controller), ("PUT /ctrl/templates/u".to_owned(), value!({"pool": "p"})));
+
+    std::fs::write(&file, "{\"pool\": \"p\",\n}").unwrap();
+    assert_fails(&run(&controller.url, &put).await, 2, "is not a JSON object: trailing comma at line 2");
+    assert_fails(
+        &holdfast(&controller, "templates put t /no/such/file").await,
+        2,
+        "/no/such/file: No such file",
+    );
+    assert_fails(&holdfast(&controller, "templates delete ..").await, 2, "template ");
+    assert_eq!(controller.asked().len(), 3);
+    assert_eq!(stdout(&holdfast(&controller, "templates show t").await), "{\n  \"cluster\": \"c\"\n}\n");
+}
+
+#[tokio::test]
+async fn each_change_reaches_its_route() {
+    let controller = Fake::start(|_, _| json(r#"{"updated":true}"#)).await;
+    for (line, route, body) in [
+        (
+            "keys keep k --template t --tag g",
+            "POST /ctrl/key/keep",
+            value!({"name": "k", "namespace": "", "tag": "g", "template": "t"}),
+        ),
+        ("keys unkeep k --namespace n", "POST /ctrl/key/unkeep", value!({"name": "k", "namespace": "n"})),
+        ("keys revoke-tokens k", "POST /ctrl/key/revoke", value!({"name": "k", "namespace": ""})),
+        (
+            "keys revoke-tokens k --user u",
+            "POST /ctrl/key/revoke",
+            value!({"name": "k", "namespace": "", "user": "u"}),
+        ),
+        ("templates delete t", "DELETE /ctrl/templates/t", Value::Null),
+    ] {
+        assert!(holdfast(&controller, line).await.status.success(), "{line}");
+        assert_eq!(last_request(&controller), (route.to_owned(), body));
+    }
+}
+
+#[tokio::test]
+async fn listings_show_templates_also_after_an_empty_page() {
+    let controller = Fake::start(|_, asked| {
+        let held = value!({"name": "a", "namespace": "", "tag": "", "token": 7, "allow_renew": true, "acquired_at": 0,
+            "expires_at": 1, "expires_in_ms": 1, "template": "t", "template_version": 2});
+        let key = if asked.line.contains("/kept") { kept("a", 2) } else { held };
+        let token = value!({"name": "web", "role": "connect", "created_at": 0, "templates": ["t", "u"]});
+        let page = match asked.line.contains("cursor=") {
+            true => value!({"keys": [key], "backends": [crashed()], "tokens": [token], "templates": [template(2)]}),
+            false => value!({"keys": [], "backends": [], "tokens": [], "templates": [], "next_cursor": "x"}),
+        };
+        json(&page.to_string())
+    })
+    .await;
+    for line in ["keys list", "keys kept", "backends list", "backends show ba-1"] {
+        assert!(stdout(&holdfast(&controller, line).await).contains("  t@2"), "{line}");
+        let output = holdfast(&controller, &format!("{line} --json")).await;
+        assert!(stdout(&output).contains(r#""template_version": 2"#), "{output:?}");
+    }
+    assert!(stdout(&holdfast(&controller, "tokens list").await).contains("web   connect  t,u"));
+    assert!(
+        stdout(&holdfast(&controller, "templates list").await).ends_with("t           2          2  c\n")
+    );
+}
+
+#[tokio::test]
+async fn a_connect_fails_unless_the_response_has_its_template_and_key_url() {
+    let controller = Fake::start(|number, _| {
+        let more = ["", r#""template":"t","#, r#""template":"t","key_url":"http://k/","#];
+        match more.get(number) {
+            Some(more) => json(&format!(r#"{{{more}"ttl_ms":6000,{}"#, &CONNECTED[1..])),
+            None => refusal(ApiErrorKind::KeyUnheldNoSpawnConfig),
+        }
+    })
+    .await;
+    let connect = || holdfast(&controller, "connect --template t --key-url 1d");
+    assert_fails(&connect().await, 1, "does not support template");
+    assert_fails(&connect().await, 1, "does not support key_url_ttl_ms");
+    assert!(stdout(&connect().await).contains("key url        http://k/\n"));
+    assert_eq!(last_request(&controller).1["key_url_ttl_ms"], 86_400_000);
+    assert_fails(&connect().await, 1, "does not support template");
+}
+
+#[tokio::test]
+async fn a_token_whose_restriction_was_ignored_is_revoked_and_its_secret_not_shown() {
+    let controller = Fake::start(|number, _| {
+        let templates = (number == 0).then_some(["t", "u"]);
+        let token = value!({"secret": "hf-x", "name": "web", "role": "connect", "created_at": 0, "templates": templates});
+        if number < 4 { json(&token.to_string()) } else { refusal(ApiErrorKind::Forbidden) }
+    })
+    .await;
+    let create = || holdfast(&controller, "tokens create web --role connect --templates t,u");
+    assert_eq!(stdout(&create().await), "hf-x\n");
+    assert_eq!(last_request(&controller).1["templates"], value!(["t", "u"]));
+    for fate in ["which is now revoked", "which you must revoke"] {
+        let output = create().await;
+        assert_fails(&output, 1, fate);
+        assert!(!stderr(&output).contains("hf-x"));
+        assert_eq!(last_request(&controller).0, "DELETE /ctrl/tokens?name=web");
+    }
+}
+
+#[tokio::test]
+async fn drain_and_lost_count_the_kept_keys_if_the_controller_knows_any() {
+    for is_released in [false, true] {
+        let controller = Fake::start(move |_, asked| {
+            if is_released && asked.line.contains("/kept") {
+                return refusal(ApiErrorKind::NotFound);
+            }
+            let mut keys = [kept("a", 1), kept("paused", 1), kept("elsewhere", 1)];
+            keys[2]["backend"]["cluster"] = value!("other");
+            let drone = value!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": true, "draining": false,
+                "backend_count": 2, "version": "0"});
+            json(&value!({"updated": true, "remaining": 2, "keys": keys, "drones": [drone]}).to_string())
+        })
+        .await;
+        for (line, when) in [
+            ("drones lost dr-a --yes", "as soon as"),
+            ("drones drain dr-a", "only once terminated"),
+            ("drones drain dr-a --deadline 1m", "at the deadline"),
+        ] {
+            let output = holdfast(&controller, line).await;
+            let is_said =
+                stderr(&output).contains(&format!("1 kept key, which will start on other drones {when}"));
+            assert!(output.status.success() && is_said != is_released, "{output:?}");
+        }
+    }
+}
+
+/// Three keys run version 1 of 2. `restart` gets the newest version and the key whose backend is terminated. Every seventh
+/// request finds no leader.
+async fn rolling(restart: fn(&mut u64, &mut Value)) -> Fake {
+    let state = Mutex::new((2, ["a", "b", "paused"].map(|name| kept(name, 1))));
+    Fake::start(move |number, asked| {
+        if number % 7 == 2 {
+            return refusal(ApiErrorKind::NoLeader);
+        }
+        let (version, keys) = &mut *state.lock().unwrap();
+        let body = match asked.line.split(['/', '?']).collect::<Vec<_>>()[2..] {
+            ["templates", "t"] => template(*version),
+            ["keys", "kept", _] => value!({"keys": keys}),
+            ["b", id, "soft-terminate"] => {
+                restart(version, keys.iter_mut().find(|key| key["name"] == id).unwrap());
+                Value::Null
+            }
+            _ => value!({"backends": [crashed()]}),
+        };
+        json(&body.to_string())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn a_roll_follows_a_newer_version_through_elections_and_names_what_it_skips() {
+    let controller =
+        rolling(|version, key| key["backend"]["template_version"] = std::mem::replace(version, 3).into())
+            .await;
+    assert_eq!(
+        stdout(&holdfast(&controller, "templates roll t --settle 0s").await),
+        "version 3 of t runs on 2 kept keys; 3 restarted\nskipped paused: it is suspended\n"
+    );
+}
+
+#[tokio::test]
+async fn a_roll_stops_after_one_key_that_crashes_or_hangs_also_when_it_is_run_again() {
+    let crashing = rolling(|_, key| {
+        *key = kept("a", 2);
+        key["last_backend"] = value!("ba-1");
+    });
+    let hanging = rolling(|_, key| key["backend"]["ending"] = value!(true));
+    for (controller, timeout, error) in [
+        (crashing.await, "1m", "version 2 of t fails on a: ba-1 terminated, exit code 3"),
+        (hanging.await, "1s", "a has not settled on version 2 of t after 1s; it is terminating"),
+    ] {
+        for line in
+            [format!("templates roll t --timeout {timeout}"), format!("--timeout {timeout} templates roll t")]
+        {
+            assert_fails(&holdfast(&controller, &format!("{line} --settle 0s")).await, 1, error);
+        }
+        assert!(!controller.lines().iter().any(|line| line.contains("/b/b/")));
+    }
+}
+
+#[tokio::test]
+async fn a_roll_notices_the_crash_of_a_backend_that_it_saw_ready() {
+    let controller = Fake::start(|number, _| {
+        let (mut key, mut record, mut body) = (kept("a", 2), crashed(), template(2));
+        // The first poll reads the keys, the template and one backend.
+        if number < 3 {
+            (key["backend"]["id"], record["status"]) = (value!("ba-1"), value!("ready"));
+        } else {
+            key["last_backend"] = value!("ba-1");
+        }
+        (body["keys"], body["backends"]) = (value!([key, kept("b", 1)]), value!([record]));
+        json(&body.to_string())
+    })
+    .await;
+    let output = holdfast(&controller, "templates roll t").await;
+    assert_fails(&output, 1, "a is ready, and must stay so for 10s\nholdfast: version 2 of t fails on a");
+}
