@@ -22,7 +22,7 @@ cleanup() {
     docker-compose -f deploy/compose.yaml --profile monitoring down --volumes --timeout 2 &>/dev/null
     docker ps -aq --filter ancestor=holdfast-hello | xargs -r docker rm -f >/dev/null
     docker image rm -f holdfast-hello "$PROMETHEUS_IMAGE" &>/dev/null
-    rm -rf "$work" deploy/certs target/dr-docker
+    rm -rf "$work" deploy/certs target/dr-docker target/dev.json
 }
 exec 3>&2
 trap cleanup EXIT
@@ -51,6 +51,14 @@ follow_watch() {
 sees_change() { holdfast run --key room-7 --wait -- true && grep -qzP -- "$1" "$work/watched"; }
 
 follow start/quickstart Quickstart
+follow start/quickstart "A URL that survives its machine"
+said 'key=doc-1 backend='
+before=$(holdfast keys show doc-1 --json)
+follow start/quickstart "A URL that survives its machine" 2
+after=$(holdfast keys show doc-1 --json)
+said "key=doc-1 backend=$(jq -r .backend <<<"$after") "
+jq -e --argjson before "$before" '.drone != $before.drone and .token > $before.token' <<<"$after" >/dev/null ||
+    fail "the key has not moved to the other drone: $after"
 follow start/quickstart Processes
 said 'room-1 has token \d+'
 follow start/quickstart Processes 2
