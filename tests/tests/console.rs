@@ -4,6 +4,7 @@ pub(crate) mod page;
 
 use futures::StreamExt;
 use holdfast_api::http::ConnectOptions;
+use holdfast_api::templates::{KeepKey, Restriction};
 use holdfast_api::{AccessRole, LeaseConfig};
 use holdfast_tests::harness::{Cluster, LONG, wait_until};
 use page::Page;
@@ -150,6 +151,59 @@ async fn an_operator_signs_in_and_acts_by_keyboard_alone() {
     assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
     page.run("document.body.setAttribute('onclick', 'window.injected = true'); document.body.click()").await;
     assert_eq!(page.run("'injected' in window").await, false, "the content security policy lets scripts in");
+}
+
+#[tokio::test]
+async fn templates_and_kept_keys_are_shown_as_far_as_the_token_allows() {
+    const MARKUP: &str = "<b>bold</b> and a name that is wider than a phone";
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).tokens().start().await;
+    let client = cluster.client();
+    let mut config =
+        json!({"executable": {"command": ["sh", "-c", "exec sleep 600", MARKUP]}, "ready": "none"});
+    let version = client.put_template("app", &config).await.unwrap().version;
+    config["pool"] = "empty".into();
+    client.put_template("stranded", &config).await.unwrap();
+    for (name, template) in [(MARKUP, "app"), ("billing", "stranded")] {
+        let keep = KeepKey { name: name.into(), template: template.into(), ..KeepKey::default() };
+        client.keep_key(&keep).await.unwrap();
+    }
+    client.prevent_renewal("billing", "").await.unwrap();
+    let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
+    sign_in(&mut page, cluster.token.as_ref().unwrap()).await;
+    page.choose("Kept keys").await;
+    page.wait_text("suspended").await;
+    page.choose("Allow renewal…").await;
+    page.choose("Allow renewal").await;
+    page.wait_text("waiting for a drone").await;
+    page.choose(MARKUP).await;
+    page.wait(&format!("document.querySelector('dialog').innerText.includes('app@{version}')")).await;
+    close_dialogs(&mut page).await;
+    let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
+    page.ask("Emulation.setDeviceMetricsOverride", phone).await;
+    for view in ["templates", "kept"] {
+        page.visit(view, MARKUP).await;
+        page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;
+        page.assert_controls_are_named().await;
+    }
+
+    let request = serde_json::from_value(json!({"name": "web", "role": "connect"})).unwrap();
+    let only_app = Restriction { templates: Some(vec!["app".into()]) };
+    let token = client.create_access_token_with(&request, &only_app).await.unwrap();
+    page.choose("Sign out").await;
+    sign_in(&mut page, &token.base.secret).await;
+    page.wait_text("can only connect by these templates").await;
+    assert_eq!(page.run("document.querySelector('main').innerText.includes('billing')").await, false);
+    for (view, text) in [("overview", "Members"), ("templates", "of 1 template"), ("keys", "of 1 key")] {
+        page.visit(view, text).await;
+    }
+    page.choose("Connect…").await;
+    page.press("Tab").await;
+    page.write("doc").await;
+    page.press("Enter").await;
+    page.wait_text("A backend was started").await;
+    page.press("Enter").await;
+    page.wait_text(&format!("app@{version}")).await;
+    assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
 }
 
 async fn fits_a_phone_in_light_and_dark(page: &mut Page) {

@@ -112,6 +112,7 @@ class KeyDetails {
     this.facts.set([
       ["Backend", key.backend && { href: backendLink(key.backend), text: key.backend }],
       ["Drone", clean(key.drone)],
+      ["Template", startedFrom(key)],
       ["Held by the program", key.holder && clean(key.holder)],
       ["Fencing token", key.token],
       ["Tag", clean(key.tag)],
@@ -236,6 +237,7 @@ class BackendDetails {
         { href: keyLink(backend.key.namespace, backend.key.name), text: keyLabel(backend.key.namespace, backend.key.name) },
       ],
       ["Drone", { href: droneLink(backend.cluster, backend.drone), text: backend.drone }],
+      ["Template", startedFrom(backend)],
       ["Address", backend.address],
       ["Fencing token", backend.fencing_token],
       ["Memory", metrics && !isEnded(backend) ? `${bytes(metrics.mem_used)} of ${bytes(metrics.mem_limit)}` : ""],

@@ -97,8 +97,8 @@ function askForRenewal(key, isAllowed) {
   return ask({
     title: isAllowed ? `Let ${label} be renewed?` : `Prevent the renewal of ${label}?`,
     text: isAllowed
-      ? "Its holder keeps the key for as long as it renews it."
-      : "Its holder is terminated when the current lease runs out, and the key is free after that.",
+      ? "Its holder keeps the key for as long as it renews it. If it is kept or has key URLs, it can start again."
+      : "Its holder is terminated when the current lease runs out, and the key is free after that. If it is kept or has key URLs, it stays suspended until you allow renewal under Kept keys.",
     verb: isAllowed ? "Allow renewal" : "Prevent renewal",
     isHarmful: !isAllowed,
     does: async (_, waits) => {
@@ -119,7 +119,7 @@ const askToDrain = (drone) =>
       field(
         "Terminate the remaining backends after",
         h("input", { name: "deadline", autocomplete: "off", spellcheck: "false" }),
-        "For example 90s or 1h30m; a bare number is minutes. Leave empty to let them run until they exit.",
+        "For example 90s or 1h30m; a bare number is minutes. Leave empty to let them run until they exit. Kept keys move to other drones once they are terminated.",
       ),
     ],
     verb: "Drain drone",
@@ -142,9 +142,13 @@ const askToUndrain = (drone) =>
   });
 
 /** Connects to a key, as a service does for its users, and starts a backend if the key is free. */
-function askToConnect({ namespace = "", name = "" } = {}) {
+function askToConnect({ namespace = "", name = "", template = access.templates?.[0] ?? "" } = {}) {
   const input = (name, value, more) => h("input", { name, value, autocomplete: "off", spellcheck: "false", ...more });
   const command = h("textarea", { name: "command", rows: 4, spellcheck: "false", placeholder: "python3\n-m\nhttp.server\n…" });
+  const executable = [
+    field("Command to start", command, "One argument per line. It must listen on $PORT. Leave empty to connect only if the key is held."),
+    h("div", { class: "two" }, field("Or a container image", input("image", "")), field("Drone pool", input("pool", ""))),
+  ];
   return ask({
     title: "Connect to a key",
     text: "If no one holds the key, a backend is started for it.",
@@ -155,13 +159,14 @@ function askToConnect({ namespace = "", name = "" } = {}) {
         field("Namespace", input("namespace", access.namespace ?? namespace, { readonly: access.namespace !== undefined })),
         field("Key", input("name", name, { required: true })),
       ),
-      field("Command to start", command, "One argument per line. It must listen on $PORT. Leave empty to connect only if the key is held."),
-      h("div", { class: "two" }, field("Or a container image", input("image", "")), field("Drone pool", input("pool", ""))),
+      ...(access.templates ? [] : executable),
+      field(access.templates ? "Template" : "Or a template", input("template", template), access.templates?.join(", ")),
     ],
     verb: "Connect",
     does: async (form, waits) => {
-      const [lines, image] = [form.get("command").split("\n").filter(Boolean), form.get("image").trim()];
+      const [lines, image] = [command.value.split("\n").filter(Boolean), form.get("image")?.trim()];
       const request = { key: { namespace: form.get("namespace"), name: form.get("name") } };
+      request.template = form.get("template").trim() || undefined;
       if (image || lines.length)
         request.spawn_config = { pool: form.get("pool"), executable: image ? { image } : { command: lines } };
       const done = await act("/ctrl/connect", request, { waits });

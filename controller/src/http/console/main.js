@@ -12,6 +12,8 @@ const VIEWS = [
   ["keys", "Keys"],
   ["backends", "Backends"],
   ["drones", "Drones"],
+  ["templates", "Templates"],
+  ["kept", "Kept keys"],
 ];
 
 /** What the cluster has said last. It stays on the page while the cluster says nothing. */
@@ -190,6 +192,8 @@ function signIn(message = "") {
   access = null;
   closeDetails();
   setToken("");
+  // The next access token may see less.
+  for (const [view] of VIEWS) data[view] = null;
   data.heardAt = null;
   at("fresh").replaceChildren();
   at("who").replaceChildren();
@@ -234,7 +238,14 @@ async function start() {
       await pause(TROUBLE_LOOK_MS);
     }
   }
-  views = { overview: new Overview(), keys: keyView(), backends: backendView(), drones: droneView() };
+  views = {
+    overview: new Overview(),
+    keys: keyView(),
+    backends: backendView(),
+    drones: droneView(),
+    templates: templateView(),
+    kept: keptView(),
+  };
   showWho();
   showRoute();
   keepLooking();

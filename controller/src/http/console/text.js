@@ -95,6 +95,9 @@ function bytes(value) {
 
 const keyLabel = (namespace, name) => (namespace ? `${clean(namespace)}/${clean(name)}` : clean(name));
 
+/** @type {(of: {template?: string, template_version?: number}) => string} */
+const startedFrom = (of) => (of.template ? `${of.template}@${of.template_version}` : "");
+
 const keyLink = (namespace, name) => `#/keys/${encodeURIComponent(namespace)}/${encodeURIComponent(name)}`;
 const backendLink = (id) => `#/backends/${encodeURIComponent(id)}`;
 const droneLink = (cluster, name) => `#/drones/${encodeURIComponent(cluster)}/${encodeURIComponent(name)}`;

@@ -1,4 +1,4 @@
-// The lists of keys, backends and drones.
+// The lists of keys, backends, drones, templates and kept keys.
 
 /** Rows of a list that this page keeps. With more it says so. */
 const ROWS_MAX = 20000;
@@ -78,8 +78,8 @@ function droneInWords(drone) {
 
 /** A list of the API with its table. */
 class ListView {
-  constructor({ path, field: name, listing }) {
-    Object.assign(this, { path, name, listing, element: listing.element });
+  constructor({ path, field, name = field, listing }) {
+    Object.assign(this, { path, field, name, listing, element: listing.element });
     /** Why the access token may not see it, if so. */
     this.refusal = null;
   }
@@ -89,7 +89,7 @@ class ListView {
       data[this.name] = { rows, isWhole };
     };
     let stamped = 0;
-    const loaded = await list(this.path, this.name, ROWS_MAX, (rows) => {
+    const loaded = await list(this.path, this.field, ROWS_MAX, (rows) => {
       const now = performance.now();
       for (; stamped < rows.length; stamped += 1) rows[stamped].seenAt = now;
       // Before the first list is complete, its beginning is better than nothing.
@@ -118,7 +118,7 @@ const keyView = () =>
       noun: "key",
       id: (key) => `${key.namespace}\0${key.name}`,
       words: (key) =>
-        `${key.namespace}/${key.name} ${key.tag} ${key.backend ?? ""} ${key.drone ?? ""} ${key.holder ?? ""} ${key.token}`,
+        `${key.namespace}/${key.name} ${key.tag} ${key.backend ?? ""} ${key.drone ?? ""} ${key.holder ?? ""} ${key.token} ${startedFrom(key)}`,
       filters: [
         { name: "All", keeps: () => true },
         {
@@ -198,7 +198,7 @@ const backendView = () =>
       noun: "backend",
       id: (backend) => backend.id,
       words: (backend) =>
-        `${backend.id} ${backend.key.namespace}/${backend.key.name} ${backend.drone} ${backend.status} ${causeOf(backend)}`,
+        `${backend.id} ${backend.key.namespace}/${backend.key.name} ${backend.drone} ${backend.status} ${causeOf(backend)} ${startedFrom(backend)}`,
       filters: [
         { name: "Running", keeps: (backend) => !isEnded(backend) },
         { name: "Failed", keeps: isFailed, order: byNumber((backend) => -backend.status_at) },
@@ -316,6 +316,94 @@ const droneView = () =>
         },
         { name: "Pool", kind: "pool", set: (cell, drone) => setText(cell, clean(drone.pool)) },
         { name: "Version", kind: "version", set: (cell, drone) => setText(cell, clean(drone.version)) },
+      ],
+    }),
+  });
+
+/** @type {(name: string, kind: string, of: (row: object) => string | number | undefined) => object} */
+const textColumn = (name, kind, of) => ({
+  name,
+  kind,
+  order: byText((row) => of(row) ?? ""),
+  set: (cell, row) => {
+    cell.title = clean(String(of(row) ?? ""));
+    setText(cell, cell.title);
+  },
+});
+
+/** @type {(template: {spawn_config: {executable: {image?: string, command?: string[]}}}) => string | undefined} */
+const programOf = ({ spawn_config: { executable } }) => executable.command?.join(" ") ?? executable.image;
+
+const templateView = () =>
+  new ListView({
+    path: "/ctrl/templates",
+    field: "templates",
+    listing: new Listing({
+      noun: "template",
+      id: (template) => template.name,
+      words: (template) => `${template.name} ${programOf(template)}`,
+      filters: [{ name: "All", keeps: () => true }],
+      empty: "There are no templates.",
+      columns: [
+        {
+          name: "Template",
+          kind: "title",
+          order: byText((template) => template.name),
+          set: (cell, { name }) => setLink(cell, `#/backends?search=${name}@`, name),
+        },
+        textColumn("Version", "number", (template) => template.version),
+        textColumn("Kept keys", "number extra", (template) => template.kept_keys),
+        textColumn("Runs", "runs", programOf),
+        textColumn("Key domain", "extra", (template) => template.spawn_config.key_domain),
+      ],
+    }),
+  });
+
+/** @type {(kept: object) => [tone: string, words: string]} */
+function keptState({ suspended, backend, template, held, starts_in_ms: waitMs }) {
+  if (suspended) return ["idle", "suspended"];
+  if (backend?.ending) return ["late", "terminating"];
+  if (backend) return backend.template === template ? [toneOf(backend.status), backend.status] : ["late", "held by another backend"];
+  if (held) return ["late", "held by a program"];
+  return ["bad", waitMs ? `backing off for ${duration(waitMs)}` : "waiting for a drone"];
+}
+
+const keptView = () =>
+  new ListView({
+    path: "/ctrl/keys/kept",
+    field: "keys",
+    name: "kept",
+    listing: new Listing({
+      noun: "kept key",
+      id: (kept) => `${kept.namespace}\0${kept.name}`,
+      words: (kept) => `${kept.namespace}/${kept.name} ${kept.template ?? ""} ${kept.backend?.drone ?? ""} ${keptState(kept)[1]}`,
+      filters: [
+        { name: "All", keeps: () => true },
+        { name: "Not ready", keeps: (kept) => keptState(kept)[0] !== "good" },
+      ],
+      empty: "No keys are kept or suspended.",
+      columns: [
+        { name: "Key", kind: "title", order: byText((kept) => `${kept.namespace}/${kept.name}`), set: setKeyLink },
+        {
+          name: "State",
+          kind: "status",
+          set: (cell, kept) => {
+            const resume = () => askForRenewal(kept, true);
+            if (!cell.firstChild) cell.append(h("span"), h("button", { type: "button", onclick: resume }, "Allow renewal…"));
+            setState(cell.firstChild, ...keptState(kept));
+            cell.lastChild.hidden = !kept.suspended || !may("admin");
+          },
+        },
+        textColumn("Template", "", ({ backend, template }) => (backend && backend.template === template ? startedFrom(backend) : template)),
+        {
+          name: "Latest backend",
+          set: (cell, kept) => {
+            const id = kept.backend?.id ?? kept.last_backend;
+            if (id) setLink(cell, backendLink(id), id);
+            else setText(cell, "");
+          },
+        },
+        textColumn("Drone", "drone extra", (kept) => kept.backend?.drone),
       ],
     }),
   });
