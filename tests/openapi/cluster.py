@@ -46,7 +46,7 @@ def succeed(method, path, body=None):
 
 def start_controller(folder, member):
     flags = f"""--data-dir {member} --listen 127.0.0.1:710{member} --peer-listen 127.0.0.1:720{member}
-        --advertise-url http://127.0.0.1:710{member} --default-cluster {CLUSTER} --election-timeout 2s
+        --advertise-url http://127.0.0.1:710{member} --default-cluster {CLUSTER} --default-key-domain keys.test --election-timeout 2s
         --auth tokens --bootstrap-token-file token"""
     with open(folder / "log", "a") as log:
         return subprocess.Popen([CONTROLLER, *flags.split()], cwd=folder, stdout=log, stderr=log)
@@ -84,6 +84,8 @@ def fuzz(folder):
     for name in ("dr-kept", "dr-known"):
         threading.Thread(target=drone, args=(name,), daemon=True).start()
     succeed("POST", "/ctrl/connect", {"spawn_config": {"id": "known", "executable": {"image": "app"}}})
+    succeed("PUT", "/ctrl/templates/known", {"executable": {"image": "app"}})
+    succeed("POST", "/ctrl/key/keep", {"name": "kept-running", "template": "known"})
     lock = succeed("POST", "/ctrl/key/acquire", {"name": "known", "holder": "test"})
     command = [Path(sys.executable).with_name("schemathesis"), "--config-file", HERE / "schemathesis.toml", "run"]
     command += [f"{URL}/ctrl/openapi.json", "--checks", "all", "--header", f"Authorization: Bearer {TOKEN}", *sys.argv[1:]]

@@ -21,15 +21,17 @@ BEYOND_SCHEMAS = [
     r"invalid type: floating point",
     # These depend on the state of the cluster.
     r"^Idempotency-Key was used for another request",
-    r"^name is that of another access token",
+    r"^name is already used by another access token",
     r"^ttl_ms (must be at most|is too short)",
     r"does not lead|which is not a voter|^peer_addr is (that of member|not usable)",
     r"^the events after \S+ are not known",
     # These relate two fields.
-    r"^(drone|namespace) (can only be given with the role|is missing: each drone)",
+    r"^(drone|namespace|templates) (can only be given with the role|is missing: each drone)",
     r"^deadline_ms can't be given together with undo",
+    r"^template cannot be given together with spawn_config|^key_url_ttl_ms needs a template",
     # The patterns leave out the grammar of hosts and the range of the numbers in a text.
     r"(cluster|peer_addr) must be HOST",
+    r"^key_domain must be a DNS name",
     r"^from must be INDEX or INDEX.SUB, got .*\d{10}",
     # The program and its user share their schemas with arguments and with the users of tokens, which may be empty.
     r"executable.(command must begin with the name|user must not be empty)",
@@ -89,6 +91,10 @@ def is_accepted(failure, case, response):
     return False
 
 
+def template_fields(case: schemathesis.Case) -> set[str]:
+    return set(case.operation.schema.raw_schema["components"]["schemas"]["TemplateConfig"]["properties"])
+
+
 def is_tolerated(case):
     """Whether a request breaks its schema in a way that the controller allows on purpose."""
     if not isinstance(case.body, dict):
@@ -98,6 +104,10 @@ def is_tolerated(case):
     # OpenAPI has no format for unsigned integers, so the document says int64.
     if any(type(value) is int and 2**63 <= value < 2**64 for value in case.body.values()):
         return True
+    # A template may have fields that are not set, whatever their names.
+    is_template = case.method.upper() == "PUT"
+    if is_template and any(case.body[name] is None or case.body[name] is False for name in case.body.keys() - template_fields(case)):
+        return True
     # As in Plane, the drone checks these fields of a container. The controller passes them on.
-    executable = (case.body.get("spawn_config") or {}).get("executable", {})
+    executable = (case.body if is_template else case.body.get("spawn_config") or {}).get("executable", {})
     return "image" in executable and bool(executable.keys() & {"pull_policy", "credentials", "resource_limits", "mount"})

@@ -5,14 +5,21 @@
 
 mod operation;
 mod operations;
+mod template_config;
 
 use axum::Json;
-use holdfast_api::http::{ConnectOptions, ConnectRequest, ProcessExecutable, SpawnConfig, SpawnOptions};
+use holdfast_api::access_tokens::{AccessInfo, AccessTokenInfo, CreateAccessToken};
+use holdfast_api::http::{
+    BackendInfo, ConnectOptions, ConnectRequest, KeyInfo, ProcessExecutable, ReadyCheck, SpawnConfig,
+    SpawnOptions,
+};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::schemas::{ErrorJson, ProcessOptions};
+use holdfast_api::templates::{Restriction, StartedFrom};
 use operation::{COMMON_REFUSALS, refusal};
 use std::sync::LazyLock;
 use utoipa::ToSchema;
+use utoipa::openapi::schema::AdditionalProperties;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
 use utoipa::openapi::{Components, Info, OpenApi, Paths, RefOr, Schema, Tag};
 
@@ -27,10 +34,12 @@ pub async fn openapi() -> Json<&'static OpenApi> {
 fn introduction() -> String {
     format!(
         "Holdfast keeps at most one running backend per key. Every controller serves every path.\n\n\
-         - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored.\n\
+         - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored, except where a type or an operation says otherwise.\n\
          - The bounds on the length of strings count bytes of UTF-8. Integers are written without a fraction: `1`, not `1.0`.\n\
          - Times are milliseconds of cluster time, unless a field says otherwise.\n\
          - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` of one of the roles that its operation names.\n\
+         - A token with `templates` connects only by those, and terminates and reads only their backends. A page of its listings \
+         may be empty although more follow.\n\
          - Answers name the leader's URL in `x-holdfast-leader`. Requests to the leader save a hop.\n\
          - An unknown path is answered with 404, and a method that a path does not have with 405.\n\
          - \"Ours\" marks what Holdfast adds to a type of Plane's API."
@@ -42,10 +51,26 @@ fn extend<Released: ToSchema, More: ToSchema>(components: &mut Components) {
     let mut named = Vec::new();
     More::schemas(&mut named);
     components.schemas.extend(named);
-    if let (Some(RefOr::T(Schema::Object(released))), RefOr::T(Schema::Object(more))) =
-        (components.schemas.get_mut(Released::name().as_ref()), More::schema())
-    {
-        released.properties.extend(more.properties);
+    match (components.schemas.get_mut(Released::name().as_ref()), More::schema()) {
+        (Some(RefOr::T(Schema::Object(released))), RefOr::T(Schema::Object(more))) => {
+            released.properties.extend(more.properties)
+        }
+        (Some(RefOr::T(Schema::AllOf(released))), more) => released.items.push(more),
+        _ => {}
+    }
+}
+
+/// Serde reads a variant with data from an object with exactly one field, which the derived schema does not say.
+fn close_variants<Enum: ToSchema>(components: &mut Components) {
+    let Some(RefOr::T(Schema::OneOf(variants))) = components.schemas.get_mut(Enum::name().as_ref()) else {
+        return;
+    };
+    for variant in &mut variants.items {
+        if let RefOr::T(Schema::Object(object)) = variant
+            && !object.properties.is_empty()
+        {
+            object.additional_properties = Some(Box::new(AdditionalProperties::FreeForm(false)));
+        }
     }
 }
 
@@ -68,6 +93,13 @@ fn document() -> OpenApi {
     extend::<SpawnConfig, SpawnOptions>(&mut components);
     extend::<ProcessExecutable, ProcessOptions>(&mut components);
     extend::<ConnectRequest, ConnectOptions>(&mut components);
+    extend::<KeyInfo, StartedFrom>(&mut components);
+    extend::<BackendInfo, StartedFrom>(&mut components);
+    extend::<AccessInfo, Restriction>(&mut components);
+    extend::<AccessTokenInfo, Restriction>(&mut components);
+    extend::<CreateAccessToken, Restriction>(&mut components);
+    close_variants::<ReadyCheck>(&mut components);
+    template_config::describe_stored(&mut components);
     let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
     document.info.description = Some(introduction());
     document.components = Some(components);

@@ -24,7 +24,11 @@ pub const COMMON_REFUSALS: [(u16, &str, &str); 9] = [
         "Unauthorized",
         "`Unauthorized`: the access token is missing or unknown, or `--forward-auth` refuses.",
     ),
-    (403, "Forbidden", "`Forbidden`: the role, the namespace, `Origin` or `Host` is not allowed."),
+    (
+        403,
+        "Forbidden",
+        "`Forbidden`: the role, the namespace, the template, `Origin` or `Host` is not allowed.",
+    ),
     (413, "TooLarge", "`InvalidRequest`: the body is too large."),
     (415, "NotJson", "`InvalidRequest`: the body is not declared as `application/json`."),
     (500, "Fault", "`Other`: a fault of this controller. Its log has the `id` of the error."),
@@ -227,6 +231,7 @@ impl Operation {
         components.schemas.extend(self.schemas);
         let method = match self.method {
             Method::POST => HttpMethod::Post,
+            Method::PUT => HttpMethod::Put,
             Method::DELETE => HttpMethod::Delete,
             _ => HttpMethod::Get,
         };

@@ -1,6 +1,7 @@
 //! What each operation takes and answers. A test compares paths, methods and parameters with the router.
 
 use super::operation::{JSON, Operation};
+use super::template_config::TemplateConfig;
 use crate::http::logs::{TAIL_DEFAULT, TAIL_MAX};
 use axum::http::Method;
 use holdfast_api::access_tokens::{AccessInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
@@ -13,9 +14,10 @@ use holdfast_api::http::{
 use holdfast_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, KEY_NAME_BYTES_MAX, NAME_BYTES_MAX};
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
 use holdfast_api::schemas::{
-    AccessTokenName, BackendId, ClusterName, DroneName, Name, Namespace, Pool, Position, integer, matching,
-    of_type, text, words,
+    AccessTokenName, BackendId, ClusterName, DroneName, Name, Namespace, Pool, Position, TemplateName,
+    integer, matching, of_type, text, words,
 };
+use holdfast_api::templates::{KeepKey, KeptKeyPage, RevokeKeyTokens, TemplateInfo, TemplatePage};
 use holdfast_api::watch::KeyEvent;
 use utoipa::PartialSchema;
 use utoipa::openapi::{ObjectBuilder, Type};
@@ -23,13 +25,16 @@ use utoipa::openapi::{ObjectBuilder, Type};
 const UPDATED: &str = "`updated` says whether anything changed.";
 const NO_BACKEND: &str = "`NotFound`: there is no such backend.";
 const NO_KEY: &str = "`NotFound`: the key is free.";
+const NO_TEMPLATE: &str = "`NotFound`: there is no such template.";
+const LEVEL_1: &str = "`ChangeUnsafe`: the cluster is at format level 1.";
 const NO_MEMBER: &str = "`NotFound`: there is no such member.";
 
 /// All operations, in groups with their titles.
-pub fn all() -> [(&'static str, Vec<Operation>); 8] {
+pub fn all() -> [(&'static str, Vec<Operation>); 9] {
     [
         ("Backends", backends()),
         ("Keys", keys()),
+        ("Templates and kept keys", templates()),
         ("Keys without drones", locks()),
         ("Drones", drones()),
         ("Controllers", controllers()),
@@ -76,6 +81,10 @@ impl Operation {
             .refuses(404, NO_KEY)
     }
 
+    fn of_template(self) -> Self {
+        self.in_path("name", TemplateName::schema(), "The template's name.")
+    }
+
     fn of_some_keys(self) -> Self {
         self.query("namespace", Namespace::schema(), "Only this one; by default all that the caller may see.")
             .query("prefix", text(KEY_NAME_BYTES_MAX), "Only names that begin with this.")
@@ -102,9 +111,11 @@ fn backends() -> Vec<Operation> {
             .answers::<Connected>("The backend, which may not be ready yet.")
             .recorded()
             .refuses(400, "`InvalidRequest`. `NoClusterProvided`: neither request nor controller names a cluster.")
+            .refuses(404, NO_TEMPLATE)
             .refuses(
                 409,
-                "`KeyHeld`: by a program, with another tag, or by a backend that is still ending. \
+                "`KeyHeld`: by a program, with another tag or template, or by a backend that is still ending; or the key is \
+                 kept for a template. `ChangeUnsafe`: a field needs a higher format level. \
                  `KeyUnheldNoSpawnConfig`: the key is free. `BackendIdUsed`: the id was used before.",
             )
             .refuses(
@@ -173,8 +184,52 @@ fn keys() -> Vec<Operation> {
             .answers::<DrainResult>("The key is free.")
             .recorded()
             .refuses(409, "`KeyNotExpired`: its holder may still run."),
-        set_renewal("/ctrl/key/prevent-renewal", "preventRenewal", "Let the lease of a key run out"),
+        set_renewal("/ctrl/key/prevent-renewal", "preventRenewal", "Let the lease of a key run out")
+            .about("Also suspends its starts by the leader and by key URLs, until `allow-renewal`."),
         set_renewal("/ctrl/key/allow-renewal", "allowRenewal", "Let a key be renewed again"),
+    ]
+}
+
+fn templates() -> Vec<Operation> {
+    const ONE: &str = "/ctrl/templates/{name}";
+    let change = |path, id, summary| {
+        post(path, id, summary).answers::<DrainResult>(UPDATED).recorded().refuses(409, LEVEL_1)
+    };
+    vec![
+        get("/ctrl/templates", "listTemplates", "List the templates")
+            .paged()
+            .answers::<TemplatePage>("In the order of their names, at most 100 on a page."),
+        get(ONE, "getTemplate", "Get one template")
+            .of_template()
+            .reads()
+            .answers::<TemplateInfo>("Its newest version.")
+            .refuses(404, NO_TEMPLATE),
+        Operation::new(Method::PUT, ONE, "putTemplate", "Store a template, or its next version")
+            .of_template()
+            .body::<TemplateConfig>()
+            .answers::<TemplateInfo>("New backends get this version. Running ones keep theirs.")
+            .recorded()
+            .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
+            .refuses(409, LEVEL_1),
+        delete(ONE, "deleteTemplate", "Delete a template")
+            .of_template()
+            .answers::<DrainResult>("Its key URLs are void. Its backends keep running.")
+            .recorded()
+            .refuses(404, NO_TEMPLATE)
+            .refuses(409, "`ChangeUnsafe`: kept keys name it, or the cluster is at format level 1."),
+        get("/ctrl/keys/kept", "listKeptKeys", "List the keys that are kept or suspended")
+            .query("template", TemplateName::schema(), "Only those that are kept with this template.")
+            .paged()
+            .answers::<KeptKeyPage>("In the order of namespace and name."),
+        change("/ctrl/key/keep", "keepKey", "Start a key from a template whenever it is free")
+            .about("Whatever holds the key now keeps it until it ends. Unknown fields are refused.")
+            .body::<KeepKey>()
+            .refuses(404, NO_TEMPLATE),
+        change("/ctrl/key/unkeep", "unkeepKey", "Stop restarting a key, and leave its backend running")
+            .body::<KeyName>(),
+        change("/ctrl/key/revoke", "revokeKeyTokens", "Revoke the key URLs and connection tokens of a key")
+            .about("Open connections continue. Refused with 400 while its backend has a static token.")
+            .body::<RevokeKeyTokens>(),
     ]
 }
 
@@ -213,7 +268,7 @@ fn locks() -> Vec<Operation> {
             .about("Frees the key if the claim holds it, and refuses attempts of the claim that arrive later.")
             .body::<WithdrawClaim>()
             .answers::<DrainResult>("`updated` says whether the claim held the key until now.")
-            .refuses(409, "`ChangeUnsafe`: the cluster is at format level 1."),
+            .refuses(409, LEVEL_1),
     ]
 }
 
@@ -303,7 +358,8 @@ fn access_tokens() -> Vec<Operation> {
         post("/ctrl/tokens", "createAccessToken", "Create an access token")
             .about("A name that is in use is refused with 400.")
             .body::<CreateAccessToken>()
-            .answers::<CreatedAccessToken>("The only time that its secret is shown."),
+            .answers::<CreatedAccessToken>("The only time that its secret is shown.")
+            .refuses(409, "`ChangeUnsafe`: `templates` needs format level 2."),
         delete("/ctrl/tokens", "revokeAccessToken", "Revoke an access token")
             .required_query("name", AccessTokenName::schema(), "The token's name.")
             .answers::<DrainResult>("It is refused from now on, and its sockets are closed.")

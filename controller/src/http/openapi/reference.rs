@@ -76,7 +76,7 @@ fn kind(schema: &Value) -> String {
     let bounds = [
         schema.get("minLength").or(schema.get("minItems")).map(|_| "not empty".to_owned()),
         schema.get("maxLength").map(|max| format!("at most {max} bytes")),
-        schema.get("maxProperties").map(|max| format!("at most {max} entries")),
+        schema.get("maxProperties").or(schema.get("maxItems")).map(|max| format!("at most {max} entries")),
         schema.get("maximum").map(|max| format!("{} to {max}", schema["minimum"])),
         pattern,
         schema.get("default").map(|value| format!("by default `{value}`")),

@@ -1,0 +1,50 @@
+//! The schemas of a template's JSON, which no single type describes.
+
+use holdfast_api::http::{SpawnConfig, SpawnOptions};
+use holdfast_api::schemas::of_type;
+use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateInfo};
+use utoipa::openapi::schema::{AdditionalProperties, SchemaType};
+use utoipa::openapi::{Components, ObjectBuilder, RefOr, Schema, Type};
+use utoipa::{PartialSchema, ToSchema};
+
+/// The body of PUT `/ctrl/templates/{name}`.
+pub struct TemplateConfig;
+
+impl ToSchema for TemplateConfig {}
+
+impl PartialSchema for TemplateConfig {
+    fn schema() -> RefOr<Schema> {
+        let key_domain = ObjectBuilder::new().schema_type(SchemaType::from_iter([Type::String, Type::Null])).description(Some(
+            "`HOST[:PORT]` under which its keys have URLs; by default the controller's `--default-key-domain`. It must not \
+             lie under a cluster's name.",
+        ));
+        let about = format!(
+            "A `spawn_config` to store, of at most {TEMPLATE_BYTES_MAX} bytes. Other fields are refused, unless they are `null` \
+             or `false`."
+        );
+        let mut config = of_type(Type::Object)
+            .description(Some(about))
+            .property("key_domain", key_domain)
+            .required("executable")
+            .additional_properties(Some(AdditionalProperties::FreeForm(false)))
+            .build();
+        for part in [SpawnConfig::schema(), SpawnOptions::schema()] {
+            if let RefOr::T(Schema::Object(part)) = part {
+                config.properties.extend(part.properties);
+            }
+        }
+        config.properties.retain(|name, _| !["id", "subdomain", "use_static_token"].contains(&name.as_str()));
+        config.into()
+    }
+}
+
+/// Names the fields that the controller fills in. A stored template with hidden secrets is not a valid [`TemplateConfig`].
+pub fn describe_stored(components: &mut Components) {
+    if let Some(RefOr::T(Schema::Object(info))) = components.schemas.get_mut(TemplateInfo::name().as_ref())
+        && let Some(RefOr::T(Schema::Object(stored))) = info.properties.get_mut("spawn_config")
+    {
+        stored
+            .properties
+            .extend(["cluster", "key_domain"].map(|name| (name.to_owned(), of_type(Type::String).into())));
+    }
+}
