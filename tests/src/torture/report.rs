@@ -133,8 +133,8 @@ impl Seen<'_> {
         too_few.map(|(what, seen, least)| format!("too few to count: {what}: {seen} of {least}")).collect()
     }
 
-    /// When writes were acknowledged, in order.
-    pub(super) fn writes_us(&self) -> Vec<u64> {
+    /// The report for people.
+    pub(super) fn report(&self, judged: &Judged, of_templates: &str, problems: &[String]) -> String {
         let mut writes: Vec<u64> = self
             .operations
             .iter()
@@ -142,12 +142,6 @@ impl Seen<'_> {
             .filter_map(|one| one.ended_us)
             .collect();
         writes.sort_unstable();
-        writes
-    }
-
-    /// The report for people.
-    pub(super) fn report(&self, judged: &Judged, of_templates: &str, problems: &[String]) -> String {
-        let writes = self.writes_us();
         let mut text = String::new();
         let mut line = |line: std::fmt::Arguments<'_>| {
             // Writing into a string cannot fail.

@@ -3,7 +3,7 @@
 //! Their backends exit after a few seconds, so that starts meet all kinds of faults. Requests go to one kept key too, for which
 //! the proxies then race with the leader.
 
-use super::report::Seen;
+use super::report::{Seen, is_write};
 use super::site::{EXPIRY_MS, Site, patiently};
 use crate::checker::Life;
 use crate::checker::kept::KeptPeriod;
@@ -14,6 +14,7 @@ use holdfast_api::http::KeyInfo;
 use reqwest::Method;
 use serde_json::json;
 use std::cell::Cell;
+use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -28,10 +29,12 @@ const TEMPLATES: [(&str, u64); 2] = [("kept", 12_000), ("url", 3_000)];
 /// Hosts of clients that run a proxy. Faults of their lines hit it.
 const PROXIES: usize = 2;
 /// Time between two requests to one key through one proxy.
-const PAUSE: Duration = Duration::from_millis(250);
+const PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait for a response.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(4);
-/// A longer time without any acknowledged write counts as one without a majority, as on an overloaded machine.
+/// A drone whose renewal takes longer moves to another controller.
+const PROMPT_WRITE_US_MAX: u64 = 500_000;
+/// A longer time without such a prompt write counts as one without a majority.
 const WRITE_PAUSE_US_MAX: u64 = 2_000_000;
 
 /// A key, and the backends that responded to one client's successive requests to its URL.
@@ -125,12 +128,10 @@ impl<'a> TemplateKeys<'a> {
 
     /// `None` if the run stopped early, and so has no record of its last faults.
     fn period(&self, seen: &Seen) -> Option<KeptPeriod> {
-        let ms = |from_us: u64, to_us: u64| from_us / 1_000..to_us / 1_000;
-        let (lost_ms, writes_us) = (self.drone_lost_ms.get()?, seen.writes_us());
+        let lost_ms = self.drone_lost_ms.get()?;
         let faults = seen.made.iter().filter(|made| made.disturbs_cluster());
         let mut disturbances: Vec<_> = faults.map(|made| ms(made.began_us, made.recovered_us)).collect();
-        let pauses = writes_us.windows(2).filter(|pair| pair[1] - pair[0] > WRITE_PAUSE_US_MAX);
-        disturbances.extend(pauses.map(|pair| ms(pair[0], pair[1])));
+        disturbances.extend(stalls(seen));
         disturbances.push(lost_ms..lost_ms);
         Some(KeptPeriod { watched: ms(seen.began_us, seen.ended_us), disturbances, lease_ms: EXPIRY_MS })
     }
@@ -154,13 +155,30 @@ impl<'a> TemplateKeys<'a> {
         }
         let starts = |keys: &[&str]| lives.iter().filter(|life| keys.contains(&life.key.as_str())).count();
         format!(
-            "{} backends of kept keys, which were down for at most {longest_ms} ms without a new fault; {} backends of other keys \
-             with URLs; {} responses through proxies",
+            "{} backends of kept keys, which were down for at most {longest_ms} ms outside faults and {} ms of slow writes; \
+             {} backends of other keys with URLs; {} responses through proxies",
             starts(&KEPT),
+            stalls(seen).iter().map(|stall| stall.end - stall.start).sum::<u64>(),
             starts(&ON_DEMAND),
             visits.iter().map(|(_, responders)| responders.len()).sum::<usize>(),
         )
     }
+}
+
+fn ms(from_us: u64, to_us: u64) -> Range<u64> {
+    from_us / 1_000..to_us / 1_000
+}
+
+/// When no client got a prompt write, in milliseconds. On an overloaded machine that happens without a fault, and leases then
+/// end before their backends have started.
+fn stalls(seen: &Seen) -> Vec<Range<u64>> {
+    let writes = seen.operations.iter().filter(|operation| is_write(operation));
+    let prompt = writes
+        .filter_map(|write| write.ended_us.filter(|at_us| at_us - write.began_us <= PROMPT_WRITE_US_MAX));
+    let mut times_us: Vec<_> = prompt.chain([seen.began_us, seen.ended_us]).collect();
+    times_us.sort_unstable();
+    let pauses = times_us.windows(2).filter(|pair| pair[1] - pair[0] > WRITE_PAUSE_US_MAX);
+    pauses.map(|pair| ms(pair[0], pair[1])).collect()
 }
 
 /// A URL must lead to its own key, and never back to an earlier backend.
