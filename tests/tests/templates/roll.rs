@@ -104,10 +104,14 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
         assert!(admin.keys().await.get(&urls[0].key).is_none_or(|key| key.token > tokens[0]));
     }
 
+    // Two keys show that a fix rolls. The others are no longer kept, so the roll must leave them alone.
+    let (kept, unkept) = urls.split_at(2);
+    join_all(unkept.iter().map(|url| admin.post("/ctrl/key/unkeep", json!({"name": url.key})))).await;
     admin.put(&version("fixed"), json!({})).await;
     let rolled = roll(&cluster).await;
     assert!(rolled.status.success(), "{}", said(&rolled));
-    assert_version(&admin, &urls, "fixed").await;
+    assert_version(&admin, kept, "fixed").await;
+    assert_eq!(assert_version(&admin, unkept, "new").await, tokens[kept.len()..]);
     cluster.journal.assert_no_overlap();
 
     let old = sent.into_iter().flat_map(|sent| sent.responder).filter(|responder| responder.version == "old");
