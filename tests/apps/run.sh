@@ -19,8 +19,8 @@ block guides/applications JupyterLab 1 >"$OUTPUT/jupyterlab-password.sh"
 block guides/applications JupyterLab 2 >"$OUTPUT/jupyterlab.sh"
 block guides/applications Streamlit >"$OUTPUT/streamlit.sh"
 block guides/applications Datasette >"$OUTPUT/datasette.sh"
-block guides/applications 'At a key URL' 1 >"$OUTPUT/lab-template.sh"
-block guides/applications 'At a key URL' 2 >"$OUTPUT/data-template.sh"
+block guides/applications "At a key URL" 1 >"$OUTPUT/lab-template.sh"
+block guides/applications "At a key URL" 2 >"$OUTPUT/data-template.sh"
 
 # The settings of whoever runs the test must not apply.
 unset "${!HOLDFAST_@}" "${!JUPYTER_@}" "${!STREAMLIT_@}" "${!XDG_@}"

@@ -2,15 +2,13 @@
 
 use crate::args::BackendsCommand;
 use crate::error::CliError;
-use crate::format::{clean, duration, key, started_from, time};
+use crate::format::{clean, duration, key, signal, started_from, time, word};
 use crate::output::{Column, Out, fields};
 use crate::{listing, logs};
 use holdfast_client::api::TerminationKind;
 use holdfast_client::api::http::{BackendInfo, BackendMetrics};
 use holdfast_client::api::templates::{Extended, StartedFrom};
 use holdfast_client::{BackendFilter, Client};
-use nix::sys::signal::Signal;
-use serde::Serialize;
 use serde_json::json;
 
 type BackendRow = Extended<BackendInfo, StartedFrom>;
@@ -102,21 +100,6 @@ fn shown(Extended { base: backend, more }: &BackendRow) -> String {
 fn cpu_share(metrics: &BackendMetrics) -> Option<String> {
     let per_mille = metrics.cpu_used.saturating_mul(1_000).checked_div(metrics.sys_cpu)?;
     Some(format!("{}.{} % of its machine", per_mille / 10, per_mille % 10))
-}
-
-/// How a process has ended, if it was seen.
-pub(crate) fn exit(code: Option<i32>, by: Option<i32>) -> Option<String> {
-    by.map(|by| format!("ended by {}", signal(by))).or_else(|| code.map(|code| format!("exit code {code}")))
-}
-
-/// The name of a signal; real-time ones have none.
-fn signal(number: i32) -> String {
-    Signal::try_from(number).map_or_else(|_| format!("signal {number}"), |signal| signal.to_string())
-}
-
-/// The name that a value has in JSON.
-pub(crate) fn word(value: &impl Serialize) -> String {
-    serde_json::to_value(value).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -1,9 +1,8 @@
 //! `holdfast connect`.
 
 use crate::args::ConnectArgs;
-use crate::backends::{exit, word};
 use crate::error::CliError;
-use crate::format::{clean, duration, key, time, yes_no};
+use crate::format::{clean, duration, exit, key, time, word, yes_no};
 use crate::output::{Out, fields};
 use futures::{Stream, TryStreamExt};
 use holdfast_client::api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse, Connected};

@@ -1,6 +1,8 @@
 //! Times and texts for people.
 
 use holdfast_client::api::templates::StartedFrom;
+use nix::sys::signal::Signal;
+use serde::Serialize;
 
 /// A duration in at most two units: `350ms`, `42s`, `3m 5s`, `2h 10m`, `3d 4h`.
 pub(crate) fn duration(ms: u64) -> String {
@@ -73,6 +75,21 @@ pub(crate) fn shell_word(word: &str) -> String {
     } else {
         format!("'{}'", word.replace('\'', r"'\''"))
     }
+}
+
+/// How a process has ended, if it was seen.
+pub(crate) fn exit(code: Option<i32>, by: Option<i32>) -> Option<String> {
+    by.map(|by| format!("ended by {}", signal(by))).or_else(|| code.map(|code| format!("exit code {code}")))
+}
+
+/// The name of a signal; real-time ones have none.
+pub(crate) fn signal(number: i32) -> String {
+    Signal::try_from(number).map_or_else(|_| format!("signal {number}"), |signal| signal.to_string())
+}
+
+/// The name that a value has in JSON.
+pub(crate) fn word(value: &impl Serialize) -> String {
+    serde_json::to_value(value).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default()
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 
 use crate::access_log::Record;
 use crate::backend::{Connection, InUse};
-use crate::key_url::protect_cookie;
+use crate::cookie;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;
@@ -84,7 +84,7 @@ impl<C: Unpin> Body for ResponseBody<C> {
                 match ready!(Pin::new(&mut body.incoming).poll_frame(cx)).transpose() {
                     Ok(mut frame) => {
                         if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
-                            protect_cookie(trailers);
+                            cookie::protect(trailers);
                         }
                         body.has_ended = frame.as_ref().is_none_or(Frame::is_trailers);
                         frame.map(Ok)

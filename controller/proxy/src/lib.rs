@@ -17,9 +17,11 @@
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
 
 mod access_log;
+mod answer;
 mod backend;
 mod body;
 mod config;
+mod cookie;
 mod early_hints;
 mod forward;
 mod half_close;

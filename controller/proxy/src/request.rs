@@ -10,7 +10,6 @@
 //! A backend that does not read the body of a request could take it for the next one: see [`crate::forward`].
 
 use crate::headers::{remove_hop_headers, remove_reserved};
-use crate::prefix::hide_other_tokens;
 use crate::route::Route;
 use holdfast_api::headers::connection_options;
 use hyper::body::Body;
@@ -215,7 +214,6 @@ pub(crate) fn prepare(
     // The HTTP library answers it.
     headers.remove(header::EXPECT);
     remove_reserved(headers);
-    hide_other_tokens(headers, token.unwrap_or_default());
     frame(headers, had_length, body);
     if takes_trailers {
         headers.insert(header::TE, HeaderValue::from_static("trailers"));

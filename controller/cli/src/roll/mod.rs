@@ -4,9 +4,8 @@
 
 mod decisions;
 
-use crate::backends::{exit, word};
 use crate::error::CliError;
-use crate::format::{clean, count, duration, key};
+use crate::format::{clean, count, duration, exit, key, word};
 use crate::kept::state;
 use crate::output::Out;
 use decisions::{Observed, Step};

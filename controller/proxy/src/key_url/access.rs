@@ -2,7 +2,7 @@
 //!
 //! The origins of all keys are one *site*, so `SameSite` does not keep a browser from sending the cookie for another key's page.
 
-use super::cookie;
+use crate::cookie;
 use crate::request::{self, Refusal};
 use crate::response::Own;
 use holdfast_api::key_url::{PARAMETER, Question, TOKEN_BYTES_MAX, host_name};

@@ -7,16 +7,16 @@
 //! 3. A request is written to at most one connection. Until then it can wait for the key's next backend.
 
 mod access;
-mod cookie;
 mod responses;
 
 pub(crate) use access::{Access, navigates};
-pub(crate) use cookie::protect as protect_cookie;
 
 use crate::access_log::Record;
 use crate::backend::InUse;
 use crate::body::Content;
+use crate::cookie;
 use crate::forward::{Delivery, ForwardError, forward};
+use crate::prefix::hide_other_tokens;
 use crate::proxy::Proxy;
 use crate::relay::Relay;
 use crate::request::{self, Origin};
@@ -52,6 +52,7 @@ pub(crate) async fn answer(
     let left = || hold.saturating_sub(begun.elapsed());
     let mut route = proxy.route(&question, hold).await?;
     cookie::hide(&mut parts.headers);
+    hide_other_tokens(&mut parts.headers, "");
     let (mut request, relay) = Relay::begin(parts, body, access.target, |parts, body| {
         request::prepare(parts, body, None, &route, host, record.id.clone(), from);
     });

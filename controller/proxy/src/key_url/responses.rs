@@ -1,7 +1,7 @@
 //! The responses at a key's origin: those of the cookie exchange, and what is added to a backend's. No IO in here.
 
 use super::access::{Access, Via};
-use super::cookie;
+use crate::cookie;
 use crate::headers::{mentions, remove_values};
 use crate::page::{Sign, escape, page};
 use crate::response::{self, Own};

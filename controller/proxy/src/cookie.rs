@@ -13,13 +13,13 @@ fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
 }
 
 /// Its value. Of two, one was planted, so neither counts.
-pub(super) fn read(headers: &HeaderMap) -> Option<&str> {
+pub(crate) fn read(headers: &HeaderMap) -> Option<&str> {
     let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(NAME.as_bytes())?.strip_prefix(b"="));
     str::from_utf8(values.next().filter(|_| values.next().is_none())?).ok()
 }
 
 /// The value of `Set-Cookie`.
-pub(super) fn write(token: &str, expires_in_ms: u64) -> String {
+pub(crate) fn write(token: &str, expires_in_ms: u64) -> String {
     format!(
         "{NAME}={token}; Max-Age={}; Path=/; Secure; HttpOnly; SameSite=Lax",
         expires_in_ms.div_ceil(1000)
@@ -27,7 +27,7 @@ pub(super) fn write(token: &str, expires_in_ms: u64) -> String {
 }
 
 /// Removes it from a request.
-pub(super) fn hide(headers: &mut HeaderMap) {
+pub(crate) fn hide(headers: &mut HeaderMap) {
     let others = pairs(headers).filter(|pair| !mentions(pair, NAME)).collect::<Vec<_>>().join(&b"; "[..]);
     match HeaderValue::from_bytes(&others) {
         Ok(others) if !others.is_empty() => headers.insert(header::COOKIE, others),

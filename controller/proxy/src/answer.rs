@@ -1,0 +1,121 @@
+//! Answers requests: those for a key's origin by [`key_url`], all others by the token in their path.
+
+use crate::access_log::{Record, request_id};
+use crate::backend::{Connection, InUse};
+use crate::body::{Content, ResponseBody};
+use crate::forward::{Delivery, ForwardError, forward};
+use crate::prefix::{self, Prefix};
+use crate::proxy::Proxy;
+use crate::relay::Relay;
+use crate::request::{self, Origin, REQUEST_ID};
+use crate::request_body::RequestBody;
+use crate::response::{self, Own};
+use crate::route::Route;
+use crate::{key_url, trusted};
+use holdfast_api::key_url::is_key_host;
+use hyper::body::Incoming;
+use hyper::http::request::Parts;
+use hyper::{Request, Response, StatusCode};
+use std::sync::Arc;
+use std::time::Duration;
+
+impl Proxy {
+    /// Answers one request of a client. `counted` is dropped at the end of the response.
+    pub(crate) async fn answer<C>(
+        self: Arc<Self>,
+        request: Request<Incoming>,
+        from: Origin,
+        counted: C,
+    ) -> Response<ResponseBody<C>> {
+        let from = trusted::origin(&self.trusted_proxies, from, request.headers());
+        let id = request_id(request.headers().get(REQUEST_ID));
+        let (parts, body) = request.into_parts();
+        let body = RequestBody::new(&parts, body, self.limits.client_silence);
+        let metrics = self.metrics.clone();
+        let mut record = Record::new(id, metrics, from.peer, parts.method.clone(), parts.uri.clone());
+        let for_person = request::is_navigation(&parts);
+        let hold = if for_person { self.limits.hold_navigation } else { self.limits.hold };
+        let for_key = request::named_host(&parts).is_some_and(|host| is_key_host(host, &self.cluster));
+        let is_displayed = for_key && key_url::navigates(&parts);
+        record.for_key = for_key;
+        let answered = if for_key {
+            key_url::answer(&self, parts, body, from, hold, &mut record).await
+        } else {
+            self.try_answer(parts, body, from, hold, &mut record).await
+        };
+        let mut response = answered.unwrap_or_else(|own| {
+            // A refused form gets a page too: for a text, the browser would fetch the key's icon, and so start the key. But a page
+            // that reloads itself would silently drop the form.
+            let is_page = for_person || (is_displayed && own.status() != StatusCode::SERVICE_UNAVAILABLE);
+            own.response(is_page, for_key).map(Content::own)
+        });
+        if !for_key {
+            response::allow_other_origins(response.headers_mut());
+        }
+        record.answered(response.status());
+        response::add_general_headers(response.headers_mut(), record.id.clone());
+        response.map(|content| ResponseBody::new(content, record, counted))
+    }
+
+    async fn try_answer(
+        self: &Arc<Self>,
+        parts: Parts,
+        body: RequestBody,
+        from: Origin,
+        hold: Duration,
+        record: &mut Record,
+    ) -> Result<Response<Content>, Own> {
+        if let Some(to) = prefix::back_under(&parts) {
+            // This status keeps the method and the body.
+            return Ok(response::redirect(StatusCode::TEMPORARY_REDIRECT, to).map(Content::own));
+        }
+        if parts.uri.path() == "/ready" {
+            return Err(if self.is_ready() { Own::Ready } else { Own::NotReady });
+        }
+        if parts.uri.path() == "/"
+            && let Some(to) = &self.root_redirect
+        {
+            return Ok(response::redirect(StatusCode::MOVED_PERMANENTLY, to.clone()).map(Content::own));
+        }
+        let host = request::host(&parts).map_err(Own::BadRequest)?;
+        let uri = parts.uri.clone();
+        let (token, target) = request::split_target(&uri).map_err(Own::BadRequest)?;
+        request::check_service_worker(&parts).map_err(Own::BadRequest)?;
+        let route = self.route(token, hold).await?;
+        if !request::is_allowed(&host, &route) {
+            return Err(Own::WrongHost);
+        }
+        record.set_backend(&route.backend.id);
+
+        let (request, relay) = Relay::begin(parts, body, target, |parts, body| {
+            prefix::hide_other_tokens(&mut parts.headers, token);
+            request::prepare(parts, body, Some(token), &route, host.clone(), record.id.clone(), from);
+        });
+        let in_use = InUse::new(route.backend.clone(), &self.places).ok_or(Own::Busy)?;
+        let responded = self.forward(token, &route, hold, request).await?;
+        let mut response = relay.finish(self, responded, Some(token), in_use, record)?;
+        Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
+        Ok(response)
+    }
+
+    /// Forwards a request. If no one listens at the backend's address, the controllers are asked once more: it may have ended
+    /// a moment ago.
+    async fn forward(
+        &self,
+        token: &str,
+        route: &Route,
+        hold: Duration,
+        request: Request<RequestBody>,
+    ) -> Result<(Response<Incoming>, Option<Connection>), Own> {
+        let mut sent = forward(&route.backend, request, Delivery::Repeatable, &self.limits).await;
+        if let Err(ForwardError::NotConnected { request, .. }) = sent {
+            self.routes().forget(token);
+            let again = self.route(token, hold).await?;
+            if again.backend.id != route.backend.id {
+                return Err(Own::Ended);
+            }
+            sent = forward(&again.backend, *request, Delivery::Repeatable, &self.limits).await;
+        }
+        sent.map_err(|error| error.report(&route.backend, Delivery::Repeatable))
+    }
+}
