@@ -9,11 +9,11 @@ use crate::error::Failure;
 use crate::reporting::metrics::HolderKind;
 use crate::secrets::ids;
 use futures::future::join_all;
-use holdfast_api::KeyConfig;
+use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::command::{Command, Start, Starter};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::Outcome;
-use holdfast_core::records::Template;
+use holdfast_core::records::{KeyRecord, Template};
 use holdfast_core::view::View;
 use holdfast_raft_store::Answer;
 use rand::Rng;
@@ -26,8 +26,11 @@ use tokio::time::MissedTickBehavior;
 pub const ROUND: Duration = Duration::from_millis(100);
 /// Most starts of one round. They take at most half of the lane that they share with connects.
 const STARTS_PER_ROUND_MAX: usize = 128;
-/// Most starts of one round for which one drone is a candidate. It must go on renewing its other keys after a mass failure.
-const STARTS_PER_DRONE_MAX: usize = 10;
+/// Most starts in flight at one drone. After a mass failure it must go on renewing its other keys: each that lapsed would be one
+/// more to start.
+const STARTS_PER_DRONE_MAX: usize = 16;
+/// A start is in flight until its program runs, but no longer than this, so that slow image pulls block no other template.
+const IN_FLIGHT_MS_MAX: u64 = 3_000;
 
 /// A kept key that the leader starts now.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -74,14 +77,36 @@ pub fn candidates<R: ReadState>(
     ))
 }
 
+/// The number of starts in flight at each drone. Only their keys are left in `started`.
+fn in_flight<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+    started: &mut Vec<KeyConfig>,
+) -> Result<BTreeMap<i32, usize>, StateError> {
+    let mut load = BTreeMap::new();
+    for key in std::mem::take(started) {
+        if let Some(id) = view.key(&key.namespace, &key.name)?.as_ref().and_then(KeyRecord::backend_id)
+            && let Some(backend) = view.backend(id)?
+            && backend.state().status() < BackendStatus::Waiting
+            && now_ms.saturating_sub(backend.scheduled_at_ms()) < IN_FLIGHT_MS_MAX
+        {
+            *load.entry(backend.drone.id).or_default() += 1;
+            started.push(key);
+        }
+    }
+    Ok(load)
+}
+
 /// The starts of one round. Templates take turns at random, so one without a drone, or with many failing keys, blocks no other.
+/// `started` carries the keys of recent starts from round to round.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
     (now_ms, has_closed): (u64, impl Fn(i32) -> bool),
+    started: &mut Vec<KeyConfig>,
     rng: &mut impl Rng,
 ) -> Result<Vec<DueStart>, StateError> {
-    let (mut starts, mut load) = (Vec::new(), BTreeMap::<i32, usize>::new());
+    let (mut starts, mut load) = (Vec::new(), in_flight(view, now_ms, started)?);
     let mut templates = view.awaited_templates()?;
     templates.shuffle(rng);
     for template in templates {
@@ -98,8 +123,9 @@ pub fn due_starts<R: ReadState>(
                 *load <= STARTS_PER_DRONE_MAX
             });
             if candidates.is_empty() {
-                break;
+                continue;
             }
+            started.push(key.clone());
             starts.push(DueStart { key, template: template.clone(), candidates });
         }
     }
@@ -110,35 +136,43 @@ pub fn due_starts<R: ReadState>(
 pub async fn keep_keys(app: App) {
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut leader = app.store.leader();
+    let (mut leader, mut started) = (app.store.leader(), Vec::new());
     while leader
         .wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id == app.store.id()))
         .await
         .is_ok()
     {
-        if let Err(error) = round(&app).await {
+        started = round(&app, started).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "kept keys cannot be started");
-        }
+            Vec::new()
+        });
         rounds.tick().await;
     }
 }
 
-async fn round(app: &App) -> Result<(), StateError> {
+async fn round(app: &App, mut started: Vec<KeyConfig>) -> Result<Vec<KeyConfig>, StateError> {
     let local = app.store.local();
     if local.view.template_counts()?.due_starts == 0 {
-        return Ok(());
+        return Ok(started);
     }
     let drones = app.drones.get(|| (app.store.local().view, local.now_ms)).await?;
     let closed = app.closed_sessions.clone();
     let due = tokio::task::spawn_blocking(move || {
-        due_starts(&local.view, &drones, (local.now_ms, |id| closed.contains(id)), &mut rand::rng())
+        due_starts(
+            &local.view,
+            &drones,
+            (local.now_ms, |id| closed.contains(id)),
+            &mut started,
+            &mut rand::rng(),
+        )
+        .map(|due| (due, started))
     });
-    let due = due.await.map_err(|error| StateError::Read(error.to_string()))??;
+    let (due, started) = due.await.map_err(|error| StateError::Read(error.to_string()))??;
     // A key that is not started stays due.
     join_all(
         due.into_iter()
             .map(|due| propose(app, command(due.key, due.template, Starter::Leader, due.candidates))),
     )
     .await;
-    Ok(())
+    Ok(started)
 }

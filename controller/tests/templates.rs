@@ -287,3 +287,17 @@ async fn the_leader_restarts_a_kept_key_while_others_have_no_drone() {
     assert_eq!(site.holder().unwrap().0, second);
     site.server.stop().await;
 }
+
+#[tokio::test]
+async fn a_drone_that_is_slow_to_start_backends_gets_only_some_at_a_time() {
+    let site = Site::start().await;
+    for n in 0..17 {
+        site.ok(ADMIN, "POST /ctrl/key/keep", json!({"name": format!("k{n}"), "template": "app"})).await;
+    }
+    let view = site.server.store.local().view;
+    wait_until("all starts", || view.progress().unwrap().keys_held == 17).await;
+    let times =
+        Vec::from_iter(view.keys(None, "", None, 17).unwrap().0.iter().map(|key| key.record.acquired_at_ms));
+    assert!(times.iter().max().unwrap() - times.iter().min().unwrap() >= 3_000, "{times:?}");
+    site.server.stop().await;
+}

@@ -24,6 +24,7 @@ const FOLLOWER_POLL: Duration = Duration::from_millis(500);
 
 /// Starts kept keys while this member leads.
 pub async fn keep_keys(controller: Arc<Controller>) {
+    let mut started = Vec::new();
     loop {
         if !controller.leads() {
             SimRuntime::sleep(FOLLOWER_POLL).await;
@@ -34,7 +35,13 @@ pub async fn keep_keys(controller: Arc<Controller>) {
             if view.template_counts()?.due_starts == 0 {
                 return Ok(Vec::new());
             }
-            due_starts(view, &DroneList::read(view, now_ms)?, (now_ms, |_| false), &mut Dice::new(random()))
+            due_starts(
+                view,
+                &DroneList::read(view, now_ms)?,
+                (now_ms, |_| false),
+                &mut started,
+                &mut Dice::new(random()),
+            )
         });
         let due = due.expect("the state can be read");
         join_all(due.into_iter().map(|due| propose_start(&controller, due, Starter::Leader))).await;
