@@ -12,7 +12,8 @@
 //! symbolic link, wherever that leads: each directory is opened below the one before it, and links are not followed.
 //!
 //! The path is resolved again when the backend starts, and a backend that has `a` mounted can put a link in the place of `a/b` in
-//! between. A guard follows no link either, but a container engine does: see [`MountField::check_is_flat`].
+//! between. With `--backend-user` a guard follows no link either, but a container engine does: see
+//! [`MountField::check_is_flat`].
 
 use holdfast_api::{FieldError, KeyConfig};
 use holdfast_guard::Credentials;
@@ -23,6 +24,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde_json::Value;
 use sha2::{Digest, Sha256};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::Semaphore;
@@ -114,7 +116,7 @@ pub(super) async fn resolve_base(
             return Err(io::Error::other("it contains --data-dir"));
         }
         if let Some(user) = kept_out
-            && let Err(e) = Credentials::find(&user)?.keep_out(&base)
+            && let Err(e) = keep_out(&Credentials::find(&user)?, &base)
         {
             warn!(
                 "cannot take away the permissions of user {user} on --mount-base {} ({e}): running backends can read all of \
@@ -125,6 +127,23 @@ pub(super) async fn resolve_base(
         Ok(base)
     })
     .await?
+}
+
+/// Takes away a user's permissions on the base, and logs what they were. A directory such as `/tmp` is left as it is.
+fn keep_out(user: &Credentials, base: &Path) -> io::Result<()> {
+    let access = || base.metadata().map(|found| (found.uid(), found.mode() & 0o7777));
+    let (owner, mode) = access()?;
+    if mode & libc::S_ISVTX != 0 {
+        return Err(io::Error::other("it is sticky, so other users need it; use a dedicated directory"));
+    }
+    user.keep_out(base)?;
+    if access()? != (owner, mode) {
+        warn!(
+            "closed --mount-base {} to --backend-user; it had owner {owner} and mode {mode:o}",
+            base.display()
+        );
+    }
+    Ok(())
 }
 
 /// Does work that blocks on the base's file system, and waits for it for a limited time.
@@ -243,6 +262,18 @@ mod tests {
 
     fn key(name: &str, namespace: &str) -> KeyConfig {
         KeyConfig { name: name.into(), namespace: namespace.into(), tag: String::new() }
+    }
+
+    #[test]
+    fn a_base_that_all_users_share_is_not_closed() {
+        use std::os::unix::fs::PermissionsExt;
+        for (mode, expected) in [(0o1777, 0o1777), (0o755, 0o750)] {
+            let base = tempfile::tempdir().unwrap();
+            std::fs::set_permissions(&base, PermissionsExt::from_mode(mode)).unwrap();
+            let closed = keep_out(&Credentials::find("nobody").unwrap(), base.path());
+            assert_eq!(closed.is_ok(), mode != expected);
+            assert_eq!(base.path().metadata().unwrap().mode() & 0o7777, expected);
+        }
     }
 
     fn path(path: &str) -> MountField {
