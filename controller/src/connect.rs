@@ -488,9 +488,23 @@ async fn propose(
             {
                 id_tries += 1;
             }
-            outcome => return step(outcome, (answer.cluster_time_ms, answer.index), answer.replayed),
+            outcome => {
+                let index = match idempotency.filter(|_| answer.replayed) {
+                    Some(idempotency) => first_index(app, plan, idempotency).await?,
+                    None => answer.index,
+                };
+                return step(outcome, (answer.cluster_time_ms, index), answer.replayed);
+            }
         }
     }
+}
+
+/// The log index of a replayed request's first attempt. Its tokens are issued as of then, so that a retry undoes no revocation.
+async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
+    let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
+    let view = app.read(Consistency::Linearizable).await.map_err(unknown)?.view;
+    let (_, record) = view.recorded(&plan.acquire(Vec::new()), idempotency, view.format_level()?)?;
+    Ok(record.map_or(0, |record| record.index))
 }
 
 /// Waits until a drone can take the backend. Refuses at the deadline, or as soon as no drone is expected to.

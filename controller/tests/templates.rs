@@ -11,6 +11,11 @@ fn template() -> Value {
         "executable": {"command": ["true"], "env": {"PASSWORD": "hunter2"}}})
 }
 
+/// What a proxy asks about the key URL of a connect.
+fn question(connected: &Value) -> String {
+    connected["key_url"].as_str().unwrap().replace("https://", "start/").replace("?holdfast-token=", "")
+}
+
 /// A controller with the templates `app` and `other`, a drone and a proxy.
 struct Site {
     server: Server,
@@ -51,8 +56,7 @@ impl Site {
     async fn connect(&self, token: &str, user: Option<&str>) -> (String, Value) {
         let body = json!({"key": {"name": "k"}, "template": "app", "user": user, "key_url_ttl_ms": 600_000});
         let connected = self.ok(token, "POST /ctrl/connect", body).await;
-        let url = connected["key_url"].as_str().unwrap();
-        (url.replace("https://", "start/").replace("?holdfast-token=", ""), connected)
+        (question(&connected), connected)
     }
 
     /// Id and fencing token of the backend that holds `k`.
@@ -192,6 +196,10 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
         }
         assert_eq!(seen, ["app"], "{listing}");
     }
+    site.ok(ADMIN, "POST /ctrl/key/acquire", json!({"name": "job", "holder": "payroll"})).await;
+    let (status, held) =
+        site.ask(&web, "POST /ctrl/connect", json!({"key": {"name": "job"}, "template": "app"})).await;
+    assert!(status == 409 && !held.to_string().contains("payroll"), "{held}");
     let line = format!("POST /ctrl/b/{}/hard-terminate", own["backend_id"].as_str().unwrap());
     site.ok(&web, &line, Value::Null).await;
     site.server.stop().await;
@@ -299,5 +307,27 @@ async fn a_drone_that_is_slow_to_start_backends_gets_only_some_at_a_time() {
     let times =
         Vec::from_iter(view.keys(None, "", None, 17).unwrap().0.iter().map(|key| key.record.acquired_at_ms));
     assert!(times.iter().max().unwrap() - times.iter().min().unwrap() >= 3_000, "{times:?}");
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn a_user_who_is_revoked_for_a_backend_gets_in_neither_by_key_url_nor_by_a_retry() {
+    let mut site = Site::start().await;
+    let (server, bearer) = (site.server.clone(), format!("Bearer {ADMIN}"));
+    let body = json!({"key": {"name": "k"}, "template": "app", "user": "ann", "key_url_ttl_ms": 600_000});
+    let tokens = async |attempt: &str| {
+        let headers = [("authorization", bearer.as_str()), ("idempotency-key", attempt)];
+        let (_, connected) = server.request("POST", "/ctrl/connect", &headers, Some(&body)).await;
+        [question(&connected), connected["token"].as_str().unwrap().to_owned()]
+    };
+    let first = tokens("before").await;
+    let backend = site.ready().await;
+    site.ok(ADMIN, "POST /ctrl/b/revoke", json!({"backend_id": backend, "user": "ann"})).await;
+    for token in [first, tokens("before").await].concat() {
+        assert_eq!(site.reason(&token).await, "revoked");
+    }
+    for token in [tokens("after").await, tokens("after").await].concat() {
+        assert_eq!(site.reason(&token).await, Value::Null);
+    }
     site.server.stop().await;
 }

@@ -18,6 +18,7 @@ use holdfast_api::templates::Extended;
 use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
 use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{BackendRecord, DroneRecord};
 use holdfast_core::view::{BackendRows, View};
 use std::time::Duration;
@@ -216,13 +217,22 @@ pub async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<J
     check_name("backend_id", &request.backend_id)?;
     check_text("user", &request.user, USER_BYTES_MAX)?;
     let backend = app.read(Consistency::Linearizable).await?.view.backend(&request.backend_id)?;
-    if backend.is_some_and(|backend| backend.access.static_token.is_some()) {
+    if backend.as_ref().is_some_and(|backend| backend.access.static_token.is_some()) {
         let problem =
             "has one static token for all users, which cannot be revoked; terminate the backend instead";
         return Err(Failure::invalid("backend_id", problem));
     }
-    let command = Command::RevokeTokens { backend_id: request.backend_id, user: request.user };
-    Ok(update(&app, command, write).await?.with_body(Json("revoked")))
+    let command = Command::RevokeTokens { backend_id: request.backend_id, user: request.user.clone() };
+    let revoked = update(&app, command, write).await?;
+    // The user's key URLs lead to this backend too.
+    if let Some(BackendRecord { key, template: Some(_), .. }) = backend {
+        let command =
+            Command::RevokeKeyTokens { namespace: key.namespace, name: key.name, user: Some(request.user) };
+        if let Outcome::Refused(refusal) = app.propose(command, None).await?.outcome {
+            return Err(refusal.into());
+        }
+    }
+    Ok(revoked.with_body(Json("revoked")))
 }
 
 #[cfg(test)]

@@ -11,6 +11,7 @@ use crate::limits::log_budget;
 use crate::reporting::metrics::HolderKind;
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{ConnectOptions, ConnectRequest, ConnectResponse, Connected, check_auth_numbers};
 use serde_json::value::RawValue;
 use std::time::Instant;
@@ -55,7 +56,14 @@ pub async fn connect(
         connected = connecting => {
             let spawned = connected.as_ref().ok().map(|connected| connected.body.backend.spawned);
             app.metrics.connected(spawned, began.elapsed());
-            connected?
+            match connected {
+                // The message would name a tag, a lock's holder or a backend that this token may not see.
+                Err(Failure { kind: kind @ ApiErrorKind::KeyHeld, .. }) if caller.templates().is_some() => {
+                    let message = "the key belongs to another tag, template or program, or its backend is still terminating";
+                    return Err(Failure::new(kind, message));
+                }
+                connected => connected?,
+            }
         }
         // It may wait for long, and must not start anything for someone who was locked out meanwhile.
         () = caller.withdrawn(&app) => return Err(Failure::withdrawn()),
