@@ -148,7 +148,7 @@ impl Plan {
         }
     }
 
-    /// Drones to propose: see [`DroneList::pick_present`].
+    /// Drones to propose: see [`crate::drones::schedule::SuitableDrones::pick_present`].
     fn pick(&self, app: &App, drones: &DroneList, own_term: Option<u64>) -> Vec<i32> {
         self.placement().map_or_else(Vec::new, |(cluster, pool, labels)| {
             let presence = (app.store.local().now_ms, |drone_id| app.closed_sessions.contains(drone_id));

@@ -25,7 +25,7 @@ const LIST_VALID_MAX: Duration = Duration::from_secs(2);
 /// Drones that a pick draws at random. It walks the list only if too few of them are good.
 const SAMPLE_DRONES: usize = 16;
 
-/// The drones that could take a backend at some moment, or [may soon](may_soon), by (cluster, pool).
+/// The drones that could take a backend at some moment, or may soon, by (cluster, pool).
 #[derive(Debug, Clone, Default)]
 pub struct DroneList {
     pools: HashMap<(String, String), Pool>,
