@@ -29,6 +29,9 @@ const HEALTH_EVERY: Duration = Duration::from_secs(3);
 /// How long the order to end a backend waits for its spawn, which may arrive later.
 const END_PATIENCE: Duration = Duration::from_secs(20);
 
+/// Shortest time between two lines about lost sessions.
+const COMPLAIN_EVERY: Duration = Duration::from_secs(10);
+
 /// How drones renew.
 #[derive(Debug, Clone, Copy)]
 pub struct Rounds {
@@ -71,6 +74,7 @@ struct Shared {
     published: Vec<Mutex<Published>>,
     /// How long each round of renewals took until all its keys were answered.
     round_times: Mutex<Vec<Duration>>,
+    complained: Mutex<Option<Instant>>,
     stop: AtomicBool,
 }
 
@@ -148,13 +152,22 @@ impl Life {
                         }
                         Err(problem) => {
                             self.lost_sessions += 1;
-                            eprintln!("{}: {problem}", self.identity.name);
+                            self.complain(&problem);
                         }
                     }
                 }
-                Err(error) => eprintln!("{}: {error}", self.identity.name),
+                Err(error) => self.complain(&error),
             }
             tokio::time::sleep(RECONNECT_PAUSE).await;
+        }
+    }
+
+    /// Drones lose their sessions together, so one line stands for all within [`COMPLAIN_EVERY`].
+    fn complain(&self, problem: &dyn std::fmt::Display) {
+        let mut last = self.shared.complained.lock();
+        if last.is_none_or(|at| at.elapsed() >= COMPLAIN_EVERY) {
+            *last = Some(Instant::now());
+            eprintln!("{}, and perhaps others: {problem}", self.identity.name);
         }
     }
 
@@ -271,6 +284,7 @@ impl Fleet {
         let shared = Arc::new(Shared {
             published: (0..count).map(|_| Mutex::default()).collect(),
             round_times: Mutex::default(),
+            complained: Mutex::default(),
             stop: AtomicBool::new(false),
         });
         let start = Instant::now();
