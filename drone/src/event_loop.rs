@@ -12,7 +12,7 @@ use crate::event::{Event, SessionEvent};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
 use crate::runtime::{BackendSpec, Runtime};
-use crate::session::Session;
+use crate::session::{Resumption, Session};
 use crate::{liveness, orphans, readiness};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
@@ -96,6 +96,7 @@ pub struct EventLoop {
     renewal_room: watch::Sender<Option<u64>>,
     /// The cluster's ceiling for ttls, from the session.
     max_ttl_ms: watch::Sender<Option<u64>>,
+    resumption: Arc<parking_lot::Mutex<Resumption>>,
     /// To the controller, while there is a session.
     session: Option<mpsc::Sender<MessageFromDrone>>,
     /// What is wanted of each backend that is watched.
@@ -155,6 +156,7 @@ impl EventLoop {
             running: HashMap::new(),
             renewal_room: watch::Sender::new(None),
             max_ttl_ms: watch::Sender::new(None),
+            resumption: Arc::default(),
             session: None,
             desired: HashMap::new(),
             connecting: HashMap::new(),
@@ -165,9 +167,12 @@ impl EventLoop {
         })
     }
 
-    /// Connects the session to what this loop knows and needs to know about leases.
+    /// Connects the session to what this loop knows and needs to know.
     pub fn attach(&self, session: Session) -> Session {
-        session.with_renewal_room(self.renewal_room.subscribe()).with_max_ttl(self.max_ttl_ms.clone())
+        session
+            .with_renewal_room(self.renewal_room.subscribe())
+            .with_max_ttl(self.max_ttl_ms.clone())
+            .with_resumption(self.resumption.clone())
     }
 
     /// Runs until it was told to stop and has ended its backends, or to leave.
@@ -212,6 +217,7 @@ impl EventLoop {
 
     fn stepped(&mut self, effects: Vec<Effect>) {
         self.renewal_room.send_replace(self.agent.renewal_room_ms());
+        self.resumption.lock().digest = Some(self.agent.backends_digest());
         for effect in effects {
             self.carry_out(effect);
         }
@@ -242,6 +248,7 @@ impl EventLoop {
         let input = match event {
             Event::Session(SessionEvent::Connected { session, handshake, sender }) => {
                 self.agent.set_max_ttl_ms(*self.max_ttl_ms.borrow());
+                self.agent.set_resumed(self.resumption.lock().session == Some(session));
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);

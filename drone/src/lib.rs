@@ -67,4 +67,4 @@ pub use holdfast_program::discovery::Discovery;
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;
 pub use runtime::{BackendSpec, Runtime};
-pub use session::{Identity, Session, random_id};
+pub use session::{Identity, Resumption, Session, random_id};

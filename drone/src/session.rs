@@ -16,9 +16,9 @@ use holdfast_agent::{DroneClock, RenewalWait};
 use holdfast_api::Offer;
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::{
-    CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN, ControllerHello,
-    DroneHandshake, DroneHello, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone, VersionInfo,
-    heartbeat_ms,
+    BackendsDigest, CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN,
+    ControllerHello, DroneHandshake, DroneHello, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone,
+    MessageToDrone, VersionInfo, heartbeat_ms,
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::message;
@@ -27,6 +27,7 @@ use holdfast_program::discovery::{
 };
 use parking_lot::Mutex;
 use rand::Rng;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
@@ -100,6 +101,15 @@ struct Opened {
     hello: ControllerHello,
 }
 
+/// What the session task and the owner of the backends tell each other, so that a session can begin without a list.
+#[derive(Debug, Default)]
+pub struct Resumption {
+    /// For the next handshake.
+    pub digest: Option<BackendsDigest>,
+    /// The latest session that a controller has resumed. It is set before [`SessionEvent::Connected`].
+    pub session: Option<u64>,
+}
+
 /// The session task.
 pub struct Session {
     identity: Identity,
@@ -115,6 +125,7 @@ pub struct Session {
     renewal_room: watch::Receiver<Option<u64>>,
     /// The cluster's ceiling for ttls, as the latest controller has given it.
     max_ttl_ms: watch::Sender<Option<u64>>,
+    resumption: Arc<Mutex<Resumption>>,
 }
 
 impl Session {
@@ -125,7 +136,7 @@ impl Session {
         discovery: Discovery,
         inputs: mpsc::Sender<Event>,
     ) -> Self {
-        let (renewal_wait, timed_out_after, max_ttl_ms) = Default::default();
+        let (renewal_wait, timed_out_after, max_ttl_ms, resumption) = Default::default();
         let (_, renewal_room) = watch::channel(None);
         Self {
             identity,
@@ -137,6 +148,7 @@ impl Session {
             timed_out_after,
             renewal_room,
             max_ttl_ms,
+            resumption,
         }
     }
 
@@ -150,6 +162,12 @@ impl Session {
     #[must_use]
     pub fn with_max_ttl(self, max_ttl_ms: watch::Sender<Option<u64>>) -> Self {
         Self { max_ttl_ms, ..self }
+    }
+
+    /// Offers controllers to resume.
+    #[must_use]
+    pub fn with_resumption(self, resumption: Arc<Mutex<Resumption>>) -> Self {
+        Self { resumption, ..self }
     }
 
     fn room_ms(&self) -> Option<u64> {
@@ -224,7 +242,7 @@ impl Session {
     async fn keep(&mut self, mut opened: Opened, stop: &CancellationToken) -> (String, End) {
         loop {
             let Opened { url, mut socket, hello } = opened;
-            info!(controller = url, name = hello.handshake.name, "connected");
+            info!(controller = url, name = hello.handshake.name, resumed = hello.resumed, "connected");
             let heartbeat_every = heartbeat_interval(hello.handshake.lease.map(|lease| lease.renew_ms));
             // Before the agent hears of it, so that acquisitions can count from it.
             if let Err(error) = send(&mut socket, self.heartbeat()).await {
@@ -235,6 +253,9 @@ impl Session {
             self.renewal_wait.lock().new_session(self.clock.now_ms());
             let session = self.session;
             self.max_ttl_ms.send_replace(hello.max_ttl_ms);
+            if hello.resumed {
+                self.resumption.lock().session = Some(session);
+            }
             if !self.tell(SessionEvent::Connected { session, handshake: hello.handshake, sender }).await {
                 return (url, End::Stopping);
             }
@@ -308,7 +329,8 @@ impl Session {
             data_id: Some(self.identity.data_id.clone()),
             offer: self.identity.offer.clone(),
         };
-        let hello = DroneHello { handshake, own_leases: true };
+        let hello =
+            DroneHello { handshake, own_leases: true, backends_digest: self.resumption.lock().digest };
         let by_lease = Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
         let limit = OPEN_TIMEOUT_MIN.max(2 * by_lease.max(*self.timed_out_after.lock()));
         let opened = timeout(limit, self.discovery.open_socket(url, purpose, &hello)).await;

@@ -324,3 +324,21 @@ async fn a_follower_that_was_away_catches_up_before_it_answers() {
     assert_eq!(seen.backend_id, while_away.backend_id);
     assert_undisturbed(&cluster, &held).await;
 }
+
+#[tokio::test]
+async fn a_drone_resumes_without_a_list_and_takes_orders_as_before() {
+    let mut cluster = Cluster::builder().lease(LEASE).drones(1).start().await;
+    let held = hold(&cluster, 3).await;
+    // The drone's session may be at any of them.
+    cluster.controllers.iter_mut().for_each(|controller| controller.kill9());
+    (0..3).for_each(|at| cluster.restart_controller(at));
+    wait_until("the drone resumes", LONG, async || {
+        let log = cluster.drones[0].log();
+        if log.contains("resumed=true") { Ok(()) } else { Err(log) }
+    })
+    .await;
+    cluster.connect_ready("new").await;
+    assert_undisturbed(&cluster, &held).await;
+    cluster.client().terminate(&held["held-00"].backend_id, TerminationKind::Soft).await.unwrap();
+    cluster.wait_free("held-00").await;
+}

@@ -54,7 +54,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
     let (ProxyHandshake { version, name }, answer) =
-        match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app)?))) {
+        match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?))) {
             Ok(greeted) => greeted,
             Err(end) => return end,
         };

@@ -35,7 +35,7 @@ pub enum Compared {
 }
 
 impl BackendList {
-    /// That of a drone of Plane's, which sends none.
+    /// That of a resumed session or of a drone of Plane's, which send none.
     pub fn not_needed() -> Self {
         Self { has_last_page: true, is_in_effect: true, ..Self::default() }
     }

@@ -22,7 +22,8 @@
 //! 4. Every queue is bounded. A message that does not fit is left unanswered, and the drone sends it again. A
 //!    repetition of a renewal or report that still waits is dropped.
 //! 5. A spawn goes only to the incarnation for which it was made or, if the drone is Plane's, once to the session.
-//! 6. One of our drones gets no action before its list of backends has taken effect (`holdfast_core::listing`).
+//! 6. One of our drones gets no action before its list of backends has taken effect, unless it resumes
+//!    (`holdfast_core::listing`).
 //! 7. What a drone has sent before it closed its socket is recorded, and its next session at this controller waits for that.
 
 mod acknowledgements;

@@ -123,7 +123,8 @@ pub async fn register(
         }
         _ => check(handshake),
     };
-    let DroneHello { handshake, own_leases } = handshake::receive(app, stream, allowed).await?;
+    let DroneHello { handshake, own_leases, backends_digest } =
+        handshake::receive(app, stream, allowed).await?;
     let awaits_level = own_leases && app.store.local().view.format_level()? < FORMAT_LEVEL_OWN_LEASES;
     // Otherwise the drone would learn it only after the registration's whole deadline.
     if app.proposals.proposer.behind_for() > BEHIND_MAX {
@@ -133,7 +134,7 @@ pub async fn register(
     tracing::Span::current().record("name", &handshake.name);
     let name = handshake.name.clone();
     let incarnation = handshake.incarnation.clone().unwrap_or_else(ids::session);
-    let list = if handshake.data_id.is_some() { BackendList::default() } else { BackendList::not_needed() };
+    let is_plane = handshake.data_id.is_none();
     let session = ids::session();
     // The session is entered before it is registered, so that no other controller's question finds it missing.
     let live = app.sessions.enter(&session);
@@ -148,7 +149,7 @@ pub async fn register(
         let (id, index) = propose(
             app,
             origin,
-            DroneHello { handshake, own_leases: own_leases && !awaits_level },
+            DroneHello { handshake, own_leases: own_leases && !awaits_level, backends_digest },
             incarnation.clone(),
             &session,
             end,
@@ -164,8 +165,11 @@ pub async fn register(
     let lease = cluster.ok_or_else(|| End::go_elsewhere("the cluster is not formed here"))?.lease;
     // Before the first look at the actions that are due.
     let subscription = app.wakeups.subscribe(Topic::Drone(id));
-    out.try_send(handshake::answer(app)?).map_err(|_| End::Gone)?;
-    tracing::info!(session, "drone session started");
+    let record = app.store.local().view.drone(id)?;
+    let resumed = !is_plane && record.is_some_and(|it| it.session.id == session && it.session.is_listed);
+    let list = if is_plane || resumed { BackendList::not_needed() } else { BackendList::default() };
+    out.try_send(handshake::answer(app, resumed)?).map_err(|_| End::Gone)?;
+    tracing::info!(session, resumed, "drone session started");
     let clock = app.clocks.enter(&session, &name);
     let drone = Drone {
         app: app.clone(),
@@ -188,7 +192,7 @@ pub async fn register(
 async fn propose(
     app: &App,
     origin: Origin,
-    DroneHello { handshake, own_leases }: DroneHello,
+    DroneHello { handshake, own_leases, backends_digest }: DroneHello,
     incarnation: String,
     session: &str,
     end: Instant,
@@ -209,7 +213,7 @@ async fn propose(
     };
     // Never repeated: a late copy would make this session the newest again after a later process has registered. Its late
     // reports would then count, and could free the key of a backend that the later process runs.
-    let command = if own_leases { Command::RegisterWithLeases } else { Command::RegisterDrone };
+    let command = |register| Command::register(register, own_leases, backends_digest);
     let propose = |register| app.proposals.proposer.propose(command(register), None, remaining(end));
     // No read comes first. Between distant controllers the drone would not wait for both.
     let mut answer = propose(register.clone()).await.map_err(End::go_elsewhere)?;

@@ -63,7 +63,7 @@ pub fn check_version(version: &VersionInfo) -> Result<(), FieldError> {
 }
 
 /// The controller's handshake.
-pub fn answer(app: &App) -> Result<Message, End> {
+pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
     let cluster = app.store.local().view.cluster()?;
     let handshake = ControllerHandshake {
         version: VersionInfo::current(),
@@ -71,7 +71,8 @@ pub fn answer(app: &App) -> Result<Message, End> {
         cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
         lease: cluster.as_ref().map(|cluster| cluster.lease),
     };
-    let answer = ControllerHello { handshake, max_ttl_ms: cluster.and_then(|cluster| cluster.max_ttl_ms) };
+    let answer =
+        ControllerHello { handshake, max_ttl_ms: cluster.and_then(|cluster| cluster.max_ttl_ms), resumed };
     let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;
     Ok(Message::Text(text.into()))
 }

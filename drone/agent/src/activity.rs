@@ -12,7 +12,7 @@
 //!    was watched. A look that failed, or does not come back, has not found nothing: until a look succeeds the backend
 //!    counts as busy.
 //! 2. What is said is said again until it is acknowledged, and is always what holds then: older notices are replaced.
-//!    After a reconnect everything is said again.
+//!    After a reconnect everything is said again, unless the session is resumed.
 //! 3. `activity_id` grows with each message for as long as the process lives, over all sessions, so that a controller can
 //!    tell a notice that another one has overtaken.
 //! 4. Connections that come and go within [`IDLE_AFTER_MS`] of each other are one notice, not many.
@@ -194,6 +194,16 @@ impl Tracker {
             watched.acknowledged = None;
             watched.ask_at_ms = None;
             self.due.set(backend, Some(now_ms));
+        }
+    }
+
+    /// A resumed session: what was not acknowledged is said again at once.
+    pub fn resumed(&mut self, now_ms: i64) {
+        for backend in std::mem::take(&mut self.in_flight).iter().flat_map(|(_, backends)| backends) {
+            if let Some(watched) = self.backends.get_mut(backend) {
+                (watched.sent, watched.acknowledged) = (None, None);
+                self.due.set(backend, Some(now_ms));
+            }
         }
     }
 

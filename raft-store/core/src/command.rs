@@ -9,7 +9,8 @@ use crate::codec::{
 use crate::records::{ConnectedProxy, Template};
 use bincode::{Decode, Encode};
 use holdfast_types::{
-    AccessGrant, BackendState, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
+    AccessGrant, BackendState, BackendsDigest, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
+    TerminationReason,
 };
 
 /// When an entry was appended. The leader stamps each entry at that moment ([`crate::clock::ClusterClock`]).
@@ -219,9 +220,20 @@ pub enum Command {
         expires_in_ms: Option<u64>,
         templates: Vec<String>,
     },
+    /// As [`Self::RegisterWithLeases`]. The session needs no list if the drone's record has this digest ([`crate::listing`]).
+    ResumeDrone(RegisterDrone, BackendsDigest),
 }
 
 impl Command {
+    /// The registration of a drone that has announced this.
+    pub fn register(drone: RegisterDrone, own_leases: bool, digest: Option<BackendsDigest>) -> Self {
+        match (own_leases, digest) {
+            (false, _) => Self::RegisterDrone(drone),
+            (true, None) => Self::RegisterWithLeases(drone),
+            (true, Some(digest)) => Self::ResumeDrone(drone, digest),
+        }
+    }
+
     /// The format level from which on it may be proposed. One that can hold a variant of a later level must look for it.
     pub fn level(&self) -> u32 {
         match self {
@@ -254,7 +266,9 @@ impl Command {
             | Self::CreateAccessToken { .. }
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
-            Self::AcquireFor { .. } | Self::RegisterWithLeases(_) => FORMAT_LEVEL_OWN_LEASES,
+            Self::AcquireFor { .. } | Self::RegisterWithLeases(_) | Self::ResumeDrone(..) => {
+                FORMAT_LEVEL_OWN_LEASES
+            }
             Self::AcquireConfined { .. } => FORMAT_LEVEL_TENANTS,
             Self::PutTemplate { .. }
             | Self::DeleteTemplate { .. }

@@ -6,9 +6,12 @@
 //!             state of a replica ──┘
 //! ```
 //!
-//! The controller that has the session compares, and proposes only what differs: after a leader change every drone lists all
-//! its backends, and nearly always nothing differs. Apply checks the differences again (`apply/listed.rs`). Nothing is
-//! proposed before the last page has arrived, so an interrupted list changes nothing.
+//! The controller that has the session compares, and proposes only what differs. Apply checks the differences again
+//! (`apply/listed.rs`). Nothing is proposed before the last page has arrived, so an interrupted list changes nothing.
+//!
+//! A drone *resumes* without a list if a list of its incarnation was applied, no other incarnation has registered since, and its
+//! digest of backends is the state's. Then no backend is absent or unknown, and the process still knows every order that it has
+//! acknowledged. Whatever was lost with the last session is repeated as within one session.
 
 use crate::command::Listed;
 use crate::kv::{ReadState, StateError};

@@ -21,14 +21,14 @@ use crate::outcome::{Outcome, Refusal};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
 use holdfast_types::{
-    AccessGrant, BackendState, BackendStatus, FieldError, KeyConfig, LeaseConfig, Offer, TerminationKind,
-    TerminationReason,
+    AccessGrant, BackendState, BackendStatus, BackendsDigest, FieldError, KeyConfig, LeaseConfig, Offer,
+    TerminationKind, TerminationReason,
 };
 
 appended_field!(ClusterRecord, max_ttl_ms: Option<u64>);
 appended_field!(BackendRecord, ttl_ms: Option<u64>, template: Option<BackendTemplate>);
 appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
-appended_field!(DroneRecord, own_leases: bool);
+appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>);
 appended_field!(RestoredRecord, max_ttl_ms: Option<u64>);
 impl OneVersion for ProgressRecord {}
 impl OneVersion for ChecksumsRecord {}
@@ -460,6 +460,8 @@ pub struct DroneRecord {
     pub heard_filed_at_ms: Option<u64>,
     /// Its latest session takes keys with timelines of their own.
     pub own_leases: bool,
+    /// The digest of its backends that have not terminated. Kept with `own_leases`, once a list of this incarnation was applied.
+    pub backends_digest: Option<BackendsDigest>,
 }
 
 /// The connection of a drone to one controller.
@@ -470,8 +472,8 @@ pub struct DroneSession {
     pub address: String,
     /// Log index of the entry that registered it.
     pub registered_index: u64,
-    /// Its list of backends was applied. Until then the drone gets no action and no new backend. Always true for a Plane
-    /// drone, which sends no list.
+    /// Its list of backends was applied, or it was resumed. Until then the drone gets no action and no new backend. Always true
+    /// for a Plane drone, which sends no list.
     pub is_listed: bool,
     /// Member id of the controller that serves it.
     pub controller: u64,

@@ -4,7 +4,7 @@
 use crate::common::templates::{put, revoke_key_tokens, start};
 use crate::common::{
     LEASE, STATUSES, acquire, confined, form, heartbeat, idempotent, plain, proxy, register, register_from,
-    spawn, state_of, with_ceiling, with_leases, with_ttl,
+    resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
 use holdfast_core::codec::{Format, OneVersion, decode, encode, encode_at};
@@ -79,6 +79,7 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
         ("acquire_for", plain(with_ttl(acquire(key(), None), 6_000))),
         ("acquire_confined", plain(confined(with_ttl(acquire(key(), None), 6_000)))),
         ("register_with_leases", plain(with_leases(register_from("d1", "i1", "s1", false, Some("m1"), "")))),
+        ("resume_drone", plain(resuming(register_from("d1", "i1", "s1", false, Some("m1"), ""), &["ba-1"]))),
         ("acquire_without_spawn", plain(acquire(key(), None))),
         (
             "set_allow_renew",
@@ -534,8 +535,16 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         stopping: true,
         heard_filed_at_ms: Some(1500),
         own_leases: false,
+        backends_digest: None,
     };
     line(&mut out, "record", "drone-with-leases", &DroneRecord { own_leases: true, ..drone.clone() });
+    let backends_digest = Some(["ba-1"].into_iter().collect());
+    line(
+        &mut out,
+        "record",
+        "drone-with-digest",
+        &DroneRecord { own_leases: true, backends_digest, ..drone.clone() },
+    );
     line(&mut out, "record", "drone", &drone);
     drone.heartbeat = None;
     line(&mut out, "record", "drone-without-heartbeat", &drone);

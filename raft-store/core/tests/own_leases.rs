@@ -1,8 +1,8 @@
 //! Keys with timelines of their own, beside those with the cluster's.
 
 use crate::common::{
-    LEASE, Replica, acquire, form, heartbeat, key, list, listed, plain, register, register_from, renew,
-    spawn, stamp, tables_agree, with_ceiling, with_leases, with_ttl,
+    LEASE, Replica, acquire, form, heartbeat, key, list, listed, listed_backend, plain, register,
+    register_from, renew, resuming, spawn, stamp, tables_agree, with_ceiling, with_leases, with_ttl,
 };
 use holdfast_core::command::{Command, Lock};
 use holdfast_core::kv::keys::page_number;
@@ -43,6 +43,15 @@ impl Leader {
         self.apply(if own_leases { with_leases(register) } else { register });
         self.apply(listed(&list(&self.replica.view(), 1, &[])));
         self.apply(Command::Heartbeats(vec![heartbeat(1, incarnation, 0)]));
+    }
+
+    /// Whether a new session of drone 1, which has these backends, needs no list.
+    fn resumes(&mut self, incarnation: &str, disk: &str, backends: &[&str]) -> bool {
+        self.pass(1);
+        let register = register_from("d1", incarnation, &self.now_ms.to_string(), true, Some(disk), "");
+        let outcome = self.apply(resuming(register, backends));
+        assert_eq!(outcome, Outcome::Registered { drone_id: 1 });
+        self.replica.view().drone(1).unwrap().unwrap().session.is_listed
     }
 
     /// Key and backend have the same name.
@@ -179,5 +188,31 @@ fn a_lock_has_the_timeline_of_its_ttl() {
         let lock = Lock { key: key(&format!("{asked_ms:?}"), ""), holder: "h".into(), expiry_ms: asked_ms };
         let Outcome::Locked { lease, .. } = leader.apply(Command::Lock(lock.clone())) else { panic!() };
         assert_eq!((lease, leader.left_ms(&lock.key.name)), (expected, Some(expected.expiry_ms)));
+    }
+}
+
+#[test]
+fn a_drone_resumes_only_with_the_backends_that_the_state_has() {
+    let mut leader = Leader::new();
+    leader.acquire("short", 6_000);
+    leader.acquire("long", CEILING_MS);
+    assert!(!leader.resumes("i1", "m", &["long"]));
+    assert!(!leader.resumes("i1", "m", &["long", "other"]));
+    assert!(leader.resumes("i1", "m", &["long", "short"]));
+    leader.pass(6_000);
+    assert!(!leader.resumes("i1", "m", &["long", "short"]));
+    assert!(leader.resumes("i1", "m", &["long"]));
+}
+
+#[test]
+fn after_another_process_or_disk_no_session_resumes_before_a_list() {
+    for (incarnation, disk) in [("i2", "m"), ("i1", "other")] {
+        let mut leader = Leader::new();
+        leader.acquire("k", CEILING_MS);
+        assert!(!leader.resumes(incarnation, disk, &["k"]));
+        assert!(!leader.resumes(incarnation, disk, &["k"]));
+        assert!(!leader.resumes("i1", "m", &["k"]));
+        leader.apply(listed(&list(&leader.replica.view(), 1, &[listed_backend("k", None)])));
+        assert!(leader.resumes("i1", "m", &["k"]));
     }
 }

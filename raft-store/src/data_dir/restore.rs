@@ -428,6 +428,7 @@ impl<'a> Carry<'a> {
                 drone.session.id = String::new();
                 drone.heartbeat = None;
                 drone.backend_count = 0;
+                drone.backends_digest = None;
                 // No backend is left on it.
                 drone.drain_deadline_ms = None;
                 drone.stopping = false;

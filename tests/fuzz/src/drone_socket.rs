@@ -76,9 +76,12 @@ pub fn of_drones() -> Seeds {
 /// A session: the controller's handshake, and then a message in each line. Time passes at an empty line.
 pub fn to_drone(input: &[u8]) -> bool {
     let mut lines = std::str::from_utf8(input).unwrap_or_default().lines();
-    let Some(Ok(ControllerHello { handshake, max_ttl_ms })) = lines.next().map(read) else { return false };
+    let Some(Ok(ControllerHello { handshake, max_ttl_ms, resumed })) = lines.next().map(read) else {
+        return false;
+    };
     let mut drone = Drone::start("boot".into(), Vec::new());
     drone.agent.set_max_ttl_ms(max_ttl_ms);
+    drone.agent.set_resumed(resumed);
     drone.step(Input::Connected { session: 1, handshake });
     for line in lines {
         match read(line) {

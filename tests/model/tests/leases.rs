@@ -54,6 +54,12 @@ fn no_key_has_two_backends_over_a_new_session() {
 }
 
 #[test]
+fn a_drone_resumes_only_if_its_list_would_miss_nothing() {
+    holds("leases: resume");
+    finds("leases: resumes with any digest", Violation::ListSkipped);
+}
+
+#[test]
 fn no_key_has_two_backends_if_a_drone_name_moves_to_another_machine() {
     holds("leases: another machine");
 }

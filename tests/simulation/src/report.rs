@@ -29,6 +29,8 @@ pub struct Counts {
     pub soft_deadlines: u64,
     pub kills: u64,
     pub drone_sessions: u64,
+    /// Those of them that needed no list.
+    pub resumed_sessions: u64,
     pub messages_lost: u64,
     pub messages_duplicated: u64,
     /// Requests that arrived before an earlier one of the same sender.
@@ -124,7 +126,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 40] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 41] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -150,6 +152,7 @@ impl Counts {
             ("soft deadlines met by guards", &mut self.soft_deadlines),
             ("backends killed", &mut self.kills),
             ("drone sessions", &mut self.drone_sessions),
+            ("resumed sessions", &mut self.resumed_sessions),
             ("keys expired", &mut self.expired),
             ("keys taken over after their expiry", &mut self.taken_over),
             ("keys released", &mut self.released),

@@ -7,7 +7,9 @@
 use super::frames::{SimError, read, write};
 use super::identity::{LocalClock, pages};
 use holdfast_agent::Outbox;
-use holdfast_api::drone::{BackendsPage, ControllerHandshake, ListedBackend, MessageFromDrone};
+use holdfast_api::drone::{
+    BackendsDigest, BackendsPage, ControllerHandshake, ListedBackend, MessageFromDrone,
+};
 use holdfast_api::limits::RENEW_KEYS_MAX;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 use serde::Deserialize;
@@ -138,8 +140,10 @@ pub struct Behaviour {
     pub held: HashMap<String, Held>,
     /// Its counters.
     pub counts: Counts,
-    /// When the controller acknowledged the last page of this session's backend list.
+    /// When the controller resumed this session, or acknowledged the last page of its backend list.
     pub established: Option<Instant>,
+    /// Of the backends in `held` and `ended`.
+    pub(super) digest: BackendsDigest,
     clock: LocalClock,
     /// Whether it skips the reports `starting` and `waiting`.
     is_brief: bool,
@@ -162,8 +166,8 @@ impl Behaviour {
         Self { clock, is_brief: true, ..Self::default() }
     }
 
-    /// Begins a session: lists its backends and repeats its unacknowledged reports.
-    pub(super) fn begin_session(&mut self, handshake: &ControllerHandshake) {
+    /// Begins a session: lists its backends unless it is resumed, and repeats its unacknowledged reports.
+    pub(super) fn begin_session(&mut self, handshake: &ControllerHandshake, resumed: bool) {
         self.renew_ms = i64::try_from(handshake.lease.unwrap_or_default().renew_ms).unwrap_or(i64::MAX);
         self.established = None;
         self.outgoing.clear();
@@ -176,7 +180,7 @@ impl Behaviour {
             token: Some(token),
             state,
         });
-        self.pages = pages(listed.collect());
+        self.pages = if resumed { VecDeque::new() } else { pages(listed.collect()) };
         self.next_page();
     }
 
@@ -225,7 +229,9 @@ impl Behaviour {
                     && event.state.status() == BackendStatus::Terminated
                 {
                     self.outbox.forget(&event.backend_id);
-                    self.ended.remove(&event.backend_id);
+                    if self.ended.remove(&event.backend_id).is_some() {
+                        self.digest = self.digest.without(&event.backend_id);
+                    }
                 }
             }
             Incoming::RenewKeyResponse(answer) => self.answered(&answer, Instant::now(), self.clock.now_ms()),
@@ -245,6 +251,7 @@ impl Behaviour {
         let held =
             Held { token, renewed: Instant::now(), deadlines, ask_at: deadlines.renew_at, has_lapsed: false };
         self.held.insert(backend.to_owned(), held);
+        self.digest = self.digest.with(backend);
         self.counts.spawned += 1;
         let (now_ms, is_brief) = (self.clock.now_ms(), self.is_brief);
         let mut report = |state| self.outbox.push(backend, state, now_ms, Some(token));

@@ -9,7 +9,7 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::Offer;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_client::ClientTls;
-use holdfast_drone::{Discovery, DroneClock, Event, Identity, Session, SessionEvent, random_id};
+use holdfast_drone::{Discovery, DroneClock, Event, Identity, Resumption, Session, SessionEvent, random_id};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,10 +78,14 @@ impl Fleet {
             let tls = ClientTls::new(None, None).expect("TLS");
             let discovery = Discovery::new(given, tls).expect("an HTTP client");
             let (room, renewal_room) = tokio::sync::watch::channel(None);
-            let session = Session::new(identity, clock, discovery, inputs).with_renewal_room(renewal_room);
+            let resumption = Arc::default();
+            let session = Session::new(identity, clock, discovery, inputs)
+                .with_renewal_room(renewal_room)
+                .with_resumption(Arc::clone(&resumption));
             let drone = Drone {
                 number,
                 room,
+                resumption,
                 behaviour: Behaviour::brief(LocalClock::reading(clock.now_ms())),
                 session: None,
                 stats: Arc::clone(&fleet.stats),
@@ -112,6 +116,7 @@ impl Fleet {
 struct Drone {
     number: usize,
     room: tokio::sync::watch::Sender<Option<u64>>,
+    resumption: Arc<Mutex<Resumption>>,
     behaviour: Behaviour,
     session: Option<mpsc::Sender<MessageFromDrone>>,
     stats: Arc<DroneStats>,
@@ -130,6 +135,7 @@ impl Drone {
             }
             due = self.behaviour.renew_by_deadlines();
             self.room.send_replace(self.behaviour.renewal_room_ms());
+            self.resumption.lock().digest = Some(self.behaviour.digest);
             let counts = std::mem::take(&mut self.behaviour.counts);
             self.stats.lapsed.fetch_add(counts.lapsed + counts.refused, Ordering::Relaxed);
             self.stats
@@ -146,11 +152,11 @@ impl Drone {
 
     fn session(&mut self, event: SessionEvent) {
         match event {
-            SessionEvent::Connected { sender, handshake, .. } => {
+            SessionEvent::Connected { session, sender, handshake } => {
                 self.arrivals.lock().push(Arrival { drone: self.number, boot_ms: boot_ms() });
                 self.stats.connected.fetch_add(1, Ordering::Relaxed);
                 self.session = Some(sender);
-                self.behaviour.begin_session(&handshake);
+                self.behaviour.begin_session(&handshake, self.resumption.lock().session == Some(session));
             }
             SessionEvent::Lost { .. } => {
                 self.stats.connected.fetch_sub(1, Ordering::Relaxed);

@@ -3,7 +3,7 @@
 use super::identity::Identity;
 use futures::{SinkExt, StreamExt};
 use holdfast_api::Offer;
-use holdfast_api::drone::{ControllerHandshake, DroneHandshake, DroneHello, VersionInfo};
+use holdfast_api::drone::{BackendsDigest, ControllerHello, DroneHandshake, DroneHello, VersionInfo};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -78,8 +78,9 @@ impl Frames {
     pub(super) async fn register(
         controller_url: &str,
         identity: &Identity,
+        backends_digest: Option<BackendsDigest>,
         within: Duration,
-    ) -> Result<(Self, ControllerHandshake), SimError> {
+    ) -> Result<(Self, ControllerHello), SimError> {
         let handshake = DroneHandshake {
             version: VersionInfo::current(),
             name: identity.name.clone(),
@@ -89,8 +90,10 @@ impl Frames {
         };
         let open = async {
             let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;
-            frames.send(write(&DroneHello { handshake, own_leases: identity.own_leases })).await?;
-            let answer: ControllerHandshake = read(&frames.text().await?)?;
+            frames
+                .send(write(&DroneHello { handshake, own_leases: identity.own_leases, backends_digest }))
+                .await?;
+            let answer: ControllerHello = read(&frames.text().await?)?;
             Ok::<_, SimError>((frames, answer))
         };
         tokio::time::timeout(within, open).await.map_err(|_| SimError::Timeout("handshake"))?

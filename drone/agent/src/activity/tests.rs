@@ -194,3 +194,19 @@ fn a_backend_that_was_used_since_a_notice_is_known() {
     assert!(tracker.was_used_since("b", 2, 5_000), "in between");
     assert!(!tracker.was_used_since("b", 4, 5_000));
 }
+
+#[test]
+fn a_resumed_session_repeats_only_what_was_not_acknowledged() {
+    let mut tracker = Tracker::default();
+    tracker.seen("idle", 7, Some(seen(0, None)), 10_000);
+    assert_eq!(said(tracker.message(10_000)), Some((1, 0, 0)));
+    tracker.acknowledged(1, &[AskAgain { backend: "idle".into(), in_ms: 3_000 }], 10_000);
+    tracker.seen("busy", 8, Some(seen(2, None)), 10_000);
+    assert_eq!(said(tracker.message(10_000)), Some((2, 2, 0)));
+    tracker.resumed(10_100);
+    assert_eq!(said(tracker.message(10_100)), Some((3, 2, 0)));
+    tracker.acknowledged(3, &[], 10_100);
+    // The last controller's question is still open.
+    tracker.seen("idle", 7, Some(seen(0, None)), 13_000);
+    assert_eq!(said(tracker.message(13_000)), Some((4, 0, 3_000)));
+}

@@ -14,7 +14,7 @@ impl Agent {
     /// There was a directory at the start.
     pub(super) fn found_directory(&mut self, id: String) {
         self.effects.push(Effect::Look { backend: id.clone() });
-        self.backends.insert(id, Backend::new(Phase::Unread, true));
+        self.add_backend(id, Backend::new(Phase::Unread, true));
         self.alive += 1;
         self.unread += 1;
     }
@@ -132,7 +132,7 @@ impl Agent {
     pub(super) fn was_finished(&mut self, id: &str, now: i64) {
         self.confirmed(id);
         self.admission.finished(id);
-        let Some(backend) = self.backends.remove(id) else { return };
+        let Some(backend) = self.remove_backend(id) else { return };
         // Carried out: nothing of it is left.
         for (action_id, _) in backend.end_acks {
             self.acknowledge(action_id);
@@ -218,7 +218,7 @@ impl Agent {
             }
             Phase::Unreported => {
                 info!(backend = id, "forgotten: its key has expired by now");
-                self.backends.remove(id);
+                self.remove_backend(id);
                 self.admission.adopted(id, now);
                 self.admission.finished(id);
                 self.effects.push(Effect::Forget { backend: id.to_owned() });

@@ -57,7 +57,7 @@ use crate::lease::{Duty, LeaseKeeper};
 use crate::outbox::Outbox;
 use crate::tables::{Schedule, Table};
 use backend::{Backend, End, Phase};
-use holdfast_api::drone::{MessageFromDrone, RenewItem, RenewKeysRequest};
+use holdfast_api::drone::{BackendsDigest, MessageFromDrone, RenewItem, RenewKeysRequest};
 use holdfast_api::http::RunOptions;
 use holdfast_api::lease::{EXPIRY_MS_MAX, KILL_MS_MAX};
 use holdfast_api::limits::RENEW_KEYS_MAX;
@@ -137,6 +137,8 @@ pub struct Agent {
     outbox: Outbox,
     activity: Tracker,
     backends: Table<String, Backend>,
+    /// Of `backends`, which only `add_backend` and `remove_backend` may grow and shrink.
+    digest: BackendsDigest,
     /// Per key, the backends of earlier drones whose keys no controller has renewed or refused yet. Spawns for the same
     /// key wait for them.
     delaying: Table<(String, String), BTreeSet<String>>,
@@ -150,6 +152,8 @@ pub struct Agent {
     session: Option<u64>,
     /// The newest session that there was.
     newest_session: u64,
+    /// See [`Self::set_resumed`].
+    is_resumed: bool,
     listing: Option<Listing>,
     /// The timeline that the cluster was formed with.
     lease: Option<LeaseConfig>,
@@ -181,12 +185,14 @@ impl Agent {
             outbox: Outbox::new(),
             activity: Tracker::default(),
             backends: Table::default(),
+            digest: BackendsDigest::default(),
             delaying: Table::default(),
             timers: Schedule::default(),
             alive: 0,
             unread: 0,
             session: None,
             newest_session: 0,
+            is_resumed: false,
             listing: None,
             lease: None,
             max_ttl_ms: None,

@@ -1,11 +1,11 @@
 //! Sessions with controllers: registration, the list of backends, actions, renewals and acknowledgements.
 
 use super::spawns::Request;
-use super::{Agent, Effect, Phase};
+use super::{Agent, Backend, Effect, Phase};
 use crate::lease::{Duty, Renewal};
 use holdfast_api::drone::{
-    Action, ActionMessage, BackendsPage, ControllerHandshake, ListedBackend, MessageFromDrone,
-    MessageToDrone, RenewKeysResponse, RenewedKey,
+    Action, ActionMessage, BackendsDigest, BackendsPage, ControllerHandshake, ListedBackend,
+    MessageFromDrone, MessageToDrone, RenewKeysResponse, RenewedKey,
 };
 use holdfast_api::limits::BACKENDS_PER_PAGE_MAX;
 use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
@@ -32,6 +32,27 @@ struct Page {
 }
 
 impl Agent {
+    /// The digest of the backends that a list would name now.
+    pub fn backends_digest(&self) -> BackendsDigest {
+        self.digest
+    }
+
+    /// Sets whether the controller has resumed the next session. Call it before each [`super::Input::Connected`].
+    pub fn set_resumed(&mut self, is_resumed: bool) {
+        self.is_resumed = is_resumed;
+    }
+
+    pub(super) fn add_backend(&mut self, id: String, backend: Backend) {
+        let digest = self.digest.with(&id);
+        if self.backends.insert(id, backend).is_none() {
+            self.digest = digest;
+        }
+    }
+
+    pub(super) fn remove_backend(&mut self, id: &str) -> Option<Backend> {
+        self.backends.remove(id).inspect(|_| self.digest = self.digest.without(id))
+    }
+
     /// A controller has answered the handshake.
     pub(super) fn connected(&mut self, session: u64, handshake: ControllerHandshake, now: i64) {
         if session <= self.newest_session {
@@ -39,9 +60,13 @@ impl Agent {
         }
         self.session = Some(session);
         self.newest_session = session;
-        self.listing = Some(Listing::default());
+        self.listing = (!self.is_resumed).then(Listing::default);
         self.outbox.session_lost();
-        self.activity.connected(now);
+        if self.is_resumed {
+            self.activity.resumed(now);
+        } else {
+            self.activity.connected(now);
+        }
         if self.stopping.is_some() {
             self.say_draining_at = Some(now);
         }
@@ -124,7 +149,7 @@ impl Agent {
     /// A backend that is over does not matter any more.
     fn forget(&mut self, id: &str) {
         self.admission.finished(id);
-        if self.backends.remove(id).is_some_and(|backend| backend.on_disk) {
+        if self.remove_backend(id).is_some_and(|backend| backend.on_disk) {
             self.effects.push(Effect::Forget { backend: id.to_owned() });
         }
     }

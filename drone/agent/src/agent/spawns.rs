@@ -131,7 +131,7 @@ impl Agent {
         backend.options = options;
         (backend.lease, backend.live) = (own_lease, live);
         backend.spawn_acks.push(action_id);
-        self.backends.insert(id.to_owned(), backend);
+        self.add_backend(id.to_owned(), backend);
         self.alive += 1;
         self.effects.push(Effect::Create(spawn));
     }
@@ -161,7 +161,7 @@ impl Agent {
         let mut backend = Backend::new(Phase::Over, on_disk);
         backend.token = Some(token);
         backend.latest = Some(state.without_message());
-        self.backends.insert(id.to_owned(), backend);
+        self.add_backend(id.to_owned(), backend);
         self.outbox.push(id, state, now, Some(token));
     }
 

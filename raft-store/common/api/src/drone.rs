@@ -1,10 +1,10 @@
 //! Messages on the drone socket: text frames of JSON, the handshake first, then externally tagged messages.
 
-pub use holdfast_types::ListedBackend;
 pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
     BackendState, Build, Deadlines, KeyConfig, LeaseConfig, Offer, TerminationKind, TerminationReason,
 };
+pub use holdfast_types::{BackendsDigest, ListedBackend};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
@@ -82,6 +82,9 @@ pub struct DroneHello {
     /// The drone takes keys with timelines of their own ([`crate::http::RunOptions::lease_of`]).
     #[serde(default)]
     pub own_leases: bool,
+    /// The digest of the backends that it would list, if it can resume without a list. Needs `own_leases`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backends_digest: Option<BackendsDigest>,
 }
 
 /// A [`ControllerHandshake`], and the fields that this released type lacks.
@@ -94,6 +97,9 @@ pub struct ControllerHello {
     /// The longest ttl of any key, in milliseconds. If absent, the expiry of the handshake's lease.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
+    /// The drone continues where its last session ended, and sends no list.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub resumed: bool,
 }
 
 /// From the drone.
@@ -118,7 +124,7 @@ pub enum MessageFromDrone {
     /// until [`MessageToDrone::AckDraining`]. It has no fields, and later ones may be added.
     Draining {},
     /// Ours: which backends have open connections, and for how long the others have had none; repeated until
-    /// [`MessageToDrone::AckActivity`]. A new session begins with all backends.
+    /// [`MessageToDrone::AckActivity`]. A session that is not resumed begins with all backends.
     BackendActivity(BackendActivity),
     /// Ours: a page of the list of all backends of which the drone's disk has anything.
     Backends(BackendsPage),
@@ -179,8 +185,8 @@ pub struct BackendEvent {
     pub token: Option<u64>,
 }
 
-/// See [`MessageFromDrone::Backends`]. A drone that gives a `data_id` sends its list once in each session, right after
-/// the controller's handshake, one page at a time: it sends the next page when [`MessageToDrone::AckBackends`]
+/// See [`MessageFromDrone::Backends`]. A drone that gives a `data_id` sends its list once in each session that is not
+/// resumed, right after the controller's handshake, one page at a time: it sends the next page when [`MessageToDrone::AckBackends`]
 /// acknowledges the one before. A drone that has nothing sends one empty page with `last`. The list takes effect with
 /// the last page, and only for the session that sent it; the acknowledgement of the last page says that it took effect.
 /// Until then the drone gets no action and no new backend; its renewals and reports are handled meanwhile.

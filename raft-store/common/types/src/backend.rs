@@ -4,6 +4,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Deserializer, Serialize};
 use std::net::SocketAddr;
 use utoipa::ToSchema;
+use xxhash_rust::xxh3::xxh3_64;
 
 /// The statuses come in this order. A backend can skip some, but never returns to an earlier one.
 #[derive(
@@ -213,9 +214,41 @@ pub struct ListedBackend {
     pub state: Option<BackendState>,
 }
 
+/// The digest of a set of backends: the sum of the XXH3-64 hashes of their ids, modulo 2^64. A drone and the state each keep one
+/// up to date, so that they can compare their backends without a list. Exclusion does not depend on it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+pub struct BackendsDigest(u64);
+
+impl BackendsDigest {
+    /// With a backend that is not in the set.
+    #[must_use]
+    pub fn with(self, id: &str) -> Self {
+        Self(self.0.wrapping_add(xxh3_64(id.as_bytes())))
+    }
+
+    /// Without a backend that is in the set.
+    #[must_use]
+    pub fn without(self, id: &str) -> Self {
+        Self(self.0.wrapping_sub(xxh3_64(id.as_bytes())))
+    }
+}
+
+impl<S: AsRef<str>> FromIterator<S> for BackendsDigest {
+    fn from_iter<I: IntoIterator<Item = S>>(ids: I) -> Self {
+        ids.into_iter().fold(Self::default(), |digest, id| digest.with(id.as_ref()))
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_digest_is_the_sum_of_xxh3_hashes() {
+        let (of_empty_id, of_a) = (0x2d06_8005_38d3_94c2_u64, 0xe6c6_32b6_1e96_4e1f);
+        let digest = BackendsDigest::from_iter(["a", "b", ""]).without("b");
+        assert_eq!(serde_json::to_value(digest).unwrap(), of_empty_id.wrapping_add(of_a));
+    }
 
     #[test]
     fn states_have_planes_json_shape() {

@@ -23,7 +23,9 @@ pub mod schemas;
 pub mod written;
 
 pub use access::{AccessGrant, AccessRole};
-pub use backend::{BackendState, BackendStatus, ListedBackend, TerminationKind, TerminationReason};
+pub use backend::{
+    BackendState, BackendStatus, BackendsDigest, ListedBackend, TerminationKind, TerminationReason,
+};
 pub use build::Build;
 pub use controller_url::{AccessToken, ControllerUrl};
 pub use field_error::FieldError;

@@ -182,6 +182,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             drone = self.view().known_drone(drone_id)?;
         }
         drone.backend_count += 1;
+        drone.backends_digest = drone.backends_digest.map(|digest| digest.with(&spawn.backend_id));
         self.put_drone(drone_id, &drone);
 
         let mut backend = BackendRecord {

@@ -10,6 +10,7 @@ use crate::records::{
     ActionRecord, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, PendingAction, Presence,
     SpawnTarget,
 };
+use holdfast_types::BackendsDigest;
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
@@ -17,6 +18,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         &mut self,
         register: &RegisterDrone,
         own_leases: bool,
+        digest: Option<BackendsDigest>,
     ) -> Result<Outcome, StateError> {
         let (drone_id, old) = match self.view().drone_by_name(&register.cluster, &register.name)? {
             Some((drone_id, drone)) if drone.session.id == register.session => {
@@ -47,6 +49,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.put(Table::DroneNames, name, keys::drone(drone_id));
         }
         let old = old.unwrap_or_default();
+        let backends_digest =
+            old.backends_digest.filter(|_| own_leases && !restarted && old.data_id == register.data_id);
+        let resumes = digest.is_some() && digest == backends_digest;
         let mut record = DroneRecord {
             cluster: register.cluster.clone(),
             name: register.name.clone(),
@@ -57,7 +62,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 id: register.session.clone(),
                 address: register.address.clone(),
                 registered_index: self.at.index,
-                is_listed: register.data_id.is_none(),
+                is_listed: register.data_id.is_none() || resumes,
                 controller: register.controller,
                 version: register.version.clone(),
                 git_hash: register.git_hash.clone(),
@@ -68,6 +73,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             heartbeat: old.heartbeat.filter(|_| !restarted || planted(Bug::HeartbeatSurvivesRestart)),
             stopping: old.stopping && !restarted,
             own_leases: own_leases && register.data_id.is_some(),
+            backends_digest,
             ..old
         };
         self.file_drone(drone_id, &mut record);

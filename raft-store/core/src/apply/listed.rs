@@ -4,6 +4,7 @@ use super::step::{SPAWN_SUB, Step};
 use crate::codec::decode;
 use crate::command::Listed;
 use crate::kv::{ReadState, StateError, Table, keys};
+use crate::limits::DIGESTED_BACKENDS_MAX;
 use crate::outcome::Outcome;
 use crate::records::{ActionRecord, BackendRecord, DroneRecord, PendingAction, Presence, SpawnTarget};
 use holdfast_types::BackendStatus;
@@ -41,6 +42,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         if listed.last {
             drone.session.is_listed = true;
+            if drone.own_leases
+                && drone.backends_digest.is_none()
+                && drone.backend_count <= DIGESTED_BACKENDS_MAX
+            {
+                let backends = self.view().drone_backends(drone_id, None, usize::MAX)?;
+                drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
+            }
             self.put_drone(drone_id, &drone);
             self.actions_changed(drone_id);
         }

@@ -182,8 +182,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.set_allow_renew(namespace, name, *allow)
             }
             Command::RevokeKey { namespace, name } => self.revoke_key(namespace, name),
-            Command::RegisterDrone(register) => self.register_drone(register, false),
-            Command::RegisterWithLeases(register) => self.register_drone(register, true),
+            Command::RegisterDrone(register) => self.register_drone(register, false, None),
+            Command::RegisterWithLeases(register) => self.register_drone(register, true, None),
+            Command::ResumeDrone(register, digest) => self.register_drone(register, true, Some(*digest)),
             Command::Heartbeats(items) => self.heartbeats(items),
             Command::Terminate { backend_id, kind, reason } => self.terminate(backend_id, *kind, *reason),
             Command::Drain { cluster, drone, draining, deadline_in_ms } => {

@@ -110,6 +110,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             let mut drone = self.view().known_drone(backend.drone.id)?;
             count_down(&mut drone.backend_count, "backends of a drone")?;
+            drone.backends_digest = drone.backends_digest.map(|digest| digest.without(id));
             self.put_drone(backend.drone.id, &drone);
         }
         self.backend_changed(id);

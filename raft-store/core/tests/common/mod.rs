@@ -161,6 +161,11 @@ pub fn with_leases(register: Command) -> Command {
     Command::RegisterWithLeases(register)
 }
 
+pub fn resuming(register: Command, backends: &[&str]) -> Command {
+    let Command::RegisterDrone(register) = register else { panic!("{register:?}") };
+    Command::ResumeDrone(register, backends.iter().collect())
+}
+
 /// A session of a Plane drone from an unknown address.
 pub fn register(name: &str, incarnation: &str, session: &str, take_over: bool) -> Command {
     register_from(name, incarnation, session, take_over, None, "")
@@ -399,6 +404,10 @@ pub fn tables_agree(state: &MemState) {
         let id = keys::split_drone(id).unwrap();
         let drone: DroneRecord = decode(bytes).unwrap();
         assert_eq!(drone.backend_count, live.get(&id).copied().unwrap_or(0), "drone {id}");
+        if let Some(digest) = drone.backends_digest {
+            let backends = View(state).drone_backends(id, None, usize::MAX).unwrap();
+            assert_eq!(digest, backends.into_iter().map(|(id, _)| id).collect(), "drone {id}");
+        }
         assert_eq!(View(state).drone_by_name(&drone.cluster, &drone.name).unwrap().unwrap().0, id);
         assert!(id <= progress.last_drone_id);
         let filed_at_ms = drone.heard_filed_at_ms.unwrap();

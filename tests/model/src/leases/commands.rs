@@ -7,7 +7,9 @@ use holdfast_core::command::{
 };
 use holdfast_core::kv::MemState;
 use holdfast_core::view::View;
-use holdfast_types::{BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, ListedBackend, Offer};
+use holdfast_types::{
+    BackendState, BackendStatus, BackendsDigest, KeyConfig, Labels, LeaseConfig, ListedBackend, Offer,
+};
 
 use super::state::{BACKENDS, BackendNumber, Drone, Session};
 use super::store::sound;
@@ -42,7 +44,7 @@ pub(crate) fn set(ids: impl IntoIterator<Item = impl AsRef<str>>) -> u8 {
     ids.into_iter().fold(0, |set, id| set | 1 << number(id.as_ref()))
 }
 
-fn members(set: u8) -> impl Iterator<Item = String> {
+pub(crate) fn members(set: u8) -> impl Iterator<Item = String> {
     (0..BACKENDS as BackendNumber).filter(move |backend| set & 1 << backend != 0).map(backend_id)
 }
 
@@ -73,6 +75,7 @@ pub(crate) fn register(
     incarnation: Session,
     session: Session,
     own_leases: bool,
+    digest: Option<BackendsDigest>,
 ) -> Command {
     let register = RegisterDrone {
         cluster: CLUSTER.to_owned(),
@@ -89,7 +92,7 @@ pub(crate) fn register(
         version: String::new(),
         git_hash: String::new(),
     };
-    if own_leases { Command::RegisterWithLeases(register) } else { Command::RegisterDrone(register) }
+    Command::register(register, own_leases, digest)
 }
 
 pub(crate) fn heartbeat(drone: Drone, session: Session, local_time_ms: i64) -> Command {

@@ -35,6 +35,8 @@ pub enum Variant {
     QuarantineOfFormedExpiry,
     /// A restore forgets the wait that was left when the backup was made.
     ForgetsWaitInBackup,
+    /// The same incarnation resumes without a list, whatever backends it has.
+    ResumesWithAnyDigest,
 }
 
 /// What every timeline of a ttl leaves for a kill.

@@ -122,17 +122,20 @@ pub enum Violation {
     AcknowledgedLost,
     /// A spawn or a renewal has another timeline than the key, or an own timeline is sent to a released drone.
     WrongTimeline,
+    /// A session was resumed although its list would have shown that a backend is absent.
+    ListSkipped,
 }
 
 impl Violation {
     /// All of them.
-    pub const ALL: [Violation; 6] = [
+    pub const ALL: [Violation; 7] = [
         Violation::TwoRunning,
         Violation::TokenShrinks,
         Violation::EarlyExpiry,
         Violation::Resurrected,
         Violation::AcknowledgedLost,
         Violation::WrongTimeline,
+        Violation::ListSkipped,
     ];
 
     /// The property that is violated.
@@ -144,6 +147,7 @@ impl Violation {
             Violation::Resurrected => "4: only its holder renews a key",
             Violation::AcknowledgedLost => "5: what was answered is kept",
             Violation::WrongTimeline => "a key keeps its timeline, on a drone that knows it",
+            Violation::ListSkipped => "a drone that resumes has all its backends",
         }
     }
 }
@@ -154,6 +158,8 @@ pub const TAKEN_OVER: &str = "reached: a backend runs after an earlier one's key
 pub const RUNS_AFTER_FAULTS: &str = "reached: a backend runs after all faults";
 /// Reached when a drone that was started again must be sent a spawn.
 pub const SENT_AGAIN: &str = "reached: a spawn is sent to a drone that was started again";
+/// Reached when a backend runs after a session was resumed.
+pub const RESUMED: &str = "reached: a drone resumes without a list";
 /// Reached when a backend of the last restored cluster runs.
 pub const RUNS_AFTER_RESTORE: &str = "reached: a restored cluster starts a backend";
 /// Reached when a backend runs that its drone cannot adopt.
@@ -356,7 +362,7 @@ impl Model for Leases {
 
     fn init_states(&self) -> Vec<State> {
         let host = |drone| Host::first(drone, self.limits.has_own_timelines());
-        let first_attempt = Message::ToLog(host(0).registration());
+        let first_attempt = Message::ToLog(host(0).registration(None));
         vec![State {
             store: self.machine.form(),
             cut: None,
@@ -366,6 +372,7 @@ impl Model for Leases {
             restarts: 0,
             reconnects: 0,
             restores: 0,
+            has_resumed: false,
             sessions: DRONES as u8,
             acquired: 0,
             hosts: [Some(host(0)), Some(host(1)), None, None],
@@ -390,8 +397,8 @@ impl Model for Leases {
         fn absent<const N: usize>(_: &Leases, state: &State) -> bool {
             !state.violations.contains(&Violation::ALL[N])
         }
-        let conditions: [fn(&Leases, &State) -> bool; 6] =
-            [absent::<0>, absent::<1>, absent::<2>, absent::<3>, absent::<4>, absent::<5>];
+        let conditions: [fn(&Leases, &State) -> bool; 7] =
+            [absent::<0>, absent::<1>, absent::<2>, absent::<3>, absent::<4>, absent::<5>, absent::<6>];
         let always = Violation::ALL.iter().zip(conditions);
         let mut properties: Vec<_> =
             always.map(|(violation, condition)| Property::always(violation.property(), condition)).collect();
@@ -409,6 +416,11 @@ impl Model for Leases {
         if self.limits.restarts > 0 {
             properties.push(Property::sometimes(SENT_AGAIN, |_, state: &State| {
                 state.store.spawns.iter().any(|due| due.is_sent_again)
+            }));
+        }
+        if self.limits.reconnects > 0 && self.limits.has_own_timelines() {
+            properties.push(Property::sometimes(RESUMED, |_, state: &State| {
+                state.has_resumed && state.running() > 0
             }));
         }
         if self.limits.restores > 0 {

@@ -78,10 +78,12 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
     let (shorter, longer) = (Limits::own_timeline(4), Limits::own_timeline(2));
     let downgrade = Limits { restarts: 1, downgrades: true, in_flight: 0, ..longer.clone() };
     let restores = Limits { restores: 2, ..longer.clone() };
+    let resume = Limits { reconnects: 1, refusals: true, ..longer.clone() };
     let mut all = vec![
         holds("leases: leader change", Limits { leader_changes: 1, lost_disks: 1, ..calm.clone() }),
         holds("leases: restart", Limits { restarts: 1, refusals: true, ..late.clone() }),
         holds("leases: reconnect", Limits { reconnects: 1, refusals: true, ..late.clone() }),
+        holds("leases: resume", resume.clone()),
         holds("leases: another machine", machine.clone()),
         holds("leases: shorter ttl", shorter.clone()),
         holds("leases: longer ttl, downgrade", downgrade.clone()),
@@ -103,6 +105,11 @@ pub fn protocol(long: bool) -> Vec<Scenario<Leases>> {
             ),
             holds("leases: leader change, late message", Limits { leader_changes: 1, ..late }),
             holds("leases: leader change, restart", Limits { restarts: 1, ..change }),
+            holds(
+                "leases: resume, another machine",
+                Limits { restarts: 1, other_machines: true, in_flight: 0, ..resume.clone() },
+            ),
+            holds("leases: resume, leader change", Limits { leader_changes: 1, in_flight: 0, ..resume }),
             holds("leases: 2 lost disks", changes.clone()),
             holds("leases: 2 lost disks, restart", Limits { restarts: 1, ..changes }),
             holds(
@@ -144,6 +151,12 @@ pub fn variants() -> Vec<Scenario<Leases>> {
     let restores = |restores| Limits { restores, ..longer.clone() };
     vec![
         breaks("leases: renewal with the formed lease", shorter, RenewsWithFormedLease, TwoRunning),
+        breaks(
+            "leases: resumes with any digest",
+            Limits { reconnects: 1, ..longer.clone() },
+            ResumesWithAnyDigest,
+            ListSkipped,
+        ),
         breaks("leases: downgrade ignored", downgrade, IgnoresDowngrade, WrongTimeline),
         breaks("leases: quarantine of the formed expiry", restores(1), QuarantineOfFormedExpiry, TwoRunning),
         breaks("leases: wait in the backup forgotten", restores(2), ForgetsWaitInBackup, TwoRunning),

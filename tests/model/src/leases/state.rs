@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use holdfast_types::BackendStatus;
+
 use super::Violation;
 use super::store::Store;
 
@@ -90,9 +92,18 @@ impl Host {
         }
     }
 
-    pub(crate) fn registration(&self) -> Request {
+    pub(crate) fn registration(&self, digested: Option<u8>) -> Request {
         let Host { drone, disk, incarnation, session, own_leases, .. } = *self;
-        Request::Register { drone, disk, incarnation, session, own_leases }
+        Request::Register { drone, disk, incarnation, session, own_leases, digested }
+    }
+
+    /// The set of the backends in its digest: those that it would list, but for ends that the state knows of.
+    pub(crate) fn digested(&self, store: &Store) -> u8 {
+        let is_named = |at: &usize| {
+            let is_recorded = store.statuses[*at] == Some(BackendStatus::Terminated);
+            self.backends[*at].reported_as_over().is_some_and(|is_over| !(is_over && is_recorded))
+        };
+        (0..BACKENDS).filter(is_named).fold(0, |set, backend| set | 1 << backend)
     }
 
     /// The set of the backends that may run, and that the drone knows.
@@ -128,6 +139,8 @@ pub(crate) enum Request {
         incarnation: Session,
         session: Session,
         own_leases: bool,
+        /// See [`Host::digested`].
+        digested: Option<u8>,
     },
     /// What follows from a list, as sets of backends.
     Listed {
@@ -204,6 +217,8 @@ pub struct State {
     pub(crate) restarts: u8,
     pub(crate) reconnects: u8,
     pub(crate) restores: u8,
+    /// A session has begun without a list.
+    pub(crate) has_resumed: bool,
     /// The next session.
     pub(crate) sessions: Session,
     /// How many backends were acquired.

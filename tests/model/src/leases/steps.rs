@@ -41,7 +41,9 @@ impl Leases {
                 next.reconnects += 1;
             }
             Step::Register { host, way } => {
-                let request = next.host_mut(host)?.registration();
+                let host = *next.host_mut(host)?;
+                let may_resume = host.own_leases && self.limits.reconnects > 0;
+                let request = host.registration(may_resume.then(|| host.digested(&next.store)));
                 self.send(&mut next, request, way)?;
             }
             Step::List { host, ended, way } => self.list(&mut next, host, ended, way)?,
@@ -292,9 +294,14 @@ impl Leases {
                     self.deliver(next, answer);
                 }
             }
-            Request::Register { session, .. } => {
-                if let Some(host) = next.of_session(session) {
-                    host.is_registered = true;
+            Request::Register { drone, session, .. } => {
+                let Some(host) = next.of_session(session) else { return };
+                host.is_registered = true;
+                let (host, registered) = (*host, next.store.drones[usize::from(drone)]);
+                if host.own_leases && registered.session == session && registered.is_listed {
+                    let (absent, _) = self.compare(&next.store, &host);
+                    self.check(next, absent == 0, Violation::ListSkipped);
+                    next.has_resumed = true;
                 }
             }
             Request::Listed { .. } if next.cut.is_none() => self.heartbeats(next),

@@ -206,9 +206,10 @@ impl World {
             let host = drone.moves_to.take().unwrap_or(host);
             drone.attempt = Some((attempt, host));
             let (incarnation, own_leases) = (drone.incarnation.clone(), !drone.is_released);
+            let digest = drone.agent.backends_digest();
             world.drone_connects(
                 host,
-                Handshake { machine, start, attempt, name, incarnation, data_id, own_leases },
+                Handshake { machine, start, attempt, name, incarnation, data_id, own_leases, digest },
             );
         });
     }
@@ -247,7 +248,7 @@ impl World {
         (machine, start): (usize, u64),
         attempt: u64,
         number: u64,
-        ControllerHello { handshake, max_ttl_ms }: ControllerHello,
+        ControllerHello { handshake, max_ttl_ms, resumed }: ControllerHello,
     ) {
         self.as_drone((machine, start), move |world| {
             if !world.drone_awaits(machine, start, attempt) {
@@ -266,6 +267,7 @@ impl World {
             drone.session = Some((number, session));
             drone.renewal_wait.iter_mut().for_each(|wait| wait.new_session(now_ms));
             drone.agent.set_max_ttl_ms(max_ttl_ms.filter(|_| !drone.is_released));
+            drone.agent.set_resumed(resumed);
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
             world.drone_learns(machine, start, Input::Connected { session, handshake });

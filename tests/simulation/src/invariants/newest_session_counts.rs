@@ -16,7 +16,11 @@ impl NewestSessionCounts {
     pub fn committed(&mut self, committed: &Committed<'_>) -> Result<(), String> {
         match (committed.proposal.map(|proposal| &proposal.command), committed.outcome) {
             (
-                Some(Command::RegisterDrone(drone) | Command::RegisterWithLeases(drone)),
+                Some(
+                    Command::RegisterDrone(drone)
+                    | Command::RegisterWithLeases(drone)
+                    | Command::ResumeDrone(drone, _),
+                ),
                 Some(Outcome::Registered { drone_id }),
             ) => {
                 self.sessions.insert(*drone_id, drone.session.clone());

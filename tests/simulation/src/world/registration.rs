@@ -6,7 +6,7 @@ use crate::controller::{Controller, propose};
 use crate::raft::Owner;
 use crate::runtime::{SimInstant, spawn_in};
 use holdfast_api::Offer;
-use holdfast_api::drone::{ControllerHandshake, ControllerHello, VersionInfo};
+use holdfast_api::drone::{BackendsDigest, ControllerHandshake, ControllerHello, VersionInfo};
 use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
@@ -33,6 +33,7 @@ pub struct Handshake {
     pub incarnation: String,
     pub data_id: String,
     pub own_leases: bool,
+    pub digest: BackendsDigest,
 }
 
 enum Registered {
@@ -64,7 +65,7 @@ async fn register(
         git_hash: String::new(),
     };
     let left = || until - SimInstant::now();
-    let command = if handshake.own_leases { Command::RegisterWithLeases } else { Command::RegisterDrone };
+    let command = |register| Command::register(register, handshake.own_leases, Some(handshake.digest));
     let attempt = |register| propose(controller, command(register), left());
     let Ok(mut answer) = attempt(register.clone()).await else { return Registered::Failed };
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
@@ -150,22 +151,29 @@ impl World {
         }
         let Some(controller) = self.controller(owner) else { return };
         let cluster = controller.state.read(|view| view.cluster().expect("the state can be read"));
+        let record = controller.state.read(|view| view.drone(drone_id).expect("the state can be read"));
+        let resumed = record.is_some_and(|it| it.session.id == name && it.session.is_listed);
         let answer = ControllerHandshake {
             version: VersionInfo { version: String::new(), git_hash: String::new() },
             name: format!("co-{}", owner.member),
             cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
             lease: cluster.as_ref().map(|cluster| cluster.lease),
         };
-        let answer =
-            ControllerHello { handshake: answer, max_ttl_ms: cluster.map(|cluster| cluster.ceiling_ms()) };
+        let answer = ControllerHello {
+            handshake: answer,
+            max_ttl_ms: cluster.map(|cluster| cluster.ceiling_ms()),
+            resumed,
+        };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));
         let (now_ns, to) = (self.now_ns(), self.hosts.len() + machine);
         let trip_ns = self.net.trip(&mut self.dice, owner.host, to);
         // The first message on the connection.
         let at_ns = now_ns + trip_ns.unwrap_or(0);
-        let session = Session::new(name, owner, (machine, start), drone_id, (now_ns, at_ns));
+        let mut session = Session::new(name, owner, (machine, start), drone_id, (now_ns, at_ns));
+        session.is_listed = resumed;
         self.sessions.insert(number, session);
         self.counts.drone_sessions += 1;
+        self.counts.resumed_sessions += u64::from(resumed);
         if trip_ns.is_some() {
             self.at(at_ns, move |world| world.drone_connected((machine, start), attempt, number, answer));
         } else {

@@ -43,7 +43,7 @@ pub struct Session {
     listing: Option<Listing>,
     pages: VecDeque<BackendsPage>,
     is_listing: bool,
-    is_listed: bool,
+    pub is_listed: bool,
     events: VecDeque<BackendEvent>,
     is_reporting: bool,
     unheld: u64,

@@ -57,7 +57,14 @@ fn request(machine: &Machine, random: &mut Random, acquired: &mut u8, sessions: 
             *sessions += 1;
             let (disk, incarnation) = (random.below(2) as u8, random.below(3) as u8);
             let own_leases = machine.limits.has_own_timelines() && random.below(3) > 0;
-            Request::Register { drone, disk, incarnation, session: *sessions - 1, own_leases }
+            Request::Register {
+                drone,
+                disk,
+                incarnation,
+                session: *sessions - 1,
+                own_leases,
+                digested: Some(0),
+            }
         }
         _ => {
             let (absent, received) = (random.below(8) as u8, random.below(8) as u8);
