@@ -217,7 +217,7 @@ impl EventLoop {
 
     fn stepped(&mut self, effects: Vec<Effect>) {
         self.renewal_room.send_replace(self.agent.renewal_room_ms());
-        self.resumption.lock().digest = Some(self.agent.backends_digest());
+        self.resumption.lock().digest = self.agent.backends_digest();
         for effect in effects {
             self.carry_out(effect);
         }

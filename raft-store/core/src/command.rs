@@ -557,7 +557,7 @@ pub struct Listed {
     pub session: String,
     /// Backends that the drone did not list, with their tokens.
     pub absent: Vec<(String, u64)>,
-    /// Listed backends whose end was asked for. The drone is asked again.
+    /// Listed backends whose end was asked for, or that are leaving. The drone is asked again.
     pub ending: Vec<String>,
     /// Listed backends whose spawn was not acknowledged. It has arrived.
     pub received: Vec<String>,

@@ -28,6 +28,8 @@ pub struct Listing {
     drone_id: i32,
     session: String,
     data_id: Option<String>,
+    /// Later sessions may have no list, so an order to kill a backend that is leaving must be recorded.
+    may_resume: bool,
     /// Backends of the drone that were not listed so far, with their tokens.
     absent: BTreeMap<String, u64>,
     ending: Vec<String>,
@@ -56,6 +58,7 @@ impl Listing {
             drone_id,
             session: drone.session.id.clone(),
             data_id: drone.data_id.clone(),
+            may_resume: drone.own_leases,
             absent: backends
                 .into_iter()
                 .filter(|(_, token)| *token < drone.session.registered_index)
@@ -90,6 +93,9 @@ impl Listing {
             let must_end = backend.state().status() == BackendStatus::Terminated
                 || backend.drone.presence == Presence::Leaving;
             if must_end && !has_ended {
+                if self.may_resume && backend.drone.presence == Presence::Leaving {
+                    self.ending.push(item.backend.clone());
+                }
                 self.not_held.push(item.backend.clone());
                 continue;
             }

@@ -8,7 +8,7 @@ use holdfast_core::command::{Command, Lock};
 use holdfast_core::kv::keys::page_number;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::{PendingAction, Presence};
-use holdfast_types::LeaseConfig;
+use holdfast_types::{LeaseConfig, TerminationKind, TerminationReason};
 
 const CEILING_MS: u64 = 600_000;
 
@@ -215,4 +215,21 @@ fn after_another_process_or_disk_no_session_resumes_before_a_list() {
         leader.apply(listed(&list(&leader.replica.view(), 1, &[listed_backend("k", None)])));
         assert!(leader.resumes("i1", "m", &["k"]));
     }
+}
+
+#[test]
+fn a_resumed_session_gets_the_kill_of_a_backend_that_is_leaving() {
+    let mut leader = Leader::new();
+    leader.acquire("k", CEILING_MS);
+    assert!(!leader.resumes("i2", "other", &[]));
+    leader.apply(listed(&list(&leader.replica.view(), 1, &[])));
+    assert!(!leader.resumes("i1", "m", &["k"]));
+    leader.apply(listed(&list(&leader.replica.view(), 1, &[listed_backend("k", None)])));
+    assert!(leader.resumes("i1", "m", &["k"]));
+    let session = leader.now_ms.to_string();
+    leader.apply(Command::Heartbeats(vec![heartbeat(1, &session, 0)]));
+    let due = leader.replica.view().due_actions(1, &session, None, leader.now_ms, 9).unwrap();
+    let kill =
+        PendingAction::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::KeyExpired };
+    assert_eq!(Vec::from_iter(due.into_iter().map(|due| due.record.action)), [kill]);
 }

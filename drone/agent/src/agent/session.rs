@@ -32,9 +32,10 @@ struct Page {
 }
 
 impl Agent {
-    /// The digest of the backends that a list would name now.
-    pub fn backends_digest(&self) -> BackendsDigest {
-        self.digest
+    /// The digest of the backends that a list would name now. None while the drone takes no spawns: a resumed session would
+    /// get backends at once, whereas a list follows the notice that it is stopping, and waits for a move to another cluster.
+    pub fn backends_digest(&self) -> Option<BackendsDigest> {
+        (self.stopping.is_none() && self.takes_actions()).then_some(self.digest)
     }
 
     /// Sets whether the controller has resumed the next session. Call it before each [`super::Input::Connected`].

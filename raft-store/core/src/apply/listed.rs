@@ -7,8 +7,8 @@ use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::DIGESTED_BACKENDS_MAX;
 use crate::outcome::Outcome;
 use crate::records::{ActionRecord, BackendRecord, DroneRecord, PendingAction, Presence, SpawnTarget};
-use holdfast_types::BackendStatus;
 use holdfast_types::planted::{Bug, planted};
+use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn listed(&mut self, listed: &Listed) -> Result<Outcome, StateError> {
@@ -33,7 +33,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             else {
                 continue;
             };
-            if let Some((kind, reason)) = backend.termination_asked
+            let is_leaving = drone.own_leases && backend.drone.presence == Presence::Leaving;
+            let kill = is_leaving.then_some((TerminationKind::Hard, TerminationReason::KeyExpired));
+            if let Some((kind, reason)) = kill.or(backend.termination_asked)
                 && backend.state().status() != BackendStatus::Terminated
                 && self.queue_terminate(id, &mut backend, kind, reason)?
             {
@@ -46,6 +48,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 && drone.backends_digest.is_none()
                 && drone.backend_count <= DIGESTED_BACKENDS_MAX
             {
+                // Once for each incarnation. Controllers compare few lists at a time, and more slowly, which paces these scans.
                 let backends = self.view().drone_backends(drone_id, None, usize::MAX)?;
                 drone.backends_digest = Some(backends.into_iter().map(|(id, _)| id).collect());
             }

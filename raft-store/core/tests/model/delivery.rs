@@ -35,7 +35,7 @@ impl Sim {
                 let action_ids = vec![action_id];
                 self.propose(from_drone(FromDrone::AckActions { drone_id, session, action_ids }));
             }
-            Message::Register { drone, session, incarnation, data_id, address, own_leases } => {
+            Message::Register { drone, session, incarnation, data_id, address, own_leases, digest } => {
                 let name = self.drones[drone].name.clone();
                 let pending = self.spawns_sent_to(drone);
                 let session_name = self.session_name(drone, session);
@@ -49,13 +49,18 @@ impl Sim {
                 );
                 let outcome = self.propose(match register {
                     Command::RegisterDrone(register) if own_leases && self.has_own_leases() => {
-                        Command::RegisterWithLeases(register)
+                        Command::ResumeDrone(register, digest)
                     }
                     register => register,
                 });
                 self.stats.refused_as_lost += u64::from(outcome == Outcome::Refused(Refusal::DeclaredLost));
                 self.stats.sent_again += u64::from(pending > 0 && self.spawns_sent_to(drone) > 0);
-                if let Some(machine) = self.machine(drone, session).filter(|machine| !machine.planes) {
+                let record = self.replica.view().drone(self.drones[drone].id).unwrap();
+                if record
+                    .is_some_and(|it| it.session.id == session_name && it.session.is_listed && !it.is_plane())
+                {
+                    self.stats.resumed += 1;
+                } else if let Some(machine) = self.machine(drone, session).filter(|machine| !machine.planes) {
                     let backends = machine.list();
                     self.network.push(Message::List { drone, session, backends });
                 }

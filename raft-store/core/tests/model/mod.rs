@@ -149,6 +149,7 @@ fn the_runs_reach_what_matters() {
         ("asked to end by a limit or a drain", stats.ended_by_time),
         ("keys of lost drones that were freed", stats.freed_as_lost),
         ("registrations of lost incarnations that were refused", stats.refused_as_lost),
+        ("sessions that were resumed", stats.resumed),
         ("renewed with a shorter ttl", stats.renewed_shorter),
         ("renewed with a longer ttl", stats.renewed_longer),
     ] {

@@ -120,6 +120,7 @@ pub enum Message {
         data_id: Option<String>,
         address: u64,
         own_leases: bool,
+        digest: holdfast_types::BackendsDigest,
     },
     /// All pages of a list.
     List {
@@ -206,6 +207,7 @@ stats!(
     started_again,
     freed_as_lost,
     refused_as_lost,
+    resumed,
     renewed_shorter,
     renewed_longer,
     pages_filed_earlier,

@@ -534,7 +534,16 @@ impl Sim {
         let it = &self.drones[drone];
         let (incarnation, data_id) = (it.incarnation_name(), it.data_id());
         let (session, address, own_leases) = (it.session, it.address, it.own_leases);
-        self.network.push(Message::Register { drone, session, incarnation, data_id, address, own_leases });
+        let digest = it.list().into_iter().map(|listed| listed.backend).collect();
+        self.network.push(Message::Register {
+            drone,
+            session,
+            incarnation,
+            data_id,
+            address,
+            own_leases,
+            digest,
+        });
     }
 
     fn send_heartbeat(&mut self, drone: usize) {

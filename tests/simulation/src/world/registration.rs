@@ -33,7 +33,7 @@ pub struct Handshake {
     pub incarnation: String,
     pub data_id: String,
     pub own_leases: bool,
-    pub digest: BackendsDigest,
+    pub digest: Option<BackendsDigest>,
 }
 
 enum Registered {
@@ -65,7 +65,7 @@ async fn register(
         git_hash: String::new(),
     };
     let left = || until - SimInstant::now();
-    let command = |register| Command::register(register, handshake.own_leases, Some(handshake.digest));
+    let command = |register| Command::register(register, handshake.own_leases, handshake.digest);
     let attempt = |register| propose(controller, command(register), left());
     let Ok(mut answer) = attempt(register.clone()).await else { return Registered::Failed };
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {

@@ -4,6 +4,7 @@
 mod guards;
 mod liveness;
 mod property;
+mod resume;
 mod script;
 mod scripts;
 mod work;
@@ -86,7 +87,7 @@ impl Agent {
         let count = |pick: fn(&Backend) -> bool| self.backends.iter().filter(|(_, b)| pick(b)).count();
         assert_eq!(self.alive, count(Backend::is_alive), "the number of backends that are not over");
         assert_eq!(self.unread, count(|b| matches!(b.phase, Phase::Unread)), "unread directories");
-        assert_eq!(self.backends_digest(), self.backends.iter().map(|(id, _)| id).collect());
+        assert_eq!(self.digest, self.backends.iter().map(|(id, _)| id).collect());
         for (id, backend) in self.backends.iter() {
             let watched = matches!(backend.phase, Phase::Watched);
             assert_eq!(backend.desired.is_some(), watched, "{id}: a desire exactly while it is watched");
