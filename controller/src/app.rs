@@ -189,7 +189,8 @@ impl App {
 
     pub async fn read(&self, consistency: Consistency) -> Result<ReadPoint, Failure> {
         match consistency {
-            Consistency::Linearizable => Ok(self.store.linearizable(READ_DEADLINE).await?),
+            // Boxed, or every request that might read would be as large, and copy that much.
+            Consistency::Linearizable => Ok(Box::pin(self.store.linearizable(READ_DEADLINE)).await?),
             Consistency::Local => Ok(self.store.local()),
         }
     }

@@ -104,13 +104,14 @@ pub async fn propose_at(
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Propose { proposal: proposal.to_vec(), deadline_ms };
     let election = replica.election.clone();
-    let request = async move {
+    // Boxed, or every proposal at the leader would be as large.
+    let request = Box::pin(async move {
         tokio::select! {
             biased;
             answer = client.request(&request, deadline) => answer,
             () = until_given_up(&election, leader) => Err(RpcError::NoAnswer("the leader was replaced".into())),
         }
-    };
+    });
     match forward(slot, replaced(replica.leader.subscribe(), leader), request).await? {
         Ok(Reply::Proposed(result)) => result,
         Ok(other) => Err(ProposeRefusal::Unknown(format!("the leader answered {other:?}"))),

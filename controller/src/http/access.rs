@@ -8,6 +8,7 @@ use super::args::ReadBody;
 use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
 use super::endpoints::{self, Endpoint, Users};
+use super::request_log::NamedRequest;
 use crate::app::App;
 use crate::error::{Failure, shortened};
 use crate::reporting::audit::{Act, AuditLog, shown_body};
@@ -15,14 +16,14 @@ use crate::reporting::metrics::Metrics;
 use crate::secrets::ids;
 use crate::settings::config::{Access, Settings};
 use axum::body::HttpBody;
-use axum::extract::{ConnectInfo, Request, State};
+use axum::extract::{ConnectInfo, Request};
 use axum::http::header::{
     ACCESS_CONTROL_ALLOW_HEADERS, ACCESS_CONTROL_ALLOW_METHODS, ACCESS_CONTROL_ALLOW_ORIGIN, CONTENT_LENGTH,
     EXPECT, HeaderName, WWW_AUTHENTICATE,
 };
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::{Json, Router};
 use holdfast_api::ApiErrorKind;
@@ -50,6 +51,8 @@ struct Guard {
     protects_metrics: bool,
     audit: AuditLog,
     metrics: Metrics,
+    /// None while no replica runs.
+    app: Option<App>,
 }
 
 /// Who may use `/ctrl`.
@@ -82,13 +85,19 @@ pub fn guard(paths: Router, endpoints: Arc<[Endpoint]>, settings: &Settings, app
         protects_metrics: settings.protects_metrics,
         audit: AuditLog::start(settings.audit_log.clone()),
         metrics: app.map(|app| app.metrics.clone()).unwrap_or_default(),
+        app: app.cloned(),
     };
-    open(paths.layer(from_fn_with_state(Arc::new(guard), authorised)))
+    // One layer for all of it: axum clones and boxes the layers below each one for every request.
+    let guard = Arc::new(guard);
+    paths.layer(from_fn(move |request, next| {
+        let guard = guard.clone();
+        from_any_page(request, |request| authorised(guard, request, next))
+    }))
 }
 
 /// Lets pages of any origin read the answers of `/pub`, and everyone use all these paths.
 pub fn open(paths: Router) -> Router {
-    paths.layer(from_fn(from_any_page))
+    paths.layer(from_fn(|request, next: Next| from_any_page(request, |request| next.run(request))))
 }
 
 fn service(tls: Option<&ClientTls>) -> reqwest::Client {
@@ -104,7 +113,7 @@ fn service(tls: Option<&ClientTls>) -> reqwest::Client {
     client.build().unwrap_or_default()
 }
 
-async fn authorised(State(guard): State<Arc<Guard>>, request: Request, next: Next) -> Response {
+async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response {
     let (mut parts, body) = request.into_parts();
     let (caller, endpoint) = match authorise(&guard, &parts, !body.is_end_stream()).await {
         Ok(decided) => decided,
@@ -120,11 +129,18 @@ async fn authorised(State(guard): State<Arc<Guard>>, request: Request, next: Nex
     }
     let role = caller.token().map(|token| token.grant.role);
     let request = Request::from_parts(parts, body);
-    let response = if endpoint.is_some_and(|endpoint| endpoint.users == Users::Admins) {
-        audited(guard.audit.clone(), caller, request, next).await
+    let named = endpoint.and(guard.app.as_ref()).and_then(|_| NamedRequest::of(&request));
+    let mut response = if endpoint.is_some_and(|endpoint| endpoint.users == Users::Admins) {
+        Box::pin(audited(guard.audit.clone(), caller, request, next)).await
     } else {
         next.run(request).await
     };
+    if let Some(named) = named {
+        named.log(&mut response);
+    }
+    if let Some(app) = &guard.app {
+        super::name_leader(app, &mut response);
+    }
     guard.metrics.answered(role, &response);
     response
 }
@@ -245,7 +261,7 @@ async fn authorise<'a>(
             Caller::default()
         }
         Rule::Forward { service, url } => {
-            ask(service, url, &request.method, forwarded(&request.headers, below)).await?;
+            Box::pin(ask(service, url, &request.method, forwarded(&request.headers, below))).await?;
             Caller::default()
         }
         Rule::Tokens(known) => {
@@ -332,12 +348,15 @@ fn forwarded(headers: &HeaderMap, path: &str) -> HeaderMap {
 }
 
 /// Lets scripts of any page use `/pub`.
-async fn from_any_page(request: Request, next: Next) -> Response {
+async fn from_any_page<F: Future<Output = Response>>(
+    request: Request,
+    next: impl FnOnce(Request) -> F,
+) -> Response {
     if !request.uri().path().starts_with("/pub/") {
-        return next.run(request).await;
+        return next(request).await;
     }
     let is_preflight = request.method() == Method::OPTIONS;
-    let mut response = if is_preflight { StatusCode::OK.into_response() } else { next.run(request).await };
+    let mut response = if is_preflight { StatusCode::OK.into_response() } else { next(request).await };
     let headers = response.headers_mut();
     headers.insert(ACCESS_CONTROL_ALLOW_ORIGIN, HeaderValue::from_static("*"));
     if is_preflight {

@@ -269,6 +269,10 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
         ));
     }
     let body = whole_numbers::as_integers(body);
+    // Tracking the path allocates for every field, and only an error needs it.
+    if let Ok(value) = serde_json::from_slice(&body) {
+        return Ok(value);
+    }
     let mut json = serde_json::Deserializer::from_slice(&body);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let path = error.path().to_string();

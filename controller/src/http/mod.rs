@@ -36,10 +36,9 @@ mod watch;
 use crate::app::App;
 use crate::error::{Failure, shortened};
 use axum::Router;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
-use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{MethodRouter, get};
 use endpoints::{ANY, Endpoints, NONE, Users};
@@ -50,9 +49,8 @@ use holdfast_api::{AccessGrant, AccessRole};
 /// All paths on one listener.
 pub fn router(app: App) -> Router {
     let (control, endpoints) = control().into_parts();
-    let control = control.route_layer(from_fn(request_log::log_named));
     let open = routed(facing_the_internet()).merge(routed(for_operators()));
-    let paths = complete(open.merge(control), app.clone());
+    let paths = with_refusals(open.merge(control)).with_state(app.clone());
     access::guard(paths, endpoints, &app.settings, Some(&app))
 }
 
@@ -179,11 +177,6 @@ pub fn endpoint_roles() -> Vec<(Method, &'static str, Vec<AccessRole>)> {
     endpoints.iter().map(|endpoint| (endpoint.method.clone(), endpoint.path, roles(endpoint.users))).collect()
 }
 
-/// Adds what every listener needs: the refusal of other paths and methods, and the headers that name the leader.
-fn complete(paths: Router<App>, app: App) -> Router {
-    with_refusals(paths).layer(from_fn_with_state(app.clone(), name_leader)).with_state(app)
-}
-
 fn with_refusals(paths: Router<App>) -> Router<App> {
     paths.fallback(unknown_path).method_not_allowed_fallback(wrong_method)
 }
@@ -204,14 +197,12 @@ fn no_such_method(request: &Parts) -> Failure {
     )
 }
 
-/// Names the leader in every response, as far as this replica knows it.
-async fn name_leader(State(app): State<App>, request: Request, next: Next) -> Response {
-    let mut response = next.run(request).await;
+/// Names the leader in a response, as far as this replica knows it.
+fn name_leader(app: &App, response: &mut Response) {
     let url = app.store.leader().borrow().as_ref().and_then(|leader| leader.url.clone());
-    if let Some(value) = url.and_then(|url| HeaderValue::from_str(&url).ok()) {
+    if let Some(value) = url.and_then(|url| HeaderValue::try_from(url).ok()) {
         response.headers_mut().insert(LEADER_HEADER, value);
         let members = HeaderValue::from(app.store.membership_index());
         response.headers_mut().insert(MEMBERS_HEADER, members);
     }
-    response
 }

@@ -7,27 +7,34 @@ use crate::limits::log_budget;
 use axum::extract::{FromRequestParts, Request};
 use axum::http::HeaderValue;
 use axum::http::request::Parts;
-use axum::middleware::Next;
 use axum::response::Response;
 use holdfast_api::http::REQUEST_ID_HEADER;
 use holdfast_api::{ApiErrorKind, request_id};
 use std::convert::Infallible;
 
-/// Must stand behind the access check, so that strangers can't fill the log.
-pub async fn log_named(request: Request, next: Next) -> Response {
-    let Some(request_id) = request_id::of(request.headers()).map(str::to_owned) else {
-        return next.run(request).await;
-    };
-    let what = format!("{} {}", request.method(), shortened(request.uri().path()));
-    let mut response = next.run(request).await;
-    let code = response.extensions().get::<ApiErrorKind>().map(tracing::field::debug);
-    if log_budget::take_line() {
-        tracing::info!(target: "holdfast::request", request_id, what, status = response.status().as_u16(), code, "answered");
+pub struct NamedRequest {
+    request_id: String,
+    what: String,
+}
+
+impl NamedRequest {
+    /// Call it after the access check, so that strangers can't fill the log.
+    pub fn of(request: &Request) -> Option<Self> {
+        let request_id = request_id::of(request.headers())?.to_owned();
+        Some(Self { request_id, what: format!("{} {}", request.method(), shortened(request.uri().path())) })
     }
-    if let Ok(id) = HeaderValue::try_from(request_id) {
-        response.headers_mut().insert(REQUEST_ID_HEADER, id);
+
+    /// Also names the response.
+    pub fn log(self, response: &mut Response) {
+        let Self { request_id, what } = self;
+        let code = response.extensions().get::<ApiErrorKind>().map(tracing::field::debug);
+        if log_budget::take_line() {
+            tracing::info!(target: "holdfast::request", request_id, what, status = response.status().as_u16(), code, "answered");
+        }
+        if let Ok(id) = HeaderValue::try_from(request_id) {
+            response.headers_mut().insert(REQUEST_ID_HEADER, id);
+        }
     }
-    response
 }
 
 /// The id that the caller gave its request, if any.
