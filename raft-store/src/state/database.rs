@@ -5,6 +5,7 @@ use crate::rocksdb::database::Database;
 use crate::rocksdb::options::{db_options, synced, tables_of};
 use crate::rocksdb::sst_check::with_damaged_tables;
 use crate::rocksdb::wal_check::{Wal, check_db};
+use crate::state::compaction_pace::CompactionPace;
 use crate::state::memory::StateMemory;
 use crate::state::scan_lower_bounds::LowerBounds;
 use crate::state::write_buffer::{Layer, Layers};
@@ -51,6 +52,7 @@ pub struct OpenDb {
     /// nothing is written or committed any more.
     pub flushing: Mutex<Result<(), String>>,
     pub timer: Arc<IoTimer>,
+    pace: CompactionPace,
     /// Dropped after `db`, which is closed then.
     pub replaced: Replaced,
 }
@@ -76,8 +78,9 @@ impl Drop for Replaced {
     }
 }
 
-fn table_options(cache: &Cache, memory: StateMemory) -> Options {
+fn table_options(cache: &Cache, memory: StateMemory, pace: &CompactionPace) -> Options {
     let mut options = Options::default();
+    pace.install(&mut options);
     options.set_write_buffer_size(memory.write_buffers_bytes() / 2);
     options.set_arena_block_size(ARENA_BLOCK_BYTES);
     // Most rows are looked for by their whole key, and a new name or id mostly in vain.
@@ -91,7 +94,7 @@ fn table_options(cache: &Cache, memory: StateMemory) -> Options {
     options
 }
 
-fn open_db(dir: &Path, memory: StateMemory) -> io::Result<Database> {
+fn open_db(dir: &Path, memory: StateMemory, pace: &CompactionPace) -> io::Result<Database> {
     check_db(dir, Wal::Unsynced)?;
     // Whatever is wrong with the WAL of this database, recover what comes before it. The Raft log brings the rest again.
     let mut options = db_options(rocksdb::DBRecoveryMode::PointInTime)?;
@@ -105,7 +108,7 @@ fn open_db(dir: &Path, memory: StateMemory) -> io::Result<Database> {
     let known = Table::ALL.map(|table| table.name().to_owned());
     // Those that are missing are made.
     let cfs = known.into_iter().chain(unknown);
-    let cfs = cfs.map(|name| ColumnFamilyDescriptor::new(name, table_options(&cache, memory)));
+    let cfs = cfs.map(|name| ColumnFamilyDescriptor::new(name, table_options(&cache, memory, pace)));
     let db = DB::open_cf_descriptors(&options, dir, cfs);
     db.map(Database::from).map_err(|e| io_error(with_damaged_tables(dir, &e)))
 }
@@ -114,11 +117,12 @@ impl OpenDb {
     /// Opens the database with this number below `root`, or makes an empty one.
     pub fn open(root: &Path, number: u64, memory: StateMemory, timer: Arc<IoTimer>) -> io::Result<Self> {
         let dir = root.join(format!("db-{number}"));
+        let pace = CompactionPace::default();
         if !dir.try_exists()? {
             // RocksDB makes a new database in several steps, between which the power may fail.
-            make_dir_whole(&dir, |aside| open_db(aside, memory).map(drop))?;
+            make_dir_whole(&dir, |aside| open_db(aside, memory, &pace).map(drop))?;
         }
-        let db = open_db(&dir, memory)?;
+        let db = open_db(&dir, memory, &pace)?;
         let (layers, bounds) = (RwLock::default(), LowerBounds::default());
         let replaced = Replaced { dir: dir.clone(), is_replaced: AtomicBool::new(false) };
         Ok(Self {
@@ -130,6 +134,7 @@ impl OpenDb {
             bounds,
             flushing: Mutex::new(Ok(())),
             timer,
+            pace,
             replaced,
         })
     }
@@ -181,6 +186,7 @@ impl OpenDb {
         self.db.write_opt(batch, &synced()).map_err(io_error)?;
         drop((in_flight, bounds));
         self.layers_mut().flushing = None;
+        self.pace.look(&self.db, cfs.into_iter().flatten());
         Ok(())
     }
 }

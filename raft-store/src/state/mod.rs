@@ -4,6 +4,7 @@ pub mod activity;
 pub mod bulk;
 #[cfg(test)]
 mod checkpoint_test;
+mod compaction_pace;
 mod database;
 pub mod directory;
 pub mod entry;
