@@ -35,7 +35,7 @@ fn introduction() -> String {
     format!(
         "Holdfast keeps at most one running backend per key. Every controller serves every path.\n\n\
          - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored, except where a type or an operation says otherwise.\n\
-         - The bounds on the length of strings count bytes of UTF-8. Integers are written without a fraction: `1`, not `1.0`.\n\
+         - The bounds on the length of strings count bytes of UTF-8. In a request, `300.0` counts as the integer 300.\n\
          - Times are milliseconds of cluster time, unless a field says otherwise.\n\
          - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` of one of the roles that its operation names.\n\
          - A token with `templates` connects only by those, and terminates and reads only their backends. A page of its listings \

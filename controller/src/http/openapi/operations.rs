@@ -153,11 +153,10 @@ fn backends() -> Vec<Operation> {
 
 fn keys() -> Vec<Operation> {
     let set_renewal = |path, id, summary| {
-        post(path, id, summary)
-            .body::<KeyName>()
-            .answers::<DrainResult>(UPDATED)
-            .recorded()
-            .refuses(404, NO_KEY)
+        post(path, id, summary).body::<KeyName>().answers::<DrainResult>(UPDATED).recorded().refuses(
+            404,
+            "`NotFound`: the key is free. A cluster with templates can suspend a free key, though.",
+        )
     };
     vec![
         get("/ctrl/keys", "listKeys", "List the held keys")
