@@ -1,42 +1,19 @@
 //! A drone that ends, and its successor on the same data directory.
 
 use crate::common;
-use crate::common::{Conn, Drone, Fake, TOKEN, alive, lease, libfaketime, short_lease, soon, vanished};
-use crate::docker_support::until;
+use crate::common::*;
 use holdfast_agent::Record;
-use holdfast_api::drone::{
-    Action, MessageFromDrone, MessageToDrone, RenewKeysResponse, RenewRefusal, RenewedKey,
-};
-use holdfast_api::{BackendState, BackendStatus, LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_api::drone::{MessageFromDrone, MessageToDrone, RenewKeysResponse, RenewRefusal, RenewedKey};
+use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 use holdfast_guard::boot_ms;
 use nix::sys::signal::{Signal, kill};
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 /// Runs until its directory holds a file, or it is ended.
 const UNTIL_TOLD: &str = "echo up; while [ ! -e done ]; do sleep 0.05; done; exit 7";
 
 pub(crate) const FOREVER: &str = "echo up; exec sleep 300";
-
-pub(crate) fn long() -> LeaseConfig {
-    lease(30_000, 40_000, 50_000)
-}
-
-pub(crate) fn dir_of(data_dir: &Path, backend: &str) -> PathBuf {
-    data_dir.join("backends").join(backend)
-}
-
-/// The backend's processes.
-pub(crate) fn pids(backend: &str) -> BTreeSet<i32> {
-    let mark = format!("SESSION_BACKEND_ID={backend}");
-    let all = std::fs::read_dir("/proc").unwrap().flatten();
-    all.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
-        .filter(|pid: &i32| {
-            std::fs::read(format!("/proc/{pid}/environ"))
-                .is_ok_and(|all| all.split(|b| *b == 0).any(|variable| variable == mark.as_bytes()))
-        })
-        .collect()
-}
 
 /// A drone with one backend that runs, and their controller's end.
 pub(crate) async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, script: &str) -> (Drone, Conn) {
@@ -55,11 +32,6 @@ pub(crate) async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, scr
     (drone, conn)
 }
 
-pub(crate) fn kill9(mut drone: Drone) {
-    drone.process.kill().unwrap();
-    drone.process.wait().unwrap();
-}
-
 /// Passes over states that are reported once more, until the backend's end.
 pub(crate) async fn terminated(conn: &mut Conn, backend: &str) -> BackendState {
     loop {
@@ -74,12 +46,7 @@ pub(crate) async fn terminated(conn: &mut Conn, backend: &str) -> BackendState {
 /// Waits until nothing is kept of a backend whose end was acknowledged.
 pub(crate) async fn forgotten(data_dir: &Path, backend: &str) {
     let journal = dir_of(data_dir, backend).join("journal");
-    soon("the journal is removed", async {
-        while journal.exists() {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("the journal is removed", || !journal.exists()).await;
 }
 
 pub(crate) fn refuse(conn: &Conn, backend: &str) {
@@ -125,11 +92,7 @@ async fn a_successor_continues_with_a_running_backend_by_any_wall_clock() {
     }
     let drone = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
-    conn.act(
-        "end",
-        backend,
-        Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External },
-    );
+    conn.act("end", backend, terminate(TerminationKind::Soft));
     let state = terminated(&mut conn, backend).await;
     assert!(
         matches!(
@@ -149,7 +112,7 @@ async fn a_successor_continues_with_a_running_backend_by_any_wall_clock() {
 
 #[tokio::test]
 async fn a_backend_that_ended_without_a_drone_is_reported_with_its_exit_code() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-ended";
     let (drone, _conn) = running(&mut fake, dir.path(), backend, UNTIL_TOLD).await;
@@ -168,7 +131,7 @@ async fn a_backend_that_ended_without_a_drone_is_reported_with_its_exit_code() {
 
 #[tokio::test]
 async fn an_adopted_backend_that_ends_is_reported_with_its_exit_code() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-ends-later";
     let (drone, _conn) = running(&mut fake, dir.path(), backend, UNTIL_TOLD).await;
@@ -209,17 +172,17 @@ async fn a_backend_that_expired_without_a_drone_is_reported_as_expired() {
 
 #[tokio::test]
 async fn a_backend_whose_guard_was_killed_or_hangs_for_good_is_ended_and_lost() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make PID namespaces");
         return;
     }
     // One that hangs is waited for until its hard deadline is certainly over.
-    for (signal, lease) in [(Signal::SIGKILL, long()), (Signal::SIGSTOP, short_lease())] {
+    for (signal, lease) in [(Signal::SIGKILL, long_lease()), (Signal::SIGSTOP, short_lease())] {
         let mut fake = Fake::start(lease).await;
         let dir = tempfile::tempdir().unwrap();
         let backend = format!("ba-guard-{}", signal.as_str().to_lowercase());
         let (drone, _conn) = running(&mut fake, dir.path(), &backend, FOREVER).await;
-        let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+        let guard = drone.guard();
         kill9(drone);
         kill(guard, signal).unwrap();
         let _drone = Drone::start(&fake.url, dir.path());
@@ -238,7 +201,7 @@ async fn a_backend_whose_guard_was_killed_or_hangs_for_good_is_ended_and_lost() 
 
 #[tokio::test]
 async fn a_drone_that_is_told_to_hang_up_leaves_its_backends_to_its_successor() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-left";
     let (mut drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
@@ -255,7 +218,7 @@ async fn a_drone_that_is_told_to_hang_up_leaves_its_backends_to_its_successor() 
 
 #[tokio::test]
 async fn nothing_is_started_before_it_is_known_which_keys_are_still_held() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-unheld";
     let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
@@ -297,7 +260,7 @@ async fn nothing_is_started_before_it_is_known_which_keys_are_still_held() {
 
 #[tokio::test]
 async fn an_end_that_comes_while_the_spawn_is_put_off_prevents_the_start() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-unheld-too";
     let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
@@ -307,8 +270,7 @@ async fn an_end_that_comes_while_the_spawn_is_put_off_prevents_the_start() {
     conn.renew = false;
     conn.renewal().await;
     conn.spawn("ba-put-off", FOREVER).await;
-    let end = Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External };
-    conn.act("end-put-off", "ba-put-off", end);
+    conn.act("end-put-off", "ba-put-off", terminate(TerminationKind::Soft));
     conn.until("the end's acknowledgement", |message| match message {
         MessageFromDrone::AckAction { action_id } => {
             assert_eq!(action_id, "end-put-off", "the spawn is put off");
@@ -337,24 +299,15 @@ async fn an_end_that_comes_while_the_spawn_is_put_off_prevents_the_start() {
 
 #[tokio::test]
 async fn an_end_that_was_begun_continues_under_the_successor() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-ending";
     let script = "trap 'touch asked; sleep 2; exit 4' TERM; echo up; while :; do sleep 0.05; done";
     let (drone, mut conn) = running(&mut fake, dir.path(), backend, script).await;
-    conn.act(
-        "end",
-        backend,
-        Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External },
-    );
+    conn.act("end", backend, terminate(TerminationKind::Soft));
     conn.expect(backend, BackendStatus::Terminating).await;
     let asked = dir_of(dir.path(), backend).join("work/asked");
-    soon("it is asked to end", async {
-        while !asked.exists() {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("it is asked to end", || asked.exists()).await;
     kill9(drone);
     let _next = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
@@ -370,7 +323,7 @@ async fn an_end_that_was_begun_continues_under_the_successor() {
 
 #[tokio::test]
 async fn a_spawn_that_is_repeated_to_the_successor_starts_nothing_again() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-once";
     let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
@@ -393,7 +346,7 @@ async fn a_spawn_that_is_repeated_to_the_successor_starts_nothing_again() {
 
 #[tokio::test]
 async fn a_successor_in_another_cluster_ends_the_old_ones_backends_first() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-moved";
     let (drone, _conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
@@ -407,7 +360,7 @@ async fn a_successor_in_another_cluster_ends_the_old_ones_backends_first() {
 
 #[tokio::test]
 async fn a_backend_that_was_ready_is_so_under_the_successor_unasked() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-was-ready";
     let (drone, mut conn) = running(&mut fake, dir.path(), backend, FOREVER).await;
@@ -434,7 +387,7 @@ async fn a_backend_that_was_ready_is_so_under_the_successor_unasked() {
 
 #[tokio::test]
 async fn a_drone_ends_nothing_of_another_drone_with_the_same_backend_id() {
-    let (mut fake, mut other_fake) = (Fake::start(long()).await, Fake::start(long()).await);
+    let (mut fake, mut other_fake) = (Fake::start(long_lease()).await, Fake::start(long_lease()).await);
     let (dir, other_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let backend = "ba-of-two-clusters";
     let (_other, mut other_conn) = running(&mut other_fake, other_dir.path(), backend, FOREVER).await;
@@ -447,12 +400,7 @@ async fn a_drone_ends_nothing_of_another_drone_with_the_same_backend_id() {
     let _next = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
     conn.waiting("ba-of-one", FOREVER).await;
-    soon("its own is ended", async {
-        while pids(backend).len() > others.len() {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("its own is ended", || pids(backend).len() <= others.len()).await;
     assert_eq!(pids(backend), others, "the other drone's lives on");
     other_conn.heartbeat().await;
 }

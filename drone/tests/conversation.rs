@@ -16,10 +16,6 @@ const GRACEFUL: &str = "trap 'exit 3' TERM; echo up; while :; do sleep 0.02; don
 
 pub(crate) const STUBBORN: &str = "trap '' TERM; echo up; while :; do sleep 300; done";
 
-pub(crate) fn terminate(kind: TerminationKind) -> Action {
-    Action::Terminate { kind, reason: TerminationReason::External }
-}
-
 fn refusal(backend: &str, refused: RenewRefusal) -> MessageToDrone {
     let key = RenewedKey { backend: backend.to_owned(), deadlines: None, refused: Some(refused) };
     MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys: vec![key] })
@@ -27,10 +23,7 @@ fn refusal(backend: &str, refused: RenewRefusal) -> MessageToDrone {
 
 #[tokio::test]
 async fn from_handshake_to_terminated() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(short_lease()).await;
     assert_eq!(conn.handshake.name, "dr-test");
     assert!(conn.handshake.incarnation.as_ref().is_some_and(|i| i.len() == 32));
     assert_eq!((conn.path_cluster.as_str(), conn.pool.as_str()), ("c.example:1", "p"));
@@ -112,10 +105,7 @@ async fn from_handshake_to_terminated() {
 
 #[tokio::test]
 async fn events_are_repeated_until_acknowledged_also_over_a_new_session() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, _dir, _drone, mut conn) = connected(long_lease()).await;
     conn.acknowledge = false;
     conn.spawn("ba-repeat", FOREVER).await;
     let mut sent = Vec::new();
@@ -147,10 +137,7 @@ async fn events_are_repeated_until_acknowledged_also_over_a_new_session() {
 
 #[tokio::test]
 async fn a_spawn_that_comes_too_late_or_from_another_time_is_not_started() {
-    let mut fake = Fake::start(lease(100, 300, 10_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, dir, _drone, mut conn) = connected(lease(100, 300, 10_000)).await;
     let now = conn.heartbeat().await;
     let hour_ms = 3_600_000;
     let script = format!("touch {}/started", dir.path().display());
@@ -186,10 +173,7 @@ async fn a_spawn_that_comes_too_late_or_from_another_time_is_not_started() {
 
 #[tokio::test]
 async fn a_backend_that_is_not_the_holder_is_killed_at_once() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(short_lease()).await;
     conn.waiting("ba-not-holder", STUBBORN).await;
     drone.wrote("ba-not-holder", "up").await;
     conn.renew = false;
@@ -204,10 +188,7 @@ async fn a_backend_that_is_not_the_holder_is_killed_at_once() {
 
 #[tokio::test]
 async fn a_backend_whose_renewal_is_prevented_ends_on_the_timeline() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(short_lease()).await;
     conn.waiting("ba-prevented", STUBBORN).await;
     drone.wrote("ba-prevented", "up").await;
     let granted = conn.renewal().await.local_time;
@@ -244,10 +225,7 @@ async fn a_backend_whose_renewal_is_prevented_ends_on_the_timeline() {
 
 #[tokio::test]
 async fn an_unanswered_renewal_is_repeated_and_asked_again_over_a_new_session() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, _dir, _drone, mut conn) = connected(short_lease()).await;
     conn.renew = false;
     conn.waiting("ba-renewed", GRACEFUL).await;
     let first = conn.renewal().await;
@@ -268,20 +246,12 @@ async fn an_unanswered_renewal_is_repeated_and_asked_again_over_a_new_session() 
 
 #[tokio::test]
 async fn without_controller_and_drone_a_backend_ends_at_its_deadlines() {
-    let mut fake = Fake::start(lease(500, 1_500, 2_500)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, dir, mut drone, mut conn) = connected(lease(500, 1_500, 2_500)).await;
     let backend = "ba-orphan";
     conn.renew = false;
     conn.waiting(backend, "trap '' TERM; setsid sleep 300 & echo up; while :; do sleep 300; done").await;
     drone.wrote(backend, "up").await;
-    soon("all of it runs", async {
-        while alive(backend) < 3 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("all of it runs", || alive(backend) >= 3).await;
     let heard = Instant::now();
     drone.process.kill().unwrap();
     drone.process.wait().unwrap();
@@ -291,12 +261,7 @@ async fn without_controller_and_drone_a_backend_ends_at_its_deadlines() {
     let guard_log = std::fs::File::open(dir.path().join("backends").join(backend).join("guard.log")).unwrap();
     assert!(guard_log.try_lock().is_err());
     vanished(backend).await;
-    soon("the guard ends", async {
-        while guard_log.try_lock().is_err() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("the guard ends", || guard_log.try_lock().is_ok()).await;
     assert!(heard.elapsed() < Duration::from_millis(2_500 + 1_500));
     // Its data directory is free for the next one.
     let _next = Drone::start(&fake.url, dir.path());
@@ -306,10 +271,7 @@ async fn without_controller_and_drone_a_backend_ends_at_its_deadlines() {
 
 #[tokio::test]
 async fn a_stopping_drone_ends_and_reports_its_backends_and_exits_with_0() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, mut drone, mut conn) = connected(long_lease()).await;
     conn.waiting("ba-stop", GRACEFUL).await;
     drone.wrote("ba-stop", "up").await;
     drone.signal(Signal::SIGTERM);
@@ -324,10 +286,7 @@ async fn a_stopping_drone_ends_and_reports_its_backends_and_exits_with_0() {
 
 #[tokio::test]
 async fn a_repeated_spawn_does_not_make_a_stopping_drone_report_an_end() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, mut drone, mut conn) = connected(long_lease()).await;
     let backend = "ba-repeated";
     conn.waiting(backend, STUBBORN).await;
     drone.wrote(backend, "up").await;
@@ -370,10 +329,7 @@ async fn a_repeated_spawn_does_not_make_a_stopping_drone_report_an_end() {
 
 #[tokio::test]
 async fn a_second_signal_kills() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, mut drone, mut conn) = connected(long_lease()).await;
     conn.waiting("ba-stop-twice", STUBBORN).await;
     drone.wrote("ba-stop-twice", "up").await;
     drone.signal(Signal::SIGINT);
@@ -396,7 +352,7 @@ fn may_raise_limits() -> bool {
 async fn the_drone_raises_its_limit_of_open_files_and_not_its_backends() {
     use std::os::unix::process::CommandExt;
     const SOFT: u64 = 256;
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let given = OpenFiles { soft: SOFT, hard: 4_096 };
     let mut command = Drone::command(&fake.url, dir.path());
@@ -427,10 +383,7 @@ async fn a_drone_whose_name_is_taken_tries_again() {
 
 #[tokio::test]
 async fn another_cluster_ends_the_backends_of_the_old_one_first() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, dir, drone, mut conn) = connected(long_lease()).await;
     conn.waiting("ba-old", STUBBORN).await;
     drone.wrote("ba-old", "up").await;
     fake.set(|setting| setting.cluster_id = "cluster-2".to_owned());
@@ -483,10 +436,7 @@ async fn a_follower_will_do_while_the_leader_cannot_be_reached() {
 
 #[tokio::test]
 async fn a_stopped_drone_does_not_keep_its_backends_alive() {
-    let mut fake = Fake::start(lease(500, 1_500, 2_500)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, _dir, drone, mut conn) = connected(lease(500, 1_500, 2_500)).await;
     conn.waiting("ba-stopped", STUBBORN).await;
     drone.wrote("ba-stopped", "up").await;
     drone.signal(Signal::SIGSTOP);
@@ -516,10 +466,7 @@ async fn a_stopped_drone_does_not_keep_its_backends_alive() {
 #[tokio::test]
 async fn many_backends_are_renewed_in_few_messages() {
     const BACKENDS: usize = 50;
-    let mut fake = Fake::start(lease(5_000, 15_000, 20_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, _drone, mut conn) = connected(lease(5_000, 15_000, 20_000)).await;
     let now = conn.heartbeat().await;
     for n in 0..BACKENDS {
         conn.act(&format!("a{n}"), &format!("ba-many-{n}"), conn.spawn_action(FOREVER, now));
@@ -556,7 +503,7 @@ fn wrong_use_exits_with_2_and_names_the_flag() {
         (["--cluster", "a b"], "--cluster"),
         (["--data-dir", "/proc/nowhere"], "--data-dir"),
     ] {
-        let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_holdfast-drone"));
+        let mut command = std::process::Command::new(DRONE);
         let mut flags = vec!["--name", "dr-a", "--controller", "http://h:1", "--cluster", "c", "--data-dir"];
         let path = dir.path().to_str().unwrap().to_owned();
         flags.push(&path);

@@ -1,6 +1,6 @@
 //! A data directory whose disk is full, or hangs. Both need a disk of their own, and so root.
 
-use crate::common::{Drone, Fake, PATIENCE, alive, lease};
+use crate::common::*;
 use holdfast_api::{BackendState, BackendStatus, TerminationReason};
 use nix::sys::signal::Signal;
 use std::fs::File;
@@ -20,7 +20,7 @@ struct Disk {
 impl Disk {
     /// None where this process may not mount one.
     fn new() -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
+        if !is_root() {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -76,7 +76,7 @@ fn hangs(pid: u32) -> bool {
 #[tokio::test]
 async fn a_spawn_waits_for_room_on_a_full_disk_and_is_then_reported_as_ended() {
     let Some(disk) = Disk::new() else { return };
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let _drone = Drone::start(&fake.url, &disk.path);
     let mut conn = fake.conn().await;
     conn.heartbeat().await;
@@ -102,7 +102,7 @@ async fn a_spawn_waits_for_room_on_a_full_disk_and_is_then_reported_as_ended() {
 #[tokio::test]
 async fn a_drone_that_leaves_a_disk_that_hangs_keeps_its_lock_until_it_is_gone() {
     let Some(disk) = Disk::new() else { return };
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let mut drone = Drone::start(&fake.url, &disk.path);
     let mut conn = fake.conn().await;
     conn.waiting("ba-runs-on", FOREVER).await;

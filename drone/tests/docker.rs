@@ -2,24 +2,17 @@
 
 mod isolation;
 
-use crate::adoption::dir_of;
 use crate::common::*;
 use crate::docker_support::*;
-use holdfast_api::drone::{Action, MessageFromDrone};
+use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 use serde_json::{Value, json};
 use std::time::Instant;
 
-fn terminate(kind: TerminationKind) -> Action {
-    Action::Terminate { kind, reason: TerminationReason::External }
-}
-
 #[tokio::test]
 async fn a_container_from_spawn_to_terminated() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-whole-life-container";
     let env = json!({"ON_TERM": "3", "PORT": "1", "SESSION_BACKEND_ID": "mine", "MINE": "yes"});
     let address = waiting(&mut conn, backend, ground.executable(env, json!({}))).await;
@@ -90,9 +83,7 @@ async fn a_container_from_spawn_to_terminated() {
 #[tokio::test]
 async fn files_can_be_copied_from_a_container_that_still_cannot_be_restarted() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, drone, mut conn) = ground.connected(container_lease()).await;
     let (backend, copy) = ("ba-copied-from", ground.dir.path().join("copy"));
     ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
     let container = ground.container(backend);
@@ -110,9 +101,7 @@ async fn files_can_be_copied_from_a_container_that_still_cannot_be_restarted() {
 #[tokio::test]
 async fn a_container_is_ready_by_tcp_only_once_it_listens() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let options = |seconds: u32| json!({"run_options": {"ready": "tcp", "ready_timeout_seconds": seconds}});
     ready(&mut conn, "ba-tcp-listens", ground.executable(json!({}), options(60))).await;
     // The engine accepts connections for it all the same.
@@ -125,9 +114,7 @@ async fn a_container_is_ready_by_tcp_only_once_it_listens() {
 #[tokio::test]
 async fn the_exit_code_passes_through() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     waiting(&mut conn, "ba-ends", ground.executable(json!({"EXIT_CODE": "7"}), json!({}))).await;
     let ended = conn.expect("ba-ends", BackendStatus::Terminated).await;
     let last_status = BackendStatus::Waiting;
@@ -145,9 +132,7 @@ async fn the_exit_code_passes_through() {
 #[tokio::test]
 async fn a_soft_end_reaches_every_process_of_a_container() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-below-a-shell";
     let env = json!({"BELOW": "yes", "ON_TERM": "3"});
     ready(&mut conn, backend, ground.executable(env, json!({}))).await;
@@ -160,9 +145,7 @@ async fn a_soft_end_reaches_every_process_of_a_container() {
 #[tokio::test]
 async fn a_container_that_ignores_sigterm_is_killed_when_grace_is_over() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-stubborn";
     let mut executable = ground.executable(json!({"ON_TERM": "ignore"}), json!({}));
     executable["run_options"] = json!({"grace_seconds": 5});
@@ -180,9 +163,7 @@ async fn a_container_that_ignores_sigterm_is_killed_when_grace_is_over() {
 #[tokio::test]
 async fn a_hard_end_kills_at_once_also_a_paused_container() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-paused";
     ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
     ground.docker(&["pause", &ground.container(backend)]);
@@ -197,9 +178,7 @@ async fn limits_and_network_are_the_engines() {
     let Some(ground) = Ground::new() else { return };
     let network = format!("{}-net", ground.name);
     ground.docker(&["network", "create", &network]);
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let limits = json!({"cpu_period": 50_000, "cpu_period_percent": 150, "cpu_time_limit": 60,
         "memory_limit_bytes": 100_000_000});
     let with = json!({"resource_limits": limits, "network_name": network});
@@ -216,9 +195,7 @@ async fn limits_and_network_are_the_engines() {
 #[tokio::test]
 async fn what_is_not_possible_is_refused_and_the_field_named() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     std::os::unix::fs::symlink("/etc", ground.mount_base().join("out")).unwrap();
     let missing = format!("{}-missing:1", ground.name);
     for (at, (executable, names)) in [
@@ -263,9 +240,7 @@ async fn what_is_not_possible_is_refused_and_the_field_named() {
 #[tokio::test]
 async fn each_namespace_has_its_own_directory_for_a_key() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let mounted = |with: Value| ground.executable(json!({"EXIT_CODE": "0"}), with);
     for (backend, namespace, with, place) in [
         ("ba-a", "a", json!({"mount": true}), "@a/room"),

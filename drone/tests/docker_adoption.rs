@@ -2,18 +2,12 @@
 
 use crate::common::*;
 use crate::docker_support::*;
-use holdfast_api::drone::{Action, MessageFromDrone};
-use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_api::{BackendState, TerminationKind, TerminationReason};
 use serde_json::{Value, json};
 use std::path::PathBuf;
 
 /// What is left of a journal; nothing if it is missing.
 type Harm = fn(Vec<u8>) -> Option<Vec<u8>>;
-
-async fn kill9(mut drone: Drone) {
-    drone.process.kill().unwrap();
-    drone.ended().await;
-}
 
 /// What differs if a container was started again, or is another one.
 fn life(ground: &Ground, backend: &str) -> [Value; 3] {
@@ -26,31 +20,15 @@ fn journal(ground: &Ground, backend: &str) -> PathBuf {
     ground.dir.path().join("data/backends").join(backend).join("journal")
 }
 
-/// Passes over states that are reported once more, until the backend's end.
-async fn terminated(conn: &mut Conn, backend: &str) -> BackendState {
-    conn.until("its end", |message| match message {
-        MessageFromDrone::BackendEvent(event)
-            if event.backend_id == backend && event.state.status() == BackendStatus::Terminated =>
-        {
-            assert_eq!(event.token, Some(TOKEN));
-            Some(event.state)
-        }
-        _ => None,
-    })
-    .await
-}
-
 #[tokio::test]
 async fn a_container_runs_on_under_the_successor_of_a_killed_drone() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (mut fake, drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-adopted-container";
     let address = ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "3"}), json!({}))).await;
     let before = life(&ground, backend);
     conn.renewal().await;
-    kill9(drone).await;
+    kill9(drone);
     let drone = ground.drone(&fake);
     let mut conn = fake.conn().await;
     // For longer than the deadlines that its guard had when the first drone died.
@@ -64,8 +42,7 @@ async fn a_container_runs_on_under_the_successor_of_a_killed_drone() {
     assert_eq!(life(&ground, backend), before, "it was not interrupted");
     assert!(page(address).await.contains(backend));
     assert_eq!(drone.guards().len(), 0, "its guard is the first drone's");
-    let end = Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External };
-    conn.act("end", backend, end);
+    conn.act("end", backend, terminate(TerminationKind::Soft));
     let state = terminated(&mut conn, backend).await;
     assert!(
         matches!(
@@ -89,12 +66,10 @@ async fn a_container_runs_on_under_the_successor_of_a_killed_drone() {
 async fn a_container_that_ended_without_a_drone_is_reported_with_its_exit_code() {
     let Some(ground) = Ground::new() else { return };
     // No deadline is near.
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (mut fake, drone, mut conn) = ground.connected(long_lease()).await;
     let backend = "ba-ended-adopted";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "5"}), json!({}))).await;
-    kill9(drone).await;
+    kill9(drone);
     ground.docker(&["kill", "--signal", "TERM", &ground.container(backend)]);
     vanished(backend).await;
     let _drone = ground.drone(&fake);
@@ -122,12 +97,10 @@ async fn whatever_container_a_damaged_journal_may_have_run_is_ended() {
     ];
     for (what, harm) in harms {
         let Some(ground) = Ground::new() else { return };
-        let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-        let drone = ground.drone(&fake);
-        let mut conn = fake.conn().await;
+        let (mut fake, drone, mut conn) = ground.connected(long_lease()).await;
         let backend = format!("ba-{what}");
         ready(&mut conn, &backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
-        kill9(drone).await;
+        kill9(drone);
         assert!(alive(&backend) > 0);
         let journal = journal(&ground, &backend);
         match harm(std::fs::read(&journal).unwrap()) {

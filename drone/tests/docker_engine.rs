@@ -4,8 +4,7 @@ use crate::common::*;
 use crate::docker_support::engine::Engine;
 use crate::docker_support::proxy::Mode;
 use crate::docker_support::*;
-use holdfast_api::drone::Action;
-use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use holdfast_api::{BackendState, BackendStatus, TerminationKind};
 use holdfast_guard::cgroup::{Init, members};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -15,18 +14,12 @@ use std::time::SystemTime;
 async fn a_stopped_engine_keeps_no_container_past_its_deadline() {
     let Some(engine) = Engine::start() else { return };
     let Some(ground) = Ground::on(&engine.socket()) else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     for backend in ["ba-killed", "ba-deadline"] {
         ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     }
     engine.signal(Signal::SIGSTOP);
-    conn.act(
-        "end",
-        "ba-killed",
-        Action::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::External },
-    );
+    conn.act("end", "ba-killed", terminate(TerminationKind::Hard));
     conn.expect("ba-killed", BackendStatus::HardTerminating).await;
     conn.expect("ba-killed", BackendStatus::Terminated).await;
     assert_eq!(alive("ba-killed"), 0);
@@ -44,9 +37,7 @@ async fn a_stopped_engine_keeps_no_container_past_its_deadline() {
 async fn a_container_outlives_its_engine_and_ends_with_its_restart() {
     let Some(mut engine) = Engine::start() else { return };
     let Some(ground) = Ground::on(&engine.socket()) else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-outlives";
     ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
     engine.kill();
@@ -67,9 +58,7 @@ async fn a_container_outlives_its_engine_and_ends_with_its_restart() {
 async fn a_container_whose_engine_is_dead_is_ended_at_its_deadline() {
     let Some(mut engine) = Engine::start() else { return };
     let Some(ground) = Ground::on(&engine.socket()) else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let mut drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, mut drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-all-dead";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     engine.kill();
@@ -94,14 +83,13 @@ async fn under_gvisor_a_soft_end_reaches_the_backend_and_a_hard_one_kills() {
     let mut fake = Fake::start(lease(60_000, 70_000, 80_000)).await;
     let _drone = ground.drone_with(&fake, &engine.socket(), &["--docker-runtime=runsc"]);
     let mut conn = fake.conn().await;
-    let end = |kind| Action::Terminate { kind, reason: TerminationReason::External };
     ready(
         &mut conn,
         "ba-gvisor-soft",
         ground.executable(json!({"ON_TERM": "3", "SLOW_TERM": ""}), json!({})),
     )
     .await;
-    conn.act("soft", "ba-gvisor-soft", end(TerminationKind::Soft));
+    conn.act("soft", "ba-gvisor-soft", terminate(TerminationKind::Soft));
     conn.expect("ba-gvisor-soft", BackendStatus::Terminating).await;
     let ended = conn.expect("ba-gvisor-soft", BackendStatus::Terminated).await;
     assert!(matches!(ended, BackendState::Terminated { exit_code: Some(3), .. }), "{ended:?}");
@@ -110,7 +98,7 @@ async fn under_gvisor_a_soft_end_reaches_the_backend_and_a_hard_one_kills() {
     let id = ground.inspect("ba-gvisor-hard")["Id"].as_str().unwrap().to_owned();
     assert!(Init::find(&id).unwrap().is_none(), "the gofer must not be taken for the container");
     engine.signal(Signal::SIGSTOP);
-    conn.act("hard", "ba-gvisor-hard", end(TerminationKind::Hard));
+    conn.act("hard", "ba-gvisor-hard", terminate(TerminationKind::Hard));
     conn.expect("ba-gvisor-hard", BackendStatus::HardTerminating).await;
     conn.expect("ba-gvisor-hard", BackendStatus::Terminated).await;
     until("sandbox and gofer are gone", || members(&id).is_ok_and(|left| left.is_empty())).await;
@@ -185,8 +173,7 @@ async fn engine_flags_take_effect_and_a_slow_prune_delays_no_sweep() {
         (&host["LogConfig"]["Type"], &host["LogConfig"]["Config"]["max-file"]),
         (&json!("local"), &json!("7"))
     );
-    let (kind, reason) = (TerminationKind::Hard, TerminationReason::External);
-    conn.act("end", "ba-flags", Action::Terminate { kind, reason });
+    conn.act("end", "ba-flags", terminate(TerminationKind::Hard));
 
     let cluster = format!("--label=io.holdfast.cluster={}", ground.cluster);
     let labels = [&cluster, "--label=io.holdfast.drone=dr-test", "--label=io.holdfast.backend=ba-stray"];

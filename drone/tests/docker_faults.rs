@@ -3,7 +3,7 @@
 use crate::common::*;
 use crate::docker_support::proxy::Mode;
 use crate::docker_support::*;
-use holdfast_api::drone::{Action, MessageFromDrone};
+use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 use holdfast_guard::{boot_ms, processes};
 use nix::sys::signal::{Signal, kill};
@@ -11,19 +11,10 @@ use nix::unistd::Pid;
 use serde_json::json;
 use std::time::Duration;
 
-/// How late a kill may be seen on a loaded machine, in milliseconds.
-const LATE_MS: i64 = 1_500;
-
-fn terminate(kind: TerminationKind) -> Action {
-    Action::Terminate { kind, reason: TerminationReason::External }
-}
-
 #[tokio::test]
 async fn a_container_whose_drone_is_killed_lives_on_and_ends_at_its_deadlines() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let mut drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, mut drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-orphan-container";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     let guards = drone.guards();
@@ -60,9 +51,7 @@ fn memory_kib(process: Pid, what: &str) -> u64 {
 #[tokio::test]
 async fn a_container_whose_guard_is_killed_is_ended_by_the_drone() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-unguarded";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     for guard in drone.guards() {
@@ -77,9 +66,7 @@ async fn a_container_whose_guard_is_killed_is_ended_by_the_drone() {
 #[tokio::test]
 async fn a_stopped_guard_does_not_hold_up_an_end() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-guard-stopped";
     ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
     for guard in drone.guards() {
@@ -106,9 +93,7 @@ fn watchdogs(guards: &[Pid]) -> Vec<Pid> {
 async fn a_container_whose_drone_and_guard_are_killed_dies_with_them() {
     let Some(ground) = Ground::new() else { return };
     // No deadline is near.
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let mut drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, mut drone, mut conn) = ground.connected(long_lease()).await;
     let backend = "ba-of-both";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     let guards = drone.guards();
@@ -124,9 +109,7 @@ async fn a_container_whose_drone_and_guard_are_killed_dies_with_them() {
 #[tokio::test]
 async fn a_container_without_drone_and_with_a_stopped_guard_ends_in_time() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let mut drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, mut drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-watchdog";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     // The latest deadline has to reach the guard before that is stopped.
@@ -151,9 +134,7 @@ async fn a_container_without_drone_and_with_a_stopped_guard_ends_in_time() {
 #[tokio::test]
 async fn a_container_without_guard_and_watchdog_is_ended_by_the_next_drone() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let mut drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (mut fake, mut drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-forgotten";
     ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
     // In an order in which none can act for the next.
@@ -175,9 +156,7 @@ async fn a_container_without_guard_and_watchdog_is_ended_by_the_next_drone() {
 #[tokio::test]
 async fn a_container_of_an_earlier_drone_with_a_living_guard_is_left_to_it() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let mut drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (mut fake, mut drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-guarded";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     conn.renewal().await;
@@ -273,19 +252,6 @@ async fn a_drone_that_restarts_while_its_engine_is_away_keeps_its_containers() {
     };
     conn.until("the new container answers", started).await;
     assert!(alive(backend) > 0);
-}
-
-/// The next report that a backend has ended.
-async fn terminated(conn: &mut Conn, backend: &str) -> BackendState {
-    conn.until("its end", |message| match message {
-        MessageFromDrone::BackendEvent(event)
-            if event.backend_id == backend && event.state.status() == BackendStatus::Terminated =>
-        {
-            Some(event.state)
-        }
-        _ => None,
-    })
-    .await
 }
 
 #[tokio::test]

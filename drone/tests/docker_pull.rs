@@ -96,9 +96,7 @@ async fn an_image_is_pulled_with_its_credentials_and_as_its_policy_says() {
     let app = axum::Router::new()
         .fallback(|uri: Uri, headers: HeaderMap| async move { REGISTRY.answer(uri.path(), &headers) });
     tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let executable = |with: Value| {
         let env = json!({"EXIT_CODE": "7"});
         let mut executable = ground.executable(env, with);

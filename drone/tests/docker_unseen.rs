@@ -120,7 +120,7 @@ impl Unseen {
 
 #[tokio::test]
 async fn a_container_that_runs_unseen_ends_only_with_its_removal() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let engine = Unseen::start(dir.path());
     let _drone = engine.drone(&fake, &dir.path().join("data"));
@@ -133,7 +133,7 @@ async fn a_container_that_runs_unseen_ends_only_with_its_removal() {
 
 #[tokio::test]
 async fn nor_is_one_whose_guard_is_killed() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let engine = Unseen::start(dir.path());
     let drone = engine.drone(&fake, &dir.path().join("data"));
@@ -146,19 +146,14 @@ async fn nor_is_one_whose_guard_is_killed() {
     }
     engine.ends_when_removed(&mut conn, backend).await;
     // Its watchdog was of the same mind, and is done too.
-    soon("nothing of its guard is left", async {
-        while !drone.guards().is_empty() {
-            tokio::time::sleep(std::time::Duration::from_millis(20)).await;
-        }
-    })
-    .await;
+    until("nothing of its guard is left", || drone.guards().is_empty()).await;
 }
 
 /// The arguments of a drone on the machine's engine, run by a shell with other surroundings.
 fn refused(ground: &Ground, surroundings: &str) -> (Option<i32>, String) {
     let data_dir = ground.dir.path().join("data");
     let output = Command::new("sh")
-        .args(["-c", surroundings, "sh", env!("CARGO_BIN_EXE_holdfast-drone")])
+        .args(["-c", surroundings, "sh", DRONE])
         .args([
             "--name",
             "dr-test",
@@ -180,7 +175,7 @@ fn refused(ground: &Ground, surroundings: &str) -> (Option<i32>, String) {
 #[tokio::test]
 async fn a_drone_that_cannot_see_the_engine_does_not_start() {
     let Some(ground) = Ground::new() else { return };
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make such surroundings");
         return;
     }

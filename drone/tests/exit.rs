@@ -1,6 +1,6 @@
 //! How a drone's process ends.
 
-use crate::common::{Drone, soon};
+use crate::common::*;
 use nix::sys::signal::Signal;
 use std::process::Command;
 use tokio::net::UdpSocket;
@@ -8,7 +8,7 @@ use tokio::net::UdpSocket;
 /// A thread that looks a name up cannot be interrupted.
 #[tokio::test]
 async fn a_drone_that_waits_for_a_name_server_exits_at_once() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can have a name server of its own");
         return;
     }

@@ -1,7 +1,6 @@
 //! A drone leaves a leader that fails it, even though every controller keeps naming that leader.
 
 use crate::common::*;
-use crate::conversation::terminate;
 use holdfast_api::{LeaseConfig, TerminationKind};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};

@@ -1,6 +1,6 @@
 //! What a drone's flags make it say at its registration.
 
-use crate::common::{Drone, Fake, short_lease};
+use crate::common::*;
 use holdfast_api::names::check_drone_name;
 use holdfast_api::{Labels, Offer};
 use std::process::Command;
@@ -11,7 +11,7 @@ async fn a_drone_without_a_name_keeps_the_one_drawn_for_its_directory() {
     let mut names = Vec::new();
     for dir in [&one, &other, &one] {
         let mut fake = Fake::start(short_lease()).await;
-        let process = Command::new(env!("CARGO_BIN_EXE_holdfast-drone"))
+        let process = Command::new(DRONE)
             .args(["--cluster=c:1", "--shared-user", "--labels=zone=a", "--max-backends=2"])
             .args(["--controller", &fake.url, "--data-dir"])
             .arg(dir.path())

@@ -2,23 +2,18 @@
 //! misbehaves. What is alive is found by a mark in the environment that all descendants inherit.
 
 use crate::common;
-use crate::common::readable_by_others;
+use crate::common::*;
 use holdfast_guard::{Arm, EndNow, Report, Update, boot_ms, processes};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Write};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-const PATIENCE: Duration = Duration::from_secs(20);
-/// How late a kill may be seen on a loaded machine, in milliseconds.
-const LATE_MS: i64 = 1_500;
-const GUARD: &str = env!("CARGO_BIN_EXE_holdfast-drone");
-const UNPRIVILEGED: u32 = 65_534;
+const GUARD: &str = DRONE;
 
 struct Guarded {
     guard: Child,
@@ -136,23 +131,6 @@ impl Guarded {
     }
 }
 
-/// Processes with this variable in their environment.
-fn marked(mark: &str) -> Vec<i32> {
-    let mut pids = Vec::new();
-    for entry in std::fs::read_dir("/proc").unwrap().flatten() {
-        let Some(pid) = entry.file_name().to_str().and_then(|n| n.parse().ok()) else { continue };
-        let environment = std::fs::read(entry.path().join("environ")).unwrap_or_default();
-        if environment.split(|b| *b == 0).any(|v| v == mark.as_bytes()) {
-            pids.push(pid);
-        }
-    }
-    pids
-}
-
-fn is_root() -> bool {
-    nix::unistd::geteuid().is_root()
-}
-
 /// A main process, a child, and a grandchild in a session of its own; all ignore SIGTERM.
 const STUBBORN_FAMILY: &str =
     "trap '' TERM; setsid sh -c 'sleep 300; :' & sleep 300 & touch up; wait; wait; sleep 300";
@@ -266,7 +244,7 @@ fn a_backend_without_drone_and_with_a_stopped_guard_ends_in_time() {
 
 #[test]
 fn so_it_does_without_a_namespace() {
-    if !is_root() || !readable_by_others(Path::new(GUARD)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a guard as another user here");
         return;
     }
@@ -307,7 +285,7 @@ fn a_backend_that_hangs_before_its_exec_ends_at_the_hard_deadline() {
 
 #[test]
 fn so_does_one_without_a_namespace() {
-    if !is_root() || !readable_by_others(Path::new(GUARD)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a guard as another user here");
         return;
     }
@@ -374,7 +352,7 @@ fn a_soft_end_gives_the_whole_backend_the_grace_period() {
 
 #[test]
 fn a_soft_end_without_a_namespace_gives_all_the_grace_period() {
-    if !is_root() || !readable_by_others(Path::new(GUARD)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a guard as another user here");
         return;
     }
@@ -404,7 +382,7 @@ fn what_outlives_the_grace_is_killed(guard: Command) {
 #[test]
 fn what_outlives_the_main_process_of_a_soft_end_is_killed_in_time() {
     what_outlives_the_grace_is_killed(Command::new(GUARD));
-    if is_root() && readable_by_others(Path::new(GUARD)) {
+    if can_run_unprivileged() {
         let mut guard = Command::new(GUARD);
         guard.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         what_outlives_the_grace_is_killed(guard);
@@ -479,7 +457,7 @@ fn inside_the_namespace_a_backend_sees_itself_in_proc() {
 
 #[test]
 fn without_root_descendants_are_killed_all_the_same() {
-    if !is_root() || !readable_by_others(Path::new(GUARD)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a guard as another user here");
         return;
     }

@@ -1,7 +1,7 @@
 //! Guards that are killed, stopped or do not do their work.
 
 use crate::common::*;
-use crate::conversation::{STUBBORN, terminate};
+use crate::conversation::STUBBORN;
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 use holdfast_guard::processes;
@@ -10,18 +10,15 @@ use std::time::Duration;
 
 #[tokio::test]
 async fn a_guard_that_is_killed_takes_its_backend_along_and_that_is_reported() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make PID namespaces");
         return;
     }
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
     conn.waiting("ba-guardless", "trap '' TERM; setsid sleep 300 & echo up; while :; do sleep 300; done")
         .await;
     drone.wrote("ba-guardless", "up").await;
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+    let guard = drone.guard();
     nix::sys::signal::kill(guard, Signal::SIGKILL).unwrap();
     let terminated = conn.expect("ba-guardless", BackendStatus::Terminated).await;
     assert!(matches!(
@@ -33,14 +30,11 @@ async fn a_guard_that_is_killed_takes_its_backend_along_and_that_is_reported() {
 
 #[tokio::test]
 async fn a_guard_that_is_killed_before_it_reports_the_start_leaves_nothing() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make PID namespaces");
         return;
     }
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
     let backend = "ba-unreported";
     // Not in the data directory, which backends do not see.
     let programs = tempfile::tempdir().unwrap();
@@ -75,43 +69,32 @@ async fn a_guard_that_is_killed_before_it_reports_the_start_leaves_nothing() {
 
 #[tokio::test]
 async fn a_backend_that_ended_under_a_stopped_guard_does_not_keep_its_key() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make PID namespaces");
         return;
     }
-    let mut fake = Fake::start(lease(500, 1_500, 2_500)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(lease(500, 1_500, 2_500)).await;
     let backend = "ba-guard-stopped-process";
     conn.waiting(backend, STUBBORN).await;
     drone.wrote(backend, "up").await;
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+    let guard = drone.guard();
     nix::sys::signal::kill(guard, Signal::SIGSTOP).unwrap();
     // Its key is renewed all the time, but the guard does not hear of it: the namespace's init ends the backend.
     conn.expect(backend, BackendStatus::Terminated).await;
     assert_eq!(alive(backend), 0);
-    soon("the key is let go of", async {
-        while drone.guards().contains(&guard) {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("the key is let go of", || !drone.guards().contains(&guard)).await;
 }
 
 #[tokio::test]
 async fn a_guard_that_does_not_do_its_work_is_killed() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make PID namespaces");
         return;
     }
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
     conn.waiting("ba-stuck-guard", STUBBORN).await;
     drone.wrote("ba-stuck-guard", "up").await;
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+    let guard = drone.guard();
     nix::sys::signal::kill(guard, Signal::SIGSTOP).unwrap();
     // Stopped for so long that nothing more can be told to it.
     use std::io::Write;
@@ -127,16 +110,12 @@ async fn a_guard_that_does_not_do_its_work_is_killed() {
 
 #[tokio::test]
 async fn without_root_the_drone_ends_what_a_killed_guard_leaves() {
-    use std::os::unix::fs::PermissionsExt;
     use std::os::unix::process::CommandExt;
-    let program = std::path::Path::new(env!("CARGO_BIN_EXE_holdfast-drone"));
-    let reachable =
-        program.ancestors().all(|p| std::fs::metadata(p).is_ok_and(|m| m.permissions().mode() & 0o001 != 0));
-    if !nix::unistd::geteuid().is_root() || !reachable {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a drone as another user here");
         return;
     }
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(dir.path(), Some(65_534), Some(65_534)).unwrap();
     let process = Drone::command(&fake.url, dir.path()).uid(65_534).gid(65_534).spawn().unwrap();
@@ -150,7 +129,7 @@ async fn without_root_the_drone_ends_what_a_killed_guard_leaves() {
     drone.wrote(backend, "\n").await;
     let nameless: i32 = drone.output(backend).trim().parse().unwrap();
     assert!(processes::one(nameless).unwrap().is_some());
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+    let guard = drone.guard();
     nix::sys::signal::kill(guard, Signal::SIGKILL).unwrap();
     conn.expect(backend, BackendStatus::Terminated).await;
     assert_eq!(alive(backend), 0);

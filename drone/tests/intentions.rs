@@ -1,8 +1,8 @@
 //! What was acknowledged survives the death and the replacement of the drone at any moment, and is carried out.
 
-use crate::common::{Conn, Drone, Fake, alive, lease, soon};
+use crate::common::*;
 use holdfast_api::drone::{Action, MessageFromDrone};
-use holdfast_api::{BackendStatus, LeaseConfig, TerminationKind, TerminationReason};
+use holdfast_api::{BackendStatus, LeaseConfig, TerminationKind};
 use nix::sys::signal::Signal;
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -13,10 +13,6 @@ const FOREVER: &str = "exec sleep 3000";
 /// Nothing ends by a deadline during the test.
 fn long() -> LeaseConfig {
     lease(300_000, 400_000, 500_000)
-}
-
-fn terminate(kind: TerminationKind) -> Action {
-    Action::Terminate { kind, reason: TerminationReason::External }
 }
 
 /// Starts backends and waits until all of them run.
@@ -37,10 +33,7 @@ async fn all_running(conn: &mut Conn, backends: &BTreeSet<String>) {
 /// Asks for the end of all backends, and ends the drone at some moment while it works on that. Its successor is asked
 /// again only for what was not acknowledged. All end.
 async fn terminates_with_a_signal_in_between(count: usize, round: usize, signal: Signal) {
-    let mut fake = Fake::start(long()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, dir, mut drone, mut conn) = connected(long()).await;
     let name = format!("ba-{}-{round}", signal.as_str().to_lowercase());
     let mut left: BTreeSet<String> = (0..count).map(|n| format!("{name}-{n}")).collect();
     all_running(&mut conn, &left).await;
@@ -120,10 +113,7 @@ fn journal(data_dir: &Path, backend: &str) -> std::path::PathBuf {
 #[tokio::test]
 async fn a_spawn_is_acknowledged_or_reported_only_once_it_is_durable() {
     for round in 0..10 {
-        let mut fake = Fake::start(long()).await;
-        let dir = tempfile::tempdir().unwrap();
-        let mut drone = Drone::start(&fake.url, dir.path());
-        let mut conn = fake.conn().await;
+        let (mut fake, dir, mut drone, mut conn) = connected(long()).await;
         let now = conn.heartbeat().await;
         let names: Vec<String> = (0..10).map(|n| format!("ba-durable-{round}-{n}")).collect();
         for backend in &names {
@@ -165,10 +155,7 @@ async fn a_spawn_is_acknowledged_or_reported_only_once_it_is_durable() {
 
 #[tokio::test]
 async fn a_terminate_that_cannot_be_made_durable_is_still_carried_out() {
-    let mut fake = Fake::start(long()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, dir, _drone, mut conn) = connected(long()).await;
     let backend = "ba-no-note";
     conn.waiting(backend, FOREVER).await;
     // Nothing can be written there.
@@ -201,10 +188,7 @@ async fn a_terminate_that_cannot_be_made_durable_is_still_carried_out() {
 
 #[tokio::test]
 async fn a_spawn_for_another_incarnation_does_nothing() {
-    let mut fake = Fake::start(long()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, dir, _drone, mut conn) = connected(long()).await;
     let now = conn.heartbeat().await;
     let own = conn.handshake.incarnation.clone();
     for (backend, named) in [("ba-void", Some("0".repeat(32))), ("ba-named", own)] {

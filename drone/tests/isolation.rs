@@ -1,30 +1,16 @@
 //! What a backend can reach of the drone: nothing but its own directory, and no guard.
 
-use crate::common::{Conn, Drone, Fake, PATIENCE, alive, lease, readable_by_others, soon, vanished};
+use crate::common::*;
 use holdfast_api::drone::Action;
-use holdfast_api::{BackendState, BackendStatus, LeaseConfig, TerminationReason};
+use holdfast_api::{BackendState, BackendStatus, TerminationReason};
 use holdfast_guard::{Hello, Update, boot_ms};
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::Command;
-
-const DRONE: &str = env!("CARGO_BIN_EXE_holdfast-drone");
-
-fn long() -> LeaseConfig {
-    lease(30_000, 40_000, 50_000)
-}
-
-fn is_root() -> bool {
-    nix::unistd::geteuid().is_root()
-}
-
-fn dir_of(data_dir: &Path, backend: &str) -> PathBuf {
-    data_dir.join("backends").join(backend)
-}
 
 async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, script: &str) -> (Drone, Conn) {
     let drone = Drone::start(&fake.url, data_dir);
@@ -40,7 +26,7 @@ async fn a_backend_that_removes_all_it_sees_is_adopted_all_the_same() {
         eprintln!("skipped: only root can hide the drone's files");
         return;
     }
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-removes";
     let data_dir = dir.path().canonicalize().unwrap();
@@ -69,7 +55,7 @@ async fn a_backend_that_removes_all_it_sees_is_adopted_all_the_same() {
 
 #[test]
 fn where_nothing_can_be_hidden_a_drone_starts_only_with_shared_user() {
-    if !is_root() || !readable_by_others(Path::new(DRONE)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a drone as another user here");
         return;
     }
@@ -85,11 +71,11 @@ fn where_nothing_can_be_hidden_a_drone_starts_only_with_shared_user() {
 /// What an earlier drone has left would end if this one did not start.
 #[tokio::test]
 async fn where_nothing_can_be_hidden_any_more_only_new_backends_are_refused() {
-    if !is_root() || !readable_by_others(Path::new(DRONE)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a drone as another user here");
         return;
     }
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let left = dir_of(dir.path(), "ba-left-isolated");
     std::fs::create_dir_all(&left).unwrap();
@@ -114,7 +100,7 @@ async fn where_nothing_can_be_hidden_any_more_only_new_backends_are_refused() {
 
 #[test]
 fn a_drone_that_cannot_kill_containers_starts_only_with_engine_kills() {
-    if !is_root() || !readable_by_others(Path::new(DRONE)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a drone as another user here");
         return;
     }
@@ -133,7 +119,7 @@ async fn a_backend_of_root_reaches_nothing_through_its_namespaces_init() {
         eprintln!("skipped: only root can hide the drone's files");
         return;
     }
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let data_dir = dir.path().canonicalize().unwrap();
     // 0x280004: CAP_DAC_READ_SEARCH, CAP_SYS_PTRACE, CAP_SYS_ADMIN.
@@ -155,16 +141,13 @@ async fn a_backend_of_root_reaches_nothing_through_its_namespaces_init() {
 
 #[tokio::test]
 async fn the_data_directory_is_the_drones_users_alone() {
-    let fake = Fake::start(long()).await;
+    let fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     std::fs::set_permissions(dir.path(), PermissionsExt::from_mode(0o755)).unwrap();
     let _drone = Drone::start(&fake.url, dir.path());
-    soon("a data directory", async {
-        while !dir.path().join("backends").exists()
-            || dir.path().metadata().unwrap().permissions().mode() & 0o777 != 0o700
-        {
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
+    until("a data directory", || {
+        dir.path().join("backends").exists()
+            && dir.path().metadata().unwrap().permissions().mode() & 0o777 == 0o700
     })
     .await;
 }
@@ -229,7 +212,7 @@ async fn a_backend_cannot_move_its_own_deadline() {
     let (_drone, mut conn) =
         running(&mut fake, dir.path(), backend, "trap '' TERM; echo up; while :; do sleep 300; done").await;
     let socket = dir_of(dir.path(), backend).join("guard.sock");
-    let [main, ..] = pids(backend)[..] else { panic!("it runs") };
+    let main = *pids(backend).first().expect("it runs");
     let said = tokio::task::spawn_blocking(move || extend(&socket, Some(main))).await.unwrap();
     assert_eq!(said, "", "a guard tells nothing to its own backend");
     // Still under the drone: renewed, and ended when that is refused.
@@ -268,7 +251,7 @@ async fn no_deadline_is_taken_beyond_the_expiry() {
 
 #[tokio::test]
 async fn without_a_namespace_a_backend_cannot_move_its_deadline_either() {
-    if !is_root() || !readable_by_others(Path::new(DRONE)) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a drone as another user here");
         return;
     }
@@ -303,7 +286,7 @@ async fn without_a_namespace_a_backend_cannot_move_its_deadline_either() {
 #[tokio::test]
 async fn a_log_like_directory_in_a_backends_own_directory_harms_nothing() {
     // Names of control files mean nothing in there.
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let script = "mkdir output.log journal outcome guard.sock; echo up; exit 4";
     let drone = Drone::start(&fake.url, dir.path());
@@ -318,14 +301,11 @@ async fn a_log_like_directory_in_a_backends_own_directory_harms_nothing() {
 
 #[tokio::test]
 async fn a_backend_can_run_as_another_user_in_its_own_directory() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can give a backend another user");
         return;
     }
-    let mut fake = Fake::start(long()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
     let now = conn.heartbeat().await;
     for (backend, user, expected) in
         [("ba-other-user", "65534:7", "65534 7 7 yes\n"), ("ba-unknown-isolated", "no-such-user", "")]
@@ -344,16 +324,4 @@ async fn a_backend_can_run_as_another_user_in_its_own_directory() {
         let problem = "user no-such-user: there is no such user on this machine";
         assert_eq!(message.as_deref(), expected.is_empty().then_some(problem));
     }
-}
-
-/// The backend's processes.
-fn pids(backend: &str) -> Vec<i32> {
-    let mark = format!("SESSION_BACKEND_ID={backend}");
-    let has_mark = |pid: &i32| {
-        let mut environment = Vec::new();
-        std::fs::File::open(format!("/proc/{pid}/environ"))
-            .and_then(|mut file| file.read_to_end(&mut environment))
-            .is_ok_and(|_| environment.split(|b| *b == 0).any(|variable| variable == mark.as_bytes()))
-    };
-    holdfast_guard::processes::pids().unwrap().into_iter().filter(has_mark).collect()
 }

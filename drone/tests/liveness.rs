@@ -1,7 +1,7 @@
 //! The liveness check, and orphans that come to the drone.
 
-use crate::common::{Conn, Drone, Fake, alive, lease, short_lease, soon};
-use crate::docker_support::{Ground, container_lease, ready, until};
+use crate::common::*;
+use crate::docker_support::{Ground, container_lease, ready};
 use crate::readiness::spawn;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_api::{BackendState, BackendStatus, TerminationReason};
@@ -76,10 +76,7 @@ async fn ends_as_hung(conn: &mut Conn, backend: &str) {
 /// Its key would expire several times meanwhile if probes delayed renewals.
 #[tokio::test]
 async fn a_probed_backend_stays_idle_while_it_answers_and_ends_when_it_hangs() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, _drone, mut conn) = connected(short_lease()).await;
     let answers = probed(&mut conn, "ba-hangs-liveness", 4).await;
     let _hung = stays_idle(&mut conn, answers).await.unwrap();
     ends_as_hung(&mut conn, "ba-hangs-liveness").await;
@@ -87,10 +84,7 @@ async fn a_probed_backend_stays_idle_while_it_answers_and_ends_when_it_hangs() {
 
 #[tokio::test]
 async fn the_next_drone_continues_the_liveness_check() {
-    let mut fake = Fake::start(lease(5_000, 20_000, 25_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, dir, mut drone, mut conn) = connected(lease(5_000, 20_000, 25_000)).await;
     let answers = probed(&mut conn, "ba-adopted-liveness", 1).await;
     let listener = soon("a probe", answers).await.unwrap();
     drone.signal(Signal::SIGHUP);
@@ -132,9 +126,7 @@ async fn a_drone_that_is_out_of_files_ends_no_backend() {
 #[tokio::test]
 async fn a_probed_container_stays_idle_while_it_answers_and_ends_when_it_hangs() {
     let Some(ground) = Ground::new() else { return };
-    let mut fake = Fake::start(container_lease()).await;
-    let _drone = ground.drone(&fake);
-    let mut conn = fake.conn().await;
+    let (_fake, _drone, mut conn) = ground.connected(container_lease()).await;
     let backend = "ba-hangs-container-liveness";
     let address =
         ready(&mut conn, backend, ground.executable(json!({}), json!({"run_options": options()}))).await;

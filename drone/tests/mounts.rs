@@ -1,7 +1,6 @@
 //! `mount` and `--backend-user` for processes, and the label that identifies a drone's `--mount-base`.
 
-use crate::common::{Conn, Drone, Fake, lease, readable_by_others};
-use crate::docker_support::until;
+use crate::common::*;
 use holdfast_api::BackendState;
 use holdfast_api::drone::{Action, MOUNT_BASE_LABEL};
 use holdfast_guard::{Containment, GUARD_ARGUMENT, Update, boot_ms};
@@ -17,7 +16,7 @@ use tempfile::TempDir;
 const AS_USER: [&str; 2] = ["--backend-user", "54321"];
 
 fn lacks_root() -> bool {
-    let lacks = !nix::unistd::geteuid().is_root();
+    let lacks = !is_root();
     if lacks {
         eprintln!("skipped: only root can mount, and give a backend another user");
     }
@@ -47,7 +46,7 @@ impl Site {
     }
 
     async fn with(data_dir: &Path, configure: impl FnOnce(&mut Command) -> &mut Command) -> Self {
-        let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+        let mut fake = Fake::start(long_lease()).await;
         let mut command = Drone::command(&fake.url, data_dir);
         configure(&mut command);
         let drone = Drone { process: command.spawn().unwrap(), data_dir: data_dir.to_owned() };
@@ -234,7 +233,7 @@ fn a_guard_follows_no_link_to_a_mount() {
     let mut line = json!(arm);
     line["mount_base"] = json!(dir.join("base"));
     line["mount"] = json!(dir.join("base/a/b"));
-    let mut guard = Command::new(env!("CARGO_BIN_EXE_holdfast-drone"));
+    let mut guard = Command::new(DRONE);
     let mut guard = guard.arg(GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     writeln!(guard.stdin.as_ref().unwrap(), "{line}").unwrap();
     let reports: String = BufReader::new(guard.stdout.take().unwrap()).lines().map(Result::unwrap).collect();
@@ -274,7 +273,7 @@ async fn no_request_gets_another_user_than_the_backend_user() {
 
 /// Why a drone with these flags exits with a usage error.
 async fn refusal(data_dir: &Path, configure: impl FnOnce(&mut Command) -> &mut Command) -> String {
-    let fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let fake = Fake::start(long_lease()).await;
     let mut command = Drone::command(&fake.url, data_dir);
     let process = configure(&mut command).stderr(Stdio::piped()).spawn().unwrap();
     let mut drone = Drone { process, data_dir: data_dir.to_owned() };
@@ -293,7 +292,7 @@ async fn a_drone_does_not_start_with_an_unknown_backend_user() {
 
 #[tokio::test]
 async fn a_drone_that_cannot_change_users_refuses_a_backend_user() {
-    if lacks_root() || !readable_by_others(env!("CARGO_BIN_EXE_holdfast-drone").as_ref()) {
+    if lacks_root() || !readable_by_others(DRONE.as_ref()) {
         return eprintln!("skipped: cannot start a drone as another user here");
     }
     let (_dir, dir) = public_dir();

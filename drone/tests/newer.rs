@@ -1,7 +1,7 @@
 //! A drone that follows a newer one, as after an upgrade that is taken back.
 
-use crate::adoption::{FOREVER, dir_of, kill9, pids, running};
-use crate::common::{Drone, Fake, lease, vanished};
+use crate::adoption::{FOREVER, running};
+use crate::common::*;
 use holdfast_api::drone::MessageFromDrone;
 
 #[tokio::test]

@@ -1,8 +1,7 @@
 //! A backend's output: bounded at all times, and never blocked by the disk.
 
-use crate::common::{Drone, Fake, alive, lease, soon};
-use holdfast_api::drone::Action;
-use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
+use crate::common::*;
+use holdfast_api::{BackendState, BackendStatus, TerminationKind};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,10 +19,7 @@ fn files(dir: &Path) -> Vec<(String, u64)> {
 
 #[tokio::test]
 async fn output_is_bounded_while_it_is_written_and_the_last_lines_are_kept() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, dir, drone, mut conn) = connected(long_lease()).await;
     let backend = "ba-talks";
     // 300 MB, and then it ends.
     conn.waiting(backend, "yes 'a line of output' | head -c 300000000; echo; echo the last line; exit 5")
@@ -71,11 +67,11 @@ impl Drop for Small {
 
 #[tokio::test]
 async fn a_full_disk_drops_output_and_holds_up_neither_backend_nor_hand_over() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can mount a small file system");
         return;
     }
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let outer = tempfile::tempdir().unwrap();
     let data_dir = outer.path().join("data");
     std::fs::create_dir(&data_dir).unwrap();
@@ -91,12 +87,7 @@ async fn a_full_disk_drops_output_and_holds_up_neither_backend_nor_hand_over() {
     );
     conn.waiting(backend, &script).await;
     let full = outer.path().join("go.full");
-    soon("the backend is not held up", async {
-        while !full.exists() {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("the backend is not held up", || full.exists()).await;
     // Nor can anything be made. A hand-over works meanwhile.
     while std::fs::File::create_new(data_dir.join(format!("more-{}", rand::random::<u64>()))).is_ok() {}
     drone.process.kill().unwrap();
@@ -112,8 +103,7 @@ async fn a_full_disk_drops_output_and_holds_up_neither_backend_nor_hand_over() {
     drone.wrote(backend, "bytes of output were lost here").await;
     drone.wrote(backend, "there is room\n").await;
     assert!(drone.output(backend).starts_with("up\n"));
-    let end = Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External };
-    conn.act("end", backend, end);
+    conn.act("end", backend, terminate(TerminationKind::Soft));
     loop {
         if let BackendState::Terminated { exit_code, .. } = conn.event().await.state {
             assert_eq!(exit_code, Some(6));

@@ -1,6 +1,6 @@
 //! When a backend counts as ready, and how long it may take to end.
 
-use crate::common::{Conn, Drone, Fake, TOKEN, alive, short_lease};
+use crate::common::*;
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind, TerminationReason};
 use serde_json::{Value, json};
@@ -20,10 +20,7 @@ pub async fn spawn(conn: &mut Conn, backend: &str, script: &str, options: Value)
 
 #[tokio::test]
 async fn a_backend_that_never_listens_ends_with_a_hint() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(short_lease()).await;
     let script = "echo $HOST $SESSION_BACKEND_FENCING_TOKEN; exec sleep 300";
     spawn(&mut conn, "ba-silent-readiness", script, json!({"ready_timeout_seconds": 1})).await;
     conn.expect("ba-silent-readiness", BackendStatus::Terminating).await;
@@ -39,17 +36,13 @@ async fn a_backend_that_never_listens_ends_with_a_hint() {
 /// Its key would expire within the grace, so it has to be renewed until the end.
 #[tokio::test]
 async fn a_soft_end_lasts_as_long_as_the_backends_own_grace() {
-    let mut fake = Fake::start(short_lease()).await;
-    let dir = tempfile::tempdir().unwrap();
-    let drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, drone, mut conn) = connected(short_lease()).await;
     let script = "trap 'echo asked' TERM; echo up; while :; do sleep 0.1; done";
     spawn(&mut conn, "ba-slow-readiness", script, json!({"ready": "none", "grace_seconds": 6})).await;
     conn.expect("ba-slow-readiness", BackendStatus::Ready).await;
     drone.wrote("ba-slow-readiness", "up").await;
     let begun = tokio::time::Instant::now();
-    let end = Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External };
-    conn.act("end", "ba-slow-readiness", end);
+    conn.act("end", "ba-slow-readiness", terminate(TerminationKind::Soft));
     conn.expect("ba-slow-readiness", BackendStatus::Terminating).await;
     drone.wrote("ba-slow-readiness", "asked").await;
     conn.expect("ba-slow-readiness", BackendStatus::HardTerminating).await;

@@ -1,12 +1,12 @@
 //! `resource_limits` of process backends, with the control groups that this machine has: version 1 or 2.
 
-use crate::common::{Conn, Drone, Fake, lease, soon};
+use crate::common::*;
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, TerminationKind, TerminationReason};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::{AccessFlags, access, geteuid};
+use nix::unistd::{AccessFlags, access};
 use serde_json::{Value, json};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -20,11 +20,11 @@ async fn controller() -> Option<Fake> {
     let is_writable = |file: &str| access(&top.join(file), AccessFlags::W_OK).is_ok();
     let has_v1 = ["memory/tasks", "cpu/cpu.cfs_quota_us", "pids/tasks"].into_iter().all(is_writable);
     let has_v2 = is_writable("cgroup.procs") && !top.join("cgroup.type").exists();
-    if !geteuid().is_root() || !(has_v1 || has_v2) {
+    if !is_root() || !(has_v1 || has_v2) {
         eprintln!("SKIP: no control groups can be made here");
         return None;
     }
-    Some(Fake::start(lease(30_000, 40_000, 50_000)).await)
+    Some(Fake::start(long_lease()).await)
 }
 
 async fn spawn(conn: &mut Conn, backend: &str, script: &str, limits: Value) {
@@ -107,7 +107,7 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
             }
         })
         .await;
-        let [guard] = drone.guards()[..] else { panic!("{:?}", drone.guards()) };
+        let guard = drone.guard();
         assert!(!read("cgroup.procs").lines().any(|pid| pid == guard.to_string()), "the guard is limited");
         // A group with another one below it cannot be removed, and shows the limit under which the backend died.
         for group in groups.iter().filter(|_| is_kept) {

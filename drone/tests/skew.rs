@@ -1,15 +1,12 @@
 //! A controller that is newer than the drone says what the drone does not know.
 
-use crate::common::{Drone, Fake, lease};
+use crate::common::*;
+use holdfast_api::TerminationKind;
 use holdfast_api::drone::{Action, MessageFromDrone};
-use holdfast_api::{TerminationKind, TerminationReason};
 
 #[tokio::test]
 async fn what_a_newer_controller_says_is_ignored_and_the_session_goes_on() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (_fake, _dir, _drone, mut conn) = connected(long_lease()).await;
     for unknown in [
         r#"{"FromTheFuture":{"x":1}}"#,
         r#""Tomorrow""#,
@@ -25,8 +22,7 @@ async fn what_a_newer_controller_says_is_ignored_and_the_session_goes_on() {
     ] {
         conn.send_raw(unknown);
     }
-    let terminate = Action::Terminate { kind: TerminationKind::Soft, reason: TerminationReason::External };
-    conn.act("marker", "ba-unknown-skew", terminate);
+    conn.act("marker", "ba-unknown-skew", terminate(TerminationKind::Soft));
     let first = conn
         .until("an acknowledgement on the same session", |message| match message {
             MessageFromDrone::AckAction { action_id } => Some(action_id),

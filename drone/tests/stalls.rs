@@ -1,8 +1,7 @@
 //! Guards, and what stands in for them, that are stopped or wait for a disk at the worst moment.
 
-use crate::adoption::{FOREVER, dir_of, kill9, long, running, terminated};
+use crate::adoption::{FOREVER, running, terminated};
 use crate::common::*;
-use crate::conversation::terminate;
 use crate::docker_support::{Ground, container_lease, ready};
 use holdfast_api::drone::{Action, MessageFromDrone};
 use holdfast_api::http::RunOptions;
@@ -10,14 +9,11 @@ use holdfast_api::{BackendState, BackendStatus, TerminationKind};
 use holdfast_guard::{boot_ms, processes};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::Mode;
-use nix::unistd::{Pid, geteuid, mkfifo};
+use nix::unistd::{Pid, mkfifo};
 use serde_json::json;
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Stdio};
 use std::time::Duration;
-
-/// How late a kill may be seen on a loaded machine, in milliseconds.
-const LATE_MS: i64 = 1_500;
 
 /// Stops a drone and our own processes below it. They are killed when this is dropped.
 struct Stopped(Vec<Pid>);
@@ -43,11 +39,6 @@ impl Drop for Stopped {
     }
 }
 
-fn only_guard(drone: &Drone) -> Pid {
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
-    guard
-}
-
 /// Renews keys for so long, in which no backend may begin to end.
 async fn serve(conn: &mut Conn, time: Duration) {
     let serving = async {
@@ -69,7 +60,7 @@ async fn ends_within(backend: &str, ms: u64) {
 
 #[tokio::test]
 async fn a_backend_ends_in_time_while_every_process_of_ours_is_stopped() {
-    if !geteuid().is_root() {
+    if !is_root() {
         return eprintln!("skipped: only root can make PID namespaces");
     }
     let (mut fake, dir) = (Fake::start(short_lease()).await, tempfile::tempdir().unwrap());
@@ -117,14 +108,14 @@ async fn the_key_of_a_container_whose_guard_is_stopped_is_not_renewed_forever() 
     let (drone, backend) = (ground.drone(&fake), "ba-container-guard-stopped");
     let mut conn = fake.conn().await;
     ready(&mut conn, backend, ground.executable(json!({}), json!({}))).await;
-    kill(only_guard(&drone), Signal::SIGSTOP).unwrap();
+    kill(drone.guard(), Signal::SIGSTOP).unwrap();
     terminated(&mut conn, backend).await;
     assert_eq!(alive(backend), 0);
 }
 
 #[tokio::test]
 async fn an_end_is_reported_although_the_guard_cannot_write_its_outcome() {
-    let (mut fake, dir) = (Fake::start(long()).await, tempfile::tempdir().unwrap());
+    let (mut fake, dir) = (Fake::start(long_lease()).await, tempfile::tempdir().unwrap());
     let (_drone, mut conn) = running(&mut fake, dir.path(), "ba-no-outcome", FOREVER).await;
     mkfifo(&dir_of(dir.path(), "ba-no-outcome").join("outcome.new"), Mode::S_IRWXU).unwrap();
     conn.act("end", "ba-no-outcome", terminate(TerminationKind::Soft));
@@ -134,7 +125,7 @@ async fn an_end_is_reported_although_the_guard_cannot_write_its_outcome() {
 
 #[tokio::test]
 async fn a_grace_period_ends_although_the_guard_is_stopped() {
-    let (mut fake, dir) = (Fake::start(long()).await, tempfile::tempdir().unwrap());
+    let (mut fake, dir) = (Fake::start(long_lease()).await, tempfile::tempdir().unwrap());
     let script = "(trap '' TERM; echo up; exec sleep 300) & exec sleep 300";
     let (drone, backend) = (Drone::start(&fake.url, dir.path()), "ba-endless-grace");
     let mut conn = fake.conn().await;
@@ -146,7 +137,7 @@ async fn a_grace_period_ends_although_the_guard_is_stopped() {
     conn.act("end", backend, terminate(TerminationKind::Soft));
     // The guard reports the end of the main process meanwhile.
     tokio::time::sleep(Duration::from_secs(1)).await;
-    kill(only_guard(&drone), Signal::SIGSTOP).unwrap();
+    kill(drone.guard(), Signal::SIGSTOP).unwrap();
     terminated(&mut conn, backend).await;
     assert_eq!(alive(backend), 0);
 }
@@ -155,7 +146,7 @@ async fn a_grace_period_ends_although_the_guard_is_stopped() {
 async fn renewals_that_wait_for_a_stopped_guard_outlast_a_restart_of_the_drone() {
     let (mut fake, dir) = (Fake::start(lease(500, 3_000, 15_000)).await, tempfile::tempdir().unwrap());
     let (drone, _) = running(&mut fake, dir.path(), "ba-stale-hello", FOREVER).await;
-    let guard = only_guard(&drone);
+    let guard = drone.guard();
     // The kernel would continue a stopped guard when its parent ends.
     kill9(drone);
     let drone = Drone::start(&fake.url, dir.path());
@@ -176,10 +167,10 @@ async fn renewals_that_wait_for_a_stopped_guard_outlast_a_restart_of_the_drone()
 
 #[tokio::test]
 async fn a_backend_that_gets_no_pid_namespace_is_not_started() {
-    if !geteuid().is_root() {
+    if !is_root() {
         return eprintln!("skipped: only root can make PID namespaces");
     }
-    let (mut fake, dir) = (Fake::start(long()).await, tempfile::tempdir().unwrap());
+    let (mut fake, dir) = (Fake::start(long_lease()).await, tempfile::tempdir().unwrap());
     // The limit below is that of the drone's own user namespace.
     let plain = Drone::command(&fake.url, dir.path());
     let mut command = Command::new("unshare");
@@ -205,7 +196,7 @@ async fn a_backend_that_gets_no_pid_namespace_is_not_started() {
 
 #[tokio::test]
 async fn a_real_time_signal_is_reported_like_any_other() {
-    let (mut fake, dir) = (Fake::start(long()).await, tempfile::tempdir().unwrap());
+    let (mut fake, dir) = (Fake::start(long_lease()).await, tempfile::tempdir().unwrap());
     let script = "setsid sleep 300 & echo up; kill -34 $$";
     let (_drone, mut conn) = running(&mut fake, dir.path(), "ba-real-time", script).await;
     let state = terminated(&mut conn, "ba-real-time").await;

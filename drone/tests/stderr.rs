@@ -1,7 +1,7 @@
 //! Standard error that cannot be written to harms neither a drone, nor a guard, nor a watchdog, nor a backend.
 
 use crate::common;
-use crate::common::{Drone, Fake, PATIENCE, alive, short_lease};
+use crate::common::*;
 use holdfast_api::BackendStatus;
 use holdfast_guard::{Arm, Report, Update, boot_ms};
 use nix::sys::signal::{Signal, kill};
@@ -13,8 +13,6 @@ use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-
-const UNPRIVILEGED: u32 = 65_534;
 
 /// Standard errors that take nothing, and what has to be kept for them meanwhile.
 fn useless_stderrs() -> Vec<(&'static str, Stdio, Option<OwnedFd>)> {
@@ -68,7 +66,7 @@ async fn a_drone_that_cannot_log_keeps_its_backends() {
 #[test]
 fn wrong_use_without_a_log_ends_with_its_exit_code() {
     for (what, stderr, _reader) in useless_stderrs() {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-drone"));
+        let mut command = Command::new(DRONE);
         let flags = ["--name", "a", "--controller", "http://h:1", "--cluster", "c", "--data-dir", "/d"];
         assert_eq!(command.args(flags).stderr(stderr).status().unwrap().code(), Some(2), "{what}");
     }
@@ -77,13 +75,13 @@ fn wrong_use_without_a_log_ends_with_its_exit_code() {
 /// A guard without a PID namespace says so on its standard error, and has a watchdog, which shares that.
 #[test]
 fn a_guard_and_a_watchdog_that_cannot_log_keep_the_deadlines() {
-    let program = Path::new(env!("CARGO_BIN_EXE_holdfast-drone"));
+    let program = Path::new(DRONE);
     for (what, stderr, _reader) in useless_stderrs() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
         let mut command = Command::new(program);
         command.arg("guard").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr);
-        if nix::unistd::geteuid().is_root() && common::readable_by_others(program) {
+        if can_run_unprivileged() {
             command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         }
         let mut guard = command.spawn().unwrap();

@@ -1,7 +1,7 @@
 //! A task that watches a backend and panics, or whose guard never runs: the backend ends, and is not renewed forever.
 
 use crate::common;
-use crate::common::{alive, populated, soon};
+use crate::common::*;
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation, Record, RecordExtras};
 use holdfast_api::http::{Executable, ProcessExecutable};
@@ -56,7 +56,7 @@ impl Runtime for Panicking {
 }
 
 fn first(clock: DroneClock) -> Desired {
-    let lease = common::lease(30_000, 40_000, 50_000);
+    let lease = common::long_lease();
     let deadlines = lease.deadlines(clock.now_ms());
     Desired {
         deadlines,
@@ -110,11 +110,9 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let clock = DroneClock::start();
-    let mut inner = ProcessRuntime::new(clock, data_dir.backends())
-        .unwrap()
-        .with_guard_program(env!("CARGO_BIN_EXE_holdfast-drone").into());
+    let mut inner = ProcessRuntime::new(clock, data_dir.backends()).unwrap().with_guard_program(DRONE.into());
     let mut last = Observation::MayBeLeft;
-    if nix::unistd::geteuid().is_root() {
+    if is_root() {
         inner = inner.with_hidden(data_dir.path().to_owned(), true);
         last = Observation::Gone;
     }

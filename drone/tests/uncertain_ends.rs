@@ -1,10 +1,10 @@
 //! Backends of which a successor cannot know, or not yet, whether anything is left: their end is not reported.
 
-use crate::adoption::{FOREVER, dir_of, forgotten, kill9, long, pids, refuse, running, terminated};
-use crate::common::{Drone, Fake, TOKEN, alive, populated, readable_by_others, soon, vanished};
+use crate::adoption::{FOREVER, forgotten, refuse, running, terminated};
+use crate::common::*;
 use holdfast_agent::Record;
-use holdfast_api::drone::{Action, MessageFromDrone};
-use holdfast_api::{BackendStatus, KeyConfig, TerminationKind, TerminationReason};
+use holdfast_api::drone::MessageFromDrone;
+use holdfast_api::{BackendStatus, KeyConfig, TerminationKind};
 use holdfast_guard::{boot_ms, processes};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -40,16 +40,16 @@ fn hold_up(pid: i32) -> Child {
 
 #[tokio::test]
 async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make PID namespaces");
         return;
     }
     for guard_lives in [true, false] {
-        let mut fake = Fake::start(long()).await;
+        let mut fake = Fake::start(long_lease()).await;
         let dir = tempfile::tempdir().unwrap();
         let backend = format!("ba-hangs-{guard_lives}");
         let (drone, _conn) = running(&mut fake, dir.path(), &backend, FOREVER).await;
-        let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+        let guard = drone.guard();
         let main = *pids(&backend).first().unwrap();
         let mut hangs = hold_up(main);
         kill9(drone);
@@ -69,8 +69,7 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
         let _next = Drone::start(&fake.url, dir.path());
         let mut conn = fake.conn().await;
         // The drone kills a guard that does not get done.
-        let end = Action::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::External };
-        conn.act("end", &backend, end);
+        conn.act("end", &backend, terminate(TerminationKind::Hard));
         let until = boot_ms() + 4_000;
         while boot_ms() < until {
             if let MessageFromDrone::BackendEvent(event) = conn.any().await {
@@ -87,12 +86,11 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
 
 #[tokio::test]
 async fn what_may_have_left_an_unmarked_process_is_not_reported_as_ended() {
-    let program = Path::new(env!("CARGO_BIN_EXE_holdfast-drone"));
-    if !nix::unistd::geteuid().is_root() || !readable_by_others(program) {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a drone as another user here");
         return;
     }
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(dir.path(), Some(65_534), Some(65_534)).unwrap();
     let url = fake.url.clone();
@@ -107,7 +105,7 @@ async fn what_may_have_left_an_unmarked_process_is_not_reported_as_ended() {
     conn.waiting(backend, script).await;
     drone.wrote(backend, "\n").await;
     let unmarked = Pid::from_raw(drone.output(backend).trim().parse().unwrap());
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+    let guard = drone.guard();
     kill9(drone);
     kill(guard, Signal::SIGKILL).unwrap();
     let _next = start();
@@ -127,14 +125,14 @@ async fn what_may_have_left_an_unmarked_process_is_not_reported_as_ended() {
 
 #[tokio::test]
 async fn a_guard_that_greets_late_is_waited_for_and_delays_nothing_else() {
-    if !nix::unistd::geteuid().is_root() {
+    if !is_root() {
         eprintln!("skipped: only root can make PID namespaces");
         return;
     }
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let (drone, mut conn) = running(&mut fake, dir.path(), "ba-late-uncertain", FOREVER).await;
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+    let guard = drone.guard();
     conn.waiting("ba-well", FOREVER).await;
     drone.wrote("ba-well", "up").await;
     let before = pids("ba-late-uncertain");
@@ -165,7 +163,7 @@ async fn a_guard_that_greets_late_is_waited_for_and_delays_nothing_else() {
 
 #[tokio::test]
 async fn what_may_run_on_another_machine_is_listed_and_not_reported() {
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let backend = "ba-other-boot";
     let record = Record {
@@ -192,8 +190,7 @@ async fn what_may_run_on_another_machine_is_listed_and_not_reported() {
     assert_eq!(listed, [(backend, Some(TOKEN))]);
     // Its spawn is not taken again, and an end that is asked for is remembered.
     conn.spawn(backend, FOREVER).await;
-    let end = Action::Terminate { kind: TerminationKind::Hard, reason: TerminationReason::External };
-    conn.act("end", backend, end);
+    conn.act("end", backend, terminate(TerminationKind::Hard));
     conn.until("the end is acknowledged, and nothing else said", |message| match message {
         MessageFromDrone::AckAction { action_id } => {
             assert_eq!(action_id, "end");
@@ -243,7 +240,7 @@ async fn a_damaged_directory_is_ended_and_delays_nothing_else() {
             std::fs::create_dir_all(journal.join("more")).unwrap();
         }),
     ];
-    let mut fake = Fake::start(long()).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     let (drone, mut conn) = running(&mut fake, dir.path(), "ba-well", FOREVER).await;
     let backends = damages.map(|(what, _)| format!("ba-{what}"));

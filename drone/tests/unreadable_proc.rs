@@ -1,15 +1,12 @@
 //! A machine whose processes cannot be looked at: what may be left of a backend is not taken for gone.
 
-use crate::common::{Drone, Fake, alive, lease, populated, readable_by_others};
+use crate::common::*;
 use holdfast_api::BackendStatus;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_guard::open_files::OpenFiles;
 use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::Command;
-
-const UNPRIVILEGED: u32 = 65_534;
 
 /// Sets the limit in force of open files of a process of that user, as which it is done: root may lack the right to.
 fn limit_files(pid: u32, files: u64) {
@@ -20,13 +17,11 @@ fn limit_files(pid: u32, files: u64) {
 
 #[tokio::test]
 async fn what_cannot_be_looked_at_is_not_reported_as_ended() {
-    if !nix::unistd::geteuid().is_root()
-        || !readable_by_others(Path::new(env!("CARGO_BIN_EXE_holdfast-drone")))
-    {
+    if !can_run_unprivileged() {
         eprintln!("skipped: cannot start a drone as another user here");
         return;
     }
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
+    let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
     std::os::unix::fs::chown(dir.path(), Some(UNPRIVILEGED), Some(UNPRIVILEGED)).unwrap();
     // Without a PID namespace, what a killed guard leaves has to be found by looking.
@@ -37,7 +32,7 @@ async fn what_cannot_be_looked_at_is_not_reported_as_ended() {
     conn.waiting(backend, "trap '' TERM; setsid sleep 300 & echo up; while :; do sleep 300; done").await;
     drone.wrote(backend, "up").await;
     populated(backend, 2).await;
-    let [guard] = drone.guards()[..] else { panic!("one guard: {:?}", drone.guards()) };
+    let guard = drone.guard();
     let hard = OpenFiles::current().unwrap().hard;
     limit_files(drone.process.id(), 3);
     kill(guard, Signal::SIGKILL).unwrap();

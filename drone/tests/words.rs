@@ -1,6 +1,6 @@
 //! What a drone says of itself and of its backends' connections.
 
-use crate::common::{Conn, Drone, Fake, TOKEN, answer_http, lease};
+use crate::common::*;
 use holdfast_api::BackendStatus;
 use holdfast_api::drone::{ActivityItem, MessageFromDrone, MessageToDrone};
 use nix::sys::signal::Signal;
@@ -21,10 +21,7 @@ async fn word(conn: &mut Conn) -> ActivityItem {
 
 #[tokio::test]
 async fn a_backends_open_connections_are_told_and_when_the_last_one_is_gone() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let _drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, _dir, _drone, mut conn) = connected(long_lease()).await;
     let address = conn.waiting("ba-visited", "exec sleep 300").await;
     let server = answer_http(address).await;
     conn.expect("ba-visited", BackendStatus::Ready).await;
@@ -54,10 +51,7 @@ async fn a_backends_open_connections_are_told_and_when_the_last_one_is_gone() {
 
 #[tokio::test]
 async fn a_stopping_drone_says_so_until_that_is_acknowledged() {
-    let mut fake = Fake::start(lease(30_000, 40_000, 50_000)).await;
-    let dir = tempfile::tempdir().unwrap();
-    let mut drone = Drone::start(&fake.url, dir.path());
-    let mut conn = fake.conn().await;
+    let (mut fake, _dir, mut drone, mut conn) = connected(long_lease()).await;
     conn.waiting("ba-stays", "trap '' TERM; echo up; while :; do sleep 300; done").await;
     drone.wrote("ba-stays", "up").await;
     drone.signal(Signal::SIGTERM);

@@ -9,8 +9,8 @@ use holdfast_api::drone::{
     AcquiredKey, Action, ActionMessage, BackendEvent, ControllerHandshake, DroneHandshake, ListedBackend,
     MessageFromDrone, MessageToDrone, RenewKeysRequest, RenewKeysResponse, RenewedKey, VersionInfo,
 };
-use holdfast_api::{BackendState, BackendStatus, KeyConfig, LeaseConfig};
-use std::collections::HashMap;
+use holdfast_api::{BackendState, BackendStatus, KeyConfig, LeaseConfig, TerminationKind, TerminationReason};
+use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
 use std::sync::{Arc, Mutex};
@@ -22,10 +22,25 @@ use tokio::time::timeout;
 /// Longest wait for anything that should happen.
 pub const PATIENCE: Duration = Duration::from_secs(20);
 pub const TOKEN: u64 = 42;
+/// How late a kill may be seen on a loaded machine, in milliseconds.
+pub const LATE_MS: i64 = 1_500;
+pub const DRONE: &str = env!("CARGO_BIN_EXE_holdfast-drone");
+/// User and group id of `nobody`.
+pub const UNPRIVILEGED: u32 = 65_534;
 
 /// Waits for what should happen, within [`PATIENCE`].
 pub async fn soon<T>(what: &str, future: impl Future<Output = T>) -> T {
     timeout(PATIENCE, future).await.unwrap_or_else(|_| panic!("{what}: not within {PATIENCE:?}"))
+}
+
+/// Polls until a condition holds, within [`PATIENCE`].
+pub async fn until(what: &str, holds: impl Fn() -> bool) {
+    soon(what, async {
+        while !holds() {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
 }
 
 pub fn lease(renew_ms: u64, soft_terminate_ms: u64, hard_terminate_ms: u64) -> LeaseConfig {
@@ -35,6 +50,15 @@ pub fn lease(renew_ms: u64, soft_terminate_ms: u64, hard_terminate_ms: u64) -> L
 /// Short enough that renewals are seen, long enough for a loaded machine.
 pub fn short_lease() -> LeaseConfig {
     lease(600, 3_000, 4_000)
+}
+
+/// No renewal or deadline falls within a test.
+pub fn long_lease() -> LeaseConfig {
+    lease(30_000, 40_000, 50_000)
+}
+
+pub fn terminate(kind: TerminationKind) -> Action {
+    Action::Terminate { kind, reason: TerminationReason::External }
 }
 
 /// What each test sets before a drone connects.
@@ -385,7 +409,7 @@ pub struct Drone {
 
 impl Drone {
     pub fn command(controllers: &str, data_dir: &std::path::Path) -> Command {
-        let mut command = Command::new(env!("CARGO_BIN_EXE_holdfast-drone"));
+        let mut command = Command::new(DRONE);
         command
             .args([
                 "--name",
@@ -431,6 +455,12 @@ impl Drone {
             .collect()
     }
 
+    /// The guard of its only backend.
+    pub fn guard(&self) -> nix::unistd::Pid {
+        let [guard] = self.guards()[..] else { panic!("one guard: {:?}", self.guards()) };
+        guard
+    }
+
     pub async fn ended(&mut self) -> ExitStatus {
         soon("the drone ends", async {
             loop {
@@ -444,18 +474,12 @@ impl Drone {
     }
 
     pub fn output(&self, backend: &str) -> String {
-        std::fs::read_to_string(self.data_dir.join("backends").join(backend).join("output.log"))
-            .unwrap_or_default()
+        std::fs::read_to_string(dir_of(&self.data_dir, backend).join("output.log")).unwrap_or_default()
     }
 
     /// Waits until the backend has written this.
     pub async fn wrote(&self, backend: &str, text: &str) {
-        soon("the backend writes", async {
-            while !self.output(backend).contains(text) {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        })
-        .await;
+        until("the backend writes", || self.output(backend).contains(text)).await;
     }
 }
 
@@ -464,6 +488,24 @@ impl Drop for Drone {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+/// A controller with this lease, a new data directory, a drone on it, and their connection.
+pub async fn connected(lease: LeaseConfig) -> (Fake, tempfile::TempDir, Drone, Conn) {
+    let mut fake = Fake::start(lease).await;
+    let dir = tempfile::tempdir().unwrap();
+    let drone = Drone::start(&fake.url, dir.path());
+    let conn = fake.conn().await;
+    (fake, dir, drone, conn)
+}
+
+pub fn kill9(mut drone: Drone) {
+    drone.process.kill().unwrap();
+    drone.process.wait().unwrap();
+}
+
+pub fn dir_of(data_dir: &std::path::Path, backend: &str) -> std::path::PathBuf {
+    data_dir.join("backends").join(backend)
 }
 
 /// Makes a program whose `exec` hangs (for the 45 s of `fs.lease-break-time`) while the answer is held: a lease on it has
@@ -487,36 +529,34 @@ pub fn leased_program(path: &std::path::Path) -> std::fs::File {
     file
 }
 
-/// Processes of a backend on the whole machine, so no two tests may use the same id.
-pub fn alive(backend: &str) -> usize {
-    let mark = format!("SESSION_BACKEND_ID={backend}");
+/// Processes that have this `NAME=value` in their environment.
+pub fn marked(mark: &str) -> Vec<i32> {
+    let has_mark = |pid: &i32| {
+        let environment = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
+        environment.split(|byte| *byte == 0).any(|variable| variable == mark.as_bytes())
+    };
     let entries = std::fs::read_dir("/proc").unwrap().flatten();
-    entries
-        .filter(|entry| entry.file_name().to_str().is_some_and(|name| name.parse::<i32>().is_ok()))
-        .filter_map(|entry| std::fs::read(entry.path().join("environ")).ok())
-        .filter(|environment| environment.split(|b| *b == 0).any(|v| v == mark.as_bytes()))
-        .count()
+    entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).filter(has_mark).collect()
+}
+
+/// Processes of a backend on the whole machine, so no two tests may use the same id.
+pub fn pids(backend: &str) -> BTreeSet<i32> {
+    marked(&format!("SESSION_BACKEND_ID={backend}")).into_iter().collect()
+}
+
+pub fn alive(backend: &str) -> usize {
+    pids(backend).len()
 }
 
 /// Waits until that many processes of a backend are there. One that is just replacing its program (`exec`) shows no
 /// environment for a moment.
 pub async fn populated(backend: &str, processes_min: usize) {
-    soon("the backend's processes are there", async {
-        while alive(backend) < processes_min {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("the backend's processes are there", || alive(backend) >= processes_min).await;
 }
 
 /// Waits until nothing of a backend is left.
 pub async fn vanished(backend: &str) {
-    soon("the backend ends", async {
-        while alive(backend) > 0 {
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    })
-    .await;
+    until("the backend ends", || alive(backend) == 0).await;
 }
 
 /// Answers HTTP at a backend's address in its place.
@@ -541,6 +581,15 @@ pub fn arm(dir: &std::path::Path, update: holdfast_guard::Update) -> holdfast_gu
         container: None,
         update,
     }
+}
+
+pub fn is_root() -> bool {
+    nix::unistd::geteuid().is_root()
+}
+
+/// Whether the test can start the drone's program as another user.
+pub fn can_run_unprivileged() -> bool {
+    is_root() && readable_by_others(std::path::Path::new(DRONE))
 }
 
 /// Whether any user can run this program.

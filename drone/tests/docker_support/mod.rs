@@ -5,7 +5,7 @@ pub mod engine;
 pub mod proxy;
 
 use crate::common::*;
-use holdfast_api::drone::{AcquiredKey, Action};
+use holdfast_api::drone::{AcquiredKey, Action, MessageFromDrone};
 use holdfast_api::{BackendState, BackendStatus, KeyConfig, LeaseConfig};
 use nix::fcntl::{Flock, FlockArg};
 use proxy::Proxy;
@@ -15,7 +15,6 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 pub const ENGINE: &str = "/var/run/docker.sock";
 const PREFIX: &str = "holdfast-drone-test-";
@@ -174,6 +173,14 @@ impl Ground {
         self.drone_at(fake, &self.engine)
     }
 
+    /// A controller with this lease, a drone on the engine itself, and their connection.
+    pub async fn connected(&self, lease: LeaseConfig) -> (Fake, Drone, Conn) {
+        let mut fake = Fake::start(lease).await;
+        let drone = self.drone(&fake);
+        let conn = fake.conn().await;
+        (fake, drone, conn)
+    }
+
     /// A drone that sees the engine at another socket.
     pub fn drone_at(&self, fake: &Fake, socket: &Path) -> Drone {
         self.drone_with(fake, socket, &[])
@@ -183,7 +190,7 @@ impl Ground {
     pub fn drone_with(&self, fake: &Fake, socket: &Path, flags: &[&str]) -> Drone {
         let data_dir = self.dir.path().join("data");
         let log = std::fs::OpenOptions::new().create(true).append(true).open(self.log_path()).unwrap();
-        let process = Command::new(env!("CARGO_BIN_EXE_holdfast-drone"))
+        let process = Command::new(DRONE)
             .args(["--name", "dr-test", "--cluster", &self.cluster, "--controller", &fake.url])
             .args(["--runtime", "docker"])
             .args(flags)
@@ -299,12 +306,16 @@ pub async fn page(address: SocketAddr) -> String {
     .await
 }
 
-/// Waits until this holds.
-pub async fn until(what: &str, holds: impl Fn() -> bool) {
-    soon(what, async {
-        while !holds() {
-            tokio::time::sleep(Duration::from_millis(20)).await;
+/// Passes over states that are reported once more, until the backend's end.
+pub async fn terminated(conn: &mut Conn, backend: &str) -> BackendState {
+    conn.until("its end", |message| match message {
+        MessageFromDrone::BackendEvent(event)
+            if event.backend_id == backend && event.state.status() == BackendStatus::Terminated =>
+        {
+            assert_eq!(event.token, Some(TOKEN));
+            Some(event.state)
         }
+        _ => None,
     })
-    .await;
+    .await
 }
