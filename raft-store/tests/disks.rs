@@ -12,18 +12,7 @@ use tempfile::TempDir;
 const DEADLINE: Duration = Duration::from_secs(20);
 
 fn config(dir: &Path, addrs: &BTreeMap<u64, SocketAddr>, id: u64) -> StoreConfig {
-    StoreConfig {
-        data_dir: dir.join(id.to_string()),
-        peer_listen: addrs[&id],
-        advertise_url: format!("http://controller-{id}"),
-        terminated_keep_ms: 3_600_000,
-        key_events_kept: 1_000,
-        election_timeout_ms: 300,
-        snapshot_every: 10_000,
-        disk_reserve_bytes: 0,
-        state_memory: Default::default(),
-        peer_tls: None,
-    }
+    common::config(dir, id, addrs[&id], 300)
 }
 
 fn addrs() -> BTreeMap<u64, SocketAddr> {

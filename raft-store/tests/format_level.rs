@@ -12,18 +12,7 @@ const DEADLINE: Duration = Duration::from_secs(20);
 
 /// A cluster at level 1.
 async fn cluster(dir: &TempDir, size: u64) -> (Vec<StoreConfig>, Vec<Store>) {
-    let config = |id: u64| StoreConfig {
-        data_dir: dir.path().join(id.to_string()),
-        peer_listen: common::free_addr(),
-        advertise_url: format!("http://controller-{id}"),
-        terminated_keep_ms: 3_600_000,
-        key_events_kept: 1_000,
-        election_timeout_ms: 500,
-        snapshot_every: 10_000,
-        disk_reserve_bytes: 0,
-        state_memory: Default::default(),
-        peer_tls: None,
-    };
+    let config = |id| common::config(dir.path(), id, common::free_addr(), 500);
     let configs: Vec<StoreConfig> = (1..=size).map(config).collect();
     let dialled = configs.iter().map(|config| config.peer_listen.to_string()).collect();
     let stores = common::form(&configs, dialled, LeaseConfig::default()).await;

@@ -8,6 +8,7 @@ use std::fmt::Debug;
 use std::net::{SocketAddr, TcpListener};
 use std::os::linux::net::SocketAddrExt;
 use std::os::unix::net::{SocketAddr as UnixAddr, UnixDatagram};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// A free address, which no other test gets while this process lives. Its port is below those that the kernel gives to outgoing
@@ -45,10 +46,25 @@ pub async fn purged(store: &Store, index: u64) {
 }
 
 /// Checks, at the end of a test that has not failed, that nothing on a raft thread may have waited for a disk.
-#[allow(dead_code, reason = "not every test file uses it")]
 pub fn no_raft_thread_waited_for_a_disk() {
     if !std::thread::panicking() {
         assert_eq!(holdfast_raft_store::disk_waits(), Default::default());
+    }
+}
+
+/// The settings of member `id`, whose data directory is below `dir`.
+pub fn config(dir: &Path, id: u64, peer_listen: SocketAddr, election_timeout_ms: u64) -> StoreConfig {
+    StoreConfig {
+        data_dir: dir.join(id.to_string()),
+        peer_listen,
+        advertise_url: format!("http://controller-{id}"),
+        terminated_keep_ms: 3_600_000,
+        key_events_kept: 1_000,
+        election_timeout_ms,
+        snapshot_every: 10_000,
+        disk_reserve_bytes: 0,
+        state_memory: Default::default(),
+        peer_tls: None,
     }
 }
 

@@ -110,16 +110,10 @@ impl Cluster {
 
     pub fn config(&self, id: u64) -> StoreConfig {
         StoreConfig {
-            data_dir: self.data_dir(id),
-            peer_listen: self.addrs[&id],
-            advertise_url: format!("http://controller-{id}"),
             terminated_keep_ms: self.terminated_keep_ms,
-            key_events_kept: 1_000,
-            election_timeout_ms: self.election_timeout_ms,
             snapshot_every: self.snapshot_every,
-            disk_reserve_bytes: 0,
-            state_memory: Default::default(),
             peer_tls: self.certificates.get(&id).cloned(),
+            ..common::config(self.dir.path(), id, self.addrs[&id], self.election_timeout_ms)
         }
     }
 
