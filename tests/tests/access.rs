@@ -67,7 +67,7 @@ async fn tokens_and_tls_hold_while_a_member_is_replaced() {
             if answer.text.contains("hello") { Ok(()) } else { Err(answer) }
         })
         .await;
-        let metrics = cluster.http.get(&format!("{}/metrics", cluster.url(index))).await.text;
+        let metrics = cluster.metrics(index).await;
         assert!(metrics.contains("holdfast_certificate_expiry_timestamp_seconds{file="), "{metrics}");
     }
 

@@ -33,7 +33,7 @@ pub(crate) async fn json(args: &[&str]) -> Value {
 /// Kills every controller, and restores the first into a new directory, as the only member of a new cluster.
 pub(crate) async fn restore(cluster: &mut Cluster, file: &Path) -> Value {
     cluster.controllers.iter_mut().for_each(|controller| controller.kill9());
-    let dir = cluster.dir().join("restored").display().to_string();
+    let dir = cluster.dir().join(format!("restored-{}", rand::random::<u32>())).display().to_string();
     let (file, addr) = (file.display().to_string(), cluster.peer_addr(0));
     let restored = json(&["snapshot", "restore", &file, "--data-dir", &dir, "--advertise-peer", &addr]).await;
     cluster.controllers[0].set_flag("--data-dir", &dir);

@@ -86,7 +86,7 @@ async fn follow(cluster: &Cluster, looks: &mut Vec<Look>, held: &[ConnectRespons
 }
 
 /// The year that a wall clock moved by some days shows.
-fn year(days: i64) -> u64 {
+pub(crate) fn year(days: i64) -> u64 {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
     1970 + now_s.saturating_add_signed(days * 86_400) / 31_556_952
 }

@@ -61,7 +61,7 @@ async fn a_flipped_bit_or_a_missing_file_is_named_or_does_no_harm() {
     cluster.restart_controller(0);
     cluster.wait_controller(0).await;
     wait_until("there is a snapshot", LONG, async || {
-        let text = cluster.http.get(&format!("{}/metrics", cluster.url(0))).await.text;
+        let text = cluster.metrics(0).await;
         let index = text.lines().find_map(|line| line.strip_prefix("holdfast_snapshot_index "));
         if index.is_some_and(|index| index != "0") { Ok(()) } else { Err(text) }
     })
@@ -71,7 +71,7 @@ async fn a_flipped_bit_or_a_missing_file_is_named_or_does_no_harm() {
     }
     let newest = *held.values().max().unwrap();
     wait_until("the first has applied all of it", LONG, async || {
-        let text = cluster.http.get(&format!("{}/metrics", cluster.url(0))).await.text;
+        let text = cluster.metrics(0).await;
         let index = text.lines().find_map(|line| line.strip_prefix("holdfast_applied_index ")).unwrap();
         if index.parse::<u64>().unwrap() >= newest { Ok(()) } else { Err(text) }
     })

@@ -43,7 +43,7 @@ async fn wait_not_ready(cluster: &Cluster, index: usize, word: &str) -> String {
 
 /// One metric of a controller.
 async fn metric(cluster: &Cluster, index: usize, name: &str) -> String {
-    let text = cluster.http.get(&format!("{}/metrics", cluster.url(index))).await.text;
+    let text = cluster.metrics(index).await;
     let line = text.lines().find(|line| line.split([' ', '{']).next() == Some(name));
     line.unwrap_or_else(|| panic!("{name} in\n{text}")).rsplit(' ').next().unwrap().to_owned()
 }

@@ -73,7 +73,7 @@ async fn waiting_controllers_say_so_and_one_init_makes_them_a_cluster() {
     let mut cluster = Cluster::builder().waiting().start().await;
     for index in 0..3 {
         assert!(reason(&cluster, index).await.starts_with("waiting for \"holdfast cluster init\""));
-        let metrics = cluster.http.get(&format!("{}/metrics", cluster.url(index))).await.text;
+        let metrics = cluster.metrics(index).await;
         assert!(
             metrics.lines().any(|line| line.starts_with("holdfast_waiting{") && line.ends_with(" 1")),
             "{metrics}"

@@ -27,7 +27,7 @@ async fn wait_status(cluster: &Cluster, words: &str) -> String {
 /// Waits until the metrics of a controller have all of `present` and none of `absent`.
 async fn wait_metrics(cluster: &Cluster, index: usize, present: &[&str], absent: &[&str]) {
     wait_until(&format!("the metrics have {present:?} and not {absent:?}"), LONG, async || {
-        let text = cluster.http.get(&format!("{}/metrics", cluster.url(index))).await.text;
+        let text = cluster.metrics(index).await;
         let has = |part: &&str| text.contains(part);
         if present.iter().all(has) && !absent.iter().any(has) { Ok(()) } else { Err(text) }
     })

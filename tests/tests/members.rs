@@ -104,8 +104,7 @@ async fn replacing_all_members_under_load_fails_no_request() {
         cluster.wait_role(new, &["follower", "leader"]).await;
         let removed = Cluster::remove_by(&client, cluster.id(old)).await;
         assert_eq!((removed.role.as_str(), removed.id), ("removed", cluster.id(old)));
-        cluster.controllers[old].signal(Signal::SIGTERM);
-        assert!(cluster.controllers[old].wait(LONG).await.success());
+        cluster.controllers[old].terminate().await;
     }
     let report = load.stop().await;
     assert_no_failure(&report);
@@ -130,14 +129,12 @@ async fn a_rolling_restart_under_load_fails_no_request() {
     for _ in 0..3 {
         let index = cluster.leader().await;
         handed_over += 1;
-        cluster.controllers[index].signal(Signal::SIGTERM);
-        assert!(cluster.controllers[index].wait(LONG).await.success());
+        cluster.controllers[index].terminate().await;
         cluster.restart_controller(index);
         cluster.wait_controller(index).await;
     }
     let follower = (cluster.leader().await + 1) % 3;
-    cluster.controllers[follower].signal(Signal::SIGTERM);
-    assert!(cluster.controllers[follower].wait(LONG).await.success());
+    cluster.controllers[follower].terminate().await;
     cluster.restart_controller(follower);
     cluster.wait_controller(follower).await;
     // An election by time-out would have made a term of its own.
@@ -181,8 +178,7 @@ async fn a_removed_member_says_so_and_causes_no_election() {
     let refused = add(&cluster, other, &addr).await.refused(ApiErrorKind::MemberIdUsed);
     assert!(refused.message.contains("empty its data directory first"), "{refused:?}");
     // Nor does it come back to life by a restart.
-    cluster.controllers[follower].signal(Signal::SIGTERM);
-    assert!(cluster.controllers[follower].wait(LONG).await.success());
+    cluster.controllers[follower].terminate().await;
     cluster.restart_controller(follower);
     wait_until("the removed member still says that it was removed", LONG, async || {
         let answer = cluster.http.get(&ready).await;
@@ -309,8 +305,7 @@ async fn a_member_moves_to_another_address_and_keeps_its_id_and_data() {
     let new_addr = cluster.free_addr().to_string();
     // Nothing listens there yet, so the change would cut the member off.
     set(&cluster, leader, id, &new_addr).await.refused(ApiErrorKind::InvalidRequest);
-    cluster.controllers[moved].signal(Signal::SIGTERM);
-    assert!(cluster.controllers[moved].wait(LONG).await.success());
+    cluster.controllers[moved].terminate().await;
     cluster.controllers[moved].set_flag("--peer-listen", &new_addr);
     cluster.restart_controller(moved);
     // An address at which another member answers is refused: a hello names who is meant.

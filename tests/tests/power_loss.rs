@@ -99,8 +99,7 @@ async fn run(dir: &Path, journal: &Path, size: &Size) -> Cluster {
             }
             1 => {
                 let follower = (leader + 1) % NODES;
-                cluster.controllers[follower].signal(Signal::SIGTERM);
-                assert!(cluster.controllers[follower].wait(LONG).await.success());
+                cluster.controllers[follower].terminate().await;
                 cluster.restart_controller(follower);
                 cluster.wait_controller(follower).await;
             }
@@ -359,11 +358,7 @@ async fn a_start_syncs_the_names_that_it_finds_before_it_deletes_any() {
     let env = Shim::new(&data, &dir.path().join("control")).journal(&journal, 1).env();
     let mut cluster =
         Cluster::builder().controllers(1).drones(0).controller_disk(0, &data, env).start().await;
-    let stop = async |cluster: &mut Cluster| {
-        cluster.controllers[0].signal(Signal::SIGTERM);
-        assert!(cluster.controllers[0].wait(LONG).await.success());
-    };
-    stop(&mut cluster).await;
+    cluster.controllers[0].terminate().await;
     fs::remove_file(&journal).unwrap();
     let leftovers = [("snapshots", "arrived-9"), ("state", "db-9")];
     for (root, name) in leftovers {
@@ -371,7 +366,7 @@ async fn a_start_syncs_the_names_that_it_finds_before_it_deletes_any() {
     }
     cluster.restart_controller(0);
     cluster.wait_controller(0).await;
-    stop(&mut cluster).await;
+    cluster.controllers[0].terminate().await;
 
     let ops: Vec<Op> = Journal::read(&journal).records.into_iter().map(|record| record.op).collect();
     for (root, name) in leftovers {

@@ -8,8 +8,7 @@ mod stored;
 mod surface;
 
 use holdfast_api::http::StatusResponse;
-use holdfast_tests::harness::{Cluster, LONG, Process, binary, command};
-use nix::sys::signal::Signal;
+use holdfast_tests::harness::{Cluster, binary, command};
 use std::path::{Path, PathBuf};
 
 /// What the programs of a released commit have written.
@@ -22,11 +21,6 @@ fn released(commit: &str, program: &str) -> PathBuf {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/released").join(commit).join(program);
     assert!(path.is_file(), "{} is missing: run `make test-upgrade`", path.display());
     path
-}
-
-async fn stop(process: &mut Process) {
-    process.signal(Signal::SIGTERM);
-    assert!(process.wait(LONG).await.success(), "{}", process.log());
 }
 
 #[tokio::test]

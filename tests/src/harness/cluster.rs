@@ -84,7 +84,7 @@ impl Cluster {
             }
             let started = match plan.formed {
                 true => cluster.form(&plan).await,
-                false => cluster.wait_waiting(&plan).await,
+                false => cluster.wait_waiting().await,
             };
             if plan.tokens && started.is_ok() {
                 cluster.start_drones_with_tokens().await;
@@ -208,7 +208,7 @@ impl Cluster {
         let lease = plan.lease.parse().unwrap_or_else(|e| panic!("the lease {}: {e}", plan.lease));
         let init = InitOptions::new(InitCluster { members, lease: Some(lease) }, plan.max_ttl_ms);
         let (client, first) = (self.hasty_client(), self.url(0));
-        wait_until("the cluster is formed", plan.patience, async || {
+        wait_until("the cluster is formed", LONG, async || {
             if let Some(problem) = self.problem() {
                 return Ok(Err(problem));
             }
@@ -231,9 +231,9 @@ impl Cluster {
     }
 
     /// Waits until all controllers answer.
-    async fn wait_waiting(&mut self, plan: &ClusterBuilder) -> Result<(), String> {
+    async fn wait_waiting(&mut self) -> Result<(), String> {
         let (http, urls) = (self.http.clone(), self.urls());
-        wait_until("the controllers answer", plan.patience, async || {
+        wait_until("the controllers answer", LONG, async || {
             if let Some(problem) = self.problem() {
                 return Ok(Err(problem));
             }
@@ -256,7 +256,7 @@ impl Cluster {
     async fn wait_ready(&mut self, plan: &ClusterBuilder) -> Result<(), String> {
         let http = self.http.clone();
         let urls = self.urls();
-        wait_until("the cluster is ready", plan.patience, async || {
+        wait_until("the cluster is ready", LONG, async || {
             if let Some(problem) = self.problem() {
                 // Said inside, since it ends the wait.
                 return Ok(Err(problem));
@@ -524,6 +524,11 @@ impl Cluster {
     pub async fn wait_free(&self, name: &str) {
         wait_until(&format!("key {name} is free"), SHORT, async || self.key(name).await.map_or(Ok(()), Err))
             .await;
+    }
+
+    /// The `/metrics` page of the controller at `index`.
+    pub async fn metrics(&self, index: usize) -> String {
+        self.http.get(&format!("{}/metrics", self.url(index))).await.text
     }
 
     /// A port that no one uses.

@@ -1,9 +1,7 @@
 //! What a test's cluster is to be like.
 
 use super::cluster::Cluster;
-use super::wait::LONG;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 /// The lease of a test that names none: nothing is renewed or expires in it, and a drone can be chosen for new backends
 /// although its last heartbeat is seconds old.
@@ -49,7 +47,6 @@ pub struct ClusterBuilder {
     pub(super) tokens: bool,
     pub(super) disks: Vec<ControllerDisk>,
     pub(super) formed: bool,
-    pub(super) patience: Duration,
 }
 
 impl Default for ClusterBuilder {
@@ -69,7 +66,6 @@ impl Default for ClusterBuilder {
             tokens: false,
             disks: Vec::new(),
             formed: true,
-            patience: LONG,
         }
     }
 }

@@ -1,7 +1,7 @@
 //! One child process: started so that it can't outlive the test, with its log kept.
 
 use super::namespace::Namespace;
-use super::wait::wait_until;
+use super::wait::{LONG, wait_until};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -230,6 +230,12 @@ impl Process {
         let status = wait_until(&what, patience, async || self.ended().ok_or("it runs")).await;
         self.child = None;
         status
+    }
+
+    /// Sends SIGTERM and waits for its exit, which must be successful.
+    pub async fn terminate(&mut self) {
+        self.signal(Signal::SIGTERM);
+        assert!(self.wait(LONG).await.success(), "{}", self.log());
     }
 
     /// Everything it has written.

@@ -87,14 +87,9 @@ impl Shim {
         self.set("sync_errno", errno);
     }
 
-    /// Every write from now on fails.
-    pub fn fail_writes(&self, errno: i32) {
-        self.set("write_errno", errno);
-    }
-
     /// All is well again; syncs that wait end at once.
     pub fn heal(&self) {
-        for name in ["delay_ms", "sync_errno", "write_errno"] {
+        for name in ["delay_ms", "sync_errno"] {
             // It may never have been set.
             let _ = fs::remove_file(self.control.join(name));
         }

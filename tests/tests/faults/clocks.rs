@@ -4,6 +4,7 @@
 //! with a rate all three run at it, in the drone and in its guards alike. Backends are not faked, and neither is the test.
 
 use super::arena::{Arena, CALM};
+use crate::clocks::year;
 use holdfast_tests::harness::{Cluster, LONG, boot_ms, libfaketime, wait_until};
 use std::path::Path;
 
@@ -76,12 +77,6 @@ async fn setting_a_drones_wall_clock_while_it_runs_changes_nothing() {
     let deadline = arena.hard_deadline(&held).await;
     arena.taken_over("wall clock set to and fro, and cut off", &held, deadline, at).await;
     arena.finish();
-}
-
-/// The year that a wall clock moved by some days shows.
-fn year(days: i64) -> u64 {
-    let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap();
-    1970 + now.as_secs().saturating_add_signed(days * 86_400) / 31_556_952
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

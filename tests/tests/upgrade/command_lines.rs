@@ -1,6 +1,5 @@
 //! The command lines of commit 8c4fa31 still form, grow and restore a cluster.
 
-use super::stop;
 use crate::backup::json;
 use holdfast_tests::harness::{Cluster, LONG, binary, command, wait_until};
 
@@ -50,7 +49,7 @@ async fn an_initial_cluster_forms_when_all_wait_and_a_lost_disk_waits() {
     cluster.wait_drone(0).await;
     cluster.connect_ready("room").await;
 
-    stop(&mut cluster.controllers[2]).await;
+    cluster.controllers[2].terminate().await;
     cluster.controllers[2].unset_flag("--initial-cluster");
     assert_refused(&mut cluster, 2, ["--lease", "renew=2s,soft=4s,hard=5s,expiry=7s"], "was formed with")
         .await;

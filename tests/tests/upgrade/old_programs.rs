@@ -1,8 +1,8 @@
 //! A cluster of the real programs of commit 8c4fa31 is migrated, as docs/operating/upgrade.md says.
 
 use super::command_lines::planned;
+use super::released;
 use super::stored::refusal;
-use super::{released, stop};
 use crate::backup::holdfast;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, binary, wait_until};
@@ -48,7 +48,7 @@ async fn a_cluster_of_8c4fa31_is_migrated_while_its_backends_run() {
     })
     .await;
     for controller in &mut cluster.controllers {
-        stop(controller).await;
+        controller.terminate().await;
     }
     let source = cluster.dir().join(format!("controller-{leader}")).display().to_string();
     for (index, id) in ["1", "2", "3"].into_iter().enumerate() {

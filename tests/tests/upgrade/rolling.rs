@@ -1,6 +1,6 @@
 //! A cluster of the real programs of commit 1f9606c is upgraded while clients use it.
 
-use super::{released, stop};
+use super::released;
 use crate::members::{assert_equal_checksums, assert_no_failure, wait_drones};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{ConnectOptions, ConnectResponse};
@@ -24,7 +24,7 @@ async fn replace_all(cluster: &mut Cluster, program: &Path) {
 }
 
 async fn replace(cluster: &mut Cluster, index: usize, program: &Path) {
-    stop(&mut cluster.controllers[index]).await;
+    cluster.controllers[index].terminate().await;
     cluster.controllers[index].set_program(program);
     cluster.restart_controller(index);
     cluster.wait_controller(index).await;
@@ -132,7 +132,7 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     assert!(refused.to_string().contains("format level"), "{refused}");
     // A member that is away may come back with the earlier version.
     let away = (cluster.leader().await + 1) % 3;
-    stop(&mut cluster.controllers[away]).await;
+    cluster.controllers[away].terminate().await;
     let refused = raise_level(&cluster).await.refused(ApiErrorKind::ChangeUnsafe);
     assert!(
         refused.message.contains(&format!("member {} does not respond", cluster.id(away))),
@@ -162,7 +162,7 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
 
     // From now on the earlier version is refused: with a member's data, and as a new member.
     let follower = (cluster.leader().await + 1) % 3;
-    stop(&mut cluster.controllers[follower]).await;
+    cluster.controllers[follower].terminate().await;
     cluster.controllers[follower].set_program(&earlier);
     let said = cluster.controllers[follower].log().len();
     cluster.restart_controller(follower);

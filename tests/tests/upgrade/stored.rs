@@ -1,6 +1,6 @@
 //! What the programs of the released commits have stored opens, whole. `tests/fixtures/README.md` describes the files.
 
-use super::{fixture, stop};
+use super::fixture;
 use crate::backup::{holdfast, json, said};
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyInfo;
@@ -32,13 +32,7 @@ fn held(holds: &Value) -> Vec<KeyInfo> {
 
 /// Restores into a new directory and starts the cluster's first controller there. Returns the first index.
 pub(super) async fn restore(cluster: &mut Cluster, source: &Path) -> u64 {
-    cluster.controllers.iter_mut().for_each(|controller| controller.kill9());
-    let dir = cluster.dir().join(format!("restored-{}", rand::random::<u32>())).display().to_string();
-    let (source, addr) = (source.display().to_string(), cluster.peer_addr(0));
-    let restored =
-        json(&["snapshot", "restore", &source, "--data-dir", &dir, "--advertise-peer", &addr]).await;
-    cluster.controllers[0].set_flag("--data-dir", &dir);
-    cluster.restart_controller(0);
+    let restored = crate::backup::restore(cluster, source).await;
     cluster.wait_controller(0).await;
     restored["index"].as_u64().unwrap()
 }
@@ -132,7 +126,7 @@ async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
     let mut cluster = Cluster::builder().drones(0).waiting().start().await;
     let (stored, holds) = unpack("1f9606c", &cluster);
     for (id, controller) in (1..).zip(&mut cluster.controllers) {
-        stop(controller).await;
+        controller.terminate().await;
         controller.set_flag("--data-dir", stored.join(format!("c{id}")).to_str().unwrap());
         controller.set_flag("--peer-listen", &format!("127.0.0.1:{}", holds["peer"][id.to_string()]));
         controller.start();
