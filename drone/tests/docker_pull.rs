@@ -1,6 +1,5 @@
 //! Images that come from a registry, which the test plays: one image, for who has the password.
 
-use crate::common::*;
 use crate::docker_support::*;
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::{IntoResponse, Response};

@@ -4,7 +4,7 @@ use crate::common::*;
 use holdfast_api::drone::Action;
 use holdfast_api::{BackendState, BackendStatus, TerminationReason};
 use holdfast_guard::{Hello, Update, boot_ms};
-use std::io::{BufRead, BufReader, Read, Write};
+use std::io::{BufRead, BufReader, Write};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixStream;

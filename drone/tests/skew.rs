@@ -2,7 +2,7 @@
 
 use crate::common::*;
 use holdfast_api::TerminationKind;
-use holdfast_api::drone::{Action, MessageFromDrone};
+use holdfast_api::drone::MessageFromDrone;
 
 #[tokio::test]
 async fn what_a_newer_controller_says_is_ignored_and_the_session_goes_on() {
