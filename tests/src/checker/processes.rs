@@ -7,6 +7,8 @@ use crate::harness::boot_ms;
 use holdfast_api::http::KeyPage;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
+use std::io::Read;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::{sleep, spawn};
@@ -18,6 +20,8 @@ const EVERY: Duration = Duration::from_millis(8);
 const ALL_AFTER_LOOKS: u64 = 128;
 /// Renewals that prove a key to be held for nothing. One or two may have been delayed on their way.
 const IDLE_RENEWALS_MAX: u32 = 3;
+/// Most environments fit into this.
+const ENVIRON_BYTES: usize = 16 << 10;
 /// Problems that are kept.
 const PROBLEMS_MAX: usize = 50;
 
@@ -247,13 +251,19 @@ fn pids() -> BTreeSet<u32> {
     entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()
 }
 
+/// The environment of a process, if it lives and has this `NAME=value`.
+fn environ_with(pid: u32, mark: &[u8]) -> Option<Vec<u8>> {
+    // `/proc` reports a size of 0, so `fs::read` would begin with 32 bytes and need many calls. `take` hides that size.
+    let mut environ = Vec::with_capacity(ENVIRON_BYTES);
+    File::open(format!("/proc/{pid}/environ")).ok()?.take(u64::MAX).read_to_end(&mut environ).ok()?;
+    environ.split(|byte| *byte == 0).any(|variable| variable == mark).then_some(environ)
+}
+
 /// Whose a process is, if it lives and has the mark.
 fn owner(pid: u32, mark: &[u8]) -> Option<Owner> {
-    let environ = std::fs::read(format!("/proc/{pid}/environ")).ok()?;
-    let mut marked = false;
+    let environ = environ_with(pid, mark)?;
     let (mut key, mut token, mut backend) = (None, None, None);
     for variable in environ.split(|byte| *byte == 0) {
-        marked |= variable == mark;
         let Ok(text) = std::str::from_utf8(variable) else { continue };
         match text.split_once('=') {
             Some(("SESSION_BACKEND_KEY", value)) => key = Some(value.to_owned()),
@@ -262,7 +272,7 @@ fn owner(pid: u32, mark: &[u8]) -> Option<Owner> {
             _ => {}
         }
     }
-    if marked { Some(Owner { key: key?, token: token?, backend: backend? }) } else { None }
+    Some(Owner { key: key?, token: token?, backend: backend? })
 }
 
 fn look(seen: &Mutex<Seen>, mark: &[u8], skip: Option<&BTreeSet<u32>>) {
@@ -296,11 +306,7 @@ fn look(seen: &Mutex<Seen>, mark: &[u8], skip: Option<&BTreeSet<u32>>) {
 /// The processes of a backend, wherever they hang.
 pub fn processes_of(backend: &str) -> Vec<u32> {
     let variable = format!("SESSION_BACKEND_ID={backend}").into_bytes();
-    let is_of = |pid: &u32| {
-        let environ = std::fs::read(format!("/proc/{pid}/environ")).unwrap_or_default();
-        environ.split(|byte| *byte == 0).any(|have| have == variable)
-    };
-    pids().into_iter().filter(is_of).collect()
+    pids().into_iter().filter(|pid| environ_with(*pid, &variable).is_some()).collect()
 }
 
 /// The guard above a backend: the parent of the first of its processes that is a guard.
