@@ -5,7 +5,7 @@ use futures::{StreamExt, TryStreamExt};
 use holdfast_api::http::ConnectResponse;
 use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
 use holdfast_client::Client;
-use holdfast_tests::harness::{Cluster, EventKind, LONG, TestBackend, wait_until};
+use holdfast_tests::harness::{Cluster, EventKind, LONG, TestBackend, wait_slowly, wait_until};
 use nix::sys::signal::Signal;
 use reqwest::Method;
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ async fn assert_undisturbed(cluster: &Cluster, held: &BTreeMap<String, ConnectRe
 
 /// Waits until each key was renewed after `from_ms` (cluster time).
 async fn wait_renewed(cluster: &Cluster, held: &BTreeMap<String, ConnectResponse>, from_ms: u64) {
-    wait_until("every key is renewed", LONG, async || {
+    wait_slowly("every key is renewed", LONG, async || {
         let keys = cluster.keys().await;
         let late: Vec<_> = keys.into_iter().filter(|key| held.contains_key(&key.name)).collect();
         assert_eq!(late.len(), held.len(), "a key is lost");

@@ -29,4 +29,4 @@ pub use ports::PortBlock;
 pub use process::{Process, binary, command, libfaketime, target_tmp};
 pub use proxy::{Proxy, ProxySet};
 pub use seed::seed;
-pub use wait::{LONG, SHORT, boot_ms, wait_until};
+pub use wait::{LONG, SHORT, boot_ms, wait_slowly, wait_until};

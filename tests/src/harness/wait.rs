@@ -13,9 +13,30 @@ pub const SHORT: Duration = Duration::from_secs(20);
 
 /// Time between two looks.
 pub(super) const POLL: Duration = Duration::from_millis(20);
+/// Time between two polls of [`wait_slowly`].
+const SLOW_POLL: Duration = Duration::from_millis(150);
 
 /// Looks again and again until `look` says `Ok`. Panics after `patience` and shows what was seen last.
 pub async fn wait_until<T, E: Debug>(
+    what: &str,
+    patience: Duration,
+    look: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
+    poll_every(POLL, what, patience, look).await
+}
+
+/// As [`wait_until`], for a condition that takes seconds, stays true, and is not timed. Polling the controllers at the full rate
+/// would take the CPU from the tests that run in parallel.
+pub async fn wait_slowly<T, E: Debug>(
+    what: &str,
+    patience: Duration,
+    look: impl AsyncFnMut() -> Result<T, E>,
+) -> T {
+    poll_every(SLOW_POLL, what, patience, look).await
+}
+
+async fn poll_every<T, E: Debug>(
+    pause: Duration,
     what: &str,
     patience: Duration,
     mut look: impl AsyncFnMut() -> Result<T, E>,
@@ -30,7 +51,7 @@ pub async fn wait_until<T, E: Debug>(
             Err(_) => panic!("{what}: not within {patience:?}; a look did not end; seen before: {last:#?}"),
         }
         assert!(Instant::now() < end, "{what}: not within {patience:?}; last seen: {last:#?}");
-        sleep(POLL).await;
+        sleep(pause).await;
     }
 }
 

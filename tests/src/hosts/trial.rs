@@ -8,7 +8,7 @@ use super::host::HostClient;
 use super::lasting::LastingFault;
 use super::throttle::Throttle;
 use crate::checker::processes_of;
-use crate::harness::{LONG, wait_until};
+use crate::harness::{LONG, wait_slowly};
 use crate::power::{Shim, clean_tmpfs_dir};
 use futures::future::join_all;
 use holdfast_api::http::LeaderChanges;
@@ -170,7 +170,7 @@ impl Trial {
         let mut hosts = self.members.iter().rev().map(|at| &self.hosts.members[*at]);
         let host = hosts.find(|host| host.process.pid().is_some()).expect("a running member");
         let mut expiries = BTreeSet::new();
-        wait_until("the key is renewed", LONG, async || {
+        wait_slowly("the key is renewed", LONG, async || {
             assert!(self.backend_runs(), "the backend has ended");
             let answer = host.get(&format!("/ctrl/key?name={KEY}")).await?;
             expiries.extend(answer.json()["expires_at"].as_u64());

@@ -4,7 +4,7 @@ use holdfast_api::http::{ConnectRequest, KeyInfo};
 use holdfast_api::{BackendStatus, LeaseConfig};
 use holdfast_client::Client;
 use holdfast_tests::checker::{Checker, guard_of};
-use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, SHORT, boot_ms, wait_until};
+use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, SHORT, boot_ms, wait_slowly, wait_until};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -156,7 +156,7 @@ impl Arena {
     /// still.
     pub async fn undisturbed(&mut self, fault: &str, all: &[Held]) {
         let from_ms = self.cluster.info().await.cluster_time;
-        wait_until(&format!("{fault}: all keys are renewed past an expiry"), LONG, async || {
+        wait_slowly(&format!("{fault}: all keys are renewed past an expiry"), LONG, async || {
             let keys = self.cluster.keys().await;
             for held in all {
                 let key = keys.iter().find(|key| key.name == held.key);

@@ -1,6 +1,6 @@
 //! A healthy majority serves while a fault lasts. These tests wait patiently; `make torture` also judges the time.
 
-use holdfast_tests::harness::{LONG, wait_until};
+use holdfast_tests::harness::{LONG, wait_slowly, wait_until};
 use holdfast_tests::hosts::{LastingFault, Trial};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -24,7 +24,7 @@ async fn wait_writes(trial: &Trial) {
 
 /// Waits until the latest leader is another than that at the beginning of the fault.
 async fn wait_other_leader(trial: &Trial) {
-    wait_until("another member leads", LONG, async || {
+    wait_slowly("another member leads", LONG, async || {
         let changes = trial.leader_changes().await;
         if changes.last().is_some_and(|(_, leader)| *leader != trial.members[0]) {
             Ok(())
