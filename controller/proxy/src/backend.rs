@@ -7,6 +7,7 @@ use parking_lot::Mutex;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::thread::{self, ThreadId};
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
@@ -26,7 +27,12 @@ const IDLE_MAX_FOR_KEYS: Duration = Duration::from_millis(50);
 const NEVER: u64 = u64::MAX;
 
 /// A connection to a backend. Closed when it is dropped.
-pub(crate) type Connection = SendRequest<RequestBody>;
+#[derive(Debug)]
+pub(crate) struct Connection {
+    pub(crate) sender: SendRequest<RequestBody>,
+    /// The thread that runs its task.
+    pub(crate) worker: ThreadId,
+}
 
 /// A connection that waits for the next request.
 #[derive(Debug)]
@@ -137,12 +143,17 @@ impl Backend {
         fresh
     }
 
+    /// Prefers a connection of this worker. Another worker's is better than a new one: a backend may serve only one at a time.
     fn take_idle(&self, idle_max: Duration) -> Option<Connection> {
+        let (worker, now) = (thread::current().id(), Instant::now());
         let mut idle = self.idle.lock();
-        while idle.last().is_some_and(|last| last.since.elapsed() <= idle_max) {
-            let ready = idle.pop().map(|last| last.connection).filter(Connection::is_ready);
-            if ready.is_some() {
-                return ready;
+        let old = idle.partition_point(|waiting| now.duration_since(waiting.since) > idle_max);
+        while idle.len() > old {
+            let own = idle.iter().rposition(|waiting| waiting.connection.worker == worker);
+            let index = own.filter(|index| *index >= old).unwrap_or(idle.len() - 1);
+            let connection = idle.remove(index).connection;
+            if connection.sender.is_ready() {
+                return Some(connection);
             }
         }
         None
@@ -150,7 +161,7 @@ impl Backend {
 
     /// Keeps a connection for the next request, if there is a place.
     fn return_connection(&self, connection: Connection, places: &Places) {
-        if connection.is_closed() || self.ended.is_cancelled() {
+        if connection.sender.is_closed() || self.ended.is_cancelled() {
             return;
         }
         if let Ok(place) = places.idle.clone().try_acquire_owned() {

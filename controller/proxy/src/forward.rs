@@ -17,6 +17,7 @@ use hyper_util::rt::TokioIo;
 use std::error::Error as _;
 use std::io;
 use std::pin::pin;
+use std::thread;
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::sync::Notify;
@@ -88,7 +89,7 @@ pub(crate) async fn forward(
         || if is_once { backend.take_fresh_connection() } else { backend.take_connection(is_repeatable) };
     while !has_body && let Some(mut connection) = take() {
         let copy = is_repeatable.then(|| copy(&request));
-        match answer(connection.try_send_request(request), None, limits).await? {
+        match answer(connection.sender.try_send_request(request), None, limits).await? {
             Ok(response) => return Ok((response, Some(connection))),
             Err(mut error) => {
                 // The backend has closed the connection at this moment.
@@ -111,11 +112,11 @@ pub(crate) async fn forward(
     };
     socket.ignores_reset = has_body;
     let mut builder = http1::Builder::new();
-    let (mut connection, driver) =
-        builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(socket)).await?;
+    let (sender, driver) = builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(socket)).await?;
+    let mut connection = Connection { sender, worker: thread::current().id() };
     // Its errors reach the request that they concern. If the request is given up, it would first wait to send the rest.
     let driver = AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades()));
-    let sent = answer(connection.try_send_request(request), progress.as_deref(), limits).await?;
+    let sent = answer(connection.sender.try_send_request(request), progress.as_deref(), limits).await?;
     let response =
         sent.map_err(|mut error| match error.take_message().filter(|_| is_once).map(Box::new) {
             Some(request) => {

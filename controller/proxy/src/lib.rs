@@ -45,6 +45,7 @@ mod session;
 mod socket;
 mod trusted;
 mod tunnel;
+mod workers;
 
 pub use config::Config;
 pub use limits::Limits;

@@ -1,5 +1,6 @@
 //! How long the proxy waits, for what.
 
+use crate::workers;
 use std::time::Duration;
 
 /// See the fields. Tests shorten them.
@@ -27,6 +28,8 @@ pub struct Limits {
 
 /// Open files that are not for connections.
 const OPEN_FILES_RESERVE: u64 = 256;
+/// Open files of a worker's runtime.
+const OPEN_FILES_PER_WORKER: u64 = 4;
 /// Most connections of clients, however many files may be open.
 const CONNECTIONS_MAX: u64 = 100_000;
 /// Most waiting connections to backends, however many files may be open.
@@ -35,7 +38,8 @@ const IDLE_CONNECTIONS_MAX: u64 = 4_096;
 impl Limits {
     /// Those of a proxy that may have so many open files. A connection of a client needs one more to its backend.
     pub fn new(open_files: u64) -> Self {
-        let files = open_files.saturating_sub(OPEN_FILES_RESERVE);
+        let reserve = OPEN_FILES_RESERVE + OPEN_FILES_PER_WORKER * workers::count() as u64;
+        let files = open_files.saturating_sub(reserve);
         let idle = (files / 16).min(IDLE_CONNECTIONS_MAX);
         let connections = ((files - idle) / 2).clamp(16, CONNECTIONS_MAX);
         Self {

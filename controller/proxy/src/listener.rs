@@ -14,7 +14,7 @@ use std::io;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
@@ -61,7 +61,15 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
             complain(&format_args!("{} are already open", proxy.limits.connections));
             continue;
         }
-        let stream = Socket::new(stream, &proxy.limits);
+        // The socket, its timer and its task all go to the runtime that is entered.
+        let _worker = proxy.workers.next().enter();
+        let stream = match stream.into_std().and_then(TcpStream::from_std) {
+            Ok(stream) => Socket::new(stream, &proxy.limits),
+            Err(error) => {
+                complain(&error);
+                continue;
+            }
+        };
         let origin = Origin { peer: from.ip().to_canonical(), is_tls: tls.is_some() };
         let (shared, tls) = (proxy.clone(), tls.clone());
         proxy.connections.spawn(async move {

@@ -7,7 +7,7 @@ use std::io;
 use std::process::ExitCode;
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Most memory here is allocated by one thread and freed by another, at which the C library's allocator is slow.
+/// Each request makes many short-lived allocations, which jemalloc serves from a cache for each thread.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
@@ -25,7 +25,9 @@ fn main() -> ExitCode {
     holdfast_logging::start(&config.log, config.log_format);
     tracing::info!("holdfast-proxy {}", Build::current());
     let limits = Limits::new(raise_open_files());
+    // The server starts its own threads for connections.
     let ran = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(1)
         .enable_all()
         .build()
         .map_err(|error| format!("cannot start: {error}"))

@@ -8,6 +8,7 @@ use crate::route::Route;
 use crate::routes::{Answer, Found, Lookup, Routes};
 use crate::trusted::Network;
 use crate::tunnel;
+use crate::workers::Workers;
 use holdfast_program::metrics::Report;
 use hyper::header::HeaderValue;
 use hyper::upgrade::OnUpgrade;
@@ -39,6 +40,7 @@ pub(crate) struct Proxy {
     pub(crate) ending: CancellationToken,
     /// Open connections of clients, upgraded ones too.
     pub(crate) connections: TaskTracker,
+    pub(crate) workers: Workers,
     epoch: Instant,
 }
 
@@ -48,6 +50,7 @@ impl Proxy {
         limits: Limits,
         root_redirect: Option<HeaderValue>,
         trusted_proxies: Vec<Network>,
+        workers: Workers,
     ) -> Self {
         Self {
             places: Arc::new(Places::new(&limits)),
@@ -62,6 +65,7 @@ impl Proxy {
             stopping: CancellationToken::new(),
             ending: CancellationToken::new(),
             connections: TaskTracker::new(),
+            workers,
             epoch: Instant::now(),
         }
     }

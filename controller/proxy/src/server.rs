@@ -5,6 +5,7 @@ use crate::limits::Limits;
 use crate::listener;
 use crate::proxy::Proxy;
 use crate::session::Session;
+use crate::workers::Workers;
 use holdfast_api::FieldError;
 use holdfast_program::discovery::Discovery;
 use holdfast_tls::{Reload, ServerFiles, ServerTls, TlsError};
@@ -82,6 +83,7 @@ impl Server {
             limits,
             config.root_redirect_url,
             config.trusted_proxies,
+            Workers::start().await.map_err(|error| StartError::Listen { address, error })?,
         ));
         tracing::info!(name, cluster = config.cluster, %address, tls = tls.is_some(), "proxy starts");
         let mut tasks = JoinSet::new();
@@ -120,9 +122,10 @@ impl Server {
             () = hurry => {}
         }
         self.proxy.ending.cancel();
-        // What is left are requests without a response; they end with the process.
         let _ = timeout(END_MAX, self.proxy.connections.wait()).await;
         self.tasks.shutdown().await;
+        // What is left are unfinished requests, which are logged when they are dropped.
+        self.proxy.workers.stop().await;
     }
 }
 

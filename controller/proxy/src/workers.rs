@@ -1,0 +1,63 @@
+//! One single-threaded runtime for each core. A client's connection stays on the one that it was given to.
+//!
+//! A request passes between the tasks of two connections, the client's and the backend's. That takes less CPU when both run on
+//! one thread, in the order in which they became ready, than with work stealing.
+
+use std::io;
+use std::num::NonZero;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::thread;
+use tokio::runtime::{Builder, Handle};
+use tokio::sync::{oneshot, watch};
+
+/// Most tasks that run between two polls for IO and timers. Tokio's default of 61 splits the batches of a busy worker.
+const EVENT_INTERVAL: u32 = 1_000;
+
+/// How many workers a proxy has: at least one.
+pub(crate) fn count() -> usize {
+    thread::available_parallelism().map_or(1, NonZero::get)
+}
+
+/// The threads that serve connections. They stop when this is dropped.
+pub(crate) struct Workers {
+    runtimes: Vec<Handle>,
+    turn: AtomicUsize,
+    /// Each thread holds a receiver until it has dropped its tasks.
+    stop: watch::Sender<()>,
+}
+
+impl Workers {
+    pub(crate) async fn start() -> io::Result<Self> {
+        let (mut runtimes, stop) = (Vec::new(), watch::Sender::new(()));
+        for _ in 0..count() {
+            let (started, handle) = oneshot::channel();
+            let mut stop = stop.subscribe();
+            thread::Builder::new().name("worker".into()).spawn(
+                move || match Builder::new_current_thread()
+                    .event_interval(EVENT_INTERVAL)
+                    .enable_all()
+                    .build()
+                {
+                    Ok(runtime) => {
+                        let _ = started.send(Ok(runtime.handle().clone()));
+                        let _ = runtime.block_on(stop.changed());
+                    }
+                    Err(error) => drop(started.send(Err(error))),
+                },
+            )?;
+            runtimes.push(handle.await.map_err(io::Error::other)??);
+        }
+        Ok(Self { runtimes, turn: AtomicUsize::new(0), stop })
+    }
+
+    /// The runtime for the next connection, by round robin.
+    pub(crate) fn next(&self) -> &Handle {
+        &self.runtimes[self.turn.fetch_add(1, Ordering::Relaxed) % self.runtimes.len()]
+    }
+
+    /// Drops all their tasks, and waits for that.
+    pub(crate) async fn stop(&self) {
+        self.stop.send_replace(());
+        self.stop.closed().await;
+    }
+}
