@@ -8,6 +8,12 @@ HOLDFAST_COMMIT := $(shell git describe --always --dirty --exclude='*' --abbrev=
 endif
 export HOLDFAST_COMMIT
 
+# LTO=1 optimises across crates, for programs that are shipped. Everything is compiled again, and linking takes minutes.
+ifdef LTO
+export CARGO_PROFILE_RELEASE_LTO := fat
+export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
+endif
+
 .DEFAULT_GOAL := help
 .PHONY: verify fix tidy doc deny release released fixtures test-upgrade torture sensitivity
 .PHONY: help demo test build lint figures figures-drone rolling model bench bench-million bench-overload bench-proxy soak soak-elections soak-locks clean
