@@ -34,6 +34,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 continue;
             };
             let is_leaving = drone.own_leases && backend.drone.presence == Presence::Leaving;
+            // The drone may ignore an order to end it as idle.
+            if is_leaving && self.take_back_idle_end(&mut backend)? {
+                self.put_backend(id, &mut backend);
+            }
             let kill = is_leaving.then_some((TerminationKind::Hard, TerminationReason::KeyExpired));
             if let Some((kind, reason)) = kill.or(backend.termination_asked)
                 && backend.state().status() != BackendStatus::Terminated
