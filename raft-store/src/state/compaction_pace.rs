@@ -31,6 +31,8 @@ pub struct CompactionPace(Arc<Mutex<Option<Instant>>>);
 
 impl CompactionPace {
     pub fn install(&self, table: &mut Options) {
+        // A filter would turn it on: every file would be rewritten after 30 days of the wall clock.
+        table.set_periodic_compaction_seconds(0);
         let pace = self.clone();
         table.set_compaction_filter("pace", move |_: u32, _: &[u8], _: &[u8]| {
             if WORKS_SINCE.get().elapsed() >= WORK {
