@@ -83,7 +83,10 @@ impl Server {
             limits,
             config.root_redirect_url,
             config.trusted_proxies,
-            Workers::start().await.map_err(|error| StartError::Listen { address, error })?,
+            Workers::start().await.map_err(|error| StartError::Listen {
+                address,
+                error: io::Error::other(format!("a worker thread cannot start: {error}")),
+            })?,
         ));
         tracing::info!(name, cluster = config.cluster, %address, tls = tls.is_some(), "proxy starts");
         let mut tasks = JoinSet::new();

@@ -10,12 +10,14 @@ use std::thread;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::{oneshot, watch};
 
-/// Most tasks that run between two polls for IO and timers. Tokio's default of 61 splits the batches of a busy worker.
-const EVENT_INTERVAL: u32 = 1_000;
+/// Most tasks that run between two polls for IO and timers. Tokio's default of 61 splits the batches of a busy worker. Many more
+/// would let one fast download delay its other connections.
+const EVENT_INTERVAL: u32 = 256;
 
-/// How many workers a proxy has: at least one.
+/// How many workers a proxy has: at least one, and as many as Tokio would start.
 pub(crate) fn count() -> usize {
-    thread::available_parallelism().map_or(1, NonZero::get)
+    let given = std::env::var("TOKIO_WORKER_THREADS").ok().and_then(|count| count.parse().ok());
+    given.or_else(|| thread::available_parallelism().ok()).map_or(1, NonZero::get)
 }
 
 /// The threads that serve connections. They stop when this is dropped.
