@@ -10,8 +10,9 @@
 //! (`apply/listed.rs`). Nothing is proposed before the last page has arrived, so an interrupted list changes nothing.
 //!
 //! A drone *resumes* without a list if a list of its incarnation was applied, no other incarnation has registered since, and its
-//! digest of backends is the state's. Then no backend is absent or unknown, and the process still knows every order that it has
-//! acknowledged. Whatever was lost with the last session is repeated as within one session.
+//! digest of backends is the state's, apart from the latest spawns if those can still be sent. Then no backend is lost or unknown,
+//! and the process still knows every order that it has acknowledged. Whatever was lost with the last session is repeated as within
+//! one session.
 
 use crate::command::Listed;
 use crate::kv::{ReadState, StateError};

@@ -205,6 +205,35 @@ fn a_drone_resumes_only_with_the_backends_that_the_state_has() {
 }
 
 #[test]
+fn a_drone_resumes_without_the_spawns_that_it_has_missed() {
+    let all = ["a", "b", "c"];
+    for received in 0..all.len() {
+        let mut leader = Leader::new();
+        for name in all {
+            leader.acquire(name, CEILING_MS);
+        }
+        assert!(leader.resumes("i1", "m", &all[..received]));
+        let session = leader.now_ms.to_string();
+        let due = leader.replica.view().due_actions(1, &session, None, leader.now_ms, 9).unwrap();
+        assert_eq!(Vec::from_iter(due.into_iter().map(|due| due.record.backend_id)), all);
+    }
+}
+
+#[test]
+fn a_drone_must_list_if_it_has_missed_a_spawn_that_is_late_or_unwanted() {
+    let mut leader = Leader::new();
+    leader.acquire("k", 6_000);
+    leader.pass(LeaseConfig::of_ttl(6_000).soft_terminate_ms);
+    assert!(!leader.resumes("i1", "m", &[]));
+
+    let mut leader = Leader::new();
+    leader.acquire("k", 6_000);
+    let (kind, reason) = (TerminationKind::Soft, TerminationReason::External);
+    leader.apply(Command::Terminate { backend_id: "k".into(), kind, reason });
+    assert!(!leader.resumes("i1", "m", &[]));
+}
+
+#[test]
 fn after_another_process_or_disk_no_session_resumes_before_a_list() {
     for (incarnation, disk) in [("i2", "m"), ("i1", "other")] {
         let mut leader = Leader::new();

@@ -4,7 +4,9 @@ use super::step::Step;
 use crate::codec::decode;
 use crate::command::{HeartbeatItem, RegisterDrone};
 use crate::kv::{ReadState, StateError, Table, damaged, each_row, keys};
-use crate::limits::{DRONE_ID_MAX, HEARD_REFILE_MS, HEARTBEATS_PER_ENTRY_MAX, NAME_HELD_MS};
+use crate::limits::{
+    DRONE_ID_MAX, HEARD_REFILE_MS, HEARTBEATS_PER_ENTRY_MAX, NAME_HELD_MS, RESUME_ACTIONS_MAX,
+};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{
     ActionRecord, BackendRecord, DroneRecord, DroneSession, HeartbeatRecord, PendingAction, Presence,
@@ -51,7 +53,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let old = old.unwrap_or_default();
         let backends_digest =
             old.backends_digest.filter(|_| own_leases && !restarted && old.data_id == register.data_id);
-        let resumes = digest.is_some() && digest == backends_digest;
+        let resumes = match digest.zip(backends_digest) {
+            Some((offered, known)) => {
+                offered == known || self.lacks_only_spawns(drone_id, &old, offered, known)?
+            }
+            None => false,
+        };
         let mut record = DroneRecord {
             cluster: register.cluster.clone(),
             name: register.name.clone(),
@@ -81,6 +88,24 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.wake(Wakeup::Session { drone_id, session: register.session.clone() });
         self.actions_changed(drone_id);
         Ok(Outcome::Registered { drone_id })
+    }
+
+    /// Whether the drone's digest lacks only its latest spawns, and those can still be sent. A list would change nothing about
+    /// them. Connects continue while a drone looks for a controller, so after a change of leader this is common.
+    fn lacks_only_spawns(
+        &self,
+        drone_id: i32,
+        drone: &DroneRecord,
+        offered: BackendsDigest,
+        mut known: BackendsDigest,
+    ) -> Result<bool, StateError> {
+        let due =
+            self.view().due_actions(drone_id, &drone.session.id, None, self.now_ms, RESUME_ACTIONS_MAX)?;
+        let spawns = due.iter().filter(|due| matches!(due.record.action, PendingAction::Spawn { .. }));
+        Ok(spawns.rev().take_while(|spawn| spawn.backend.termination_asked.is_none()).any(|spawn| {
+            known = known.without(&spawn.record.backend_id);
+            known == offered
+        }))
     }
 
     /// A Plane drone has opened another session, and gets the spawns that it did not acknowledge a second time, unchanged:

@@ -122,7 +122,7 @@ pub enum Violation {
     AcknowledgedLost,
     /// A spawn or a renewal has another timeline than the key, or an own timeline is sent to a released drone.
     WrongTimeline,
-    /// A session was resumed although its list would have shown that a backend is absent.
+    /// A session was resumed although its list would have shown that a backend is absent whose spawn is not due.
     ListSkipped,
 }
 
@@ -147,7 +147,7 @@ impl Violation {
             Violation::Resurrected => "4: only its holder renews a key",
             Violation::AcknowledgedLost => "5: what was answered is kept",
             Violation::WrongTimeline => "a key keeps its timeline, on a drone that knows it",
-            Violation::ListSkipped => "a drone that resumes has all its backends",
+            Violation::ListSkipped => "a drone that resumes has or gets all its backends",
         }
     }
 }

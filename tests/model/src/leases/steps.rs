@@ -300,7 +300,9 @@ impl Leases {
                 let (host, registered) = (*host, next.store.drones[usize::from(drone)]);
                 if host.own_leases && registered.session == session && registered.is_listed {
                     let (absent, _) = self.compare(&next.store, &host);
-                    self.check(next, absent == 0, Violation::ListSkipped);
+                    let due = next.store.spawns.iter().filter(|due| due.drone == drone);
+                    let lost = due.fold(absent, |absent, due| absent & !(1 << due.backend));
+                    self.check(next, lost == 0, Violation::ListSkipped);
                     next.has_resumed = true;
                 }
             }
