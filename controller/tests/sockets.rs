@@ -1,6 +1,6 @@
 //! The drone socket's rules: names, sessions, bad frames.
 
-use crate::common::{Drone, Server, process};
+use crate::common::{CLUSTER, Client, Drone, Server, process};
 use serde_json::json;
 use std::time::Duration;
 use tokio_tungstenite::tungstenite::Message;
@@ -167,6 +167,29 @@ async fn thousands_of_answers_at_once_reach_a_drone_that_reads_them() {
     assert!((0..COUNT).all(|at| answered.contains(&format!("ba-{at}"))));
     drone.send(&json!({"RenewKeys": {"local_time": 5, "keys": []}})).await;
     drone.next("RenewKeysResponse").await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_large_renewal_is_answered_in_parts_only_for_a_drone_with_own_leases() {
+    let server = Server::start().await;
+    let ids = Vec::from_iter((0..300).map(|at| json!(format!("ba-{at}"))));
+    let keys = Vec::from_iter(ids.iter().map(|id| json!({"backend": id, "token": 1})));
+    for (own_leases, part) in [(false, 300), (true, 128)] {
+        let handshake = json!({
+            "version": {"version": "1", "git_hash": "x"}, "name": format!("dr-{part}"),
+            "incarnation": "one", "data_id": format!("disk-{part}"), "own_leases": own_leases,
+        });
+        let mut drone =
+            Client::open(&server, &format!("/ctrl/c/{CLUSTER}/drone-socket"), Some(handshake)).await;
+        drone.read().await;
+        drone.send(&json!({"RenewKeys": {"local_time": 5, "keys": keys}})).await;
+        for expected in ids.chunks(part) {
+            let response = drone.next("RenewKeysResponse").await;
+            let answered = response["keys"].as_array().unwrap().iter().map(|key| key["backend"].clone());
+            assert_eq!(Vec::from_iter(answered), expected);
+        }
+    }
     server.stop().await;
 }
 

@@ -27,6 +27,8 @@ const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
 /// Bytes that one read of a socket asks for. The library fills as many with zeroes before each read and keeps as many
 /// for each client. With its default, 128 KiB, that would cost more than everything else that is done with a frame.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
+/// Bytes that are collected for one write. The buffer never shrinks, so each client keeps this much plus its largest message.
+const WRITE_BUFFER_BYTES: usize = 8 * 1024;
 
 /// A request to open a WebSocket.
 pub struct Upgrade {
@@ -67,7 +69,11 @@ impl Upgrade {
         let early_bytes = self.early_bytes;
         early_bytes.limit(Some(handshake::BYTES_MAX + READ_BUFFER_BYTES));
         let size = BODY_BYTES_MAX + OVERSIZE_ROOM_BYTES;
-        let upgrade = upgrade.max_message_size(size).max_frame_size(size).read_buffer_size(READ_BUFFER_BYTES);
+        let upgrade = upgrade
+            .max_message_size(size)
+            .max_frame_size(size)
+            .read_buffer_size(READ_BUFFER_BYTES)
+            .write_buffer_size(WRITE_BUFFER_BYTES);
         let app = app.clone();
         Ok(upgrade.on_upgrade(move |socket| async move {
             tokio::select! {

@@ -22,6 +22,8 @@ pub struct Drone {
     pub lease: LeaseConfig,
     /// The drone takes keys with timelines of their own, which the format level did not allow to record.
     pub awaits_level: bool,
+    /// The response to one request for renewals may come in several messages. Drones without `own_leases` may expect one.
+    pub takes_parts: bool,
     pub outbox: Outbox,
 }
 

@@ -178,6 +178,7 @@ pub async fn register(
         incarnation,
         lease,
         awaits_level,
+        takes_parts: own_leases,
         outbox: Outbox::new(out.clone()),
     };
     Ok((Session::new(drone, live, subscription, clock, list), early))

@@ -30,6 +30,8 @@ use std::time::{Duration, Instant};
 const QUEUED_KEYS_MAX: usize = 4 * RENEWALS_PER_ENTRY_MAX;
 /// A request for a key that has waited so long for its answer is a repetition. Drones ask again after 0.3 to 2 s.
 const REPETITION_AFTER: Duration = Duration::from_millis(250);
+/// Keys in one part of a response, which is about 16 KiB. A socket keeps the memory of the largest message that it has sent.
+const KEYS_PER_PART_MAX: usize = 128;
 /// Proposals in flight.
 pub const IN_FLIGHT_MAX: usize = 4;
 
@@ -144,8 +146,19 @@ impl Renewals {
         };
         drone.app.metrics.renewed(&outcomes);
         let answers = answers(&proposed.requests, &outcomes, &drone.lease, Instant::now());
-        for message in &answers.messages {
-            drone.send(message)?;
+        for message in answers.messages {
+            match message {
+                MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys })
+                    if drone.takes_parts && keys.len() > KEYS_PER_PART_MAX =>
+                {
+                    let mut rest = keys.into_iter();
+                    while rest.len() > 0 {
+                        let keys = rest.by_ref().take(KEYS_PER_PART_MAX).collect();
+                        drone.send(&MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys }))?;
+                    }
+                }
+                whole => drone.send(&whole)?,
+            }
         }
         Ok(answers.unheld)
     }
