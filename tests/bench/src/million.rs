@@ -390,6 +390,7 @@ async fn hold(
 async fn kill_leader(cluster: &mut Cluster, fleet: &Fleet, options: &Options) -> Result<AfterKill> {
     let old = cluster.inner.leader().await;
     println!("killing the leader");
+    let lists = fleet.published().counts.lists;
     let killed = Instant::now();
     cluster.inner.controllers[old].kill9();
     cluster.leader = cluster.inner.leader_other_than(old).await;
@@ -400,6 +401,7 @@ async fn kill_leader(cluster: &mut Cluster, fleet: &Fleet, options: &Options) ->
         hold(&mut looker, options.keys, AFTER_KILL_S, options, "probe-killed").await?;
     let arrivals = Arrivals::new(killed, &fleet.sessions());
     arrivals.print();
+    println!("{} sessions began with a list", fleet.published().counts.lists - lists);
     Ok(AfterKill { arrivals, hold: holding, failed_connects, looks: looker.looks })
 }
 

@@ -56,6 +56,8 @@ pub struct Held {
 pub struct Counts {
     /// Backends started.
     pub spawned: u64,
+    /// Sessions that began with a list of backends.
+    pub lists: u64,
     /// Renewals granted.
     pub renewed: u64,
     /// Renewals refused.
@@ -170,6 +172,7 @@ impl Behaviour {
     pub(super) fn begin_session(&mut self, handshake: &ControllerHandshake, resumed: bool) {
         self.renew_ms = i64::try_from(handshake.lease.unwrap_or_default().renew_ms).unwrap_or(i64::MAX);
         self.established = None;
+        self.counts.lists += u64::from(!resumed);
         self.outgoing.clear();
         self.outbox.session_lost();
         self.held.values_mut().for_each(|held| held.ask_at = held.ask_at.min(held.deadlines.renew_at));

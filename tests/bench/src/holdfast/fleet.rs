@@ -349,6 +349,7 @@ impl Fleet {
             all.counts.lapsed += one.counts.lapsed;
             all.lost_sessions += one.lost_sessions;
             all.counts.spawned += one.counts.spawned;
+            all.counts.lists += one.counts.lists;
             all.counts.renewed += one.counts.renewed;
             all.counts.refused += one.counts.refused;
             all.counts.ended += one.counts.ended;
