@@ -18,6 +18,8 @@ pub struct RenewalWait {
     since: Option<i64>,
     /// How long the previous wait lasted, in any session.
     previous_ms: u64,
+    /// When a response last ended a wait.
+    answered_at: Option<i64>,
 }
 
 impl RenewalWait {
@@ -47,10 +49,12 @@ impl RenewalWait {
         self.since.get_or_insert(now);
     }
 
-    /// A response has arrived.
+    /// A response has arrived. It may belong to an older request than the one that began the wait, so the previous wait is
+    /// forgotten no faster than time passes.
     pub fn answered(&mut self, now: i64) {
         if let Some(since) = self.since.take() {
-            self.previous_ms = now.abs_diff(since);
+            let passed_ms = self.answered_at.replace(now).map_or(u64::MAX, |at| now.abs_diff(at));
+            self.previous_ms = now.abs_diff(since).max(self.previous_ms.saturating_sub(passed_ms));
         }
     }
 
@@ -79,6 +83,18 @@ mod tests {
     fn the_timeout_follows_the_shortest_lease() {
         let (mut wait, mut now) = (RenewalWait::default(), 0);
         assert_eq!([(); 4].map(|()| time_out(&mut wait, &mut now, Some(3_000))), [750, 1_500, 2_250, 2_250]);
+    }
+
+    #[test]
+    fn the_rest_of_a_slow_response_does_not_pass_for_a_prompt_one() {
+        let mut wait = RenewalWait::default();
+        for (requested, answered, timeout_ms) in
+            [(0, 1_500, 2_250), (1_505, 1_515, 2_250), (3_000, 3_010, 750)]
+        {
+            wait.requested(requested);
+            wait.answered(answered);
+            assert_eq!(wait.timeout_ms(Some(3_000)), timeout_ms);
+        }
     }
 
     #[test]
