@@ -127,8 +127,8 @@ pub const ACTIVITIES_PER_ENTRY_MAX: usize = 1024;
 pub const LISTED_PER_ENTRY_MAX: usize = 1024;
 /// Most backends that one list reads to compute its drone's digest. No list can name more.
 pub const DIGESTED_BACKENDS_MAX: u64 = 65_536;
-/// Most due actions among which a registration looks for the spawns that its drone's digest lacks.
-pub const RESUME_ACTIONS_MAX: usize = 64;
+/// With more pending actions, a registration does not search them for spawns that its drone has missed.
+pub const RESUME_ACTIONS_MAX: usize = 16;
 const _: () = assert!(RENEWALS_PER_ENTRY_MAX < BATCH_ITEMS_MAX && ACKS_PER_ENTRY_MAX < BATCH_ITEMS_MAX);
 
 /// Checksums are published at the multiples of this log index. It is small, so that a cluster with few entries compares

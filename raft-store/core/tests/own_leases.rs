@@ -6,6 +6,7 @@ use crate::common::{
 };
 use holdfast_core::command::{Command, Lock};
 use holdfast_core::kv::keys::page_number;
+use holdfast_core::limits::RESUME_ACTIONS_MAX;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::{PendingAction, Presence};
 use holdfast_types::{LeaseConfig, TerminationKind, TerminationReason};
@@ -216,6 +217,15 @@ fn a_drone_resumes_without_the_spawns_that_it_has_missed() {
         let session = leader.now_ms.to_string();
         let due = leader.replica.view().due_actions(1, &session, None, leader.now_ms, 9).unwrap();
         assert_eq!(Vec::from_iter(due.into_iter().map(|due| due.record.backend_id)), all);
+    }
+}
+
+#[test]
+fn a_registration_searches_a_bounded_number_of_actions() {
+    let mut leader = Leader::new();
+    for count in 1..=RESUME_ACTIONS_MAX + 1 {
+        leader.acquire(&format!("k{count}"), CEILING_MS);
+        assert_eq!(leader.resumes("i1", "m", &[]), count <= RESUME_ACTIONS_MAX);
     }
 }
 

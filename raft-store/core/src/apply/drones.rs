@@ -99,8 +99,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         offered: BackendsDigest,
         mut known: BackendsDigest,
     ) -> Result<bool, StateError> {
-        let due =
-            self.view().due_actions(drone_id, &drone.session.id, None, self.now_ms, RESUME_ACTIONS_MAX)?;
+        let (start, end) = (keys::drone(drone_id), keys::after_drone(drone_id));
+        if self.txn.scan(Table::Actions, &start, Some(&end), RESUME_ACTIONS_MAX + 1)?.len()
+            > RESUME_ACTIONS_MAX
+        {
+            return Ok(false);
+        }
+        let due = self.view().due_actions(drone_id, &drone.session.id, None, self.now_ms, usize::MAX)?;
         let spawns = due.iter().filter(|due| matches!(due.record.action, PendingAction::Spawn { .. }));
         Ok(spawns.rev().take_while(|spawn| spawn.backend.termination_asked.is_none()).any(|spawn| {
             known = known.without(&spawn.record.backend_id);

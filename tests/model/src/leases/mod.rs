@@ -158,7 +158,7 @@ pub const TAKEN_OVER: &str = "reached: a backend runs after an earlier one's key
 pub const RUNS_AFTER_FAULTS: &str = "reached: a backend runs after all faults";
 /// Reached when a drone that was started again must be sent a spawn.
 pub const SENT_AGAIN: &str = "reached: a spawn is sent to a drone that was started again";
-/// Reached when a backend runs after a session was resumed.
+/// Reached when a backend runs after a drone that had missed a spawn has resumed.
 pub const RESUMED: &str = "reached: a drone resumes without a list";
 /// Reached when a backend of the last restored cluster runs.
 pub const RUNS_AFTER_RESTORE: &str = "reached: a restored cluster starts a backend";

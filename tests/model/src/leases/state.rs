@@ -217,7 +217,7 @@ pub struct State {
     pub(crate) restarts: u8,
     pub(crate) reconnects: u8,
     pub(crate) restores: u8,
-    /// A session has begun without a list.
+    /// A session has begun without a list, although the drone had missed a spawn.
     pub(crate) has_resumed: bool,
     /// The next session.
     pub(crate) sessions: Session,

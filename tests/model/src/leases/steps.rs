@@ -303,7 +303,7 @@ impl Leases {
                     let due = next.store.spawns.iter().filter(|due| due.drone == drone);
                     let lost = due.fold(absent, |absent, due| absent & !(1 << due.backend));
                     self.check(next, lost == 0, Violation::ListSkipped);
-                    next.has_resumed = true;
+                    next.has_resumed |= absent != 0;
                 }
             }
             Request::Listed { .. } if next.cut.is_none() => self.heartbeats(next),
