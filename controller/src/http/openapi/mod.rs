@@ -35,14 +35,14 @@ fn introduction() -> String {
     format!(
         "Holdfast keeps at most one running backend per key. Every controller serves every path.\n\n\
          - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored, except where a type or an operation says otherwise.\n\
-         - The bounds on the length of strings count bytes of UTF-8. In a request, `300.0` counts as the integer 300.\n\
+         - String length limits are in UTF-8 bytes. In a request, `300.0` counts as the integer 300.\n\
          - Times are milliseconds of cluster time, unless a field says otherwise.\n\
-         - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` of one of the roles that its operation names.\n\
-         - A token with `templates` connects only by those, and terminates and reads only their backends. A page of its listings \
-         may be empty although more follow.\n\
-         - Answers name the leader's URL in `x-holdfast-leader`. Requests to the leader save a hop.\n\
-         - An unknown path is answered with 404, and a method that a path does not have with 405.\n\
-         - \"Ours\" marks what Holdfast adds to a type of Plane's API."
+         - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` with one of the roles listed for its operation.\n\
+         - A token with `templates` can connect only with those templates, and can terminate and read only their backends. \
+         A page of its listings may be empty even if more follow.\n\
+         - Responses carry the leader's URL in `x-holdfast-leader`. Requests to the leader save a hop.\n\
+         - An unknown path returns 404, and an unsupported method returns 405.\n\
+         - \"Ours\" marks Holdfast's extensions to a type in Plane's API."
     )
 }
 

@@ -18,11 +18,11 @@ pub const JSON: &str = "application/json";
 
 /// Status, name and meaning of the refusals that many operations have.
 pub const COMMON_REFUSALS: [(u16, &str, &str); 9] = [
-    (400, "InvalidRequest", "`InvalidRequest`: the message names the field or parameter that is wrong."),
+    (400, "InvalidRequest", "`InvalidRequest`: the message names the invalid field or parameter."),
     (
         401,
         "Unauthorized",
-        "`Unauthorized`: the access token is missing or unknown, or `--forward-auth` refuses.",
+        "`Unauthorized`: the access token is missing or unknown, or `--forward-auth` denied the request.",
     ),
     (
         403,
@@ -31,9 +31,9 @@ pub const COMMON_REFUSALS: [(u16, &str, &str); 9] = [
     ),
     (413, "TooLarge", "`InvalidRequest`: the body is too large."),
     (415, "NotJson", "`InvalidRequest`: the body is not declared as `application/json`."),
-    (500, "Fault", "`Other`: a fault of this controller. Its log has the `id` of the error."),
-    (502, "NoForwardAuth", "`Other`: the service of `--forward-auth` does not answer. Nothing was done."),
-    (503, "Unavailable", "`NoLeader` or `Overloaded`: nothing was done. Try again after `Retry-After`."),
+    (500, "Fault", "`Other`: an internal error. This controller's log contains the error's `id`."),
+    (502, "NoForwardAuth", "`Other`: the `--forward-auth` service does not respond. Nothing was done."),
+    (503, "Unavailable", "`NoLeader` or `Overloaded`: nothing was done. Retry after `Retry-After`."),
     (504, "OutcomeUnknown", "`OutcomeUnknown`: the request may or may not have taken effect."),
 ];
 
@@ -121,25 +121,25 @@ impl Operation {
     /// It reads one page of a listing.
     pub fn paged(self) -> Self {
         let limit = integer(1, LIST_LIMIT_MAX as u64).default(Some(LIST_LIMIT_DEFAULT.into()));
-        self.query("limit", limit, "Most rows.")
-            .query("cursor", of_type(Type::String), "`next_cursor` of the page before.")
+        self.query("limit", limit, "Maximum number of rows.")
+            .query("cursor", of_type(Type::String), "`next_cursor` from the previous page.")
             .reads()
     }
 
     /// Its answer, which must be described before, is recorded under an `Idempotency-Key`.
     pub fn recorded(self) -> Self {
-        let about = "A repetition of the request with the same value gets the first answer again.";
+        let about = "A retry with the same value returns the original response.";
         self.header("Idempotency-Key", matching("^[!-~]+$", IDEMPOTENCY_KEY_BYTES_MAX), about).answer_header(
             REPLAYED_HEADER,
             Type::Boolean,
-            "Present if this is the answer to an earlier request.",
+            "Present if the response is replayed from an earlier request.",
         )
     }
 
     /// Its body has `wait_ms`.
     pub fn waits(self) -> Self {
         let about = "Milliseconds since the first attempt, which count against `wait_ms`. With this header one attempt waits \
-                     at most 20 s and is then refused: repeat it while time is left.";
+                     at most 20 s and is then rejected: retry while time remains.";
         self.header(WAITED_HEADER, integer(0, u64::MAX), about)
     }
 

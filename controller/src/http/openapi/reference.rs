@@ -120,7 +120,7 @@ fn operation(method: &str, path: &str, operation: &Value) -> [String; 7] {
     [
         format!("### {method} {path}"),
         format!("{}. {}", line(&operation["summary"]), line(&operation["description"])).trim().to_owned(),
-        if roles.is_empty() { "It needs no access token.".to_owned() } else { format!("Roles: {roles}.") },
+        if roles.is_empty() { "No access token required.".to_owned() } else { format!("Roles: {roles}.") },
         table(["parameter", "in", "type", "meaning"], parameters),
         body.unwrap_or_default(),
         table(["status", "body", "meaning"], answers),

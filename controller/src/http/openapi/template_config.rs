@@ -14,13 +14,15 @@ impl ToSchema for TemplateConfig {}
 
 impl PartialSchema for TemplateConfig {
     fn schema() -> RefOr<Schema> {
-        let key_domain = ObjectBuilder::new().schema_type(SchemaType::from_iter([Type::String, Type::Null])).description(Some(
-            "`HOST[:PORT]` under which its keys have URLs; by default the controller's `--default-key-domain`. It must not \
-             lie under a cluster's name.",
-        ));
+        let key_domain = ObjectBuilder::new()
+            .schema_type(SchemaType::from_iter([Type::String, Type::Null]))
+            .description(Some(
+                "`HOST[:PORT]` under which the template's key URLs are served; by default the controller's \
+             `--default-key-domain`. It must not be under a cluster's name.",
+            ));
         let about = format!(
-            "A `spawn_config` to store, of at most {TEMPLATE_BYTES_MAX} bytes. Other fields are refused, unless they are `null` \
-             or `false`."
+            "A `spawn_config` to store, of at most {TEMPLATE_BYTES_MAX} bytes. Other fields are rejected, unless they are \
+             `null` or `false`."
         );
         let mut config = of_type(Type::Object)
             .description(Some(about))

@@ -7,24 +7,24 @@ use holdfast_types::{AccessGrant, AccessRole, FieldError};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// POST `/ctrl/tokens`. An unknown field is refused: ignoring a misspelt limit would make a token without it.
+/// POST `/ctrl/tokens`. An unknown field is rejected: ignoring a misspelt limit would create a token without it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct CreateAccessToken {
-    /// Unique; for people and for the audit log.
+    /// A unique name, for display and for the audit log.
     #[schema(value_type = schemas::AccessTokenName)]
     pub name: String,
-    /// What its holder may do.
+    /// The role that the token grants.
     pub role: AccessRole,
-    /// The drone that it is for; with the role `drone` only, and always then.
+    /// The drone that may use the token. Required for the `drone` role, and not allowed for others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::DroneName>)]
     pub drone: Option<String>,
-    /// The only namespace whose keys it is for; with the role `connect` only.
+    /// The only namespace whose keys the token can access. Only for the `connect` role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::Namespace>)]
     pub namespace: Option<String>,
-    /// For how long it is valid, in milliseconds of cluster time; forever if absent.
+    /// Lifetime in milliseconds of cluster time; if absent, the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub expires_in_ms: Option<u64>,
@@ -54,12 +54,12 @@ impl CreateAccessToken {
 pub struct AccessTokenInfo {
     /// Its name.
     pub name: String,
-    /// What its holder may do.
+    /// The role that the token grants.
     #[serde(flatten)]
     pub grant: AccessGrant,
     /// Cluster time in milliseconds.
     pub created_at: u64,
-    /// For how long it is still valid, in milliseconds; forever if absent.
+    /// Remaining lifetime in milliseconds; absent if the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
 }
@@ -67,7 +67,7 @@ pub struct AccessTokenInfo {
 /// A new access token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct CreatedAccessToken {
-    /// What its holder sends as `Authorization: Bearer`. It is shown only here.
+    /// The secret to send as `Authorization: Bearer`. It is shown only here.
     pub secret: String,
     /// The rest.
     #[serde(flatten)]
@@ -79,17 +79,17 @@ pub struct CreatedAccessToken {
 pub struct AccessTokenPage {
     /// The rows.
     pub tokens: Vec<AccessTokenInfo>,
-    /// Pass as `cursor` for the next page; absent on the last.
+    /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }
 
-/// GET `/ctrl/access`: what the caller may do.
+/// GET `/ctrl/access`: the caller's permissions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AccessInfo {
-    /// What the controller checks: `tokens`, `forward` or `none`.
+    /// The controller's authentication mode: `tokens`, `forward` or `none`.
     pub auth: String,
-    /// Name of the caller's access token; absent if the controller checks none.
+    /// Name of the caller's access token; absent if the controller does not check tokens.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<String>,
     /// What its holder may do; absent if the controller checks none.

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// Why a request was refused, for programs: `code` in JSON.
+/// The machine-readable reason why a request was rejected: `code` in JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub enum ApiErrorKind {
     /// 409: the key is held with another tag, or its backend is ending and did not release it in time.
@@ -103,21 +103,21 @@ pub struct ApiError {
     pub message: String,
 }
 
-/// Why a request was refused.
+/// Why a request was rejected.
 #[derive(Debug, Serialize, Deserialize, ToSchema)]
 #[schema(as = ApiError)]
 pub struct ErrorJson {
-    /// Random. The controller's log has the same id.
+    /// A random id that also appears in the controller's log.
     id: String,
-    /// The nearest reason that Plane's clients know; absent with the status 401.
+    /// The closest reason that Plane's clients recognise; absent in a 401 response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = ApiErrorKind)]
     kind: Option<ApiErrorKind>,
-    /// Ours: the exact reason, for programs.
+    /// Ours: the exact, machine-readable reason.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = ApiErrorKind, required = true)]
     code: Option<ApiErrorKind>,
-    /// The reason, for people.
+    /// The human-readable reason.
     message: String,
 }
 

@@ -37,7 +37,7 @@ pub struct ProcessExecutable {
     /// Program and arguments; at least the program.
     #[schema(value_type = Vec<schemas::Argument>, min_items = 1)]
     pub command: Vec<String>,
-    /// Added to the environment; what Holdfast sets wins.
+    /// Added to the environment; variables set by Holdfast take precedence.
     #[serde(default)]
     #[schema(value_type = schemas::Environment)]
     pub env: BTreeMap<String, String>,
@@ -45,12 +45,12 @@ pub struct ProcessExecutable {
     #[serde(default)]
     #[schema(value_type = Option<schemas::Argument>)]
     pub cwd: Option<String>,
-    /// `USER` or `USER:GROUP` to run as, names or numbers of the drone's machine; the drone's user if absent. A drone with
-    /// `--backend-user` uses that user, and refuses any other.
+    /// `USER` or `USER:GROUP` to run as, by name or numeric id on the drone's machine; the drone's user if absent. A drone with
+    /// `--backend-user` uses that user, and rejects any other.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// What all of its processes may use together.
+    /// Resource limits for all of its processes combined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_limits: Option<ProcessLimits>,
 }
@@ -58,13 +58,13 @@ pub struct ProcessExecutable {
 /// Limits of a process backend. A drone that cannot enforce them does not start it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ProcessLimits {
-    /// Memory and swap together. Above it the kernel kills the largest process.
+    /// Limit on memory plus swap. If it is exceeded, the kernel kills the largest process.
     #[schema(value_type = Option<schemas::MemoryBytes>)]
     pub memory_limit_bytes: Option<u64>,
-    /// Percent of one CPU; 200 are two CPUs.
+    /// Percent of one CPU; 200 means two CPUs.
     #[schema(value_type = Option<schemas::CpuPercent>)]
     pub cpu_percent: Option<u64>,
-    /// Processes and threads. Above it no further one can be started.
+    /// Maximum number of processes and threads. At the limit, no more can be started.
     #[schema(value_type = Option<schemas::ProcessCount>)]
     pub processes_max: Option<u64>,
 }
@@ -83,7 +83,7 @@ pub struct DockerExecutable {
     #[serde(default)]
     #[schema(value_type = Option<schemas::RegistryCredentials>)]
     pub credentials: Option<Value>,
-    /// Added to the environment; what Holdfast sets wins.
+    /// Added to the environment; variables set by Holdfast take precedence.
     #[serde(default)]
     pub env: BTreeMap<String, String>,
     /// CPU, memory and disk limits.

@@ -13,7 +13,7 @@ use utoipa::openapi::Type;
 use utoipa::openapi::schema::{AdditionalProperties, OneOfBuilder};
 
 named_schemas! {
-    /// What a program that holds a key calls itself.
+    /// The self-reported name of a program that holds a key.
     Holder = text(HOLDER_BYTES_MAX).min_length(Some(1));
     /// The name of a user.
     User = text(USER_BYTES_MAX);
@@ -21,13 +21,13 @@ named_schemas! {
     AccessTokenName = text(ACCESS_TOKEN_NAME_BYTES_MAX).min_length(Some(1));
     /// The name of a template.
     TemplateName = matching("^[a-z0-9-]+$", crate::limits::NAME_BYTES_MAX);
-    /// A pool of drones. The empty one is the default.
+    /// A pool of drones. The default is the empty string.
     Pool = text(POOL_BYTES_MAX);
     /// One label of a host name.
     Subdomain = matching("^[A-Za-z0-9]+(-+[A-Za-z0-9]+)*$", SUBDOMAIN_BYTES_MAX);
-    /// A path that is answered with a status from 200 to 399 once the backend is ready.
+    /// A path that returns a status from 200 to 399 once the backend is ready.
     ReadyPath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
-    /// A path that is answered with a status below 500 while the backend is alive.
+    /// A path that returns a status below 500 while the backend is alive.
     LivePath = matching("^/[!-~]*$", READY_PATH_BYTES_MAX);
     /// An argument of a program, a path, or the value of an environment variable.
     Argument = matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX);
@@ -37,7 +37,7 @@ named_schemas! {
         .additional_properties(Some(matching(r"^[^\x00]*$", EXEC_STRING_BYTES_MAX)));
     /// Fields of the caller's choice, at most 4 KiB of JSON. The proxy passes them to the backend.
     UserData = of_type(Type::Object).additional_properties(Some(AdditionalProperties::FreeForm(true)));
-    /// A position in the history of keys: a log index, and perhaps the number of an event within that entry.
+    /// A position in the history of keys: a log index, and optionally the number of an event within that entry.
     Position = of_type(Type::String).pattern(Some(r"^[0-9]+(\.[0-9]+)?$"));
     /// Milliseconds. One request waits at most 120000.
     WaitMs = integer(0, u64::MAX);
@@ -59,15 +59,15 @@ named_schemas! {
     CpuPercent = integer(*CPU_PERCENT.start(), *CPU_PERCENT.end());
     /// Processes and threads.
     ProcessCount = integer(*PROCESSES_MAX.start(), *PROCESSES_MAX.end());
-    /// When the drone fetches an image.
+    /// When the drone pulls an image.
     PullPolicy = words(&["IfNotPresent", "Always", "Never"]);
-    /// `true` for a folder named after the key, or a path below the drone's mount base.
+    /// `true` for a directory named after the key, or a path below the drone's mount base.
     Mount = OneOfBuilder::new().item(of_type(Type::Boolean)).item(of_type(Type::String));
 }
 
 const _: () = assert!(WAIT_MS_MAX == 120_000, "the description of WaitMs names it");
 
-/// An account at a registry of images.
+/// Credentials for an image registry.
 #[derive(Debug, ToSchema)]
 pub struct RegistryCredentials {
     /// Name of the account.
@@ -76,28 +76,28 @@ pub struct RegistryCredentials {
     pub password: String,
 }
 
-/// What a container may use. The drone checks these fields: if one is wrong, the backend ends with a message.
+/// Resource limits of a container. The drone validates these fields: if one is invalid, the backend terminates with a message.
 #[derive(Debug, ToSchema)]
 pub struct ContainerLimits {
-    /// The period over which the use of CPU is measured, in microseconds: 1000 to 1000000.
+    /// The period over which CPU usage is measured, in microseconds: 1000 to 1000000.
     pub cpu_period: Option<u64>,
     /// Percent of one CPU: 1 to 255.
     pub cpu_period_percent: Option<u64>,
-    /// CPU time in all, in seconds.
+    /// Total CPU time limit, in seconds.
     pub cpu_time_limit: Option<u64>,
-    /// Most memory.
+    /// Maximum memory.
     pub memory_limit_bytes: Option<u64>,
-    /// Most disk space, if the engine's storage can limit it.
+    /// Maximum disk space, if the engine's storage can limit it.
     pub disk_limit_bytes: Option<u64>,
 }
 
-/// What the caller may do. It is empty if the controller checks no access tokens.
+/// The caller's permissions. Empty if the controller does not check access tokens.
 #[derive(Debug, ToSchema)]
 pub struct CallerGrant {
     /// The role of the caller's access token.
     pub role: Option<AccessRole>,
     /// The only drone that may use the token.
     pub drone: Option<String>,
-    /// The only namespace whose keys the token is for.
+    /// The only namespace whose keys the token can access.
     pub namespace: Option<String>,
 }

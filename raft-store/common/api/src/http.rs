@@ -50,16 +50,16 @@ pub struct ConnectRequest {
     /// What to start if the key is free.
     #[serde(default)]
     pub spawn_config: Option<SpawnConfig>,
-    /// Named in the connection token. Refused if the backend has a static token.
+    /// The user named in the connection token. Rejected if the backend has a static token.
     #[serde(default)]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
-    /// Passed along with the connection. Refused if the backend has a static token.
+    /// Passed along with the connection. Rejected if the backend has a static token.
     #[serde(default)]
     #[schema(value_type = schemas::UserData)]
     pub auth: Map<String, Value>,
-    /// Ours: how long to wait for a key whose backend is going away, or for drones that are just connecting, in milliseconds.
-    /// By default 40 s, which outlasts the default grace period; more than two minutes count as two.
+    /// Ours: how long to wait for a key whose backend is terminating, or for drones that are still connecting, in milliseconds.
+    /// By default 40 s, which outlasts the default grace period; capped at two minutes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
@@ -98,14 +98,14 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(value_type = schemas::Pool)]
     pub pool: String,
-    /// What to run. It is kept as JSON, so that newer drones may know more forms than this controller.
+    /// What to run. Stored as JSON, so newer drones can support forms that this controller does not know.
     #[schema(value_type = schemas::Executable)]
     pub executable: Value,
-    /// Ended this long after it was scheduled, in seconds of cluster time; 0: at once.
+    /// The backend is terminated this long after it was scheduled, in seconds of cluster time; 0 means immediately.
     #[serde(default)]
     #[schema(minimum = 0)]
     pub lifetime_limit_seconds: Option<i32>,
-    /// Ended after this long without a connection, in seconds; 0: as soon as it has none.
+    /// The backend is terminated after this long without a connection, in seconds; 0 means as soon as it has none.
     #[serde(default)]
     #[schema(minimum = 0)]
     pub max_idle_seconds: Option<i32>,
@@ -117,19 +117,19 @@ pub struct SpawnConfig {
     #[serde(default)]
     #[schema(value_type = Option<schemas::Subdomain>)]
     pub subdomain: Option<String>,
-    /// Ours: only drones with these labels.
+    /// Ours: schedule only on drones with these labels.
     #[serde(default, skip_serializing_if = "Labels::is_empty")]
     #[schema(value_type = schemas::Labels)]
     pub labels: Labels,
-    /// Ours: time between SIGTERM and SIGKILL of an end that was asked for; by default 30.
+    /// Ours: time between SIGTERM and SIGKILL in a requested termination; by default 30.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::GraceSeconds>)]
     pub grace_seconds: Option<u32>,
-    /// Ours: a backend that is not ready within this time after its start is ended; by default 300.
+    /// Ours: a backend that is not ready within this time after starting is terminated; by default 300.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::ReadySeconds>)]
     pub ready_timeout_seconds: Option<u32>,
-    /// Ours: when it is ready; by default when `HEAD /` gets any HTTP answer.
+    /// Ours: the readiness check; by default the backend is ready once `HEAD /` returns any HTTP response.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ready: Option<ReadyCheck>,
 }
@@ -178,11 +178,11 @@ pub struct ConnectResponse {
     pub backend_id: String,
     /// Whether this request started it.
     pub spawned: bool,
-    /// Its status when the answer was made.
+    /// Its status at the time of the response.
     pub status: BackendStatus,
     /// Connection token.
     pub token: String,
-    /// Where a proxy serves it.
+    /// The URL at which a proxy serves it.
     pub url: String,
     /// Its subdomain.
     pub subdomain: Option<String>,
@@ -211,24 +211,24 @@ pub struct ConnectResponse {
 pub struct BackendStatusMessage {
     /// Status.
     pub status: BackendStatus,
-    /// Why it ends or ended; absent while it does not.
+    /// Why it is terminating or has terminated; otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_reason: Option<TerminationReason>,
-    /// Whether it got a grace period.
+    /// Whether it was given a grace period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_kind: Option<TerminationKind>,
-    /// Whether it exited with another code than 0; only when terminated.
+    /// Whether it exited with a non-zero code; only when terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_error: Option<bool>,
-    /// When the controllers recorded it, cluster time in milliseconds.
+    /// When the controllers recorded it, in milliseconds of cluster time.
     pub time: u64,
-    /// Ours: its exit code, 128 + the signal if one ended it.
+    /// Ours: its exit code, or 128 + the signal number if a signal terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// Ours: the signal that ended it.
+    /// Ours: the signal that terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i32>,
-    /// Ours: why it was not started, or did not get ready; for people.
+    /// Ours: why it was not started or did not become ready, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
 }
@@ -253,18 +253,18 @@ pub struct ClusterState {
     pub proxies: Vec<NodeState>,
 }
 
-/// A drone in Plane's form; ages in whole seconds.
+/// A drone in Plane's format; ages in whole seconds.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DroneState {
-    /// Heard of recently enough to be scheduled to.
+    /// Heard from recently enough to be eligible for scheduling.
     pub ready: bool,
-    /// Takes no new backends, because an operator drains it or because it is shutting down.
+    /// Accepts no new backends, because an operator is draining it or because it is shutting down.
     pub draining: bool,
     /// Seconds since its last heartbeat.
     pub last_heartbeat_age: i64,
-    /// Backends that have not terminated.
+    /// Number of backends that have not terminated.
     pub backend_count: u64,
-    /// Ours: when its remaining backends are asked to end, cluster time in milliseconds.
+    /// Ours: when its remaining backends are asked to terminate, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_deadline: Option<u64>,
     /// Its name, version and controller.
@@ -276,13 +276,13 @@ pub struct DroneState {
 pub struct NodeState {
     /// `{"Drone": "dr-a"}` or `{"Proxy": "px-a"}`.
     pub name: NodeName,
-    /// Version it gave in its handshake.
+    /// Version reported in its handshake.
     pub plane_version: String,
-    /// Git hash it gave in its handshake.
+    /// Git hash reported in its handshake.
     pub plane_hash: String,
     /// The controller it is connected to.
     pub controller: String,
-    /// Seconds since that controller was heard of.
+    /// Seconds since that controller was last heard from.
     pub controller_heartbeat_age: i64,
 }
 
@@ -295,16 +295,16 @@ pub enum NodeName {
     Proxy(String),
 }
 
-/// POST `/ctrl/c/{cluster}/d/{drone}/drain`. All of it is ours: without a body the drone takes no new backends, and
-/// those it has stay.
+/// POST `/ctrl/c/{cluster}/d/{drone}/drain`. The entire body is a Holdfast extension. Without it, the drone accepts no new
+/// backends and keeps its existing ones.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct DrainRequest {
-    /// After how long the remaining backends are asked to end, in milliseconds of cluster time. Without it, an earlier
-    /// deadline stands.
+    /// Delay before the remaining backends are asked to terminate, in milliseconds of cluster time. If absent, a previously set
+    /// deadline still applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::DrainMs>)]
     pub deadline_ms: Option<u64>,
-    /// Let the drone take backends again, and forget its deadline.
+    /// Let the drone accept backends again, and clear its deadline.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undo: bool,
 }
@@ -329,21 +329,21 @@ impl DrainRequest {
 /// POST `/ctrl/c/{cluster}/d/{drone}/lost`. The body may be absent.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LostRequest {
-    /// The incarnation that is dead, as `/ctrl/drones` shows it; the present one if absent. A request that names it is safe
-    /// to repeat: it never reaches a drone that was started since.
+    /// The incarnation that is dead, as `/ctrl/drones` shows it; the current one if absent. A request that specifies it is safe
+    /// to retry: it never affects a drone started since then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub incarnation: Option<String>,
-    /// Let drones that give no incarnation, which Plane's are, use the name again.
+    /// Let drones that report no incarnation (Plane's drones) use the name again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub undo: bool,
 }
 
-/// Answer to POST `/ctrl/c/{cluster}/d/{drone}/drain`, and to others that say whether anything changed.
+/// The response to POST `/ctrl/c/{cluster}/d/{drone}/drain`, and to other requests that report whether anything changed.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct DrainResult {
     /// Whether anything changed.
     pub updated: bool,
-    /// Ours, of a drain: backends of the drone that have not terminated.
+    /// Ours: for a drain, the number of the drone's backends that have not terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining: Option<u64>,
 }
@@ -386,7 +386,7 @@ pub struct KeyInfo {
     /// The drone that backend was scheduled to; empty if a program holds the key.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub drone: String,
-    /// What the program that holds it calls itself; absent if a backend does.
+    /// The self-reported name of the program that holds the key; absent if a backend holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
     /// Fencing token.
@@ -397,10 +397,9 @@ pub struct KeyInfo {
     pub acquired_at: u64,
     /// Cluster time in milliseconds.
     pub expires_at: u64,
-    /// Cluster time until `expires_at` in milliseconds, negative once it is past.
+    /// Cluster time until `expires_at` in milliseconds, negative once it has passed.
     pub expires_in_ms: i64,
-    /// For how long each renewal holds the key, in milliseconds of cluster time. Controllers of 1f9606c omit it for
-    /// backends.
+    /// How long each renewal holds the key, in milliseconds of cluster time. Controllers of 1f9606c omit it for backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
 }
@@ -410,11 +409,11 @@ pub struct KeyInfo {
 pub struct KeyPage {
     /// The rows.
     pub keys: Vec<KeyInfo>,
-    /// The page is exactly as of this log index. A watch from the index of the first page misses nothing; it repeats what had
-    /// happened to the keys of a later page before that was read.
+    /// The page reflects the state at exactly this log index. A watch from the index of the first page misses nothing; for keys
+    /// on a later page, it repeats the events from before that page was read.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub index: Option<u64>,
-    /// Pass as `cursor` for the next page; absent on the last.
+    /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }
@@ -432,7 +431,7 @@ pub struct BackendInfo {
     pub drone: String,
     /// Status.
     pub status: BackendStatus,
-    /// Where it answers, while waiting or ready.
+    /// The address it listens on, while waiting or ready.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub address: Option<SocketAddr>,
@@ -442,44 +441,45 @@ pub struct BackendInfo {
     pub created_at: u64,
     /// Cluster time of the last change of status, in milliseconds.
     pub status_at: u64,
-    /// Why it ends or ended; absent while it does not.
+    /// Why it is terminating or has terminated; otherwise absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_reason: Option<TerminationReason>,
-    /// Whether it got a grace period.
+    /// Whether it was given a grace period.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub termination_kind: Option<TerminationKind>,
-    /// Its exit code, 128 + the signal if one ended it.
+    /// Its exit code, or 128 + the signal number if a signal terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exit_code: Option<i32>,
-    /// The signal that ended it.
+    /// The signal that terminated it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signal: Option<i32>,
-    /// Why it was not started, or did not get ready; for people.
+    /// Why it was not started or did not become ready, in human-readable form.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub message: Option<String>,
-    /// What it uses, as its drone said last. From the controller that the drone is connected to, and from any other if
-    /// `prefix` is its whole id.
+    /// Resource usage as last reported by its drone. Returned by the controller that the drone is connected to, and by any other
+    /// if `prefix` is the full backend id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<BackendMetrics>,
 }
 
-/// What a backend uses, as Plane's drones say it. Memory in bytes; CPU in nanoseconds since the message before.
+/// A backend's resource usage, as Plane's drones report it. Memory is in bytes; CPU time is in nanoseconds since the previous
+/// message.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct BackendMetrics {
     /// The backend.
     pub backend_id: String,
-    /// Without what the page cache could give back.
+    /// Memory usage, excluding reclaimable page cache.
     pub mem_used: u64,
-    /// With it.
+    /// Memory usage, including reclaimable page cache.
     pub mem_total: u64,
-    /// Pages in use.
+    /// Memory in active pages.
     pub mem_active: u64,
-    /// Pages that can be taken back.
+    /// Memory in reclaimable pages.
     pub mem_inactive: u64,
-    /// Pages that can't be taken back.
+    /// Memory in pages that cannot be reclaimed.
     pub mem_unevictable: u64,
-    /// The limit, or what the machine has.
+    /// The memory limit, or else the machine's total memory.
     pub mem_limit: u64,
     /// CPU time of the backend.
     pub cpu_used: u64,
@@ -492,7 +492,7 @@ pub struct BackendMetrics {
 pub struct BackendPage {
     /// The rows.
     pub backends: Vec<BackendInfo>,
-    /// Pass as `cursor` for the next page; absent on the last.
+    /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }
@@ -508,35 +508,35 @@ pub struct DroneInfo {
     pub cluster: String,
     /// Pool.
     pub pool: String,
-    /// One run of its process; of a drone of Plane's, one session.
+    /// Identifies one run of the drone's process, or one session of a Plane drone.
     #[serde(default)]
     pub incarnation: String,
     /// An operator declared that its machine is dead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
-    /// Heard of recently enough to be scheduled to, and not draining.
+    /// Heard from recently enough to be eligible for scheduling, and not draining.
     pub ready: bool,
-    /// Takes no new backends, because an operator drains it or because it is shutting down.
+    /// Accepts no new backends, because an operator is draining it or because it is shutting down.
     pub draining: bool,
     /// The drone is shutting down.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub stopping: bool,
-    /// When its remaining backends are asked to end, cluster time in milliseconds.
+    /// When its remaining backends are asked to terminate, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drain_deadline: Option<u64>,
-    /// Backends that have not terminated.
+    /// Number of backends that have not terminated.
     pub backend_count: u64,
     /// What it said of itself.
     #[serde(flatten)]
     pub offer: Offer,
-    /// Milliseconds of cluster time since its last heartbeat; absent before the first of its incarnation.
+    /// Milliseconds of cluster time since its last heartbeat; absent until the first heartbeat of this incarnation.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_heartbeat_age_ms: Option<u64>,
-    /// How much faster its clock runs than that of the controller it is connected to, in millionths; absent until
+    /// How much faster its clock runs than that of the controller it is connected to, in parts per million; absent until
     /// measured. Leases allow for 5 %.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub clock_error_ppm: Option<i32>,
-    /// Version it gave in its handshake.
+    /// Version reported in its handshake.
     pub version: String,
 }
 
@@ -545,7 +545,7 @@ pub struct DroneInfo {
 pub struct DronePage {
     /// The rows.
     pub drones: Vec<DroneInfo>,
-    /// Pass as `cursor` for the next page; absent on the last.
+    /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }

@@ -10,30 +10,30 @@ use holdfast_types::{FieldError, KeyConfig, names::check_text};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// POST `/ctrl/key/acquire`. A held key is never acquired, not even by the program that holds it. Only a repetition under the
-/// same claim or `Idempotency-Key` gets the same token again.
+/// POST `/ctrl/key/acquire`. A held key cannot be acquired, not even by the program that holds it. Only a retry with the same
+/// claim or `Idempotency-Key` gets the same token again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct AcquireLock {
     /// Name of the key.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// Its namespace.
+    /// The key's namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// Its tag.
+    /// The key's tag.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Tag)]
     pub tag: String,
-    /// What the program calls itself. It is shown, and nothing is decided by it.
+    /// The program's self-reported name, for display only.
     #[schema(value_type = schemas::Holder)]
     pub holder: String,
     /// How long the key is held after each renewal, in milliseconds of cluster time. By default the cluster's expiry, and at
     /// most its ceiling.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// How long to wait while another holds the key, in milliseconds; by default not at all. The client libraries
-    /// honour any wait, in several requests.
+    /// How long to wait for a held key, in milliseconds; by default no wait. The client libraries honour any duration by sending
+    /// several requests.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::WaitMs>)]
     pub wait_ms: Option<u64>,
@@ -58,13 +58,13 @@ impl AcquireLock {
     }
 }
 
-/// POST `/ctrl/key/renew` and `/ctrl/key/release`. Each request is decided by the token, and never answered from a record.
+/// POST `/ctrl/key/renew` and `/ctrl/key/release`. Each request is checked against the token; responses are never replayed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct HeldLock {
     /// Name of the key.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// Its namespace.
+    /// The key's namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
@@ -72,13 +72,13 @@ pub struct HeldLock {
     pub token: u64,
 }
 
-/// POST `/ctrl/key/withdraw`: gives up an acquisition whose token the caller never got.
+/// POST `/ctrl/key/withdraw`: abandons an acquisition whose token the caller never received.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct WithdrawClaim {
     /// Name of the key.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// Its namespace.
+    /// The key's namespace.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
@@ -86,15 +86,15 @@ pub struct WithdrawClaim {
     pub claim: String,
 }
 
-/// A program holds the key. All times count from the moment when it first sent the request.
+/// The lease of a program that holds a key. All times are measured from when the program first sent the request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LockLease {
     /// Fencing token: larger than that of every earlier holder.
     pub token: u64,
     /// When to renew, in milliseconds.
     pub renew_in_ms: u64,
-    /// When to end the work gracefully unless the key was renewed, in milliseconds.
+    /// When to stop the work gracefully unless the key was renewed, in milliseconds.
     pub soft_in_ms: u64,
-    /// When the work must have ended, in milliseconds.
+    /// When the work must have stopped, in milliseconds.
     pub hard_in_ms: u64,
 }

@@ -40,11 +40,11 @@ pub struct RunOptions {
     pub request_id: Option<String>,
 }
 
-/// When a backend is ready.
+/// The readiness check of a backend.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum ReadyCheck {
-    /// When `GET` of this path is answered with a status from 200 to 399.
+    /// When `GET` of this path returns a status from 200 to 399.
     #[schema(value_type = schemas::ReadyPath)]
     Http(String),
     /// When it accepts connections.
@@ -57,7 +57,7 @@ pub enum ReadyCheck {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct LiveCheck {
-    /// A probe succeeds if `GET` of this path is answered with a status below 500.
+    /// A probe succeeds if `GET` of this path returns a status below 500.
     #[schema(value_type = schemas::LivePath)]
     pub http: String,
     /// Time between two probes, which is also the timeout of each; by default 10.

@@ -20,7 +20,7 @@ pub enum Executable {
 /// More fields of a [`ProcessExecutable`].
 #[derive(Debug, ToSchema)]
 pub struct ProcessOptions {
-    /// `true` or a path under the drone's mount base. The process starts there, and `HOLDFAST_MOUNT_DIR` names it.
+    /// `true` or a path under the drone's mount base. The process starts there, and `HOLDFAST_MOUNT_DIR` contains the path.
     #[schema(value_type = Option<Mount>)]
     pub mount: Option<serde_json::Value>,
 }

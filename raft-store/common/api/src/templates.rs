@@ -22,7 +22,7 @@ pub struct Extended<Released, More> {
     pub more: More,
 }
 
-/// More fields of a backend or a held key.
+/// Additional fields of a backend or a held key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StartedFrom {
     /// The template that the backend was started from.
@@ -36,7 +36,8 @@ pub struct StartedFrom {
 /// More fields of an access token.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Restriction {
-    /// The token connects only by these templates, and ends and reads only their backends; with the role `connect` only.
+    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
+    /// role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
     pub templates: Option<Vec<String>>,
@@ -49,10 +50,10 @@ pub struct TemplateInfo {
     pub name: String,
     /// The log index of its last write.
     pub version: u64,
-    /// How many kept keys name it. Absent for a token of one namespace.
+    /// Number of kept keys that reference it. Absent if the token is restricted to one namespace.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_keys: Option<u64>,
-    /// What was stored, with `cluster` and any `key_domain` filled in. Only administrators see the values of `env` and
+    /// The stored configuration, with `cluster` and any `key_domain` filled in. Only administrators see the values of `env` and
     /// `credentials`; others get `null` for each.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
@@ -63,7 +64,7 @@ pub struct TemplateInfo {
 pub struct TemplatePage {
     /// The rows.
     pub templates: Vec<TemplateInfo>,
-    /// Pass as `cursor` for the next page; absent on the last.
+    /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }
@@ -75,7 +76,7 @@ pub struct KeepKey {
     /// The key's name.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// Its namespace.
+    /// The key's namespace.
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
@@ -83,23 +84,23 @@ pub struct KeepKey {
     #[serde(default)]
     #[schema(value_type = schemas::Tag)]
     pub tag: String,
-    /// What is started whenever it is free.
+    /// The template to start whenever the key is free.
     #[schema(value_type = schemas::TemplateName)]
     pub template: String,
 }
 
-/// POST `/ctrl/key/revoke`. An unknown field is refused: a misspelt one would revoke other tokens than were meant.
+/// POST `/ctrl/key/revoke`. An unknown field is rejected: a misspelt one would revoke the wrong tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct RevokeKeyTokens {
     /// The key's name.
     #[schema(value_type = schemas::Name)]
     pub name: String,
-    /// Its namespace.
+    /// The key's namespace.
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// Whose key URLs and connection tokens are revoked; everyone's if absent.
+    /// The user whose key URLs and connection tokens are revoked; all users if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
@@ -111,22 +112,22 @@ pub struct KeptKeyInfo {
     /// The key.
     #[serde(flatten)]
     pub key: KeyConfig,
-    /// What is started whenever it is free; absent if it is only suspended.
+    /// The template to start whenever the key is free; absent if it is only suspended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
     /// Whether `prevent-renewal` has suspended its starts.
     pub suspended: bool,
-    /// Whether anything holds it now.
+    /// Whether the key is currently held.
     pub held: bool,
     /// The backend that holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<KeptBackend>,
-    /// How many of its last backends in a row ended within 10 s of their start.
+    /// Number of consecutive most recent backends that terminated within 10 s of starting.
     pub quick_ends: u32,
-    /// The last backend that ended, whose status and output say why.
+    /// The most recently terminated backend. Its status and output show why it terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub last_backend: Option<String>,
-    /// How long the back-off of a free key still lasts, in milliseconds.
+    /// Remaining backoff of a free key, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_in_ms: Option<u64>,
 }
@@ -142,7 +143,7 @@ pub struct KeptBackend {
     pub drone: String,
     /// Its status.
     pub status: BackendStatus,
-    /// Whether its end was requested or has begun.
+    /// Whether its termination was requested or has begun.
     pub ending: bool,
     /// Milliseconds since it was scheduled.
     pub age_ms: u64,
@@ -151,12 +152,12 @@ pub struct KeptBackend {
     pub from: StartedFrom,
 }
 
-/// One page of GET `/ctrl/keys/kept`. With a filter it can be empty although others follow.
+/// One page of GET `/ctrl/keys/kept`. With a filter a page can be empty even if more follow.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct KeptKeyPage {
     /// The rows.
     pub keys: Vec<KeptKeyInfo>,
-    /// Pass as `cursor` for the next page; absent on the last.
+    /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
 }

@@ -69,7 +69,7 @@ impl From<KeyPosition> for String {
     }
 }
 
-/// What has happened to a key.
+/// The type of a key event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum KeyEventKind {
@@ -95,18 +95,18 @@ impl KeyEventKind {
     }
 }
 
-/// An event of a watch.
+/// A watch event.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct KeyEvent {
-    /// What has happened.
+    /// The type of event.
     pub kind: KeyEventKind,
-    /// A watch from this position gives the events after this one. A renewal has none: it is not kept.
+    /// A watch from this position returns the events after this one. Absent for renewals, which are not retained.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::Position>)]
     pub id: Option<KeyPosition>,
     /// Name of the key.
     pub name: String,
-    /// Its namespace.
+    /// The key's namespace.
     #[serde(default)]
     pub namespace: String,
     /// Fencing token of the holder that the event is about.
@@ -119,7 +119,7 @@ pub struct KeyEvent {
     /// The backend that has acquired the key.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<String>,
-    /// What the program calls itself that has acquired the key without a drone.
+    /// The self-reported name of the program that acquired the key without a drone.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub holder: Option<String>,
     /// When a renewed key will expire, in milliseconds of cluster time.

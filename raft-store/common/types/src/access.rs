@@ -52,10 +52,10 @@ impl FromStr for AccessRole {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode, Serialize, Deserialize, ToSchema)]
 pub struct AccessGrant {
     pub role: AccessRole,
-    /// The only drone that may use the token. Only the role `drone` has it, and always.
+    /// The only drone that may use the token. Always set for the `drone` role, and never for others.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub drone: Option<String>,
-    /// The only namespace whose keys the token is for. Only the role `connect` can have it.
+    /// The only namespace whose keys the token can access. Only for the `connect` role.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub namespace: Option<String>,
 }

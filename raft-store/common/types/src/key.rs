@@ -6,7 +6,7 @@ use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// A key as requests name it. `(namespace, name)` is unique in the whole store.
+/// A key as specified in requests. `(namespace, name)` is unique in the whole store.
 #[derive(
     Debug,
     Clone,
@@ -30,7 +30,7 @@ pub struct KeyConfig {
     #[serde(default)]
     #[schema(value_type = schemas::Namespace)]
     pub namespace: String,
-    /// A connect with another tag than the holder's is refused.
+    /// A connect request whose tag differs from the holder's is rejected.
     #[serde(default)]
     #[schema(value_type = schemas::Tag)]
     pub tag: String,

@@ -30,13 +30,13 @@ pub fn heartbeat_ms(renew_ms: u64) -> u64 {
     (renew_ms / 6).clamp(HEARTBEAT_MS_MIN, HEARTBEAT_MS_MAX)
 }
 
-/// The timeline of a lease. Its durations count from the acquisition or the last renewal: the first three on the holder's
+/// The timeline of a lease. Its durations are measured from the acquisition or the last renewal: the first three on the holder's
 /// clock, the last in cluster time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct LeaseConfig {
     /// When the drone should renew.
     pub renew_ms: u64,
-    /// When the drone ends the backend gracefully.
+    /// When the drone terminates the backend gracefully.
     pub soft_terminate_ms: u64,
     /// When the drone kills the backend.
     pub hard_terminate_ms: u64,

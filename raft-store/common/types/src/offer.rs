@@ -12,14 +12,14 @@ use utoipa::ToSchema;
 /// Names with values, of the operator's choice.
 pub type Labels = BTreeMap<String, String>;
 
-/// What a drone says of itself when it registers.
+/// What a drone reports about itself when it registers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
 pub struct Offer {
     /// A backend can ask for drones with certain labels.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     #[schema(value_type = schemas::Labels)]
     pub labels: Labels,
-    /// It takes no more backends at a time.
+    /// Maximum number of concurrent backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_backends: Option<u32>,
 }

@@ -55,9 +55,9 @@ pub fn words(all: &[&str]) -> ObjectBuilder {
 named_schemas! {
     /// The name of a key, unique in its namespace.
     Name = text(KEY_NAME_BYTES_MAX).min_length(Some(1));
-    /// A namespace of keys. The empty one is the default.
+    /// A namespace of keys. The default is the empty string.
     Namespace = text(KEY_NAMESPACE_BYTES_MAX);
-    /// What the holder of a key has attached to it.
+    /// A value that the holder attaches to a key.
     Tag = text(KEY_TAG_BYTES_MAX);
     /// The id of a backend.
     BackendId = matching("^[a-z0-9-]+$", NAME_BYTES_MAX);
@@ -67,7 +67,7 @@ named_schemas! {
     ClusterName = matching(&format!(r"^([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:{PORT})?$"), CLUSTER_BYTES_MAX);
     /// `HOST:PORT` at which other controllers reach a member, with an IPv6 address in brackets.
     PeerAddress = of_type(Type::String).pattern(Some(format!("^.+:{PORT}$")));
-    /// Names with values, of the operator's choice.
+    /// Name-value pairs chosen by the operator.
     Labels = of_type(Type::Object)
         .property_names(Some(text(LABEL_BYTES_MAX).min_length(Some(1)).build()))
         .additional_properties(Some(text(LABEL_BYTES_MAX)))

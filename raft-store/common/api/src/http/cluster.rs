@@ -6,7 +6,7 @@ use holdfast_types::lease::LeaseConfig;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-/// GET `/ctrl/cluster`: the cluster, and how the answering controller reaches its members.
+/// GET `/ctrl/cluster`: the cluster, and how the responding controller reaches its members.
 // New fields go here. Programs may build or destructure a `ClusterInfo` or `MemberInfo`, so a field there would break them.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
@@ -14,16 +14,17 @@ pub struct ClusterView {
     /// Members, leader and lease.
     #[serde(flatten)]
     pub info: ClusterInfo,
-    /// Member id of the answering controller; absent from controllers that do not say.
+    /// Member id of the responding controller; absent from controllers that do not report it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answered_by: Option<u64>,
-    /// The members that answer this controller now, itself included; absent from controllers that do not measure.
+    /// The members that currently respond to this controller, itself included; absent from controllers that do not measure round
+    /// trips.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub round_trips: Vec<RoundTrip>,
-    /// Why this controller knows no usable leader. Without one, only `consistency=local` is served.
+    /// Why this controller has no usable leader. Without one, only `consistency=local` is served.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub no_leader: Option<NoLeaderReason>,
-    /// The longest ttl of a key, in milliseconds; absent before the cluster is formed, and from controllers of 1f9606c.
+    /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed, and from controllers of 1f9606c.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
 }
@@ -34,28 +35,28 @@ impl From<ClusterInfo> for ClusterView {
     }
 }
 
-/// The measured round trip from the answering controller to a member.
+/// The measured round trip from the responding controller to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct RoundTrip {
     /// Member id.
     pub member: u64,
-    /// In milliseconds; 0 for the answering controller.
+    /// In milliseconds; 0 for the responding controller.
     pub ms: f64,
 }
 
-/// Why a controller knows no usable leader.
+/// Why a controller has no usable leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct NoLeaderReason {
-    /// `no_majority` (too few voters answer it), `slow_majority` (enough answer, but too slowly) or `electing`.
+    /// `no_majority` (too few voters respond to it), `slow_majority` (enough respond, but too slowly) or `electing`.
     pub cause: String,
-    /// For people: which members answer, and how fast.
+    /// Human-readable detail: which members respond, and how fast.
     pub detail: String,
 }
 
 /// Members, leader and lease of a cluster.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
 pub struct ClusterInfo {
-    /// Random, made when the cluster was formed; absent before.
+    /// A random id generated when the cluster is formed; absent until then.
     pub cluster_id: Option<String>,
     /// Member id of the leader.
     pub leader: Option<u64>,
@@ -72,7 +73,7 @@ pub struct ClusterInfo {
     pub checksum_agreement: ChecksumAgreement,
     /// Lease durations; absent before the cluster is formed.
     pub lease: Option<LeaseConfig>,
-    /// Which commands and records every member understands; 0 from controllers that do not say.
+    /// Which commands and records every member understands; 0 from controllers that do not report it.
     #[serde(default)]
     pub format_level: u32,
 }
@@ -82,54 +83,54 @@ pub struct ClusterInfo {
 pub struct MemberInfo {
     /// Member id.
     pub id: u64,
-    /// Its advertised URL, if known here.
+    /// Its advertised URL, if known to this controller.
     pub url: Option<String>,
     /// Its peer address.
     pub peer_addr: String,
     /// Identity of the disk that the id belongs to, hexadecimal.
     #[serde(default)]
     pub identity: String,
-    /// Why the answering controller can't talk to it, and what to do; absent if it can.
+    /// Why the responding controller can't talk to it, and what to do; absent if it can.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub problem: Option<String>,
-    /// Version of its program, if known here.
+    /// Its software version, if known to this controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
-    /// The newest format level that it knows, if known here.
+    /// The highest format level that it supports, if known to this controller.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub format_level_max: Option<u32>,
     /// `leader`, `follower`, `learner` or `unknown`.
     pub role: String,
-    /// Whether it has answered the leader lately; only from the leader.
+    /// Whether it has responded to the leader recently; reported only by the leader.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub answers: Option<bool>,
-    /// Last log index known here.
+    /// Last log index known to this controller.
     pub last_log: Option<u64>,
-    /// Applied index; only of the answering replica.
+    /// Applied index; only for the responding replica.
     pub applied: Option<u64>,
-    /// Entries behind the leader, if known here.
+    /// Entries behind the leader, if known to this controller.
     pub lag: Option<u64>,
 }
 
-/// GET `/ctrl/cluster/leaders`: the changes of leader that the answering controller has seen.
+/// GET `/ctrl/cluster/leaders`: the leader changes that the responding controller has seen.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderChanges {
-    /// For how long it has watched, in milliseconds: since it was started.
+    /// Length of the observation period in milliseconds: the time since the controller started.
     pub observed_ms: u64,
-    /// The newest first. Old ones are left out.
+    /// Newest first. Old changes are omitted.
     pub changes: Vec<LeaderChange>,
 }
 
-/// A member that began to lead.
+/// A member that became leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct LeaderChange {
     /// Member id.
     pub leader: u64,
     /// Its term.
     pub term: u64,
-    /// How long ago the answering controller learned of it, in milliseconds.
+    /// How long ago the responding controller learned of it, in milliseconds.
     pub age_ms: u64,
-    /// For how long the answering controller had heard of no leader before, in milliseconds.
+    /// How long the responding controller had known of no leader before this change, in milliseconds.
     pub without_leader_ms: u64,
 }
 
@@ -144,15 +145,15 @@ pub struct InitCluster {
     pub lease: Option<LeaseConfig>,
 }
 
-/// The body of an init: an [`InitCluster`], and the fields that this released type lacks.
+/// The body of an init request: an [`InitCluster`] plus the fields added since that type was released.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct InitOptions {
     /// Members and lease.
     #[serde(flatten)]
     pub cluster: InitCluster,
-    /// The longest ttl that a key may choose, in milliseconds: from the lease's expiry, which is the default, to a day. It never
-    /// changes, and a restored cluster acquires no key for this long.
+    /// The maximum TTL of a key, in milliseconds: between the lease's expiry (the default) and one day. It cannot be changed, and
+    /// after a restore no key can be acquired for this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
 }
@@ -164,7 +165,7 @@ impl InitOptions {
     }
 }
 
-/// The cluster that an init formed.
+/// The cluster formed by an init request.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct InitResult {
     /// The cluster's id.
@@ -178,23 +179,23 @@ pub struct InitResult {
 pub struct NewMember {
     /// Member id.
     pub id: u64,
-    /// Where its peers reach it.
+    /// The address at which its peers reach it.
     pub peer_addr: String,
 }
 
 /// POST `/ctrl/cluster/members`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct SetMember {
-    /// The member whose address changes; absent to add the process that waits at the address, which gets the next id.
-    /// An id that no member ever had adds that process under it.
+    /// The member whose address changes. Omit it to add the process waiting at the address under the next id. If no member has
+    /// ever had the given id, that process is added under it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub id: Option<u64>,
-    /// Where its peers reach it, `HOST:PORT`.
+    /// The address at which its peers reach it, `HOST:PORT`.
     #[schema(value_type = schemas::PeerAddress)]
     pub peer_addr: String,
 }
 
-/// The result of a change of the membership.
+/// The result of a membership change.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct MemberChangeResult {
     /// Member id.
@@ -205,7 +206,7 @@ pub struct MemberChangeResult {
     pub updated: bool,
 }
 
-/// POST `/ctrl/cluster/format-level`: raises it.
+/// POST `/ctrl/cluster/format-level`: raises the format level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct FormatLevel {
     /// The new format level.
@@ -215,13 +216,13 @@ pub struct FormatLevel {
 /// POST `/ctrl/cluster/transfer-leader`. The body may be absent.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct TransferLeader {
-    /// Member id of the new leader. If absent, the most suitable member leads.
+    /// Member id of the new leader. If absent, the most suitable member becomes leader.
     #[serde(default)]
     pub to: Option<u64>,
 }
 
-/// State checksum, comparable between replicas at the same index. Also the body of POST `/ctrl/cluster/checksum`, with
-/// which an operator chooses the right one.
+/// State checksum, comparable between replicas at the same index. Also the body of POST `/ctrl/cluster/checksum`, with which an
+/// operator chooses the correct one.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct Checksum {
     /// Log index at which it was taken.
@@ -249,16 +250,16 @@ impl Checksum {
     }
 }
 
-/// How the replicas' checksums compare, as the answering replica sees it.
+/// How the replicas' checksums compare, as the responding replica sees it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct ChecksumAgreement {
     /// `waiting` (too few are known), `agrees` (a majority has this replica's), `undecided` (they differ, and too few
     /// are known), `split` (they differ and no majority agrees: no key is acquired until an operator decides) or
     /// `minority` (this replica's state is wrong).
     pub state: String,
-    /// Log index at which that was found.
+    /// Log index of the comparison.
     pub index: u64,
-    /// Members' checksums there, where they differ without a majority.
+    /// Members' checksums at that index, if they differ and no majority agrees.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub values: Vec<MemberChecksum>,
     /// Other members whose checksum differs from that of the majority.

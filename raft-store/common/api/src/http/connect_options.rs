@@ -24,8 +24,8 @@ pub struct ConnectOptions {
     #[serde(default)]
     #[schema(ignore, value_type = Object)]
     pub spawn_config: Option<SpawnOptions>,
-    /// Ours: how long the connection token is valid, in milliseconds; by default an hour. A longer life needs format level 2.
-    /// Refused if the backend has a static token.
+    /// Ours: how long the connection token is valid, in milliseconds; by default an hour. A longer lifetime needs format level 2.
+    /// Rejected if the backend has a static token.
     #[serde(default)]
     #[schema(minimum = 1000, maximum = 31_622_400_000_u64)]
     pub token_ttl_ms: Option<u64>,
@@ -33,7 +33,7 @@ pub struct ConnectOptions {
     #[serde(default)]
     #[schema(value_type = Option<schemas::TemplateName>)]
     pub template: Option<String>,
-    /// Ours: asks for a `key_url` that is valid for so many milliseconds. Needs a `template` with a `key_domain`.
+    /// Ours: requests a `key_url` that is valid for this many milliseconds. Needs a `template` with a `key_domain`.
     #[serde(default)]
     #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
     pub key_url_ttl_ms: Option<u64>,
@@ -43,12 +43,12 @@ pub struct ConnectOptions {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct SpawnOptions {
-    /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's expiry. A ttl above the
-    /// cluster's ceiling is lowered to it. Needs format level 2.
+    /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's expiry. A TTL above the cluster's
+    /// ceiling is lowered to it. Needs format level 2.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::BackendTtlMs>)]
     pub ttl_ms: Option<u64>,
-    /// Ours: a ready backend that fails this check is ended. Drones of 1f9606c ignore it.
+    /// Ours: a ready backend that fails this check is terminated. Drones of 1f9606c ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
 }
@@ -160,27 +160,27 @@ impl ConnectOptions {
     }
 }
 
-/// The response to a connect.
+/// The response to a connect request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 #[non_exhaustive]
 pub struct Connected {
     /// The backend, and how to reach it.
     #[serde(flatten)]
     pub backend: ConnectResponse,
-    /// Ours: the ttl of the key in milliseconds, as the connect that started the backend has set it. Controllers of 1f9606c omit
-    /// it, and ignore `ttl_ms`, `live` and `token_ttl_ms` in a request.
+    /// Ours: the TTL of the key in milliseconds, as set by the connect request that started the backend. Controllers of 1f9606c
+    /// omit it, and ignore `ttl_ms`, `live` and `token_ttl_ms` in a request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
-    /// Ours: when the connection token expires, cluster time in milliseconds. Absent for a static token, which does not.
+    /// Ours: when the connection token expires, in milliseconds of cluster time. Absent for a static token, which never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub token_expires_at_ms: Option<u64>,
-    /// Ours: repeats the `template` of the request. Controllers of 1f9606c ignore that field, and omit this one.
+    /// Ours: echoes the `template` of the request. Controllers of 1f9606c ignore that field, and omit this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template: Option<String>,
     /// Ours: a URL that belongs to the key, and starts the template whenever the key is free.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url: Option<String>,
-    /// Ours: when the key URL expires, cluster time in milliseconds.
+    /// Ours: when the key URL expires, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url_expires_at: Option<u64>,
 }
