@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Runs docs/start/quickstart.md, docs/guides/watch.md, the installation of the clients, and the Compose commands of
-# docs/operating/containers.md, on this machine. Needs root, the image holdfast:dev, and the ports and addresses that
+# Runs docs/start/quickstart.md, the watches of docs/guides/locks.md, the installation of the clients, and the Compose commands
+# of docs/operating/containers.md, on this machine. Needs root, the image holdfast:dev, and the ports and addresses that
 # those pages name.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
@@ -68,8 +68,8 @@ follow start/quickstart Containers 2
 said 'a container holds room-2'
 follow start/quickstart "Locks without drones"
 said '(?s)begins.*ends.*begins.*ends'
-follow_watch '(?s)acquired  room-7 by .*released  room-7  token' guides/watch "Watch keys"
-follow_watch 'data: \{"kind":"acquired".*"name":"room-7"' guides/watch "Watch keys" 2
+follow_watch '(?s)acquired  room-7 by .*released  room-7  token' guides/locks "Watch keys"
+follow_watch 'data: \{"kind":"acquired".*"name":"room-7"' guides/locks "Watch keys" 2
 
 # In a copy, so that nothing is installed into the repository.
 mkdir -p "$work"/copy/{docs,node_modules}

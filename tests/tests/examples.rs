@@ -170,8 +170,11 @@ async fn succeed(cluster: &Cluster, script: &str) -> String {
 #[tokio::test]
 async fn the_commands_of_locks_md_succeed() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
-    let said =
-        succeed(&cluster, &blocks(include_str!("../../docs/guides/locks.md")).collect::<String>()).await;
+    let page = include_str!("../../docs/guides/locks.md");
+    let (locks, watches) = page.split_once("\n## Watch keys\n").unwrap();
+    // A watch never ends, so it cannot run here.
+    assert_eq!(blocks(watches).count(), 2, "tests/deploy/quickstart.sh runs two watches");
+    let said = succeed(&cluster, &blocks(locks).collect::<String>()).await;
     assert!(said.contains("nightly has token "), "{said}");
 }
 
