@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `make test-apps`: installs the applications below target/, starts them with the commands of docs/guides/applications.md, and
+# `make test-apps`: installs the applications below target/, starts them with the commands of docs/guides/templates.md, and
 # uses them in Chromium. The arguments select tests; by default all run. Screenshots and logs go to target/apps.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
@@ -15,12 +15,12 @@ fi
 
 rm -rf "$OUTPUT"
 mkdir -p "$OUTPUT/home"
-block guides/applications JupyterLab 1 >"$OUTPUT/jupyterlab-password.sh"
-block guides/applications JupyterLab 2 >"$OUTPUT/jupyterlab.sh"
-block guides/applications Streamlit >"$OUTPUT/streamlit.sh"
-block guides/applications Datasette >"$OUTPUT/datasette.sh"
-block guides/applications "At a key URL" 1 >"$OUTPUT/lab-template.sh"
-block guides/applications "At a key URL" 2 >"$OUTPUT/data-template.sh"
+block guides/templates JupyterLab 1 >"$OUTPUT/jupyterlab-password.sh"
+block guides/templates JupyterLab 2 >"$OUTPUT/jupyterlab.sh"
+block guides/templates Streamlit >"$OUTPUT/streamlit.sh"
+block guides/templates Datasette >"$OUTPUT/datasette.sh"
+block guides/templates "At a key URL" 1 >"$OUTPUT/lab-template.sh"
+block guides/templates "At a key URL" 2 >"$OUTPUT/data-template.sh"
 
 # The settings of whoever runs the test must not apply.
 unset "${!HOLDFAST_@}" "${!JUPYTER_@}" "${!STREAMLIT_@}" "${!XDG_@}"
