@@ -40,15 +40,32 @@
 //! # The rules
 //!
 //! The rules are those of `docs/concepts/design.md`, "Membership". Five of them are not obvious, and each has a
-//! [`Variant`] without it that violates a property (`docs/internals/testing.md` tells the schedules):
+//! [`Variant`] without it that violates a property. Each prevents a deadlock, or the loss of a new member,
+//! despite a majority of good disks among the voters 1, 2 and 3:
 //!
-//! - A receiver compares the identity of a sender with its *applied* membership: an entry that is not
-//!   committed may record another disk under the same id.
-//! - A sender counts as removed only by applied state.
-//! - The largest id that was ever used is replicated state, so that the id of a removed member never returns.
-//! - A leader makes a learner a voter only while so many of the present voters answer that the new vote is
-//!   not needed.
-//! - A learner gets only committed entries. Once the log of the leader counts it as a voter, it gets all.
+//! 1. **A sender's identity is compared with the applied membership.** Leader 1 appends `add 4` for disk y
+//!    only locally. Leader 2 commits `add 4` for disk x and promotes it, then disk 2 is lost. Only 4 can win,
+//!    and it needs 1. If 1 trusted its log, it would refuse 4 forever, and its wrong entry would never be
+//!    truncated.
+//! 2. **"Removed" is concluded only from applied state.** A follower that has `add 4` in its log but not
+//!    applied would otherwise see a used id without a member, call it removed, and stop the new member
+//!    permanently.
+//! 3. **The largest id ever used is replicated state.** Otherwise id 4 is reused after `remove 4`, and a
+//!    lagging replica refuses the new 4 as in rule 1.
+//! 4. **A promotion must not need the promoted member's vote.** If disk 3 is lost, 4 is promoted, and disk 4
+//!    is lost while the joint entry is in 1's log, then 1 needs 4 and 2 cannot beat 1's log. So a leader
+//!    promotes only while min(all current voters, a majority of the new voters) respond. The second of two
+//!    voters is always needed, and two disks lost within one election timeout around the promotion are not
+//!    covered.
+//! 5. **A learner gets only committed entries**, even when a stream ends, until the leader's log counts it as
+//!    a voter. Leader 1 appends 4's promotion only locally; 2 is elected, its first entry reaches only 4, and
+//!    disk 2 is lost. Now 1 needs 4, whose log is newer; 3 is behind 1; and 4 never stands, being a learner.
+//!    Letting learners stand (Ongaro's thesis, 4.2.2) also holds, but is the larger change.
+//!
+//! An init asks all members before binding any, and starts over when repeated, or it could include a disk
+//! that another init has bound. `--initial-cluster` would form two clusters if a waiting majority were
+//! enough. After a restore, an old leader that wakes up can still commit an acquisition with a smaller token;
+//! only the end of its lease keeps a backend from running under it.
 //!
 //! A leader, and only a leader, names a waiting process, and only if a committed entry records its disk.
 //!

@@ -202,7 +202,9 @@ fn write_row(f: &mut fmt::Formatter<'_>, name: &str, cells: [String; 9]) -> fmt:
     writeln!(f)
 }
 
-/// The [`LASTING_COLUMNS`] of one kind of fault, which `docs/internals/testing.md` explains.
+/// The [`LASTING_COLUMNS`] of one kind of fault: the phases run and failed (`count`, `failed`), a phase's longest wait in ms
+/// (`median`, `worst`; `member` for a single member), phases where writes `never` resumed or a slow leader `stayed`, the most
+/// leader `changes`, and the backends that `ended`.
 fn lasting_row(phases: &[Measured]) -> [String; 9] {
     let mut waits: Vec<u64> = phases.iter().filter_map(|it| it.wait_ms).collect();
     waits.sort_unstable();
