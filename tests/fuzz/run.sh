@@ -5,7 +5,10 @@
 #   tests/fuzz/run.sh PROGRAM SECONDS [TARGET...]
 #
 # Seconds are processor time, so a busy machine does not shorten a run. With FUZZ_STALL_SECONDS a target also ends when it has
-# found no new edge for so long.
+# found no new edge for so long. Several targets still find new edges after ten minutes, so long runs pay off.
+#
+# Binary seeds come from the encoders and the format tests, JSON seeds from tests/fuzz/seeds; a refused seed fails the run. The
+# corpus grows in target/fuzz. After a failure, add the input as a test to tests/tests/decoders.rs.
 set -euo pipefail
 
 readonly program=$1 seconds=$2 stall_s=${FUZZ_STALL_SECONDS:-$2}

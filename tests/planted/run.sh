@@ -3,6 +3,11 @@
 # each bug must pass without it and fail with it.
 #
 #   tests/planted/run.sh CARGO_TEST_COMMAND...
+#
+# The state machine's random runs catch bugs in `apply` that the simulation seldom reaches. To try one:
+#
+#   cargo test -p holdfast-core --features holdfast-types/planted --test state_machine --no-run
+#   PLANTED_BUG=RenewalIgnoresHolder target/debug/deps/state_machine-HASH the_invariants_hold_whatever_happens
 set -euo pipefail
 
 failed=0
