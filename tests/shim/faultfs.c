@@ -8,7 +8,6 @@
  *   FAULTFS_CONTROL  directory of control files, each a decimal number:
  *                      delay_ms     each fsync and fdatasync takes this long, or until the file is gone
  *                      sync_errno   each fsync and fdatasync fails with this errno
- *                      write_errno  each write fails with this errno
  *
  * Order: a change is recorded after it was made and before the call returns; a sync is recorded before it begins and
  * after it has ended, and makes durable what was recorded before its beginning. Both err on the side of losing more.
@@ -219,12 +218,6 @@ static long asked(const char *name) {
     return n > 0 ? atol(text) : 0;
 }
 
-static int write_fails(int fd) {
-    if (!control[0] || !of(fd, 1)) return 0;
-    long code = asked("write_errno");
-    if (code) errno = (int)code;
-    return code != 0;
-}
 static void wrote(int fd, uint64_t offset, const void *data, ssize_t n) {
     struct tracked *t = of(fd, 1);
     if (t && n > 0) record(WRITE, t->ino, offset, data, (size_t)n, 0, 0);
@@ -236,13 +229,11 @@ static void wrote_at_end(int fd, const void *data, ssize_t n) {
     errno = saved;
 }
 ssize_t write(int fd, const void *data, size_t len) {
-    if (write_fails(fd)) return -1;
     ssize_t n = syscall(SYS_write, fd, data, len);
     wrote_at_end(fd, data, n);
     return n;
 }
 static ssize_t pwrite_any(int fd, const void *data, size_t len, off_t offset) {
-    if (write_fails(fd)) return -1;
     ssize_t n = syscall(SYS_pwrite64, fd, data, len, offset);
     wrote(fd, (uint64_t)offset, data, n);
     return n;
