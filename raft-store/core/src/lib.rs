@@ -94,7 +94,7 @@
 //!    or succeeded, and can be retried safely.
 //! 9. **Observing never harms.** A full disk, a closed pipe, a slow terminal or a failed metric never ends a process,
 //!    a guard or a task.
-//! 10. **Every version can be followed by the next.** A new build reads what the previous release wrote, and members
+//! 10. **Every version can be followed by the next.** A new build reads what any earlier release wrote, and members
 //!     of two adjacent releases form one cluster during a rolling upgrade ([`codec`]).
 //!
 //! # The crate
