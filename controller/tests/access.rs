@@ -1,9 +1,10 @@
 //! Which requests `--forward-auth` lets through, and what pages of other origins may do.
 
 use crate::common::{CLUSTER, Server};
+use parking_lot::Mutex;
 use reqwest::StatusCode;
 use serde_json::json;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -30,7 +31,7 @@ impl Service {
 
     /// The last question.
     fn last(&self) -> Vec<String> {
-        self.heads.lock().unwrap().last().cloned().unwrap_or_default()
+        self.heads.lock().last().cloned().unwrap_or_default()
     }
 }
 
@@ -52,7 +53,7 @@ async fn answer(stream: TcpStream, heads: Arc<Mutex<Vec<Vec<String>>>>) {
             Some("moved") => "302 Found\r\nlocation: /allowed",
             _ => "403 Forbidden",
         };
-        heads.lock().unwrap().push(std::mem::take(&mut head));
+        heads.lock().push(std::mem::take(&mut head));
         let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
         stream.write_all(answer.as_bytes()).await.unwrap();
     }

@@ -33,7 +33,7 @@ impl DiskTasks {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::Mutex;
+    use parking_lot::Mutex;
     use std::sync::atomic::{AtomicUsize, Ordering};
     use std::time::Duration;
 
@@ -48,7 +48,7 @@ mod tests {
                 let (disk, answer, begun) = (disk.clone(), Arc::clone(&answer), Arc::clone(&begun));
                 let work = move || {
                     begun.fetch_add(1, Ordering::Relaxed);
-                    answer.lock().unwrap().recv().is_err()
+                    answer.lock().recv().is_err()
                 };
                 tokio::spawn(async move { disk.run(work).await })
             })

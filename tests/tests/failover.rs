@@ -7,10 +7,11 @@ use holdfast_api::{ApiErrorKind, BackendStatus, TerminationKind};
 use holdfast_client::Client;
 use holdfast_tests::harness::{Cluster, EventKind, LONG, TestBackend, wait_slowly, wait_until};
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use reqwest::Method;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Renewed often, and long enough for the loss of all controllers on a busy machine.
@@ -68,7 +69,7 @@ async fn keep_connecting(
         }
         let answer = client.connect(&backend.request(&format!("{name}-{i}"))).await;
         let answer = answer.unwrap_or_else(|e| panic!("{name}-{i}: {e}"));
-        acknowledged.lock().unwrap().push(answer.clone());
+        acknowledged.lock().push(answer.clone());
         let again = client.connect(&backend.request(held_name)).await;
         let again = again.unwrap_or_else(|e| panic!("{held_name}: {e}"));
         assert_eq!((&again.backend_id, again.spawned), (&holder.backend_id, false));
@@ -96,7 +97,7 @@ async fn fifty_keys_and_their_clients_survive_the_death_of_the_leader() {
             tokio::spawn(keep_connecting(client, backend, name, held.clone(), acknowledged, stop))
         })
         .collect();
-    let counts = || acknowledged.iter().map(|all| all.lock().unwrap().len()).collect::<Vec<_>>();
+    let counts = || acknowledged.iter().map(|all| all.lock().len()).collect::<Vec<_>>();
     wait_until("all clients are at work", LONG, async || {
         let counts = counts();
         if counts.iter().all(|count| *count >= 3) { Ok(()) } else { Err(counts) }
@@ -122,9 +123,7 @@ async fn fifty_keys_and_their_clients_survive_the_death_of_the_leader() {
     assert_ne!(cluster.leader().await, old);
 
     // Every acknowledged connect is still true.
-    held.extend(
-        acknowledged.iter().flat_map(|all| all.lock().unwrap().clone()).map(|a| (a.key.name.clone(), a)),
-    );
+    held.extend(acknowledged.iter().flat_map(|all| all.lock().clone()).map(|a| (a.key.name.clone(), a)));
     assert_undisturbed(&cluster, &held).await;
     // The new leader renews them all, the old one catches up and agrees.
     wait_renewed(&cluster, &held, killed_ms + 1_000).await;

@@ -2,8 +2,9 @@
 
 use crate::common::*;
 use holdfast_proxy::{Limits, Server};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
@@ -90,7 +91,7 @@ async fn a_body_that_the_backend_does_not_read_is_no_request() {
         async move {
             while let Some(head) = read_head(&mut stream).await {
                 let closes = head.contains("connection: close");
-                seen.lock().unwrap().push(head);
+                seen.lock().push(head);
                 stream.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok").await.unwrap();
                 if closes {
                     return;
@@ -112,7 +113,7 @@ async fn a_body_that_the_backend_does_not_read_is_no_request() {
         assert_eq!(answer.body, "ok");
     }
     assert_eq!(get(proxy.address(), "/t/", "").await.body, "ok");
-    let seen = seen.lock().unwrap();
+    let seen = seen.lock();
     assert!(seen.len() == 9 && seen.iter().all(|head| head.starts_with("GET / ")), "{seen:#?}");
 }
 

@@ -10,12 +10,13 @@ use holdfast_controller::tls::Tls;
 use holdfast_raft_store::{InitRequest, Opened, Store, StoreConfig, Waiting};
 use holdfast_tests::harness::PortBlock;
 use holdfast_tests::sim_drone::{Frames, SimError};
+use parking_lot::Mutex;
 use reqwest::{Method, Response, StatusCode};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use std::net::SocketAddr;
 use std::ops::{Deref, DerefMut};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::oneshot;
@@ -172,7 +173,7 @@ impl Server {
 
     /// Stops it. Its data are there until the result is dropped.
     async fn end(&self) -> (Settings, tempfile::TempDir) {
-        let Running { stop, served, settings, dir } = self.running.lock().unwrap().take().unwrap();
+        let Running { stop, served, settings, dir } = self.running.lock().take().unwrap();
         stop.send(()).unwrap();
         tokio::time::timeout(PATIENCE, served).await.unwrap().unwrap();
         self.store.stop().await;

@@ -10,10 +10,11 @@ use holdfast_api::drone::{
     MessageFromDrone, MessageToDrone, RenewKeysRequest, RenewKeysResponse, RenewedKey, VersionInfo,
 };
 use holdfast_api::{BackendState, BackendStatus, KeyConfig, LeaseConfig, TerminationKind, TerminationReason};
+use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
@@ -112,7 +113,7 @@ pub struct Conn {
 }
 
 async fn health(State(shared): State<Arc<Shared>>) -> Response {
-    let leader = shared.setting.lock().unwrap().leader.clone();
+    let leader = shared.setting.lock().leader.clone();
     match leader {
         Some(leader) => ([("x-holdfast-leader", leader)], "ok").into_response(),
         None => "ok".into_response(),
@@ -136,7 +137,7 @@ async fn talk(
 ) {
     let Some(Ok(Message::Text(text))) = socket.recv().await else { return };
     let handshake: DroneHandshake = serde_json::from_str(&text).unwrap();
-    let setting = shared.setting.lock().unwrap().clone();
+    let setting = shared.setting.lock().clone();
     if let Some(code) = setting.refuse_with {
         shared.refused.send_modify(|count| *count += 1);
         let _ = socket.send(Message::Close(Some(CloseFrame { code, reason: "refused".into() }))).await;
@@ -232,7 +233,7 @@ impl Fake {
     }
 
     pub fn set(&self, change: impl FnOnce(&mut Setting)) {
-        change(&mut self.shared.setting.lock().unwrap());
+        change(&mut self.shared.setting.lock());
     }
 
     /// Waits until so many handshakes were refused.

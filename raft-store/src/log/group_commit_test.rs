@@ -8,8 +8,9 @@ use bytes::Bytes;
 use holdfast_core::command::Stamp;
 use openraft::storage::{IOFlushed, RaftLogReader, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
+use parking_lot::Mutex;
 use std::io;
-use std::sync::{Arc, Mutex, mpsc};
+use std::sync::{Arc, mpsc};
 use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
@@ -69,7 +70,7 @@ async fn a_purge_waits_for_the_state_and_nothing_waits_for_the_purge() {
     let dir = TempDir::new().unwrap();
     let (release, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
-    let mut log = open(&dir, move || released.lock().unwrap().recv().map_err(io::Error::other));
+    let mut log = open(&dir, move || released.lock().recv().map_err(io::Error::other));
     for index in 0..10 {
         flushed(append(&mut log, index, 10).await).await.unwrap();
     }
@@ -91,7 +92,7 @@ async fn a_crash_before_the_purge_finds_the_whole_log() {
     let dir = TempDir::new().unwrap();
     let (_never, released) = mpsc::channel::<()>();
     let released = Mutex::new(released);
-    let mut log = open(&dir, move || released.lock().unwrap().recv().map_err(io::Error::other));
+    let mut log = open(&dir, move || released.lock().recv().map_err(io::Error::other));
     for index in 0..10 {
         flushed(append(&mut log, index, 10).await).await.unwrap();
     }

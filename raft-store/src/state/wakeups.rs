@@ -65,7 +65,8 @@ impl Wakeups {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::sync::{Arc, Mutex};
+    use parking_lot::Mutex;
+    use std::sync::Arc;
 
     #[test]
     fn the_listener_hears_everything_after_it_came_and_nothing_empty() {
@@ -73,10 +74,10 @@ mod tests {
         wakeups.tell(&[Wakeup::Formed]);
         let heard = Arc::new(Mutex::new(Vec::new()));
         let hears = Arc::clone(&heard);
-        wakeups.listen(move |effects| hears.lock().unwrap().push(effects.to_vec()));
+        wakeups.listen(move |effects| hears.lock().push(effects.to_vec()));
         wakeups.tell(&[]);
         wakeups.tell(&[Wakeup::Actions { drone_id: 1 }, Wakeup::Everything]);
-        assert_eq!(*heard.lock().unwrap(), [[Wakeup::Actions { drone_id: 1 }, Wakeup::Everything]]);
+        assert_eq!(*heard.lock(), [[Wakeup::Actions { drone_id: 1 }, Wakeup::Everything]]);
     }
 
     #[test]

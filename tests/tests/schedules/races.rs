@@ -8,11 +8,12 @@ use holdfast_tests::harness::{Cluster, LONG, SHORT, seed, wait_until};
 use holdfast_tests::load::drones;
 use holdfast_tests::sim_drone::{Identity, LocalClock, SimDrone, SimError};
 use nix::sys::signal::Signal;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// Cluster time and the keys' tokens and expiries, as one linearizable look after the other sees them.
@@ -89,7 +90,7 @@ async fn a_proposal_appended_in_a_later_term_makes_no_key_expire_early() {
                 let filter = holdfast_client::KeyFilter::default();
                 let (page, info) = (client.keys_page(&filter, None).await, client.cluster_info().await);
                 if let (Ok(page), Ok(info)) = (page, info) {
-                    seen.lock().unwrap().look(asked, &info, page);
+                    seen.lock().look(asked, &info, page);
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
@@ -166,7 +167,7 @@ async fn a_proposal_appended_in_a_later_term_makes_no_key_expire_early() {
     .await;
     done.store(true, Ordering::Relaxed);
     watcher.await.unwrap();
-    assert!(seen.lock().unwrap().looks > 50, "too few looks to show anything");
+    assert!(seen.lock().looks > 50, "too few looks to show anything");
 
     kept.insert("renewed".to_owned(), renewed);
     kept.extend(acknowledged);
@@ -212,7 +213,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
                     continue;
                 }
                 {
-                    let mut holders = holders.lock().unwrap();
+                    let mut holders = holders.lock();
                     if let Some(live) = holders.live.replace(key.token) {
                         holders.problems.push(format!("token {} beside the live {live}", key.token));
                     }
@@ -229,7 +230,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
                     sim.report(&backend, token, ready.clone()).await?;
                     tokio::time::sleep(Duration::from_millis(pause_ms)).await;
                     // From here on the controllers may give the key away.
-                    holders.lock().unwrap().live = None;
+                    holders.lock().live = None;
                     let end = sim.report(&backend, token, super::support::exited()).await?;
                     ends.insert(end, (backend.clone(), key.token));
                     // Late and twice: none of it may touch the next holder.
@@ -242,7 +243,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
                 }
             }
             MessageToDrone::RenewKeysResponse(answer) => {
-                let mut holders = holders.lock().unwrap();
+                let mut holders = holders.lock();
                 for key in answer.keys {
                     // It may overtake the report, which stands in another entry; then the backend still held its key.
                     if key.refused.is_some() {
@@ -260,7 +261,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
                 }
             }
             MessageToDrone::RenewKeyResponse(answer) => {
-                let mut holders = holders.lock().unwrap();
+                let mut holders = holders.lock();
                 match answer.deadlines {
                     None => holders.late_refused += 1,
                     Some(_) => holders.problems.push(format!("renewed after its end: {answer:?}")),
@@ -291,7 +292,7 @@ async fn concurrent_releases_and_acquisitions_leave_one_holder_at_a_time() {
         cluster.key("warm-up").await.map_or(Ok(()), Err)
     })
     .await;
-    *holders.lock().unwrap() = Holders::default();
+    *holders.lock() = Holders::default();
 
     let end = Instant::now() + Duration::from_secs(6);
     let connectors: Vec<_> = (0..12)
@@ -334,7 +335,7 @@ async fn concurrent_releases_and_acquisitions_leave_one_holder_at_a_time() {
         assert!(!drone.is_finished(), "a drone's session ended");
         drone.abort();
     }
-    let holders = holders.lock().unwrap();
+    let holders = holders.lock();
     assert!(holders.problems.is_empty(), "{:#?}", holders.problems);
     assert_eq!(holders.live, None);
     // Every acquisition that was acknowledged to a client has reached a drone by now.

@@ -7,10 +7,11 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo};
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex};
 use tokio::net::TcpListener;
 use tokio::sync::broadcast;
 use tokio_util::sync::CancellationToken;
@@ -112,7 +113,7 @@ impl Controller {
 
     /// The same with any message.
     pub fn set_message(&self, token: &str, message: Value) {
-        self.shared.routes.lock().unwrap().insert(token.to_owned(), message);
+        self.shared.routes.lock().insert(token.to_owned(), message);
         let _ = self.shared.to_proxies.send(None);
     }
 
@@ -139,13 +140,13 @@ impl Controller {
     /// How often proxies have asked about the token.
     pub fn questions(&self, token: &str) -> usize {
         let is_question = |message: &&MessageFromProxy| matches!(message, MessageFromProxy::RouteInfoRequest(request) if request.token == token);
-        self.shared.received.lock().unwrap().iter().filter(is_question).count()
+        self.shared.received.lock().iter().filter(is_question).count()
     }
 
     /// How many keep-alives have come for the backend.
     pub fn keep_alives(&self, backend: &str) -> usize {
         let message = MessageFromProxy::KeepAlive(backend.to_owned());
-        self.shared.received.lock().unwrap().iter().filter(|received| **received == message).count()
+        self.shared.received.lock().iter().filter(|received| **received == message).count()
     }
 }
 
@@ -190,7 +191,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
                     if let MessageFromProxy::RouteInfoRequest(request) = &message {
                         asked.push(request.token.clone());
                     }
-                    app.shared.received.lock().unwrap().push(message);
+                    app.shared.received.lock().push(message);
                 }
                 Some(Ok(_)) => {}
                 _ => return,
@@ -198,7 +199,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
             message = to_proxies.recv() => messages.extend(message.unwrap()),
         }
         asked.retain(|token| {
-            let answer = app.shared.routes.lock().unwrap().get(token).cloned();
+            let answer = app.shared.routes.lock().get(token).cloned();
             let is_known = answer.is_some();
             messages.extend(answer);
             !is_known

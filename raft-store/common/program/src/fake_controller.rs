@@ -7,7 +7,8 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use holdfast_api::{ApiError, ApiErrorKind};
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
@@ -62,7 +63,7 @@ impl Fake {
                 let authorization = text("authorization");
                 let asked = Asked { line, idempotency_key, last_event_id, authorization, body };
                 let number = {
-                    let mut log = log.lock().unwrap();
+                    let mut log = log.lock();
                     log.push(asked.clone());
                     log.len() - 1
                 };
@@ -87,7 +88,7 @@ impl Fake {
                 let header = |name: &str| {
                     head.lines().find_map(|line| line.strip_prefix(&format!("{name}: "))).map(str::to_owned)
                 };
-                log.lock().unwrap().push(Asked {
+                log.lock().push(Asked {
                     line: head.lines().next().unwrap_or_default().trim_end_matches(" HTTP/1.1").to_owned(),
                     idempotency_key: header("idempotency-key"),
                     last_event_id: header("last-event-id"),
@@ -104,7 +105,7 @@ impl Fake {
 
     /// All requests so far.
     pub fn asked(&self) -> Vec<Asked> {
-        self.asked.lock().unwrap().clone()
+        self.asked.lock().clone()
     }
 
     /// The first lines of all requests so far.
