@@ -21,9 +21,9 @@ async fn revoke(server: &Server, name: &str) {
     assert_eq!(status, StatusCode::OK);
 }
 
-/// The roles that `docs/operating/access.md` gives to each endpoint.
+/// The roles that `endpoint_roles.md` gives to each endpoint.
 fn documented() -> BTreeMap<(Method, String), BTreeSet<String>> {
-    let text = include_str!("../../docs/operating/access.md");
+    let text = include_str!("endpoint_roles.md");
     let rows = text.lines().filter_map(|line| line.strip_prefix("| ")?.strip_suffix('|')?.split_once(" | "));
     let endpoints = rows.filter_map(|(endpoint, roles)| {
         let (method, path) = endpoint.split_once(' ')?;
