@@ -1,7 +1,7 @@
 # Prometheus for a cluster of Holdfast: reads targets.yaml and alerts.yaml beside this file. docs/operating/monitoring.md
 # says what each alert means and what to do.
 global:
-  # With the default lease, backends may be terminated 10 s after renewals stop. These intervals and the `for` of the alerts
+  # With `renew=30s`, backends may be terminated 10 s after renewals stop. These intervals and the `for` of the alerts
   # that warn of it must fit into that time.
   scrape_interval: 2s
   evaluation_interval: 1s
