@@ -6,6 +6,7 @@ use crate::common::{
 };
 use holdfast_core::command::{Command, Lock};
 use holdfast_core::kv::keys::page_number;
+use holdfast_core::limits::RESUME_ACTIONS_MAX;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::{PendingAction, Presence};
 use holdfast_types::{LeaseConfig, TerminationKind, TerminationReason};
@@ -202,6 +203,44 @@ fn a_drone_resumes_only_with_the_backends_that_the_state_has() {
     leader.pass(6_000);
     assert!(!leader.resumes("i1", "m", &["long", "short"]));
     assert!(leader.resumes("i1", "m", &["long"]));
+}
+
+#[test]
+fn a_drone_resumes_without_the_spawns_that_it_has_missed() {
+    let all = ["a", "b", "c"];
+    for received in 0..all.len() {
+        let mut leader = Leader::new();
+        for name in all {
+            leader.acquire(name, CEILING_MS);
+        }
+        assert!(leader.resumes("i1", "m", &all[..received]));
+        let session = leader.now_ms.to_string();
+        let due = leader.replica.view().due_actions(1, &session, None, leader.now_ms, 9).unwrap();
+        assert_eq!(Vec::from_iter(due.into_iter().map(|due| due.record.backend_id)), all);
+    }
+}
+
+#[test]
+fn a_registration_searches_a_bounded_number_of_actions() {
+    let mut leader = Leader::new();
+    for count in 1..=RESUME_ACTIONS_MAX + 1 {
+        leader.acquire(&format!("k{count}"), CEILING_MS);
+        assert_eq!(leader.resumes("i1", "m", &[]), count <= RESUME_ACTIONS_MAX);
+    }
+}
+
+#[test]
+fn a_drone_must_list_if_it_has_missed_a_spawn_that_is_late_or_unwanted() {
+    let mut leader = Leader::new();
+    leader.acquire("k", 6_000);
+    leader.pass(LeaseConfig::of_ttl(6_000).soft_terminate_ms);
+    assert!(!leader.resumes("i1", "m", &[]));
+
+    let mut leader = Leader::new();
+    leader.acquire("k", 6_000);
+    let (kind, reason) = (TerminationKind::Soft, TerminationReason::External);
+    leader.apply(Command::Terminate { backend_id: "k".into(), kind, reason });
+    assert!(!leader.resumes("i1", "m", &[]));
 }
 
 #[test]

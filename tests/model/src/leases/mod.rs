@@ -122,7 +122,7 @@ pub enum Violation {
     AcknowledgedLost,
     /// A spawn or a renewal has another timeline than the key, or an own timeline is sent to a released drone.
     WrongTimeline,
-    /// A session was resumed although its list would have shown that a backend is absent.
+    /// A session was resumed although its list would have shown that a backend is absent whose spawn is not due.
     ListSkipped,
 }
 
@@ -147,7 +147,7 @@ impl Violation {
             Violation::Resurrected => "4: only its holder renews a key",
             Violation::AcknowledgedLost => "5: what was answered is kept",
             Violation::WrongTimeline => "a key keeps its timeline, on a drone that knows it",
-            Violation::ListSkipped => "a drone that resumes has all its backends",
+            Violation::ListSkipped => "a drone that resumes has or gets all its backends",
         }
     }
 }
@@ -158,7 +158,7 @@ pub const TAKEN_OVER: &str = "reached: a backend runs after an earlier one's key
 pub const RUNS_AFTER_FAULTS: &str = "reached: a backend runs after all faults";
 /// Reached when a drone that was started again must be sent a spawn.
 pub const SENT_AGAIN: &str = "reached: a spawn is sent to a drone that was started again";
-/// Reached when a backend runs after a session was resumed.
+/// Reached when a backend runs after a drone that had missed a spawn has resumed.
 pub const RESUMED: &str = "reached: a drone resumes without a list";
 /// Reached when a backend of the last restored cluster runs.
 pub const RUNS_AFTER_RESTORE: &str = "reached: a restored cluster starts a backend";
