@@ -44,6 +44,8 @@ pub fn reserve(limit: u64) -> u64 {
 /// Bounds the open tables of a database.
 pub(crate) fn bound(options: &mut rocksdb::Options) {
     options.set_max_open_files(i32::try_from(tables(limit())).unwrap_or(i32::MAX));
+    // With that bound an open loads at most 16 tables. By default it would start 15 threads for each column family all the same.
+    options.set_max_file_opening_threads(1);
 }
 
 #[cfg(test)]
