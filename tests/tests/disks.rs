@@ -263,12 +263,15 @@ async fn a_full_disk_costs_its_controller_the_lead_and_then_its_service() {
         let key = format!("full-{n}");
         n += 1;
         held.insert(key.clone(), cluster.client().connect(&cluster.backend().request(&key)).await.unwrap());
-        let seen = not_ready_reason(&cluster, 0).await;
-        if seen.as_ref().is_ok_and(|reason| reason.contains("No space left")) {
-            seen
-        } else {
-            Err(format!("{seen:?}"))
-        }
+        let failure = async || match not_ready_reason(&cluster, 0).await {
+            Ok(reason) if reason.contains("No space left") => Ok(reason),
+            seen => Err(format!("{seen:?}")),
+        };
+        failure().await?;
+        // Closing the databases can give back enough for an immediate restart.
+        disk.fill(0);
+        tokio::time::sleep(Duration::from_millis(500)).await;
+        failure().await
     })
     .await;
     println!("not ready: {reason}");
