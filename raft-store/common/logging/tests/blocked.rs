@@ -4,7 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 use std::fs::File;
-use std::io::Read;
+use std::io::{BufRead, BufReader};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::time::{Duration, Instant};
 
@@ -40,20 +40,26 @@ fn a_stopped_terminal_blocks_no_thread_and_dropped_lines_are_counted() {
     holdfast_logging::flush();
     let flushed_in = start.elapsed() - logged_in;
     // The terminal continues.
-    let mut shown = String::new();
-    let mut terminal = File::from(shows);
-    while !shown.contains("log lines were dropped") {
-        let mut chunk = [0u8; 4_096];
-        let read = terminal.read(&mut chunk).unwrap();
-        shown.push_str(&String::from_utf8_lossy(&chunk[..read]));
+    let mut terminal = BufReader::new(File::from(shows)).lines();
+    let (mut next, mut notes, mut misplaced) = (0, 0, None);
+    // There are two notes if the buffer was full before the writer first took it.
+    while next < LINES {
+        let line = terminal.next().unwrap().unwrap();
+        let dropped = line.strip_prefix('(').and_then(|note| note.split_once(" log lines were dropped"));
+        if let Some((count, _)) = dropped {
+            next += count.parse::<usize>().unwrap();
+            notes += 1;
+        } else if line.starts_with(&format!("line {next} ")) {
+            next += 1;
+        } else {
+            misplaced = Some(line);
+            break;
+        }
     }
     // SAFETY: as above.
     unsafe { libc::dup2(own_stderr, libc::STDERR_FILENO) };
     assert!(logged_in < Duration::from_secs(5), "{logged_in:?}");
     assert!(flushed_in < Duration::from_secs(5), "{flushed_in:?}");
-    let lines: Vec<&str> = shown.lines().collect();
-    assert!(lines[0].starts_with("line 0 ") && lines[1].starts_with("line 1 "), "{}", lines[0]);
-    let dropped = lines.iter().find_map(|line| line.strip_prefix('(')?.split_once(' ')?.0.parse().ok());
-    let kept = lines.iter().filter(|line| line.starts_with("line ")).count();
-    assert_eq!(kept + dropped.unwrap_or(0), LINES);
+    assert_eq!((next, misplaced), (LINES, None));
+    assert!(notes > 0);
 }
