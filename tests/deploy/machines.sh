@@ -176,7 +176,7 @@ follow 1 guides/migration "Start above the old fencing tokens"
 for m in 2 3; do lose_disk "$m"; done
 follow 1 guides/migration "Start above the old fencing tokens" 2
 eventually 1 "the old drone starts a backend, with a token above Plane's" \
-    'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +2[0-9]{12}"'
+    'holdfast connect --key notes --wait --lifetime 5s -- /usr/share/holdfast/demo-backend.pl | grep -E "fencing token +[1-9][0-9]{15}"'
 follow 1 operating/drones "Drain a drone"
 on 5 'systemctl stop holdfast-drone'
 on 1 'echo export HOLDFAST_DRONES_LOST_YES=true >>.profile'
