@@ -1,5 +1,6 @@
 //! Bodies of `/ctrl/tokens`.
 
+use crate::builders::builders;
 use crate::limits::ACCESS_TOKEN_NAME_BYTES_MAX;
 use crate::schemas;
 use holdfast_types::names::check_text;
@@ -10,6 +11,7 @@ use utoipa::ToSchema;
 /// POST `/ctrl/tokens`. An unknown field is rejected: ignoring a misspelt limit would create a token without it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct CreateAccessToken {
     /// A unique name, for display and for the audit log.
     #[schema(value_type = schemas::AccessTokenName)]
@@ -28,15 +30,32 @@ pub struct CreateAccessToken {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(minimum = 1)]
     pub expires_in_ms: Option<u64>,
+    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
+    /// role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
+    pub templates: Option<Vec<String>>,
 }
 
 impl CreateAccessToken {
+    /// A token that never expires, and that only its role restricts.
+    pub fn new(name: impl Into<String>, role: AccessRole) -> Self {
+        Self { name: name.into(), role, drone: None, namespace: None, expires_in_ms: None, templates: None }
+    }
+
+    builders! {
+        with_drone(drone: impl Into<String>) = Some(drone.into());
+        with_namespace(namespace: impl Into<String>) = Some(namespace.into());
+        with_expires_in_ms(expires_in_ms: u64) = Some(expires_in_ms);
+        with_templates(templates: Vec<String>) = Some(templates);
+    }
+
     /// What its holder may do.
     pub fn grant(&self) -> AccessGrant {
         AccessGrant { role: self.role, drone: self.drone.clone(), namespace: self.namespace.clone() }
     }
 
-    /// Checks every field.
+    /// Checks every field but `templates`, which only some controllers can enforce.
     pub fn check(&self) -> Result<(), FieldError> {
         if self.name.is_empty() {
             return Err(FieldError::new("name", "must not be empty"));
@@ -51,6 +70,7 @@ impl CreateAccessToken {
 
 /// An access token, without its secret.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct AccessTokenInfo {
     /// Its name.
     pub name: String,
@@ -62,10 +82,16 @@ pub struct AccessTokenInfo {
     /// Remaining lifetime in milliseconds; absent if the token never expires.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub expires_in_ms: Option<u64>,
+    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
+    /// role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
+    pub templates: Option<Vec<String>>,
 }
 
 /// A new access token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct CreatedAccessToken {
     /// The secret to send as `Authorization: Bearer`. It is shown only here.
     pub secret: String,
@@ -96,4 +122,9 @@ pub struct AccessInfo {
     #[serde(flatten)]
     #[schema(value_type = schemas::CallerGrant)]
     pub grant: Option<AccessGrant>,
+    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
+    /// role.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
+    pub templates: Option<Vec<String>>,
 }

@@ -2,7 +2,8 @@
 
 pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
-    BackendState, Build, Deadlines, KeyConfig, LeaseConfig, Offer, TerminationKind, TerminationReason,
+    BackendState, Build, Deadlines, DroneCondition, KeyConfig, LeaseConfig, Offer, TerminationKind,
+    TerminationReason,
 };
 pub use holdfast_types::{BackendsDigest, ListedBackend};
 use serde::{Deserialize, Serialize};
@@ -55,6 +56,18 @@ pub struct DroneHandshake {
     /// Ours.
     #[serde(flatten)]
     pub offer: Offer,
+    /// Ours: the drone takes keys with timelines of their own ([`crate::http::RunOptions::lease`]).
+    #[serde(default)]
+    pub own_leases: bool,
+    /// Ours: the digest of the backends that it would list, if it can resume without a list. Needs `own_leases`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backends_digest: Option<BackendsDigest>,
+    /// Ours: the drone joins messages that come in parts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub parts: bool,
+    /// Ours: the results of the drone's own checks. [`MessageFromDrone::Condition`] brings later ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub condition: Option<DroneCondition>,
 }
 
 /// First frame from the controller.
@@ -70,36 +83,18 @@ pub struct ControllerHandshake {
     /// Ours: the timeline that the cluster was formed with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-}
-
-/// A [`DroneHandshake`], and the fields that this released type lacks.
-#[doc(hidden)]
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct DroneHello {
-    /// The released fields.
-    #[serde(flatten)]
-    pub handshake: DroneHandshake,
-    /// The drone takes keys with timelines of their own ([`crate::http::RunOptions::lease_of`]).
-    #[serde(default)]
-    pub own_leases: bool,
-    /// The digest of the backends that it would list, if it can resume without a list. Needs `own_leases`.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub backends_digest: Option<BackendsDigest>,
-}
-
-/// A [`ControllerHandshake`], and the fields that this released type lacks.
-#[doc(hidden)]
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct ControllerHello {
-    /// The released fields.
-    #[serde(flatten)]
-    pub handshake: ControllerHandshake,
-    /// The longest ttl of any key, in milliseconds. If absent, the expiry of the handshake's lease.
+    /// Ours: the longest ttl of any key, in milliseconds. If absent, the expiry of `lease`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
-    /// The drone continues where its last session ended, and sends no list.
+    /// Ours: the drone continues where its last session ended, and sends no list.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub resumed: bool,
+    /// Ours: the controller joins messages that come in parts from a drone that has announced `parts` too.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub parts: bool,
+    /// Ours: the controller knows [`MessageFromDrone::Condition`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub conditions: bool,
 }
 
 /// From the drone.
@@ -130,6 +125,8 @@ pub enum MessageFromDrone {
     Backends(BackendsPage),
     /// Ours: the answers to [`MessageToDrone::ReadLogs`].
     Logs(LogLines),
+    /// Ours: the drone's own checks have other results than in its handshake or its last such message. It is not acknowledged.
+    Condition(DroneCondition),
 }
 
 /// See [`MessageFromDrone::Heartbeat`].
@@ -292,6 +289,18 @@ pub enum MessageToDrone {
     AckBackends {},
     /// Ours: the controller wants a backend's output.
     ReadLogs(ReadLogs),
+    /// Ours: the ports of the drone's address to which proxies may still route. A drone asks by giving its `ip` in the URL of its
+    /// socket, and gets this before any action of that session.
+    RoutedPorts(RoutedPorts),
+}
+
+/// See [`MessageToDrone::RoutedPorts`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RoutedPorts {
+    /// Of backends that have not terminated, or did so within a ttl, on whichever drone; in ascending order.
+    pub ports: Vec<u16>,
+    /// How long a proxy may still use a route to one of them if its backend is gone now, in milliseconds.
+    pub routed_ms: u64,
 }
 
 /// One backend of [`MessageToDrone::AckActivity`].

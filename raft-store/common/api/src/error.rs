@@ -28,7 +28,7 @@ pub enum ApiErrorKind {
     /// 504: the request may or may not have taken effect. A `connect` with a key, or any request with an
     /// `Idempotency-Key`, may simply be sent again.
     OutcomeUnknown,
-    /// 503 with `Retry-After`: the last backends of the key ended with an error right after their start, so the next one has to
+    /// 503 with `Retry-After`: the last backends of the key have failed to start, so the next one has to
     /// wait. The message says how they ended.
     BackendFailing,
     /// 409: the key's expiry has not passed, so it can't be revoked.

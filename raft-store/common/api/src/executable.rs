@@ -13,25 +13,21 @@ const FIELD: &str = "spawn_config.executable";
 const COMMAND: &str = "spawn_config.executable.command";
 const ENV: &str = "spawn_config.executable.env";
 const LIMITS: &str = "spawn_config.executable.resource_limits";
-/// Where [`Executable::of_spawn`] keeps a process's `mount`, for which the released type has no field: among its variables, under
-/// a name that no request may use.
-const MOUNT_VARIABLE: &str = "=mount";
-/// The same for a container's `user`, which a drone with `--backend-user` must not ignore.
-const USER_VARIABLE: &str = "=user";
 /// A process with one of these is refused: its caller would rely on a limit that nothing enforces.
 const LIMITS_OF_CONTAINERS: [&str; 4] =
     ["cpu_period", "cpu_period_percent", "cpu_time_limit", "disk_limit_bytes"];
 
-/// What a drone runs.
-#[derive(Debug, Clone, PartialEq)]
+/// What a drone runs: a process if there is a `command`, and otherwise a container.
+#[derive(Debug, Clone, PartialEq, Serialize, ToSchema)]
+#[serde(untagged)]
 pub enum Executable {
-    /// A command on the drone's machine (ours).
+    /// A command on the drone's machine.
     Process(ProcessExecutable),
-    /// A container, in Plane's form.
+    /// A container.
     Docker(DockerExecutable),
 }
 
-/// `{command, env, cwd, user, resource_limits}`.
+/// `{command, env, cwd, user, resource_limits, mount}`.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ProcessExecutable {
     /// Program and arguments; at least the program.
@@ -53,6 +49,10 @@ pub struct ProcessExecutable {
     /// Resource limits for all of its processes combined.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resource_limits: Option<ProcessLimits>,
+    /// `true` or a path under the drone's mount base. The process starts there, and `HOLDFAST_MOUNT_DIR` contains the path.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::Mount>)]
+    pub mount: Option<Value>,
 }
 
 /// Limits of a process backend. A drone that cannot enforce them does not start it.
@@ -97,6 +97,10 @@ pub struct DockerExecutable {
     /// Docker network.
     #[serde(default)]
     pub network_name: Option<String>,
+    /// Not supported. It is read only so that a drone with `--backend-user` can refuse it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(ignore, value_type = Object)]
+    pub user: Option<Value>,
 }
 
 impl Executable {
@@ -132,37 +136,9 @@ impl Executable {
             Err(FieldError::new(FIELD, "must have a command (process) or an image (container)"))
         }
     }
-
-    /// As [`Self::parse`], for a drone, which then calls [`ProcessExecutable::take_mount`] or [`DockerExecutable::take_user`].
-    #[doc(hidden)]
-    pub fn of_spawn(value: &Value) -> Result<Self, FieldError> {
-        let mut executable = Self::parse(value)?;
-        let (env, variable, kept) = match &mut executable {
-            Self::Process(process) => (&mut process.env, MOUNT_VARIABLE, &value["mount"]),
-            Self::Docker(docker) => (&mut docker.env, USER_VARIABLE, &value["user"]),
-        };
-        if !kept.is_null() {
-            env.insert(variable.to_owned(), kept.to_string());
-        }
-        Ok(executable)
-    }
-}
-
-impl DockerExecutable {
-    /// Removes and returns the `user` that [`Executable::of_spawn`] has kept, as JSON.
-    #[doc(hidden)]
-    pub fn take_user(&mut self) -> Option<String> {
-        self.env.remove(USER_VARIABLE)
-    }
 }
 
 impl ProcessExecutable {
-    /// Removes and returns the `mount` that [`Executable::of_spawn`] has kept.
-    #[doc(hidden)]
-    pub fn take_mount(&mut self) -> Option<Value> {
-        serde_json::from_str(&self.env.remove(MOUNT_VARIABLE)?).ok()
-    }
-
     fn check(&self) -> Result<(), FieldError> {
         match self.command.first() {
             None => return Err(FieldError::new(COMMAND, "must contain at least a program")),
@@ -271,18 +247,11 @@ mod tests {
     }
 
     #[test]
-    fn a_process_has_its_mount_only_for_a_drone() {
-        let process = |value| match value {
-            Ok(Executable::Process(process)) => process,
-            other => panic!("{other:?}"),
-        };
-        let asked = json!({"command": ["a"], "mount": "a/b"});
-        let mut spawned = process(Executable::of_spawn(&asked));
-        assert_eq!(spawned.take_mount(), Some(json!("a/b")));
-        assert_eq!(spawned, process(Executable::parse(&asked)));
-        let field = |executable| Executable::of_spawn(&executable).unwrap_err().field;
-        assert_eq!(field(json!({"command": ["a"], "mount": 1})), "spawn_config.executable.mount");
-        assert_eq!(field(json!({"command": ["a"], "env": {MOUNT_VARIABLE: "true"}})), ENV);
+    fn the_mount_of_a_process_is_a_boolean_or_a_path() {
+        let parse = |mount: Value| Executable::parse(&json!({"command": ["a"], "mount": mount}));
+        let Ok(Executable::Process(process)) = parse(json!("a/b")) else { panic!("no process") };
+        assert_eq!(process.mount, Some(json!("a/b")));
+        assert_eq!(parse(json!(1)).unwrap_err().field, "spawn_config.executable.mount");
     }
 
     /// Linux would refuse the exec each time (`MAX_ARG_STRLEN`).

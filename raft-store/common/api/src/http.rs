@@ -1,30 +1,27 @@
 //! Bodies of the HTTP API.
 
 mod auth;
+mod clock;
 mod cluster;
-mod connect_options;
+mod connect;
 
 pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable, ProcessLimits};
-use crate::limits::{DRAIN_DEADLINE_MS_MAX, USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
+use crate::limits::DRAIN_DEADLINE_MS_MAX;
 pub use crate::run_options::{LiveCheck, ReadyCheck, RunOptions};
 use crate::schemas;
-use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};
-use holdfast_types::offer::check_labels;
-use holdfast_types::{
-    BackendStatus, FieldError, KeyConfig, Labels, Offer, TerminationKind, TerminationReason,
-};
+use holdfast_types::{BackendStatus, FieldError, KeyConfig, Offer, TerminationKind, TerminationReason};
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 use std::net::SocketAddr;
 use utoipa::ToSchema;
 
 pub use auth::check_auth_numbers;
+pub use clock::{ClockOffset, ClockOffsets};
 pub use cluster::{
-    Checksum, ChecksumAgreement, ClusterInfo, ClusterView, FormatLevel, InitCluster, InitOptions, InitResult,
-    LeaderChange, LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason,
-    RoundTrip, SetMember, TransferLeader,
+    Checksum, ChecksumAgreement, ClusterInfo, FormatLevel, InitCluster, InitResult, LeaderChange,
+    LeaderChanges, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason, RoundTrip,
+    SetMember, TransferLeader,
 };
-pub use connect_options::{ConnectOptions, Connected, KEY_URL_TTL_MS, SpawnOptions, TOKEN_TTL_MS};
+pub use connect::{ConnectRequest, ConnectResponse, KEY_URL_TTL_MS, SpawnConfig, TOKEN_TTL_MS};
 
 /// Response header that names the leader's URL.
 pub const LEADER_HEADER: &str = "x-holdfast-leader";
@@ -40,171 +37,6 @@ pub const WAITED_HEADER: &str = "x-holdfast-waited-ms";
 pub const REQUEST_ID_HEADER: &str = "x-request-id";
 /// Response header, `true` when the answer is the recorded one of an earlier request with the same `Idempotency-Key`.
 pub const REPLAYED_HEADER: &str = "x-holdfast-replayed";
-
-/// POST `/ctrl/connect`.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
-pub struct ConnectRequest {
-    /// The key; a random one if absent.
-    #[serde(default)]
-    pub key: Option<KeyConfig>,
-    /// What to start if the key is free.
-    #[serde(default)]
-    pub spawn_config: Option<SpawnConfig>,
-    /// The user named in the connection token. Rejected if the backend has a static token.
-    #[serde(default)]
-    #[schema(value_type = Option<schemas::User>)]
-    pub user: Option<String>,
-    /// Passed along with the connection. Rejected if the backend has a static token.
-    #[serde(default)]
-    #[schema(value_type = schemas::UserData)]
-    pub auth: Map<String, Value>,
-    /// Ours: how long to wait for a key whose backend is terminating, or for drones that are still connecting, in milliseconds.
-    /// By default 40 s, which outlasts the default grace period; capped at two minutes.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<schemas::WaitMs>)]
-    pub wait_ms: Option<u64>,
-}
-
-impl ConnectRequest {
-    /// Checks every field.
-    pub fn check(&self) -> Result<(), FieldError> {
-        if let Some(key) = &self.key {
-            key.check()?;
-        }
-        if let Some(user) = &self.user {
-            check_text("user", user, USER_BYTES_MAX)?;
-        }
-        self.spawn_config.as_ref().map_or(Ok(()), SpawnConfig::check)
-    }
-
-    /// How long to wait, in milliseconds: the default if nothing was asked for, and never more than [`WAIT_MS_MAX`].
-    pub fn capped_wait_ms(&self) -> u64 {
-        self.wait_ms.unwrap_or(WAIT_MS_DEFAULT).min(WAIT_MS_MAX)
-    }
-}
-
-/// How to start a backend.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
-pub struct SpawnConfig {
-    /// A backend id of the caller's choice, never used before.
-    #[serde(default)]
-    #[schema(value_type = Option<schemas::BackendId>)]
-    pub id: Option<String>,
-    /// The controller's default cluster if absent.
-    #[serde(default)]
-    #[schema(value_type = Option<schemas::ClusterName>)]
-    pub cluster: Option<String>,
-    /// The drone pool.
-    #[serde(default)]
-    #[schema(value_type = schemas::Pool)]
-    pub pool: String,
-    /// What to run. Stored as JSON, so newer drones can support forms that this controller does not know.
-    #[schema(value_type = schemas::Executable)]
-    pub executable: Value,
-    /// The backend is terminated this long after it was scheduled, in seconds of cluster time; 0 means immediately.
-    #[serde(default)]
-    #[schema(minimum = 0)]
-    pub lifetime_limit_seconds: Option<i32>,
-    /// The backend is terminated after this long without a connection, in seconds; 0 means as soon as it has none.
-    #[serde(default)]
-    #[schema(minimum = 0)]
-    pub max_idle_seconds: Option<i32>,
-    /// One token for all connections, which the backend gets as `SESSION_BACKEND_STATIC_TOKEN`. It has no user and cannot be
-    /// revoked.
-    #[serde(default)]
-    pub use_static_token: bool,
-    /// Subdomain of the URL.
-    #[serde(default)]
-    #[schema(value_type = Option<schemas::Subdomain>)]
-    pub subdomain: Option<String>,
-    /// Ours: schedule only on drones with these labels.
-    #[serde(default, skip_serializing_if = "Labels::is_empty")]
-    #[schema(value_type = schemas::Labels)]
-    pub labels: Labels,
-    /// Ours: time between SIGTERM and SIGKILL in a requested termination; by default 30.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<schemas::GraceSeconds>)]
-    pub grace_seconds: Option<u32>,
-    /// Ours: a backend that is not ready within this time after starting is terminated; by default 300.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<schemas::ReadySeconds>)]
-    pub ready_timeout_seconds: Option<u32>,
-    /// Ours: the readiness check; by default the backend is ready once `HEAD /` returns any HTTP response.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ready: Option<ReadyCheck>,
-}
-
-impl SpawnConfig {
-    /// How the drone watches and ends the backend.
-    pub fn run_options(&self) -> RunOptions {
-        RunOptions {
-            grace_seconds: self.grace_seconds,
-            ready_timeout_seconds: self.ready_timeout_seconds,
-            ready: self.ready.clone(),
-            request_id: None,
-        }
-    }
-
-    /// Checks every field.
-    pub fn check(&self) -> Result<(), FieldError> {
-        if let Some(id) = &self.id {
-            check_name("spawn_config.id", id)?;
-        }
-        if let Some(cluster) = &self.cluster {
-            check_cluster("spawn_config.cluster", cluster)?;
-        }
-        check_pool("spawn_config.pool", &self.pool)?;
-        if let Some(subdomain) = &self.subdomain {
-            check_subdomain("spawn_config.subdomain", subdomain)?;
-        }
-        for (field, seconds) in [
-            ("spawn_config.lifetime_limit_seconds", self.lifetime_limit_seconds),
-            ("spawn_config.max_idle_seconds", self.max_idle_seconds),
-        ] {
-            if let Some(seconds) = seconds.filter(|seconds| *seconds < 0) {
-                return Err(FieldError::new(field, format!("must be at least 0, got {seconds}")));
-            }
-        }
-        check_labels("spawn_config.labels", &self.labels)?;
-        self.run_options().check()?;
-        Executable::parse(&self.executable).map(|_| ())
-    }
-}
-
-/// The backend of a key, and how to reach it.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
-pub struct ConnectResponse {
-    /// The backend.
-    pub backend_id: String,
-    /// Whether this request started it.
-    pub spawned: bool,
-    /// Its status at the time of the response.
-    pub status: BackendStatus,
-    /// Connection token.
-    pub token: String,
-    /// The URL at which a proxy serves it.
-    pub url: String,
-    /// Its subdomain.
-    pub subdomain: Option<String>,
-    /// Lets the backend check that a request came through a proxy.
-    pub secret_token: Option<String>,
-    /// `/pub/b/{backend}/status` on this controller.
-    pub status_url: String,
-    /// The drone it runs on.
-    pub drone: Option<String>,
-    /// Ours: the key, with a generated name if the request had none.
-    #[serde(default)]
-    #[schema(required = true)]
-    pub key: KeyConfig,
-    /// Ours: the fencing token of the acquisition.
-    #[serde(default)]
-    #[schema(required = true)]
-    pub fencing_token: u64,
-    /// Ours: the address of a ready backend.
-    #[serde(default)]
-    #[schema(value_type = Option<String>)]
-    pub address: Option<SocketAddr>,
-}
 
 /// `/pub/b/{backend}/status` and each event of the status stream.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -373,6 +205,7 @@ pub struct KeyName {
 
 /// A held key.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyInfo {
     /// Name.
     pub name: String,
@@ -399,13 +232,20 @@ pub struct KeyInfo {
     pub expires_at: u64,
     /// Cluster time until `expires_at` in milliseconds, negative once it has passed.
     pub expires_in_ms: i64,
-    /// How long each renewal holds the key, in milliseconds of cluster time. Controllers of 1f9606c omit it for backends.
+    /// How long each renewal holds the key, in milliseconds of cluster time. Controllers of version 0.2 omit it for backends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ttl_ms: Option<u64>,
+    /// The template that the backend was started from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
+    /// The version of that template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template_version: Option<u64>,
 }
 
 /// One page of a listing.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeyPage {
     /// The rows.
     pub keys: Vec<KeyInfo>,
@@ -418,8 +258,31 @@ pub struct KeyPage {
     pub next_cursor: Option<String>,
 }
 
+/// GET `/ctrl/key/status`: the state of a key, whether it is held or free.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct KeyStatus {
+    /// Name.
+    pub name: String,
+    /// Namespace.
+    pub namespace: String,
+    /// Whether a backend or a program holds it.
+    pub held: bool,
+    /// Why it is not running, in human-readable form. Absent if a ready backend or a program holds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// The template that it is kept with.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kept: Option<String>,
+    /// Number of consecutive most recent backends that exited or failed soon after their start. Needs format level 3.
+    pub crashes: u32,
+    /// Its last ten backends that are on record, newest first. Below format level 3, only its holder or a failed start.
+    pub backends: Vec<BackendInfo>,
+}
+
 /// A backend, as `/ctrl/backends` lists it.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BackendInfo {
     /// Id.
     pub id: String,
@@ -460,6 +323,12 @@ pub struct BackendInfo {
     /// if `prefix` is the full backend id.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub metrics: Option<BackendMetrics>,
+    /// The template that the backend was started from.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
+    /// The version of that template.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template_version: Option<u64>,
 }
 
 /// A backend's resource usage, as Plane's drones report it. Memory is in bytes; CPU time is in nanoseconds since the previous
@@ -489,6 +358,7 @@ pub struct BackendMetrics {
 
 /// One page of a listing.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct BackendPage {
     /// The rows.
     pub backends: Vec<BackendInfo>,
@@ -499,6 +369,7 @@ pub struct BackendPage {
 
 /// A drone, as `/ctrl/drones` lists it.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct DroneInfo {
     /// Never reused.
     pub id: i32,
@@ -514,7 +385,7 @@ pub struct DroneInfo {
     /// An operator declared that its machine is dead.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub lost: bool,
-    /// Heard from recently enough to be eligible for scheduling, and not draining.
+    /// Heard from recently enough to be eligible for scheduling, and not draining, full or failing.
     pub ready: bool,
     /// Accepts no new backends, because an operator is draining it or because it is shutting down.
     pub draining: bool,
@@ -538,34 +409,33 @@ pub struct DroneInfo {
     pub clock_error_ppm: Option<i32>,
     /// Version reported in its handshake.
     pub version: String,
+    /// `ready`, `silent`, `draining`, `failing`, `full` or `connecting`; absent from controllers of version 0.3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub state: Option<String>,
+    /// Why backends would not work on it. It then gets one only if no other drone can take it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The templates and programs that failed to start on it and worked elsewhere, in human-readable form.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub demotions: Vec<String>,
+    /// The memory for its backends, in bytes; absent if it has not reported that.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub memory_bytes: Option<u64>,
+    /// The sum of the memory limits of its backends, in bytes.
+    #[serde(default)]
+    pub declared_memory_bytes: u64,
+    /// Whether it measures memory pressure.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub short_of_memory: bool,
 }
 
 /// One page of a listing.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct DronePage {
     /// The rows.
     pub drones: Vec<DroneInfo>,
     /// Pass as `cursor` for the next page; absent on the last page.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub next_cursor: Option<String>,
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_longer_wait_is_capped_and_not_refused() {
-        for (wait_ms, capped_ms) in [
-            (None, WAIT_MS_DEFAULT),
-            (Some(0), 0),
-            (Some(WAIT_MS_MAX), WAIT_MS_MAX),
-            (Some(WAIT_MS_MAX + 1), WAIT_MS_MAX),
-            (Some(u64::MAX), WAIT_MS_MAX),
-        ] {
-            let request = ConnectRequest { wait_ms, ..ConnectRequest::default() };
-            request.check().unwrap();
-            assert_eq!(request.capped_wait_ms(), capped_ms);
-        }
-    }
 }

@@ -45,7 +45,7 @@ pub fn is_key_host(host: &str, cluster: &str) -> bool {
 /// [`crate::proxy::RouteInfoRequest`]. It contains slashes, which a token from a path cannot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Question<'a> {
-    /// Whether the key is started if it is free. Otherwise a valid token gets [`crate::proxy::ToProxy::TokenValid`].
+    /// Whether the key is started if it is free. Otherwise a valid token gets [`crate::proxy::MessageToProxy::TokenValid`].
     pub starts: bool,
     /// The [`host_name`] of the request.
     pub host: &'a str,

@@ -1,5 +1,7 @@
 //! The JSON of Holdfast's HTTP API and of its sockets, and the checks on its fields.
 //!
+//! This crate is an unpublished part of the programs, and its items may change, except those that `holdfast-client` re-exports.
+//!
 //! ```text
 //!   CLI, clients ──ConnectRequest──▶ controller ──MessageToDrone──▶ drone
 //!        ▲                              │  ▲                          │
@@ -14,14 +16,15 @@
 #![warn(missing_docs)]
 
 pub mod access_tokens;
+mod builders;
 pub mod credentials;
 pub mod drone;
 pub mod error;
 mod executable;
 mod field_schemas;
 pub mod headers;
+pub mod health;
 pub mod http;
-#[doc(hidden)]
 pub mod key_url;
 pub mod limits;
 pub mod lock;
@@ -30,15 +33,14 @@ pub mod proxy;
 pub mod request_id;
 mod run_options;
 pub mod schemas;
+pub mod template_versions;
 pub mod templates;
 pub mod watch;
 pub mod whole_numbers;
 
 pub use error::{ApiError, ApiErrorKind};
-#[doc(hidden)]
-pub use holdfast_types::backoff;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
-    FieldError, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason, address, backend,
-    lease, names, offer, written,
+    DroneCondition, FieldError, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
+    address, backend, backoff, boot_clock, lease, names, offer, written,
 };

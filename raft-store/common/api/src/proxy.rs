@@ -1,5 +1,5 @@
 //! Messages on the proxy socket and on the DNS socket: text frames of JSON, the handshake first, then externally tagged
-//! messages. They are Plane's, so that Plane's proxies and DNS servers work with our controllers. Our own fields are in [`ToProxy`].
+//! messages. They are Plane's, so that Plane's proxies and DNS servers work with our controllers.
 //!
 //! The controller answers the handshake with a [`crate::drone::ControllerHandshake`], as it does for drones.
 
@@ -56,7 +56,15 @@ pub enum CertManagerRequest {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum MessageToProxy {
     /// Answer to [`MessageFromProxy::RouteInfoRequest`].
-    RouteInfoResponse(RouteInfoResponse),
+    RouteInfoResponse {
+        /// The token of the request.
+        token: String,
+        /// `null` if the token is unknown or revoked, or if its backend is ending or has ended.
+        route_info: Option<Box<RouteInfo>>,
+        /// Ours: why `route_info` is `null`. Older controllers do not say.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        reason: Option<NoRoute>,
+    },
     /// Answer to [`MessageFromProxy::CertManagerRequest`].
     CertManagerResponse(CertManagerResponse),
     /// The backend has ended: its routes lead nowhere from now on.
@@ -64,15 +72,40 @@ pub enum MessageToProxy {
         /// The backend.
         backend: String,
     },
+    /// Ours: the token of a [`crate::key_url::Question`] that starts nothing is valid.
+    TokenValid {
+        /// Repeats the question.
+        token: String,
+        /// The user to whom the key URL was issued.
+        user: Option<String>,
+        /// How long the token remains valid, in milliseconds.
+        expires_in_ms: u64,
+    },
+    /// Ours: a template's backend is about to end, and should get no new requests by key URL. Sent only to proxies that have asked
+    /// about a key URL.
+    BackendEnding {
+        /// The backend.
+        backend: String,
+    },
+    /// Ours: why a [`crate::key_url::Question`] has no response yet. Sent when the reason changes and when the question is repeated,
+    /// but not to proxies of version 0.3.
+    KeyWaits {
+        /// Repeats the question.
+        token: String,
+        /// What to tell a request whose time runs out.
+        reason: NoRoute,
+    },
 }
 
-/// See [`MessageToProxy::RouteInfoResponse`].
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct RouteInfoResponse {
-    /// The token of the request.
-    pub token: String,
-    /// `null` if the token is unknown or revoked, or if its backend is ending or has ended.
-    pub route_info: Option<RouteInfo>,
+impl MessageToProxy {
+    /// The token that a route response is about, even if the rest of the message cannot be read.
+    pub fn answered_token(text: &str) -> Option<String> {
+        #[derive(Deserialize)]
+        enum Answer {
+            RouteInfoResponse { token: String },
+        }
+        serde_json::from_str(text).ok().map(|Answer::RouteInfoResponse { token }| token)
+    }
 }
 
 /// Where a connection token leads, and what the backend learns about its holder.
@@ -92,44 +125,15 @@ pub struct RouteInfo {
     pub user_data: Option<Value>,
     /// If set, the token is valid only below this subdomain of the cluster.
     pub subdomain: Option<String>,
+    /// Ours: the ttl of the backend's key, in milliseconds. If absent, the expiry of the handshake's lease.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// Ours: whether a route without a subdomain is refused under the cluster's subdomains, which may belong to other tenants.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub exact_host: bool,
 }
 
-/// A [`MessageToProxy`], and the fields that this released type lacks.
-#[doc(hidden)]
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum ToProxy {
-    /// See [`RouteInfoResponse`].
-    RouteInfoResponse {
-        token: String,
-        route_info: Option<Box<LeasedRoute>>,
-        /// Why `route_info` is `null`. Older controllers do not say.
-        #[serde(default, skip_serializing_if = "Option::is_none")]
-        reason: Option<NoRoute>,
-    },
-    /// See [`MessageToProxy::CertManagerResponse`].
-    CertManagerResponse(CertManagerResponse),
-    /// See [`MessageToProxy::BackendRemoved`].
-    BackendRemoved { backend: String },
-    /// The token of a [`crate::key_url::Question`] that starts nothing is valid. `token` repeats the question.
-    TokenValid { token: String, user: Option<String>, expires_in_ms: u64 },
-    /// A template's backend is about to end, and should get no new requests by key URL. Sent only to proxies that have asked about
-    /// a key URL.
-    BackendEnding { backend: String },
-}
-
-impl ToProxy {
-    /// The token that a route response is about, even if the rest of the message cannot be read.
-    pub fn answered_token(text: &str) -> Option<String> {
-        #[derive(Deserialize)]
-        enum Answer {
-            RouteInfoResponse { token: String },
-        }
-        serde_json::from_str(text).ok().map(|Answer::RouteInfoResponse { token }| token)
-    }
-}
-
-/// Why a connection token or a key URL has no route.
-#[doc(hidden)]
+/// Why a connection token or a key URL has no route. Proxies of version 0.3 know only the reasons up to `Failing`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum NoRoute {
@@ -149,24 +153,21 @@ pub enum NoRoute {
     Suspended,
     /// Its key's backends fail to start.
     Failing,
+    /// Its key's new backend became ready, but has exited already. Asking again starts another.
+    Exited,
+    /// No drone can take its key.
+    NoDrone,
+    /// No key can be acquired: after a restore, or while the replicas' checksums differ.
+    Frozen,
+    /// Its key's backend is not ready yet.
+    Starting,
+    /// Its key is held by a backend that is ending, or whose drone is silent.
+    Ending,
+    /// Its key's last backend has failed, and the next start follows a short back-off.
+    BacksOff,
     /// A reason that a newer controller has added.
     #[serde(other)]
     Other,
-}
-
-/// A [`RouteInfo`], and the fields that this released type lacks.
-#[doc(hidden)]
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct LeasedRoute {
-    /// The released fields.
-    #[serde(flatten)]
-    pub info: RouteInfo,
-    /// The ttl of the backend's key, in milliseconds. If absent, the expiry of the handshake's lease.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ttl_ms: Option<u64>,
-    /// Whether a route without a subdomain is refused under the cluster's subdomains, which may belong to other tenants.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub exact_host: bool,
 }
 
 /// See [`MessageToProxy::CertManagerResponse`].
@@ -238,41 +239,20 @@ mod tests {
     }
 
     #[test]
-    fn released_proxies_ignore_the_ttl_of_a_route() {
-        let sent = json!({"RouteInfoResponse": {"token": "t", "route_info": {
-            "backend_id": "ba-1", "address": "127.0.0.1:80", "secret_token": "s", "cluster": "c",
-            "user": null, "user_data": {"a": [1.5, u64::MAX]}, "subdomain": null, "ttl_ms": 6000}}});
-        let MessageToProxy::RouteInfoResponse(RouteInfoResponse { token, route_info }) =
-            serde_json::from_value(sent.clone()).unwrap()
-        else {
-            panic!("no route")
-        };
-        let route_info =
-            route_info.map(|info| Box::new(LeasedRoute { info, ttl_ms: Some(6_000), exact_host: false }));
-        is(ToProxy::RouteInfoResponse { token, route_info, reason: None }, sent);
-    }
-
-    #[test]
     fn a_reason_that_a_proxy_does_not_know_is_still_no_route() {
         for (name, reason) in [("expired", NoRoute::Expired), ("new", NoRoute::Other)] {
             let sent = json!({"RouteInfoResponse": {"token": "t", "route_info": null, "reason": name}});
-            let released = RouteInfoResponse { token: "t".into(), route_info: None };
-            assert_eq!(
-                MessageToProxy::deserialize(&sent).unwrap(),
-                MessageToProxy::RouteInfoResponse(released)
-            );
-            let read =
-                ToProxy::RouteInfoResponse { token: "t".into(), route_info: None, reason: Some(reason) };
-            assert_eq!(ToProxy::deserialize(&sent).unwrap(), read);
+            let read = MessageToProxy::RouteInfoResponse {
+                token: "t".into(),
+                route_info: None,
+                reason: Some(reason),
+            };
+            assert_eq!(MessageToProxy::deserialize(&sent).unwrap(), read);
         }
     }
 
     #[test]
     fn messages_to_proxies_have_planes_shape() {
-        let is = |message: MessageToProxy, expected: Value| {
-            is(message, expected.clone());
-            is(serde_json::from_value::<ToProxy>(expected.clone()).unwrap(), expected);
-        };
         let route = RouteInfo {
             backend_id: "ba-1".into(),
             address: "127.0.0.1:80".parse().unwrap(),
@@ -281,18 +261,21 @@ mod tests {
             user: Some("ada".into()),
             user_data: Some(json!({"a": 1})),
             subdomain: None,
+            ttl_ms: None,
+            exact_host: false,
         };
         is(
-            MessageToProxy::RouteInfoResponse(RouteInfoResponse {
+            MessageToProxy::RouteInfoResponse {
                 token: "t".into(),
-                route_info: Some(route),
-            }),
+                route_info: Some(Box::new(route)),
+                reason: None,
+            },
             json!({"RouteInfoResponse": {"token": "t", "route_info": {
                 "backend_id": "ba-1", "address": "127.0.0.1:80", "secret_token": "s", "cluster": "localhost:9090",
                 "user": "ada", "user_data": {"a": 1}, "subdomain": null}}}),
         );
         is(
-            MessageToProxy::RouteInfoResponse(RouteInfoResponse { token: "t".into(), route_info: None }),
+            MessageToProxy::RouteInfoResponse { token: "t".into(), route_info: None, reason: None },
             json!({"RouteInfoResponse": {"token": "t", "route_info": null}}),
         );
         is(

@@ -1,5 +1,6 @@
 //! How a drone watches and ends a backend: what `spawn_config` says beside the executable.
 
+use crate::builders::builders;
 use crate::limits::{
     GRACE_SECONDS_MAX, LIVE_EVERY_SECONDS_MAX, LIVE_FAILURES_MAX, READY_PATH_BYTES_MAX,
     READY_TIMEOUT_SECONDS_MAX,
@@ -38,6 +39,12 @@ pub struct RunOptions {
     /// The id that the caller gave the connect, for logs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub request_id: Option<String>,
+    /// A ready backend that fails this check is terminated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live: Option<LiveCheck>,
+    /// The key's own timeline. Without one, the key has that of the controller's handshake.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<LeaseConfig>,
 }
 
 /// The readiness check of a backend.
@@ -76,6 +83,11 @@ impl LiveCheck {
         Self { http: http.into(), ..Self::default() }
     }
 
+    builders! {
+        with_every_seconds(every_seconds: u32) = Some(every_seconds);
+        with_failures(failures: u32) = Some(failures);
+    }
+
     /// Checks every field.
     pub fn check(&self) -> Result<(), FieldError> {
         for (field, value, max) in [
@@ -112,15 +124,6 @@ fn check_path(field: &'static str, path: &str) -> Result<(), FieldError> {
     Ok(())
 }
 
-/// Adds an option for which [`RunOptions`] has no field.
-fn add(executable: &mut Value, name: &str, value: Value) {
-    if let Some(fields) = executable.as_object_mut()
-        && let Value::Object(options) = fields.entry(KEY).or_insert_with(|| serde_json::json!({}))
-    {
-        options.insert(name.to_owned(), value);
-    }
-}
-
 impl RunOptions {
     /// Checks every field.
     pub fn check(&self) -> Result<(), FieldError> {
@@ -132,16 +135,20 @@ impl RunOptions {
                 return Err(FieldError::new(field, format!("must be at most {max}, got {seconds}")));
             }
         }
-        let Some(ReadyCheck::Http(path)) = &self.ready else { return Ok(()) };
-        check_path("spawn_config.ready.http", path)
+        if let Some(ReadyCheck::Http(path)) = &self.ready {
+            check_path("spawn_config.ready.http", path)?;
+        }
+        self.live.as_ref().map_or(Ok(()), LiveCheck::check)
     }
 
-    /// The options that came with an executable.
+    /// The options that came with an executable. An error if a drone cannot carry them out.
     pub fn of(executable: &Value) -> Result<Self, FieldError> {
         let Some(options) = executable.get(KEY) else { return Ok(Self::default()) };
-        serde_json::from_value(options.clone()).map_err(|e| {
+        let options = Self::deserialize(options).map_err(|e| {
             FieldError::new("spawn_config", format!("has options that this drone does not know: {e}"))
-        })
+        })?;
+        options.live.as_ref().map_or(Ok(()), LiveCheck::check)?;
+        Ok(options)
     }
 
     /// The request id that came with an executable, without a look at the other options.
@@ -149,28 +156,18 @@ impl RunOptions {
         executable.get(KEY)?.get("request_id")?.as_str()
     }
 
-    /// The key's own timeline, if the executable of a spawn has one. Otherwise the key has that of the handshake.
+    /// The `lease` that came with an executable, even if the other options cannot be read.
     pub fn lease_of(executable: &Value) -> Option<LeaseConfig> {
         LeaseConfig::deserialize(executable.get(KEY)?.get("lease")?).ok()
     }
 
-    /// Adds a key's own timeline to an executable that [`Self::with`] has made.
+    /// Sets the `lease` of a stored executable. Options that only a newer controller knows are kept.
     pub fn add_lease(executable: &mut Value, lease: LeaseConfig) {
-        add(executable, "lease", serde_json::json!(lease));
-    }
-
-    /// The liveness check that came with an executable. An error if there is one that cannot be carried out.
-    pub fn live_of(executable: &Value) -> Result<Option<LiveCheck>, FieldError> {
-        let Some(live) = executable.get(KEY).and_then(|options| options.get("live")) else { return Ok(None) };
-        let live = LiveCheck::deserialize(live).map_err(|e| {
-            FieldError::new("spawn_config.live", format!("is not understood by this drone: {e}"))
-        })?;
-        live.check().map(|()| Some(live))
-    }
-
-    /// Adds a liveness check to an executable that [`Self::with`] has made. Drones that know of none ignore it.
-    pub fn add_live(executable: &mut Value, live: &LiveCheck) {
-        add(executable, "live", serde_json::json!(live));
+        if let Some(fields) = executable.as_object_mut()
+            && let Value::Object(options) = fields.entry(KEY).or_insert_with(|| serde_json::json!({}))
+        {
+            options.insert("lease".to_owned(), serde_json::json!(lease));
+        }
     }
 
     /// The executable with these options, for a drone.
@@ -232,23 +229,20 @@ mod tests {
     }
 
     #[test]
-    fn a_liveness_check_travels_beside_the_released_options() {
-        let options = RunOptions { grace_seconds: Some(1), ..RunOptions::default() };
-        let mut sent = options.with(json!({"image": "app"}));
-        assert_eq!(RunOptions::live_of(&sent), Ok(None));
-        RunOptions::add_live(&mut sent, &LiveCheck::new("/up"));
-        assert_eq!(sent["run_options"], json!({"grace_seconds": 1, "live": {"http": "/up"}}));
-        assert_eq!(RunOptions::of(&sent), Ok(options));
-        let live = RunOptions::live_of(&sent).unwrap().unwrap();
+    fn a_liveness_check_has_defaults_that_are_not_sent() {
+        let options = RunOptions { live: Some(LiveCheck::new("/up")), ..RunOptions::default() };
+        let sent = options.with(json!({"image": "app"}));
+        assert_eq!(sent["run_options"], json!({"live": {"http": "/up"}}));
+        let live = RunOptions::of(&sent).unwrap().live.unwrap();
         assert_eq!((live.interval(), live.failures_max()), (Duration::from_secs(10), 3));
     }
 
     #[test]
     fn each_wrong_field_of_a_liveness_check_is_named() {
-        let field = |live: Value| RunOptions::live_of(&json!({KEY: {"live": live}})).err().map(|e| e.field);
+        let field = |live: Value| RunOptions::of(&json!({KEY: {"live": live}})).err().map(|e| e.field);
         assert_eq!(field(json!({"http": "/a?b", "every_seconds": 1, "failures": LIVE_FAILURES_MAX})), None);
         for (live, expected) in [
-            (json!({"tcp": true}), "spawn_config.live"),
+            (json!({"tcp": true}), "spawn_config"),
             (json!({"http": "/a b"}), "spawn_config.live.http"),
             (json!({"http": "/", "every_seconds": 0}), "spawn_config.live.every_seconds"),
             (json!({"http": "/", "every_seconds": 3601}), "spawn_config.live.every_seconds"),

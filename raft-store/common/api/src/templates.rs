@@ -11,18 +11,7 @@ pub const TEMPLATE_BYTES_MAX: usize = 64 * 1024;
 /// Most templates that one access token names.
 pub const TEMPLATES_PER_TOKEN_MAX: usize = 64;
 
-/// A released type, and beside its fields in JSON some that it lacks.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Extended<Released, More> {
-    /// The released fields.
-    #[serde(flatten)]
-    pub base: Released,
-    /// The others.
-    #[serde(flatten)]
-    pub more: More,
-}
-
-/// Additional fields of a backend or a held key.
+/// The template of a backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub struct StartedFrom {
     /// The template that the backend was started from.
@@ -31,16 +20,6 @@ pub struct StartedFrom {
     /// The version of that template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template_version: Option<u64>,
-}
-
-/// More fields of an access token.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-pub struct Restriction {
-    /// The token can connect only with these templates, and can terminate and read only their backends. Only for the `connect`
-    /// role.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    #[schema(value_type = Option<Vec<schemas::TemplateName>>, min_items = 1, max_items = 64)]
-    pub templates: Option<Vec<String>>,
 }
 
 /// A stored, named `spawn_config`.
@@ -108,6 +87,7 @@ pub struct RevokeKeyTokens {
 
 /// A key that is kept running, or whose starts are suspended.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeptKeyInfo {
     /// The key.
     #[serde(flatten)]
@@ -122,7 +102,7 @@ pub struct KeptKeyInfo {
     /// The backend that holds it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub backend: Option<KeptBackend>,
-    /// Number of consecutive most recent backends that terminated within 10 s of starting.
+    /// Number of consecutive most recent backends that terminated within 10 s of starting, or failed before they were ready.
     pub quick_ends: u32,
     /// The most recently terminated backend. Its status and output show why it terminated.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -130,6 +110,12 @@ pub struct KeptKeyInfo {
     /// Remaining backoff of a free key, in milliseconds.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub starts_in_ms: Option<u64>,
+    /// Why it is not running, in human-readable form. Absent if a ready backend or a program holds it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+    /// Number of consecutive most recent backends that exited or failed soon after their start. Needs format level 3.
+    #[serde(default)]
+    pub crashes: u32,
 }
 
 /// The backend that holds a kept key.
@@ -154,6 +140,7 @@ pub struct KeptBackend {
 
 /// One page of GET `/ctrl/keys/kept`. With a filter a page can be empty even if more follow.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct KeptKeyPage {
     /// The rows.
     pub keys: Vec<KeptKeyInfo>,

@@ -1,5 +1,7 @@
 //! Log lines on standard error, which never block or end the program that writes them.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!   threads that log ──▶ bounded buffer ──▶ one writer thread ──▶ standard error
 //! ```

@@ -1,5 +1,7 @@
 //! TLS for all connections of Holdfast.
 //!
+//! This crate is an unpublished part of the programs, and its items may change, except those that `holdfast-client` re-exports.
+//!
 //! ```text
 //!   PEM files ──▶ Reloading ──┬──▶ ServerTls    serves clients: the API, the proxy
 //!        ▲                    └──▶ PeerTls      connects controllers; both sides show a certificate

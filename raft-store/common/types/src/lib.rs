@@ -1,5 +1,7 @@
 //! The domain types that the Raft log stores: keys, leases and the states of backends, with the checks on their fields.
 //!
+//! This crate is an unpublished part of the programs, and its items may change, except those that `holdfast-client` re-exports.
+//!
 //! The order of their variants and fields is part of the log's format; a test in `holdfast-core` compares the bytes. They are
 //! also part of the JSON of the HTTP API and of the drone socket (`holdfast-api`), whose shapes are those of Plane 0.5.6.
 
@@ -7,7 +9,9 @@ mod access;
 pub mod address;
 pub mod backend;
 pub mod backoff;
+pub mod boot_clock;
 mod build;
+mod condition;
 mod controller_url;
 mod field_error;
 pub mod guard;
@@ -27,6 +31,7 @@ pub use backend::{
     BackendState, BackendStatus, BackendsDigest, ListedBackend, TerminationKind, TerminationReason,
 };
 pub use build::Build;
+pub use condition::DroneCondition;
 pub use controller_url::{AccessToken, ControllerUrl};
 pub use field_error::FieldError;
 pub use key::KeyConfig;

@@ -1,39 +1,11 @@
 //! Bodies of `/ctrl/cluster` and what is below it.
 
+use crate::builders::builders;
 use crate::schemas;
 use holdfast_types::FieldError;
 use holdfast_types::lease::LeaseConfig;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
-
-/// GET `/ctrl/cluster`: the cluster, and how the responding controller reaches its members.
-// New fields go here. Programs may build or destructure a `ClusterInfo` or `MemberInfo`, so a field there would break them.
-#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct ClusterView {
-    /// Members, leader and lease.
-    #[serde(flatten)]
-    pub info: ClusterInfo,
-    /// Member id of the responding controller; absent from controllers that do not report it.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub answered_by: Option<u64>,
-    /// The members that currently respond to this controller, itself included; absent from controllers that do not measure round
-    /// trips.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub round_trips: Vec<RoundTrip>,
-    /// Why this controller has no usable leader. Without one, only `consistency=local` is served.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub no_leader: Option<NoLeaderReason>,
-    /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed, and from controllers of 1f9606c.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub max_ttl_ms: Option<u64>,
-}
-
-impl From<ClusterInfo> for ClusterView {
-    fn from(info: ClusterInfo) -> Self {
-        Self { info, answered_by: None, round_trips: Vec::new(), no_leader: None, max_ttl_ms: None }
-    }
-}
 
 /// The measured round trip from the responding controller to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Serialize, Deserialize, ToSchema)]
@@ -53,8 +25,9 @@ pub struct NoLeaderReason {
     pub detail: String,
 }
 
-/// Members, leader and lease of a cluster.
+/// GET `/ctrl/cluster`: the cluster, and how the responding controller reaches its members.
 #[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
 pub struct ClusterInfo {
     /// A random id generated when the cluster is formed; absent until then.
     pub cluster_id: Option<String>,
@@ -76,6 +49,19 @@ pub struct ClusterInfo {
     /// Which commands and records every member understands; 0 from controllers that do not report it.
     #[serde(default)]
     pub format_level: u32,
+    /// Member id of the responding controller; absent from controllers that do not report it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub answered_by: Option<u64>,
+    /// The members that currently respond to this controller, itself included; absent from controllers that do not measure round
+    /// trips.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub round_trips: Vec<RoundTrip>,
+    /// Why this controller has no usable leader. Without one, only `consistency=local` is served.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub no_leader: Option<NoLeaderReason>,
+    /// The maximum TTL of a key, in milliseconds; absent before the cluster is formed, and from controllers of version 0.2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_ttl_ms: Option<u64>,
 }
 
 /// A replica.
@@ -136,6 +122,7 @@ pub struct LeaderChange {
 
 /// POST `/ctrl/cluster/init`, to a waiting controller.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
 pub struct InitCluster {
     /// Peer addresses of the members, `HOST:PORT`; their ids will be 1..n in this order.
     #[schema(value_type = Vec<schemas::PeerAddress>, min_items = 1)]
@@ -143,25 +130,21 @@ pub struct InitCluster {
     /// Lease durations; the defaults if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
-}
-
-/// The body of an init request: an [`InitCluster`] plus the fields added since that type was released.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct InitOptions {
-    /// Members and lease.
-    #[serde(flatten)]
-    pub cluster: InitCluster,
     /// The maximum TTL of a key, in milliseconds: between the lease's expiry (the default) and one day. It cannot be changed, and
     /// after a restore no key can be acquired for this long.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_ttl_ms: Option<u64>,
 }
 
-impl InitOptions {
-    /// An init with a ceiling, or without one.
-    pub fn new(cluster: InitCluster, max_ttl_ms: Option<u64>) -> Self {
-        Self { cluster, max_ttl_ms }
+impl InitCluster {
+    /// A cluster of the controllers at these peer addresses.
+    pub fn new(members: Vec<String>) -> Self {
+        Self { members, lease: None, max_ttl_ms: None }
+    }
+
+    builders! {
+        with_lease(lease: LeaseConfig) = Some(lease);
+        with_max_ttl_ms(max_ttl_ms: u64) = Some(max_ttl_ms);
     }
 }
 

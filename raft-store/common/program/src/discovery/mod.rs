@@ -7,7 +7,9 @@ mod avoided;
 mod complaints;
 mod socket;
 
-pub use socket::{Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, send};
+pub use socket::{
+    Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, receive_frame, send,
+};
 
 use avoided::Avoided;
 use complaints::Complaints;
@@ -17,6 +19,7 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::address::advertised_url;
 use holdfast_api::credentials::Credentials;
 use holdfast_api::http::{ClusterInfo, LEADER_HEADER, MEMBERS_HEADER};
+use holdfast_resolver::http::look_ahead;
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::{RequestBuilder, StatusCode};
@@ -30,6 +33,8 @@ use tracing::{debug, info, warn};
 pub const CONTROLLERS_MAX: usize = 32;
 /// Longest wait for a controller's response. A new TLS connection and a request take three round trips of up to 500 ms.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(2_500);
+/// Time for TCP connects to all addresses of a name together: 600 ms for each of five.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest wait for the response to [`Discovery::is_ready`], for which the controller also has to ask a majority.
 const READY_TIMEOUT: Duration = Duration::from_secs(4);
 /// Longest wait for the leader once another usable controller has answered.
@@ -81,7 +86,7 @@ impl Discovery {
     /// Knows these controllers.
     pub fn new(mut given: Vec<ControllerUrl>, tls: ClientTls) -> Result<Self, reqwest::Error> {
         given.truncate(CONTROLLERS_MAX);
-        let http = reqwest::Client::builder()
+        let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
             .use_preconfigured_tls(tls.config())
             .timeout(ANSWER_TIMEOUT)
             .redirect(reqwest::redirect::Policy::none())
@@ -101,6 +106,8 @@ impl Discovery {
     }
 
     fn get(&self, controller: &str, path: &str) -> RequestBuilder {
+        // Drones and proxies ask their controller every few seconds, which keeps the addresses of the others fresh.
+        self.leader.iter().chain(&self.everyone()).for_each(|url| look_ahead(url));
         let request = self.http.get(format!("{controller}{path}"));
         match self.learned.lock().credentials.token(controller) {
             // The header counts as sensitive: it is left out where requests are printed.
@@ -255,10 +262,5 @@ impl Discovery {
     pub async fn is_ready(&self, url: &str) -> bool {
         let answer = self.get(url, "/ctrl/ready").timeout(READY_TIMEOUT).send().await;
         answer.is_ok_and(|answer| answer.status().is_success())
-    }
-
-    /// Remembers a leader.
-    pub fn set_leader(&mut self, url: String) {
-        self.leader = Some(url);
     }
 }

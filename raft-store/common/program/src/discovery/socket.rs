@@ -1,15 +1,15 @@
 //! The WebSocket of a drone or a proxy to a controller: connecting, the handshake, and frames within time limits.
 
 use crate::discovery::Discovery;
+use crate::link::{PADDING_BYTES, PADDING_HEADER, Silence, SilenceLimit};
 use futures::{Sink, SinkExt, Stream, StreamExt};
-use holdfast_api::drone::ControllerHello;
+use holdfast_api::drone::ControllerHandshake;
 use holdfast_api::{ApiError, message};
 use holdfast_tls::explain;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{StatusCode, Url};
 use serde::Serialize;
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 use tokio_tungstenite::tungstenite::client::IntoClientRequest;
 use tokio_tungstenite::tungstenite::http::HeaderValue;
@@ -25,17 +25,17 @@ pub use tokio_tungstenite::tungstenite::Message;
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// Longest wait for the controller's handshake. A follower needs several round trips to register a drone.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
-/// A socket on which nothing arrives for this long is given up. Pings are answered, so send them more often.
+/// A socket on which no byte arrives for this long is given up. Pings are answered, so send them more often.
 const READ_TIMEOUT: Duration = Duration::from_secs(3);
-/// A socket on which nothing can be sent for this long is given up.
-const SEND_TIMEOUT: Duration = Duration::from_secs(3);
+/// The kernel gives a socket up if the controller acknowledges none of the bytes that were sent for this long.
+const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// Bytes that one read of the socket asks for: the library fills as much with zeroes before each read.
 const READ_BUFFER_BYTES: usize = 8 * 1024;
 /// Most characters that are logged of a controller's reason for a refusal.
 const REASON_CHARS_MAX: usize = 512;
 
 /// A socket to a controller.
-pub type Socket = WebSocketStream<holdfast_tls::Stream<TcpStream>>;
+pub type Socket = WebSocketStream<holdfast_tls::Stream<SilenceLimit>>;
 
 /// Why there is no socket to a controller, or none any more.
 #[derive(Debug, thiserror::Error)]
@@ -62,7 +62,19 @@ pub enum SocketError {
     },
     /// It broke.
     #[error("{0}")]
-    Broken(#[from] tungstenite::Error),
+    Broken(#[source] tungstenite::Error),
+}
+
+impl From<tungstenite::Error> for SocketError {
+    fn from(error: tungstenite::Error) -> Self {
+        match &error {
+            tungstenite::Error::Io(io) if io.get_ref().is_some_and(|cause| cause.is::<Silence>()) => {
+                Self::Silent
+            }
+            tungstenite::Error::Io(io) if io.kind() == std::io::ErrorKind::TimedOut => Self::Stuck,
+            _ => Self::Broken(error),
+        }
+    }
 }
 
 fn closed(frame: Option<CloseFrame>) -> SocketError {
@@ -81,6 +93,8 @@ pub struct Purpose<'a> {
     pub socket: &'a str,
     /// Largest message of the controller, in bytes.
     pub message_bytes_max: usize,
+    /// Fail before the handshake if the path drops large packets.
+    pub needs_large_packets: bool,
 }
 
 impl Purpose<'_> {
@@ -105,7 +119,7 @@ impl Discovery {
         controller: &str,
         purpose: Purpose<'_>,
         handshake: &impl Serialize,
-    ) -> Result<(Socket, ControllerHello), SocketError> {
+    ) -> Result<(Socket, ControllerHandshake), SocketError> {
         let mut socket = match timeout(CONNECT_TIMEOUT, self.connect(controller, purpose)).await {
             Ok(connected) => connected.map_err(SocketError::Connect)?,
             Err(_) => return Err(SocketError::Connect(format!("no response within {CONNECT_TIMEOUT:?}"))),
@@ -130,13 +144,17 @@ impl Discovery {
     async fn connect(&self, controller: &str, purpose: Purpose<'_>) -> Result<Socket, String> {
         let text = |error: &dyn std::error::Error| error.to_string();
         let url = Url::parse(controller).map_err(|error| text(&error))?;
-        // An IPv6 address has brackets in a URL only.
-        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-        let port = url.port_or_known_default().unwrap_or_default();
-        let socket = TcpStream::connect((host, port)).await.map_err(|error| text(&error))?;
+        let host = url.host_str().unwrap_or_default();
+        let address = format!("{host}:{}", url.port_or_known_default().unwrap_or_default());
+        let socket = holdfast_resolver::connect(&address).await.map_err(|error| text(&error))?;
         socket.set_nodelay(true).map_err(|error| text(&error))?;
+        socket2::SockRef::from(&socket)
+            .set_tcp_user_timeout(Some(SEND_TIMEOUT))
+            .map_err(|error| text(&error))?;
+        let socket = SilenceLimit::new(socket, READ_TIMEOUT);
         let stream = match url.scheme() {
-            "https" => self.tls.connect(host, socket).await,
+            // A certificate has an IPv6 address without brackets.
+            "https" => self.tls.connect(host.trim_matches(['[', ']']), socket).await,
             _ => Ok(holdfast_tls::Stream::Plain(socket)),
         };
         let stream = stream.map_err(|error| explain(&error).unwrap_or_else(|| text(&error)))?;
@@ -147,6 +165,10 @@ impl Discovery {
                 value.set_sensitive(true);
             }
             request.headers_mut().insert(AUTHORIZATION, value.map_err(|error| text(&error))?);
+        }
+        if purpose.needs_large_packets {
+            let padding = HeaderValue::try_from("x".repeat(PADDING_BYTES)).map_err(|error| text(&error))?;
+            request.headers_mut().insert(PADDING_HEADER, padding);
         }
         let mut config = WebSocketConfig::default();
         config.max_message_size = Some(purpose.message_bytes_max);
@@ -210,13 +232,10 @@ pub async fn send(
     sink: &mut (impl Sink<Message, Error = tungstenite::Error> + Unpin),
     frames: impl IntoIterator<Item = Message>,
 ) -> Result<(), SocketError> {
-    let sending = async {
-        for frame in frames {
-            sink.feed(frame).await?;
-        }
-        sink.flush().await
-    };
-    Ok(timeout(SEND_TIMEOUT, sending).await.map_err(|_| SocketError::Stuck)??)
+    for frame in frames {
+        sink.feed(frame).await?;
+    }
+    Ok(sink.flush().await?)
 }
 
 /// Waits for the next message, which is JSON.
@@ -224,18 +243,21 @@ pub async fn receive(
     stream: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
 ) -> Result<Utf8Bytes, SocketError> {
     loop {
-        match timeout(READ_TIMEOUT, stream.next()).await {
-            Ok(Some(Ok(Message::Text(text)))) => return Ok(text),
-            Ok(Some(Ok(Message::Close(frame)))) => return Err(closed(frame)),
-            Ok(Some(Ok(_))) => {}
-            Ok(Some(Err(error))) => return Err(error.into()),
-            Ok(None) => {
-                return Err(SocketError::Closed {
-                    code: 0,
-                    reason: "the controller closed the connection".to_owned(),
-                });
-            }
-            Err(_) => return Err(SocketError::Silent),
+        if let Message::Text(text) = receive_frame(stream).await? {
+            return Ok(text);
+        }
+    }
+}
+
+/// Waits for the next frame. A close frame is an error.
+pub async fn receive_frame(
+    stream: &mut (impl Stream<Item = Result<Message, tungstenite::Error>> + Unpin),
+) -> Result<Message, SocketError> {
+    match stream.next().await.transpose()? {
+        Some(Message::Close(frame)) => Err(closed(frame)),
+        Some(frame) => Ok(frame),
+        None => {
+            Err(SocketError::Closed { code: 0, reason: "the controller closed the connection".to_owned() })
         }
     }
 }
@@ -246,7 +268,12 @@ mod tests {
 
     #[test]
     fn the_socket_url_holds_cluster_and_query() {
-        let purpose = Purpose { cluster: "[::1]:80", socket: "drone-socket?pool=gpu", message_bytes_max: 1 };
+        let purpose = Purpose {
+            cluster: "[::1]:80",
+            socket: "drone-socket?pool=gpu",
+            message_bytes_max: 1,
+            needs_large_packets: false,
+        };
         assert_eq!(purpose.url("http://h:1"), "ws://h:1/ctrl/c/%5B::1%5D:80/drone-socket?pool=gpu");
         assert_eq!(purpose.url("https://http/b"), "wss://http/b/ctrl/c/%5B::1%5D:80/drone-socket?pool=gpu");
     }

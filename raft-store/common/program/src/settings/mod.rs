@@ -8,9 +8,9 @@ mod controllers;
 mod values;
 
 pub use controllers::ControllerAccess;
-pub use values::{checked, duration_ms, duration_text, listen_addr, number, size_bytes, size_text};
+pub use values::{checked, duration_ms, duration_text, lease, listen_addr, number, size_bytes, size_text};
 
-use clap::builder::{BoolishValueParser, OsStr};
+use clap::builder::{BoolishValueParser, OsStr, Resettable, Str};
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{Arg, ArgAction, Command, CommandFactory, Error, FromArgMatches};
@@ -90,17 +90,14 @@ pub fn with_shared_config(
 
 /// A program's command line as its help and its completions show it: with `--config`, and with what [`read`] does.
 pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
-    let command = P::command().version(Build::current().to_string());
+    let command = P::command().version(Build::current().to_string()).mut_args(as_switch);
     let has_commands = command.has_subcommands();
     let heading = command.get_arguments().next().and_then(Arg::get_help_heading).map(str::to_owned);
-    let mut config = Arg::new("config")
+    let config = Arg::new("config")
         .long("config")
         .value_name("FILE")
         .help(format!("TOML file with settings [env: {config_variable}]"))
         .global(has_commands);
-    if let Some(heading) = heading {
-        config = config.help_heading(heading);
-    }
     let flag = command.get_arguments().find_map(Arg::get_long).unwrap_or("config");
     let mut help = format!(
         "Each flag can also be set by an environment variable (--{flag} by {}; an empty one is ignored)\n\
@@ -110,7 +107,21 @@ pub fn command<P: CommandFactory>(config_variable: &str) -> Command {
     if let Some(own) = command.get_after_help() {
         help.push_str(&format!("\n\n{own}"));
     }
-    command.arg(config).after_help(help)
+    command.next_help_heading(Resettable::from(heading.map(Str::from))).arg(config).after_help(help)
+}
+
+/// Makes a flag with `value_name = "BOOL"` a switch: off by default, on if given alone, and with an optional value, so that the
+/// command line can turn off what the file turns on.
+fn as_switch(arg: Arg) -> Arg {
+    if !matches!(arg.get_value_names(), Some([name]) if name.as_str() == "BOOL") {
+        return arg;
+    }
+    arg.action(ArgAction::Set)
+        .num_args(0..=1)
+        .default_missing_value("true")
+        .default_value("false")
+        .hide_possible_values(true)
+        .value_parser(BoolishValueParser::new())
 }
 
 /// An error of wrong use that shows where to read on.

@@ -1,8 +1,8 @@
 //! Parsers for the values of flags. Each gets the name of its flag and returns errors that begin with it.
 
-use holdfast_types::FieldError;
 use holdfast_types::address::check_host_port;
 use holdfast_types::quantity::{parse_duration_ms, parse_size_bytes};
+use holdfast_types::{FieldError, LeaseConfig};
 use std::fmt::Debug;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::ops::RangeInclusive;
@@ -17,6 +17,21 @@ pub fn checked(
     check: fn(&'static str, &str) -> Result<(), FieldError>,
 ) -> impl Fn(&str) -> Result<String, FieldError> + Clone {
     move |text| check(flag, text).map(|()| text.to_owned())
+}
+
+/// A lease. Warns if `renew` is left out: released command lines rely on its being 30 s then, which is not the default.
+pub fn lease(text: &str) -> Result<LeaseConfig, FieldError> {
+    let lease: LeaseConfig = text.parse()?;
+    if !text.contains("renew") {
+        let [renew, outage, default] =
+            [lease.renew_ms, lease.soft_terminate_ms - lease.renew_ms, LeaseConfig::default().renew_ms]
+                .map(duration_text);
+        holdfast_logging::line(&format!(
+            "warning: --lease without renew means renew={renew}, not the default of {default}, so backends survive an outage of \
+             only {outage}. Name renew to choose it."
+        ));
+    }
+    Ok(lease)
 }
 
 /// A whole number within `bounds`.

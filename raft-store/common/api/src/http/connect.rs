@@ -1,0 +1,318 @@
+//! Bodies of POST `/ctrl/connect`.
+
+use crate::builders::builders;
+use crate::executable::Executable;
+use crate::limits::{USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
+use crate::run_options::{LiveCheck, ReadyCheck, RunOptions};
+use crate::schemas;
+use holdfast_types::lease::BACKEND_TTL_MS_MIN;
+use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};
+use holdfast_types::offer::check_labels;
+use holdfast_types::{BackendStatus, FieldError, KeyConfig, Labels};
+use serde::{Deserialize, Serialize};
+use serde_json::{Map, Value};
+use std::net::SocketAddr;
+use std::ops::RangeInclusive;
+use utoipa::ToSchema;
+
+/// Values of `token_ttl_ms`: a second to a year.
+pub const TOKEN_TTL_MS: RangeInclusive<u64> = 1_000..=366 * 24 * 60 * 60 * 1_000;
+/// Values of `key_url_ttl_ms`: a second to 30 days.
+pub const KEY_URL_TTL_MS: RangeInclusive<u64> = 1_000..=30 * 24 * 60 * 60 * 1_000;
+
+/// POST `/ctrl/connect`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct ConnectRequest {
+    /// The key; a random one if absent.
+    #[serde(default)]
+    pub key: Option<KeyConfig>,
+    /// What to start if the key is free.
+    #[serde(default)]
+    pub spawn_config: Option<SpawnConfig>,
+    /// The user named in the connection token. Rejected if the backend has a static token.
+    #[serde(default)]
+    #[schema(value_type = Option<schemas::User>)]
+    pub user: Option<String>,
+    /// Passed along with the connection. Rejected if the backend has a static token.
+    #[serde(default)]
+    #[schema(value_type = schemas::UserData)]
+    pub auth: Map<String, Value>,
+    /// Ours: how long to wait for a key whose backend is terminating, or for drones that are still connecting, in milliseconds.
+    /// By default 40 s, which outlasts the default grace period; capped at two minutes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::WaitMs>)]
+    pub wait_ms: Option<u64>,
+    /// Ours: how long the connection token is valid, in milliseconds; by default an hour. A longer lifetime needs format level 2.
+    /// Rejected if the backend has a static token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1000, maximum = 31_622_400_000_u64)]
+    pub token_ttl_ms: Option<u64>,
+    /// Ours: the template to start if the key is free, in place of `spawn_config`. Needs format level 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::TemplateName>)]
+    pub template: Option<String>,
+    /// Ours: requests a `key_url` that is valid for this many milliseconds. Needs a `template` with a `key_domain`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
+    pub key_url_ttl_ms: Option<u64>,
+}
+
+impl ConnectRequest {
+    /// A connect to the key of this name in the default namespace. [`Self::default`] asks for a random key.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self::default().with_key(KeyConfig { name: name.into(), ..KeyConfig::default() })
+    }
+
+    builders! {
+        with_key(key: KeyConfig) = Some(key);
+        with_spawn_config(spawn_config: SpawnConfig) = Some(spawn_config);
+        with_user(user: impl Into<String>) = Some(user.into());
+        with_auth(auth: Map<String, Value>) = auth;
+        with_wait_ms(wait_ms: u64) = Some(wait_ms);
+        with_token_ttl_ms(token_ttl_ms: u64) = Some(token_ttl_ms);
+        with_template(template: impl Into<String>) = Some(template.into());
+        with_key_url_ttl_ms(key_url_ttl_ms: u64) = Some(key_url_ttl_ms);
+    }
+
+    /// Checks every field.
+    pub fn check(&self) -> Result<(), FieldError> {
+        if let Some(key) = &self.key {
+            key.check()?;
+        }
+        if let Some(user) = &self.user {
+            check_text("user", user, USER_BYTES_MAX)?;
+        }
+        self.spawn_config.as_ref().map_or(Ok(()), SpawnConfig::check)?;
+        if let Some(ttl_ms) = self.token_ttl_ms.filter(|ttl_ms| !TOKEN_TTL_MS.contains(ttl_ms)) {
+            let problem = format!("must be {TOKEN_TTL_MS:?} (a second to a year), got {ttl_ms}");
+            return Err(FieldError::new("token_ttl_ms", problem));
+        }
+        if let Some(ttl_ms) = self.key_url_ttl_ms.filter(|ttl_ms| !KEY_URL_TTL_MS.contains(ttl_ms)) {
+            let problem = format!("must be {KEY_URL_TTL_MS:?} (a second to 30 days), got {ttl_ms}");
+            return Err(FieldError::new("key_url_ttl_ms", problem));
+        }
+        match &self.template {
+            Some(template) => check_name("template", template),
+            None if self.key_url_ttl_ms.is_some() => {
+                Err(FieldError::new("key_url_ttl_ms", "needs a template, from which the URL starts the key"))
+            }
+            None => Ok(()),
+        }
+    }
+
+    /// How long to wait, in milliseconds: the default if nothing was asked for, and never more than [`WAIT_MS_MAX`].
+    pub fn capped_wait_ms(&self) -> u64 {
+        self.wait_ms.unwrap_or(WAIT_MS_DEFAULT).min(WAIT_MS_MAX)
+    }
+
+    /// The name of a field that is set, and that controllers of version 0.2 ignore.
+    pub fn field_unknown_to_0_2(&self) -> Option<&'static str> {
+        let spawn = self.spawn_config.as_ref();
+        [
+            ("spawn_config.ttl_ms", spawn.is_some_and(|spawn| spawn.ttl_ms.is_some())),
+            ("spawn_config.live", spawn.is_some_and(|spawn| spawn.live.is_some())),
+            ("template", self.template.is_some()),
+            ("key_url_ttl_ms", self.key_url_ttl_ms.is_some()),
+            ("token_ttl_ms", self.token_ttl_ms.is_some()),
+        ]
+        .into_iter()
+        .find_map(|(field, is_set)| is_set.then_some(field))
+    }
+}
+
+/// How to start a backend.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct SpawnConfig {
+    /// A backend id of the caller's choice, never used before.
+    #[serde(default)]
+    #[schema(value_type = Option<schemas::BackendId>)]
+    pub id: Option<String>,
+    /// The controller's default cluster if absent.
+    #[serde(default)]
+    #[schema(value_type = Option<schemas::ClusterName>)]
+    pub cluster: Option<String>,
+    /// The drone pool.
+    #[serde(default)]
+    #[schema(value_type = schemas::Pool)]
+    pub pool: String,
+    /// What to run. Stored as JSON, so newer drones can support forms that this controller does not know.
+    #[schema(value_type = schemas::Executable)]
+    pub executable: Value,
+    /// The backend is terminated this long after it was scheduled, in seconds of cluster time; 0 means immediately.
+    #[serde(default)]
+    #[schema(minimum = 0)]
+    pub lifetime_limit_seconds: Option<i32>,
+    /// The backend is terminated after this long without a connection, in seconds; 0 means as soon as it has none.
+    #[serde(default)]
+    #[schema(minimum = 0)]
+    pub max_idle_seconds: Option<i32>,
+    /// One token for all connections, which the backend gets as `SESSION_BACKEND_STATIC_TOKEN`. It has no user and cannot be
+    /// revoked.
+    #[serde(default)]
+    pub use_static_token: bool,
+    /// Subdomain of the URL.
+    #[serde(default)]
+    #[schema(value_type = Option<schemas::Subdomain>)]
+    pub subdomain: Option<String>,
+    /// Ours: schedule only on drones with these labels.
+    #[serde(default, skip_serializing_if = "Labels::is_empty")]
+    #[schema(value_type = schemas::Labels)]
+    pub labels: Labels,
+    /// Ours: time between SIGTERM and SIGKILL in a requested termination; by default 30.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::GraceSeconds>)]
+    pub grace_seconds: Option<u32>,
+    /// Ours: a backend that is not ready within this time after starting is terminated; by default 300.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::ReadySeconds>)]
+    pub ready_timeout_seconds: Option<u32>,
+    /// Ours: the readiness check; by default the backend is ready once `HEAD /` returns any HTTP response.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ready: Option<ReadyCheck>,
+    /// Ours: the longest time for which a dead machine blocks the key; by default the cluster's expiry. A TTL above the cluster's
+    /// ceiling is lowered to it. Needs format level 2.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::BackendTtlMs>)]
+    pub ttl_ms: Option<u64>,
+    /// Ours: a ready backend that fails this check is terminated. Drones of version 0.2 ignore it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub live: Option<LiveCheck>,
+}
+
+impl SpawnConfig {
+    /// Runs this executable, such as `{"image": "editor"}` or `{"command": ["sh", "-c", "…"]}`.
+    pub fn new(executable: Value) -> Self {
+        Self { executable, ..Self::default() }
+    }
+
+    builders! {
+        with_id(id: impl Into<String>) = Some(id.into());
+        with_cluster(cluster: impl Into<String>) = Some(cluster.into());
+        with_pool(pool: impl Into<String>) = pool.into();
+        with_lifetime_limit_seconds(lifetime_limit_seconds: i32) = Some(lifetime_limit_seconds);
+        with_max_idle_seconds(max_idle_seconds: i32) = Some(max_idle_seconds);
+        with_static_token(use_static_token: bool) = use_static_token;
+        with_subdomain(subdomain: impl Into<String>) = Some(subdomain.into());
+        with_labels(labels: Labels) = labels;
+        with_grace_seconds(grace_seconds: u32) = Some(grace_seconds);
+        with_ready_timeout_seconds(ready_timeout_seconds: u32) = Some(ready_timeout_seconds);
+        with_ready(ready: ReadyCheck) = Some(ready);
+        with_ttl_ms(ttl_ms: u64) = Some(ttl_ms);
+        with_live(live: LiveCheck) = Some(live);
+    }
+
+    /// How the drone watches and ends the backend.
+    pub fn run_options(&self) -> RunOptions {
+        RunOptions {
+            grace_seconds: self.grace_seconds,
+            ready_timeout_seconds: self.ready_timeout_seconds,
+            ready: self.ready.clone(),
+            live: self.live.clone(),
+            request_id: None,
+            lease: None,
+        }
+    }
+
+    /// Checks every field.
+    pub fn check(&self) -> Result<(), FieldError> {
+        if let Some(id) = &self.id {
+            check_name("spawn_config.id", id)?;
+        }
+        if let Some(cluster) = &self.cluster {
+            check_cluster("spawn_config.cluster", cluster)?;
+        }
+        check_pool("spawn_config.pool", &self.pool)?;
+        if let Some(subdomain) = &self.subdomain {
+            check_subdomain("spawn_config.subdomain", subdomain)?;
+        }
+        for (field, seconds) in [
+            ("spawn_config.lifetime_limit_seconds", self.lifetime_limit_seconds),
+            ("spawn_config.max_idle_seconds", self.max_idle_seconds),
+        ] {
+            if let Some(seconds) = seconds.filter(|seconds| *seconds < 0) {
+                return Err(FieldError::new(field, format!("must be at least 0, got {seconds}")));
+            }
+        }
+        if let Some(ttl_ms) = self.ttl_ms.filter(|ttl_ms| *ttl_ms < BACKEND_TTL_MS_MIN) {
+            let problem = format!("must be at least {BACKEND_TTL_MS_MIN}, got {ttl_ms}");
+            return Err(FieldError::new("spawn_config.ttl_ms", problem));
+        }
+        check_labels("spawn_config.labels", &self.labels)?;
+        self.run_options().check()?;
+        Executable::parse(&self.executable).map(|_| ())
+    }
+}
+
+/// The backend of a key, and how to reach it.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct ConnectResponse {
+    /// The backend.
+    pub backend_id: String,
+    /// Whether this request started it.
+    pub spawned: bool,
+    /// Its status at the time of the response.
+    pub status: BackendStatus,
+    /// Connection token.
+    pub token: String,
+    /// The URL at which a proxy serves it.
+    pub url: String,
+    /// Its subdomain.
+    pub subdomain: Option<String>,
+    /// Lets the backend check that a request came through a proxy.
+    pub secret_token: Option<String>,
+    /// `/pub/b/{backend}/status` on this controller.
+    pub status_url: String,
+    /// The drone it runs on.
+    pub drone: Option<String>,
+    /// Ours: the key, with a generated name if the request had none.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub key: KeyConfig,
+    /// Ours: the fencing token of the acquisition.
+    #[serde(default)]
+    #[schema(required = true)]
+    pub fencing_token: u64,
+    /// Ours: the address of a ready backend.
+    #[serde(default)]
+    #[schema(value_type = Option<String>)]
+    pub address: Option<SocketAddr>,
+    /// Ours: the TTL of the key in milliseconds, as set by the connect request that started the backend. Controllers of version 0.2
+    /// omit it, and ignore `ttl_ms`, `live` and `token_ttl_ms` in a request.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ttl_ms: Option<u64>,
+    /// Ours: when the connection token expires, in milliseconds of cluster time. Absent for a static token, which never expires.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub token_expires_at_ms: Option<u64>,
+    /// Ours: echoes the `template` of the request. Controllers of version 0.2 ignore that field, and omit this one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub template: Option<String>,
+    /// Ours: a URL that belongs to the key, and starts the template whenever the key is free.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_url: Option<String>,
+    /// Ours: when the key URL expires, in milliseconds of cluster time.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key_url_expires_at: Option<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_longer_wait_is_capped_and_not_refused() {
+        for (wait_ms, capped_ms) in [
+            (None, WAIT_MS_DEFAULT),
+            (Some(0), 0),
+            (Some(WAIT_MS_MAX), WAIT_MS_MAX),
+            (Some(WAIT_MS_MAX + 1), WAIT_MS_MAX),
+            (Some(u64::MAX), WAIT_MS_MAX),
+        ] {
+            let request = ConnectRequest { wait_ms, ..ConnectRequest::default() };
+            request.check().unwrap();
+            assert_eq!(request.capped_wait_ms(), capped_ms);
+        }
+    }
+}

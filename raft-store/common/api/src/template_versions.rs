@@ -1,0 +1,184 @@
+//! Bodies of the routes for a template's versions: its history, trials and rollbacks. Those need format level 3.
+
+use crate::builders::builders;
+use crate::run_options::LiveCheck;
+use crate::templates::TemplateInfo;
+use holdfast_types::KeyConfig;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+/// Shortest time for which a backend must stay ready to prove its version, in milliseconds.
+pub const WATCH_MS_MIN: u64 = 10_000;
+/// Time for a drone to report a failed liveness check, in milliseconds.
+const REPORT_MS: u64 = 2_000;
+
+/// How long a backend of this template must stay ready to prove its version: long enough for its `live` check to fail.
+pub fn watch_ms(spawn_config: &Value) -> u64 {
+    let Ok(live) = LiveCheck::deserialize(&spawn_config["live"]) else { return WATCH_MS_MIN };
+    // The first probe is sent after one interval, and the last one may take another to time out.
+    let probes_ms = (live.interval().as_millis() as u64).saturating_mul(u64::from(live.failures_max()) + 1);
+    probes_ms.saturating_add(REPORT_MS).max(WATCH_MS_MIN)
+}
+
+/// The response to PUT `/ctrl/templates/{name}`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct StoredTemplate {
+    /// The new version.
+    #[serde(flatten)]
+    pub template: TemplateInfo,
+    /// Fields that are ignored, and a `mount` that would not keep its files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// The response to POST `/ctrl/templates/{name}/check`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct CheckedTemplate {
+    /// The configuration as it would be stored.
+    #[schema(value_type = Object)]
+    pub spawn_config: Value,
+    /// Why its `mount` would not keep its files.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub warnings: Vec<String>,
+}
+
+/// The last versions of a template.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct TemplateHistory {
+    /// The version that starts get.
+    pub current: u64,
+    /// At most ten, newest first. The current one is among them.
+    pub versions: Vec<TemplateVersionInfo>,
+    /// The trial that is under way.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub trial: Option<TrialInfo>,
+}
+
+impl TemplateHistory {
+    /// The version with this number, unless it is too old.
+    pub fn get(&self, version: u64) -> Option<&TemplateVersionInfo> {
+        self.versions.iter().find(|stored| stored.version == version)
+    }
+
+    /// The configuration of a version; `null` if it is too old.
+    pub fn spawn_config(&self, version: u64) -> &Value {
+        static UNKNOWN: Value = Value::Null;
+        self.get(version).map_or(&UNKNOWN, |stored| &stored.spawn_config)
+    }
+}
+
+/// One version of a template.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct TemplateVersionInfo {
+    /// The log index at which it was stored.
+    pub version: u64,
+    /// What became of it.
+    pub state: TemplateVersionState,
+    /// Cluster time in milliseconds. Absent if it was stored below format level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub stored_at_ms: Option<u64>,
+    /// Why it has failed. Absent if the token is restricted to one namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The last backend that failed in its trial. Absent if the token is restricted to one namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<String>,
+    /// Its configuration. Only administrators see the values of `env`, `credentials` and unknown fields.
+    #[schema(value_type = Object)]
+    pub spawn_config: Value,
+}
+
+/// What became of a version: it is or was the current one (`released`), one backend at a time tries it (`on_trial`), its trial
+/// was cancelled (`withdrawn`), or it failed its trial or was rolled back as broken (`failed`).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+#[allow(missing_docs, reason = "the type's comment, which the OpenAPI document shows, describes each")]
+pub enum TemplateVersionState {
+    Released,
+    OnTrial,
+    Withdrawn,
+    Failed,
+}
+
+/// A trial: one backend at a time gets a new version, while all other starts get the current one.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct TrialInfo {
+    /// The version on trial.
+    pub version: u64,
+    /// The only key that tries it. Absent if any key may, or if the token is restricted to one namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyConfig>,
+    /// The backend that tries it now. Absent if the token is restricted to one namespace.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub backend: Option<String>,
+    /// The version is released once a backend has been ready for this many milliseconds.
+    pub watch_ms: u64,
+}
+
+/// POST `/ctrl/templates/{name}/trial`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct TrialRequest {
+    /// The new version, as in the body of a PUT. An unknown field is rejected at any depth.
+    #[schema(value_type = Object)]
+    pub spawn_config: Value,
+    /// The key whose next start tries it; by default whichever key starts next.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub key: Option<KeyConfig>,
+}
+
+impl TrialRequest {
+    /// A trial of this configuration by whichever key starts next.
+    pub fn new(spawn_config: Value) -> Self {
+        Self { spawn_config, key: None }
+    }
+
+    builders! {
+        with_key(key: KeyConfig) = Some(key);
+    }
+}
+
+/// POST `/ctrl/templates/{name}/rollback`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct RollbackRequest {
+    /// The version to store again; by default the newest released one whose content differs from the current one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub to: Option<u64>,
+    /// The request is rejected unless this is the current version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub from: Option<u64>,
+    /// Marks the current version as failed, for this reason. It is cut to 512 bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+}
+
+impl RollbackRequest {
+    builders! {
+        with_to(to: u64) = Some(to);
+        with_from(from: u64) = Some(from);
+        with_cause(cause: impl Into<String>) = Some(cause.into());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_version_is_watched_until_its_liveness_check_could_have_failed() {
+        assert_eq!(watch_ms(&json!({})), 10_000);
+        assert_eq!(watch_ms(&json!({"live": {"http": "/", "every_seconds": 1}})), 10_000);
+        assert_eq!(watch_ms(&json!({"live": {"http": "/"}})), 42_000);
+    }
+}

@@ -1,0 +1,353 @@
+//! Messages that wait for the window, and the order in which they leave. Pure: the caller brings the time and sends.
+//!
+//! Invariants:
+//!
+//! 1. Messages of one lane leave in order. A lower lane goes first, also between two parts of a message.
+//! 2. Messages about one backend leave in order, so a terminate never overtakes its spawn.
+//! 3. Nothing of a message is sent after its deadline.
+
+use super::parts::{LANES, part};
+use super::window::Window;
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// The largest size in each lane but the last, in bytes.
+const LANE_LIMITS: [usize; LANES - 1] = [2 << 10, 8 << 10, 32 << 10, 128 << 10];
+/// A large renewal or response that is not read within this time and a round trip is held up by the link.
+const JAM_AFTER: Duration = Duration::from_millis(250);
+
+/// Where a message waits.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Lane(u8);
+
+impl Lane {
+    /// The lane of small messages, and of all that must stay in order.
+    pub const FIRST: Self = Self(0);
+
+    /// The lane of a message of about this size that smaller ones may overtake.
+    pub fn of_size(bytes: usize) -> Self {
+        Self(LANE_LIMITS.partition_point(|limit| *limit < bytes) as u8)
+    }
+}
+
+/// A message to send.
+#[derive(Debug, Default)]
+pub struct Outgoing {
+    /// Its JSON.
+    pub text: String,
+    /// Its lane, unless an earlier message about its backend waits in a later one.
+    pub lane: Lane,
+    /// The backend that it is about, if it is an action.
+    pub backend: Option<String>,
+    /// From when on it is useless.
+    pub deadline: Option<Instant>,
+}
+
+/// The payload of a frame to write.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Frame {
+    /// A whole message.
+    Text(String),
+    /// A binary frame, for [`Parts`](super::Parts).
+    Part(Vec<u8>),
+    /// A ping, whose pong is for [`SendQueue::pong`].
+    Ping(Vec<u8>),
+}
+
+#[derive(Debug, Default)]
+struct Waiting {
+    messages: VecDeque<Outgoing>,
+    bytes: usize,
+    /// How much of the first message was sent in parts.
+    sent_bytes: usize,
+}
+
+impl Waiting {
+    fn pop(&mut self) -> Option<Outgoing> {
+        self.sent_bytes = 0;
+        self.messages.pop_front().inspect(|message| self.bytes -= message.text.len())
+    }
+
+    fn backends(&self) -> impl Iterator<Item = &str> {
+        self.messages.iter().filter_map(|message| message.backend.as_deref())
+    }
+}
+
+/// What one side of a socket has to send, except renewals. The caller bounds it.
+#[derive(Debug, Default)]
+pub struct SendQueue {
+    lanes: [Waiting; LANES],
+    window: Window,
+    /// The other side joins parts.
+    sends_parts: bool,
+    is_first_lane_only: bool,
+    wants_ping: bool,
+    /// Backends whose message has left a later lane and was not read yet, with the position of its end.
+    unread: VecDeque<(u64, String)>,
+    /// When large messages were sent ahead of this queue that were not read yet, with the positions of their ends.
+    unread_urgent: VecDeque<(u64, Instant)>,
+}
+
+impl SendQueue {
+    /// For a new session.
+    pub fn new(sends_parts: bool) -> Self {
+        Self { sends_parts, ..Self::default() }
+    }
+
+    /// Adds a message.
+    pub fn push(&mut self, message: Outgoing) {
+        let own = usize::from(message.lane.0);
+        let holds_backend = |lane: &usize| {
+            message.backend.as_deref().is_some_and(|id| self.lanes[*lane].backends().any(|other| other == id))
+        };
+        let lane = (own + 1..LANES).rfind(holds_backend).unwrap_or(own);
+        self.lanes[lane].bytes += message.text.len();
+        self.lanes[lane].messages.push_back(message);
+    }
+
+    /// Counts a message that was sent ahead of this queue.
+    pub fn count_urgent(&mut self, bytes: usize, now: Instant) {
+        self.window.count(bytes);
+        if Lane::of_size(bytes) > Lane::FIRST {
+            self.unread_urgent.push_back((self.window.sent(), now));
+            self.wants_ping = true;
+        }
+    }
+
+    /// Whether the link is still busy with an earlier renewal or response. Drones repeat a renewal that takes long, and each
+    /// repetition that is sent or answered meanwhile would make the next renewal take longer.
+    pub fn is_jammed(&self, now: Instant) -> bool {
+        self.unread_urgent.front().is_some_and(|(_, at)| now >= *at + JAM_AFTER + self.window.round_trip())
+    }
+
+    /// Makes a ping the next frame.
+    pub fn ping(&mut self) {
+        self.wants_ping = true;
+    }
+
+    /// Takes the payload of a pong.
+    pub fn pong(&mut self, payload: &[u8], now: Instant) {
+        self.window.pong(payload, now);
+        while self.unread.pop_front_if(|(end, _)| *end <= self.window.confirmed()).is_some() {}
+        while self.unread_urgent.pop_front_if(|(end, _)| *end <= self.window.confirmed()).is_some() {}
+    }
+
+    /// Holds all lanes but the first back, or releases them.
+    pub fn hold_large(&mut self, is_held: bool) {
+        self.is_first_lane_only = is_held;
+    }
+
+    /// The next frame, if one may be sent now.
+    pub fn next(&mut self, now: Instant) -> Option<Frame> {
+        if std::mem::take(&mut self.wants_ping) || self.window.needs_ping(now) {
+            return Some(Frame::Ping(self.window.ping(now)));
+        }
+        if self.window.is_full(now) { None } else { self.next_regardless(now) }
+    }
+
+    /// The next frame even if the window is full, for a socket that is about to be closed.
+    pub fn next_regardless(&mut self, now: Instant) -> Option<Frame> {
+        let is_late = |message: &Outgoing| message.deadline.is_some_and(|deadline| now >= deadline);
+        for waiting in &mut self.lanes {
+            while waiting.messages.front().is_some_and(is_late) {
+                waiting.pop();
+            }
+        }
+        let open = if self.is_first_lane_only { 1 } else { LANES };
+        let (lane, waiting) = (0..).zip(&mut self.lanes[..open]).find(|(_, it)| !it.messages.is_empty())?;
+        let (text, step) = (&waiting.messages.front()?.text, self.window.step(now));
+        let (frame, backend) = if waiting.sent_bytes > 0 || (self.sends_parts && text.len() > step) {
+            let (part, end) = part(lane, text, waiting.sent_bytes, step);
+            self.window.count(part.len());
+            waiting.sent_bytes = end;
+            (Frame::Part(part), if end == text.len() { waiting.pop()?.backend } else { None })
+        } else {
+            let Outgoing { text, backend, .. } = waiting.pop()?;
+            self.window.count(text.len());
+            (Frame::Text(text), backend)
+        };
+        if let Some(backend) = backend.filter(|_| lane > 0) {
+            self.unread.push_back((self.window.sent(), backend));
+            self.wants_ping = true;
+        }
+        Some(frame)
+    }
+
+    /// The backends of messages that wait, and of large ones that the other side has not read yet.
+    pub fn underway(&self) -> impl Iterator<Item = &str> {
+        self.lanes.iter().flat_map(Waiting::backends).chain(self.unread.iter().map(|(_, id)| id.as_str()))
+    }
+
+    /// The number of messages that wait in a lane, and their bytes.
+    pub fn waiting(&self, lane: Lane) -> (usize, usize) {
+        let waiting = &self.lanes[usize::from(lane.0)];
+        (waiting.messages.len(), waiting.bytes)
+    }
+
+    /// The bytes that wait in all lanes.
+    pub fn waiting_bytes(&self) -> usize {
+        self.lanes.iter().map(|waiting| waiting.bytes).sum()
+    }
+
+    /// The bytes that the other side is known to have read.
+    pub fn confirmed_bytes(&self) -> u64 {
+        self.window.confirmed()
+    }
+
+    /// The bytes that were sent after those.
+    pub fn unconfirmed_bytes(&self) -> u64 {
+        self.window.sent() - self.window.confirmed()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::link::Parts;
+
+    const SPAWN_BYTES: usize = 240 * 1024;
+
+    /// A message that begins with `name`, about the backend that is its first letter.
+    fn action(name: &str, bytes: usize) -> Outgoing {
+        let text = name.to_owned() + &" ".repeat(bytes);
+        Outgoing { text, lane: Lane::of_size(bytes), backend: Some(name[..1].to_owned()), deadline: None }
+    }
+
+    /// A link with an endless buffer.
+    struct Link {
+        queue: SendQueue,
+        parts: Parts,
+        bytes_per_second: f64,
+        round_trip: Duration,
+        now: Instant,
+        /// When the buffer will be empty.
+        free_at: Instant,
+        pongs: VecDeque<(Instant, Vec<u8>)>,
+        arrived: Vec<String>,
+        /// The longest time for which a renewal would have waited in the buffer.
+        longest_wait: Duration,
+    }
+
+    impl Link {
+        fn new(kbit: u32, round_trip_ms: u64, sends_parts: bool) -> Self {
+            let (mut queue, now) = (SendQueue::new(sends_parts), Instant::now());
+            queue.ping();
+            Self {
+                queue,
+                parts: Parts::new(2 * SPAWN_BYTES),
+                bytes_per_second: f64::from(kbit) * 125.0,
+                round_trip: Duration::from_millis(round_trip_ms),
+                now,
+                free_at: now,
+                pongs: VecDeque::new(),
+                arrived: Vec::new(),
+                longest_wait: Duration::ZERO,
+            }
+        }
+
+        /// Sends what may be sent, and waits for the next pong. False if none will come.
+        fn step(&mut self) -> bool {
+            while let Some(frame) = self.queue.next(self.now) {
+                let bytes = match &frame {
+                    Frame::Text(text) => text.len(),
+                    Frame::Part(bytes) | Frame::Ping(bytes) => bytes.len(),
+                };
+                let takes = Duration::from_secs_f64(bytes as f64 / self.bytes_per_second);
+                self.free_at = self.free_at.max(self.now) + takes;
+                self.longest_wait = self.longest_wait.max(self.free_at - self.now);
+                match frame {
+                    Frame::Text(text) => self.arrived.push(text),
+                    Frame::Part(part) => self.arrived.extend(self.parts.join(&part).unwrap()),
+                    Frame::Ping(payload) => self.pongs.push_back((self.free_at + self.round_trip, payload)),
+                }
+            }
+            let Some((at, payload)) = self.pongs.pop_front() else { return false };
+            self.now = at;
+            self.queue.pong(&payload, at);
+            true
+        }
+
+        fn names_at_end(&mut self) -> Vec<&str> {
+            while self.step() {}
+            self.arrived.iter().map(|text| text.trim_end()).collect()
+        }
+    }
+
+    #[test]
+    fn little_is_in_front_of_a_renewal_and_the_link_is_still_used() {
+        for (kbit, round_trip_ms, wait_ms_max, seconds_max) in [
+            (32, 1, 1_400, 630.0),
+            (64, 500, 1_600, 315.0),
+            (512, 1, 300, 40.0),
+            (100_000, 50, 50, 2.0),
+            (100_000, 500, 50, 9.0),
+        ] {
+            let mut link = Link::new(kbit, round_trip_ms, true);
+            let began = link.now;
+            for name in "abcdefghij".chars() {
+                link.queue.push(action(&name.to_string(), SPAWN_BYTES));
+            }
+            assert_eq!(link.names_at_end().concat(), "abcdefghij");
+            let (wait_ms, seconds) = (link.longest_wait.as_millis(), (link.now - began).as_secs_f64());
+            assert!(wait_ms <= wait_ms_max && seconds <= seconds_max, "{kbit}: {wait_ms} ms, {seconds} s");
+        }
+    }
+
+    #[test]
+    fn smaller_actions_overtake_except_for_the_same_backend() {
+        for (sends_parts, order) in [
+            (true, ["d-end", "c-spawn", "a-spawn", "b-spawn", "b-end"]),
+            (false, ["a-spawn", "d-end", "c-spawn", "b-spawn", "b-end"]),
+        ] {
+            let mut link = Link::new(512, 1, sends_parts);
+            link.queue.push(action("a-spawn", SPAWN_BYTES));
+            link.queue.push(action("b-spawn", SPAWN_BYTES));
+            link.step();
+            for (name, bytes) in [("b-end", 100), ("c-spawn", 20_000), ("d-end", 100)] {
+                link.queue.push(action(name, bytes));
+            }
+            assert_eq!(link.names_at_end(), order);
+        }
+    }
+
+    #[test]
+    fn only_a_large_renewal_that_stays_unread_jams_the_link() {
+        let mut link = Link::new(512, 1, true);
+        let later = link.now + 2 * JAM_AFTER;
+        link.queue.count_urgent(100, link.now);
+        assert!(!link.queue.is_jammed(later));
+        link.queue.count_urgent(5_000, link.now);
+        assert!(!link.queue.is_jammed(link.now) && link.queue.is_jammed(later));
+        link.step();
+        assert!(!link.queue.is_jammed(later));
+    }
+
+    #[test]
+    fn a_spawn_is_abandoned_at_its_deadline() {
+        let mut link = Link::new(512, 1, true);
+        let deadline = Some(link.now + Duration::from_secs(1));
+        for name in ["a", "b"] {
+            link.queue.push(Outgoing { deadline, ..action(name, SPAWN_BYTES) });
+        }
+        link.queue.push(action("c", SPAWN_BYTES));
+        assert_eq!(link.names_at_end(), ["c"]);
+        assert_eq!(link.queue.waiting_bytes(), 0);
+    }
+
+    #[test]
+    fn a_large_message_is_underway_until_a_true_pong_confirms_it() {
+        let mut link = Link::new(512, 1, false);
+        link.queue.hold_large(true);
+        link.queue.push(action("a", SPAWN_BYTES));
+        link.queue.push(action("b", 100));
+        assert_eq!(link.names_at_end(), ["b"]);
+        link.queue.hold_large(false);
+        assert!(matches!(link.queue.next(link.now), Some(Frame::Text(_))));
+        for unasked in [&[][..], &[0xff; 8], b"hello"] {
+            link.queue.pong(unasked, link.now);
+        }
+        assert!(link.queue.underway().eq(["a"]));
+        link.step();
+        assert_eq!(link.queue.underway().count(), 0);
+    }
+}

@@ -1,0 +1,91 @@
+//! How many bytes may be underway: as many as the link has lately delivered in the time that a renewal may wait behind them.
+
+use std::collections::VecDeque;
+use std::time::{Duration, Instant};
+
+/// The window of an idle or very slow link, in bytes: half a second at 64 kbit/s.
+const BYTES_MIN: u64 = 4 * 1024;
+/// The largest window, in bytes. So much is in front of a renewal if a fast link suddenly becomes slow.
+const BYTES_MAX: u64 = 256 * 1024;
+/// The window holds what the link delivers in this time, and in two round trips so that it grows on a long link.
+const DELAY: Duration = Duration::from_millis(200);
+/// A longer round trip is taken for a queue, which must not make the window larger.
+const ROUND_TRIP_MAX: Duration = Duration::from_millis(500);
+/// The link's rate is measured over this time.
+const RATE_SPAN: Duration = Duration::from_secs(1);
+
+/// Positions count bytes from the start of the session.
+#[derive(Debug, Default)]
+pub(super) struct Window {
+    sent: u64,
+    /// The position of the latest ping.
+    pinged: u64,
+    /// The position up to which the other side has read.
+    confirmed: u64,
+    /// The ping whose round trip is being measured.
+    timed: Option<(u64, Instant)>,
+    shortest_round_trip: Option<Duration>,
+    /// When recent pongs arrived, and the position that was confirmed before each.
+    pongs: VecDeque<(Instant, u64)>,
+}
+
+impl Window {
+    pub(super) fn sent(&self) -> u64 {
+        self.sent
+    }
+
+    pub(super) fn confirmed(&self) -> u64 {
+        self.confirmed
+    }
+
+    pub(super) fn count(&mut self, bytes: usize) {
+        self.sent += bytes as u64;
+    }
+
+    pub(super) fn round_trip(&self) -> Duration {
+        self.shortest_round_trip.unwrap_or_default().min(ROUND_TRIP_MAX)
+    }
+
+    fn size(&self, now: Instant) -> u64 {
+        let oldest = self.pongs.iter().find(|(at, _)| now.saturating_duration_since(*at) < RATE_SPAN);
+        let delivered = oldest.map_or(0, |(_, before)| self.confirmed - before);
+        let time = DELAY + 2 * self.round_trip();
+        ((delivered as f64 * time.div_duration_f64(RATE_SPAN)) as u64).clamp(BYTES_MIN, BYTES_MAX)
+    }
+
+    /// The size of a part, and the distance between two pings, in bytes.
+    pub(super) fn step(&self, now: Instant) -> usize {
+        (self.size(now) / 4) as usize
+    }
+
+    pub(super) fn is_full(&self, now: Instant) -> bool {
+        self.sent - self.confirmed >= self.size(now)
+    }
+
+    pub(super) fn needs_ping(&self, now: Instant) -> bool {
+        self.sent - self.pinged >= self.step(now) as u64
+    }
+
+    /// The payload of the next ping. It counts as sent, so no two are equal.
+    pub(super) fn ping(&mut self, now: Instant) -> Vec<u8> {
+        self.count(size_of::<u64>());
+        self.pinged = self.sent;
+        self.timed.get_or_insert((self.sent, now));
+        self.sent.to_be_bytes().to_vec()
+    }
+
+    /// Takes the payload of a pong. The other side may skip pings, and may send pongs unasked.
+    pub(super) fn pong(&mut self, payload: &[u8], now: Instant) {
+        let position = payload.try_into().map_or(0, u64::from_be_bytes);
+        if position <= self.confirmed || position > self.pinged {
+            return;
+        }
+        if let Some((_, since)) = self.timed.take_if(|(timed, _)| *timed <= position) {
+            let took = now.saturating_duration_since(since);
+            self.shortest_round_trip = Some(self.shortest_round_trip.map_or(took, |known| known.min(took)));
+        }
+        while self.pongs.pop_front_if(|(at, _)| now.saturating_duration_since(*at) >= RATE_SPAN).is_some() {}
+        self.pongs.push_back((now, self.confirmed));
+        self.confirmed = position;
+    }
+}

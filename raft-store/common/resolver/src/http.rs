@@ -1,0 +1,44 @@
+//! The resolver for HTTP clients, and lookups by URL.
+
+use crate::cache::{Entry, SYSTEM};
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
+use reqwest::{ClientBuilder, Url};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Shortest time between two lookups of a name that no connection needs yet.
+const LOOK_AHEAD_EVERY: Duration = Duration::from_secs(30);
+
+struct Cached;
+
+impl Resolve for Cached {
+    fn resolve(&self, name: Name) -> Resolving {
+        Box::pin(async move { Ok(Box::new(SYSTEM.resolve(name.as_str()).await?.into_iter()) as Addrs) })
+    }
+}
+
+/// A builder of a client that resolves names through this crate. The client tries the addresses of one family in turn, and
+/// divides `connect_timeout` among them; without that timeout, a dead address would hide the others.
+pub fn client(connect_timeout: Duration) -> ClientBuilder {
+    reqwest::Client::builder().dns_resolver(Arc::new(Cached)).connect_timeout(connect_timeout)
+}
+
+fn name_in(url: &str) -> Option<String> {
+    Url::parse(url).ok()?.domain().map(str::to_owned)
+}
+
+/// Looks up the name in a URL in the background, unless that was done in the last 30 s. Call it regularly for every URL that may
+/// be needed when the name server is down.
+pub fn look_ahead(url: &str) {
+    if let Some(name) = name_in(url)
+        && SYSTEM.inspect(&name, |entry| entry.began.elapsed() >= LOOK_AHEAD_EVERY).unwrap_or(true)
+    {
+        SYSTEM.refresh(&name);
+    }
+}
+
+/// Whether the first lookup of the name in a URL is still running. A failure to connect then says nothing about the server.
+pub fn awaits_first_lookup(url: &str) -> bool {
+    let is_first = |entry: &Entry| entry.addresses.is_empty() && entry.error.is_none();
+    name_in(url).and_then(|name| SYSTEM.inspect(&name, is_first)).unwrap_or(false)
+}
