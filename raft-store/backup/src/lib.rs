@@ -1,5 +1,7 @@
 //! The file format of backups: writing, reading and checking them. The command line uses it without Raft and RocksDB.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //! "HFBACKUP"  format: u32 LE
 //! frame*      {length: u32 LE}{crc32 of the payload: u32 LE}{payload}

@@ -35,11 +35,6 @@ pub struct ClusterClock {
 }
 
 impl ClusterClock {
-    /// The clock of a node that has not led yet.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// The stamp for an entry that this node appends as the leader of `term`. An entry is stamped when it is appended, so a
     /// proposal that had to wait for a later term gets a stamp of that term.
     ///
@@ -81,7 +76,7 @@ mod tests {
 
     #[test]
     fn a_term_starts_at_the_last_stamp_and_runs_with_boot_time() {
-        let mut clock = ClusterClock::new();
+        let mut clock = ClusterClock::default();
         assert_eq!(clock.stamp(1, 500, 10_000, Some(0)).cluster_time_ms, 10_000);
         // What the log holds later does not matter within the term.
         assert_eq!(clock.stamp(1, 750, 99_999_999, Some(0)).cluster_time_ms, 10_250);
@@ -89,7 +84,7 @@ mod tests {
 
     #[test]
     fn a_proposal_is_stamped_by_the_term_in_which_it_is_appended() {
-        let mut clock = ClusterClock::new();
+        let mut clock = ClusterClock::default();
         clock.stamp(1, 0, 10_000, Some(0));
         clock.stamp(1, 60_000, 0, Some(0));
         // This node lost its leadership; others logged only up to 12 s. Its old term would say 100 s.
@@ -99,7 +94,7 @@ mod tests {
 
     #[test]
     fn time_never_falls_within_a_term_even_if_boot_time_does() {
-        let mut clock = ClusterClock::new();
+        let mut clock = ClusterClock::default();
         clock.stamp(1, 1_000, 5_000, Some(0));
         assert_eq!(clock.stamp(1, 3_000, 0, Some(0)).cluster_time_ms, 7_000);
         assert_eq!(clock.stamp(1, 2_000, 0, Some(0)).cluster_time_ms, 7_000);
@@ -111,7 +106,7 @@ mod tests {
         for (leaderless, expected) in
             [(Some(0), false), (Some(5_000), false), (Some(5_001), true), (None, true)]
         {
-            assert_eq!(ClusterClock::new().stamp(1, 0, 0, leaderless).own_term_only, expected);
+            assert_eq!(ClusterClock::default().stamp(1, 0, 0, leaderless).own_term_only, expected);
         }
     }
 }

@@ -11,15 +11,17 @@
 //! The new level is the first that was not released (`docs/operating/upgrade.md`). Most changes below take effect at it,
 //! none before.
 //!
-//! - **A field.** Types that are stored or sent by themselves implement [`Format`], nearly all by [`OneVersion`]. To add a
-//!   field, keep the struct as it was under another name, add the field to the type, and implement [`Format`] for it:
-//!   write the old struct below the new level, and read both. The compiler then shows each place that must know the level.
-//!   Below the new level the field must always have the value with which an old record is read, since other replicas do
-//!   not store it. A type that is only a part of others has no version: each type that holds it gets a new one. A last
-//!   field that is `None` or `false` below the new level needs only `appended_field!`.
+//! - **A field of a command** that acquires a key or registers a drone is added to its struct, and appended with its level to the
+//!   struct's list in `command/extensible.rs`. Its default value must mean what the command meant without it. A command that sets it
+//!   has that level, and a program that does not know the field refuses the command too. To extend another command, list its struct
+//!   there, and have `command/released.rs`, which reads and writes the layout of levels 1 and 2, convert it.
+//! - **A field of a record.** A last field that is `None` or `false` below the new level needs only `appended_field!`. For any other,
+//!   keep the struct as it was under another name, and implement [`Format`] instead of [`OneVersion`]: write the old struct below the
+//!   new level, and read both. Below the new level the field must always have the value with which an old record is read, since other
+//!   replicas do not store it. A type that is only a part of others has no version: each type that holds it gets a new one.
 //! - **A variant** is appended to its enum, and needs no new version. [`crate::command::Command::level`] names the first
-//!   level at which a command (or one that holds the new variant) may be proposed. Proposers refuse it before, and so
-//!   does `apply`, also in programs that do not know it.
+//!   level at which a command (or one that holds the new variant) may be proposed. `apply` refuses it before, also in programs
+//!   that do not know it. Proposers check the level first, because a leader that cannot decode a proposal leaves its outcome unknown.
 //! - **A table** is appended to [`crate::kv::Table`], and is written only from the new level on. All programs open and copy
 //!   tables that they do not know, and make those that are missing.
 //! - **A rule** of `apply` that changes asks for the level in force.
@@ -27,15 +29,17 @@
 //!   sides speak. `raft-store`'s `transport::wire` has its rules.
 //! - What a replica stores for itself alone (its vote, its name) may change at a new level too.
 //!
-//! Programs read every layout that was ever written, however old: records are written again only when they change. No level
-//! that was released is ever dropped. The log is purged up to the entry that raises the level, so a member that is added
-//! later applies no entry of an earlier one.
+//! Programs read every layout that was ever written, however old: records are written again only when they change, and a proposer
+//! may not know yet that the level was raised. An entry in the layout of a level that is not in force is refused, whatever its
+//! command. No level that was released is ever dropped. The log is purged up to the entry that raises the level, so a member that
+//! is added later applies no entry from before it.
 
 use crate::state_error::{StateError, damaged};
 use bincode::config::{Config, Configuration, Limit, LittleEndian, Varint, standard};
 use bincode::error::DecodeError;
 use bincode::{Decode, Encode};
 use std::cell::Cell;
+use std::fmt::Display;
 
 /// Version of this program.
 pub const PROGRAM: &str = env!("CARGO_PKG_VERSION");
@@ -50,11 +54,22 @@ pub const FORMAT_LEVEL_OWN_LEASES: u32 = 2;
 pub const FORMAT_LEVEL_TENANTS: u32 = 2;
 /// From this level on there are templates, kept keys, key URLs, and access tokens that are restricted to templates.
 pub const FORMAT_LEVEL_TEMPLATES: u32 = 2;
-/// The newest format level that this program knows. At level 2 the first members of a cluster may also choose their ids.
-pub const FORMAT_LEVEL_MAX: u32 = 2;
+/// From this level on, proposals have the layout in which commands can gain fields.
+pub const FORMAT_LEVEL_EXTENSIBLE: u32 = 3;
+/// From this level on, placement knows of failed starts, of memory and of drones' own checks.
+pub const FORMAT_LEVEL_PLACEMENT: u32 = 3;
+/// From this level on, templates keep their last versions, and a new one can be tried on one key.
+pub const FORMAT_LEVEL_VERSIONS: u32 = 3;
+/// From this level on, the leader records how far cluster time is behind its wall clock.
+pub const FORMAT_LEVEL_WALL_CLOCK: u32 = 3;
+/// The newest format level that this program knows.
+pub const FORMAT_LEVEL_MAX: u32 = FORMAT_LEVEL_EXTENSIBLE;
 
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;
+
+/// The text of the [`DecodeError::Other`] with which a decoder refuses a field that it does not know.
+pub(crate) const UNKNOWN_FIELD: &str = "an unknown field";
 
 /// Most memory that decoding one value may allocate. Without it a damaged length could abort the process.
 pub const DECODED_BYTES_MAX: usize = 256 * 1024 * 1024;
@@ -140,6 +155,10 @@ pub(crate) use appended_field;
 /// Appends a version byte and a layout.
 pub fn write_version(version: u8, layout: &impl Encode, to: &mut Vec<u8>) {
     to.push(version);
+    write_body(layout, to);
+}
+
+pub(crate) fn write_body(layout: &impl Encode, to: &mut Vec<u8>) {
     // Encoding into a Vec fails only for types that refuse to be encoded, and none of our types does.
     if let Err(error) = bincode::encode_into_std_write(layout, to, CONFIG) {
         unreachable!("encoding into memory failed: {error}");
@@ -154,17 +173,23 @@ pub fn read_body<T: Decode<()>>(body: &[u8]) -> Result<(T, usize), StateError> {
 fn read_within<T: Decode<()>>(body: &[u8], limit: impl Config) -> Result<(T, usize), StateError> {
     match bincode::decode_from_slice(body, limit) {
         Ok((value, read)) => Ok((value, body.len() - read)),
-        Err(DecodeError::UnexpectedVariant { type_name, found, .. }) => Err(StateError::Format(format!(
-            "a record has variant {found} of {type_name}: it was written by a newer version of Holdfast, or is damaged"
-        ))),
+        Err(DecodeError::UnexpectedVariant { type_name, found, .. }) => {
+            Err(unknown(format!("variant {found} of {type_name}")))
+        }
+        Err(DecodeError::Other(UNKNOWN_FIELD)) => Err(unknown(UNKNOWN_FIELD)),
         Err(error) => Err(damaged(format!("a record does not decode: {error}"))),
     }
 }
 
 /// The error of a version that this program does not know.
 pub fn newer(version: u8) -> StateError {
+    unknown(format!("version {version}"))
+}
+
+/// The error of a record that has something that this program does not know.
+pub(crate) fn unknown(what: impl Display) -> StateError {
     StateError::Format(format!(
-        "a record has version {version}: it was written by a newer version of Holdfast, or is damaged"
+        "a record has {what}: it was written by a newer version of Holdfast, or is damaged"
     ))
 }
 

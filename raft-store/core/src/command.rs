@@ -2,15 +2,21 @@
 //!
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
+mod extensible;
+mod released;
+
 use crate::codec::{
-    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES,
-    FORMAT_LEVEL_TENANTS, OneVersion,
+    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PLACEMENT,
+    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body,
+    write_version,
 };
 use crate::records::{ConnectedProxy, Template};
+use crate::state_error::StateError;
 use bincode::{Decode, Encode};
+use extensible::Extensible;
 use holdfast_types::{
-    AccessGrant, BackendState, BackendsDigest, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
-    TerminationReason,
+    AccessGrant, BackendState, BackendsDigest, DroneCondition, KeyConfig, Labels, LeaseConfig, Offer,
+    TerminationKind, TerminationReason,
 };
 
 /// When an entry was appended. The leader stamps each entry at that moment ([`crate::clock::ClusterClock`]).
@@ -40,7 +46,41 @@ pub struct Proposal {
     pub idempotency: Option<Idempotency>,
 }
 
-impl OneVersion for Proposal {}
+/// The version byte of a proposal from [`FORMAT_LEVEL_EXTENSIBLE`] on.
+const EXTENSIBLE_VERSION: u8 = 2;
+
+impl Format for Proposal {
+    /// A command of a level above `level` is written whole, as its own level has it, so that `apply` can refuse it.
+    fn write(&self, level: u32, to: &mut Vec<u8>) {
+        if level.max(self.command.level()) < FORMAT_LEVEL_EXTENSIBLE {
+            released::write(self, to);
+        } else {
+            write_version(EXTENSIBLE_VERSION, self, to);
+        }
+    }
+
+    fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError> {
+        match version {
+            released::VERSION => released::read(body),
+            EXTENSIBLE_VERSION => read_body(body),
+            _ => Err(newer(version)),
+        }
+    }
+}
+
+impl Proposal {
+    /// Decodes an entry while `level` is in force. Returns `None` for a layout, variant or field of a later level that some member
+    /// may be unable to read: all replicas must then decide as that one does.
+    pub(crate) fn decode_at(bytes: &[u8], level: u32) -> Result<Option<Self>, StateError> {
+        if level < FORMAT_LEVEL_EXTENSIBLE && bytes.first() == Some(&EXTENSIBLE_VERSION) {
+            return Ok(None);
+        }
+        match decode(bytes) {
+            Err(StateError::Format(_)) => Ok(None),
+            decoded => decoded.map(Some),
+        }
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
@@ -155,6 +195,8 @@ pub enum Command {
         grant: AccessGrant,
         /// In milliseconds of cluster time.
         expires_in_ms: Option<u64>,
+        /// The only templates that it may use, if it is restricted.
+        templates: Option<Vec<String>>,
     },
     RevokeAccessToken {
         name: String,
@@ -173,24 +215,6 @@ pub enum Command {
         name: String,
         what: Withdrawal,
     },
-    /// As [`Self::FormCluster`], with a ceiling above the lease's expiry.
-    FormWithCeiling {
-        form: FormCluster,
-        max_ttl_ms: u64,
-    },
-    /// As [`Self::Acquire`], and a new backend's key gets this ttl, or the ceiling if that is lower.
-    AcquireFor {
-        acquire: Box<Acquire>,
-        ttl_ms: u64,
-    },
-    /// As [`Self::RegisterDrone`], for a drone that takes keys with timelines of their own.
-    RegisterWithLeases(RegisterDrone),
-    /// As [`Self::Acquire`] or [`Self::AcquireFor`], for a caller that may use only the key's namespace. The backend shares its
-    /// subdomain with no other namespace.
-    AcquireConfined {
-        acquire: Box<Acquire>,
-        ttl_ms: Option<u64>,
-    },
     /// Stores a template, or its next version.
     PutTemplate {
         name: String,
@@ -199,7 +223,7 @@ pub enum Command {
     DeleteTemplate {
         name: String,
     },
-    /// As [`Self::Acquire`], with the newest version of a template.
+    /// As [`Self::Acquire`], with the current version of a template, or the one on trial.
     Start(Box<Start>),
     /// Has the leader start a key from this template whenever it is free; without a template, no longer.
     Keep {
@@ -212,38 +236,56 @@ pub enum Command {
         name: String,
         user: Option<String>,
     },
-    /// As [`Self::CreateAccessToken`], for a token that may use only these templates.
-    CreateRestrictedToken {
-        digest: String,
+    /// Stores a version of an existing template on [trial](crate::records::Trial), in place of any other on trial.
+    TryTemplate {
         name: String,
-        grant: AccessGrant,
-        expires_in_ms: Option<u64>,
-        templates: Vec<String>,
+        template: Box<Template>,
+        key: Option<KeyConfig>,
+        watch_ms: u64,
     },
-    /// As [`Self::RegisterWithLeases`]. The session needs no list if the drone's record has this digest ([`crate::listing`]).
-    ResumeDrone(RegisterDrone, BackendsDigest),
+    /// Ends the trial of this version, if it still lasts.
+    EndTrial {
+        name: String,
+        version: u64,
+        /// Release the version, provided that it has passed. Otherwise it is withdrawn.
+        releases: bool,
+    },
+    /// Stores the version `to` again as a new one, provided that `from` is the current version.
+    RollBack {
+        name: String,
+        from: u64,
+        to: u64,
+        /// Why `from` is broken, if it is.
+        cause: Option<String>,
+    },
+    /// A drone's own checks have new results. Ignored if it has a newer session.
+    DroneCondition {
+        drone_id: i32,
+        session: String,
+        condition: DroneCondition,
+    },
+    /// What the leader's wall clock shows, in milliseconds since 1970. It is only shown ([`crate::wall_clock`]).
+    WallClock {
+        wall_ms: u64,
+    },
 }
 
 impl Command {
-    /// The registration of a drone that has announced this.
-    pub fn register(drone: RegisterDrone, own_leases: bool, digest: Option<BackendsDigest>) -> Self {
-        match (own_leases, digest) {
-            (false, _) => Self::RegisterDrone(drone),
-            (true, None) => Self::RegisterWithLeases(drone),
-            (true, Some(digest)) => Self::ResumeDrone(drone, digest),
-        }
-    }
-
-    /// The format level from which on it may be proposed. One that can hold a variant of a later level must look for it.
+    /// The format level from which on it may be proposed. One that can hold a variant or a field of a later level must look for it.
     pub fn level(&self) -> u32 {
         match self {
-            Self::FormCluster(_)
-            // It is the first command, so no level is in force yet. All founding members know it.
-            | Self::FormWithCeiling { .. }
-            | Self::Acquire(_)
-            | Self::SetAllowRenew { .. }
+            Self::FormCluster(form) => form.level(),
+            Self::Acquire(acquire) => {
+                acquire.level().max(acquire.spawn.as_ref().map_or(FORMAT_LEVEL_FIRST, Spawn::level))
+            }
+            Self::Start(start) => start.level().max(FORMAT_LEVEL_TEMPLATES),
+            // The released layout has no variant for this combination.
+            Self::RegisterDrone(drone) if drone.digest.is_some() && !drone.own_leases => {
+                drone.level().max(FORMAT_LEVEL_EXTENSIBLE)
+            }
+            Self::RegisterDrone(drone) => drone.level(),
+            Self::SetAllowRenew { .. }
             | Self::RevokeKey { .. }
-            | Self::RegisterDrone(_)
             | Self::Heartbeats(_)
             | Self::Terminate { .. }
             | Self::Drain { .. }
@@ -263,19 +305,17 @@ impl Command {
             | Self::Unlock(_)
             | Self::DeclareDroneLost { .. }
             | Self::UndoDroneLost { .. }
-            | Self::CreateAccessToken { .. }
+            | Self::CreateAccessToken { templates: None, .. }
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
-            Self::AcquireFor { .. } | Self::RegisterWithLeases(_) | Self::ResumeDrone(..) => {
-                FORMAT_LEVEL_OWN_LEASES
-            }
-            Self::AcquireConfined { .. } => FORMAT_LEVEL_TENANTS,
             Self::PutTemplate { .. }
             | Self::DeleteTemplate { .. }
-            | Self::Start(_)
             | Self::Keep { .. }
             | Self::RevokeKeyTokens { .. }
-            | Self::CreateRestrictedToken { .. } => FORMAT_LEVEL_TEMPLATES,
+            | Self::CreateAccessToken { templates: Some(_), .. } => FORMAT_LEVEL_TEMPLATES,
+            Self::TryTemplate { .. } | Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
+            Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
+            Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         }
     }
 
@@ -287,26 +327,9 @@ impl Command {
     /// The key that it can acquire, for whatever holder.
     pub fn acquired_key(&self) -> Option<&KeyConfig> {
         match self {
+            Self::Acquire(acquire) => Some(&acquire.key),
             Self::Start(start) => Some(&start.key),
-            _ => self.acquire().map(|acquire| &acquire.key).or(self.lock().map(|lock| &lock.key)),
-        }
-    }
-
-    /// The key that it acquires for a backend without a template.
-    pub fn acquire(&self) -> Option<&Acquire> {
-        match self {
-            Self::Acquire(acquire)
-            | Self::AcquireFor { acquire, .. }
-            | Self::AcquireConfined { acquire, .. } => Some(acquire),
-            _ => None,
-        }
-    }
-
-    /// The cluster that it forms.
-    pub fn form(&self) -> Option<&FormCluster> {
-        match self {
-            Self::FormCluster(form) | Self::FormWithCeiling { form, .. } => Some(form),
-            _ => None,
+            _ => self.lock().map(|lock| &lock.key),
         }
     }
 
@@ -373,7 +396,7 @@ pub enum CertificateRequest {
 }
 
 /// The proposer draws the random values.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct FormCluster {
     pub cluster_id: String,
     /// Key that encrypts the connection tokens.
@@ -387,19 +410,25 @@ pub struct FormCluster {
     pub format_level: u32,
     /// SHA-256 of the secret of the first access token, hexadecimal. `None` if the operator gave none.
     pub admin_digest: Option<String>,
+    /// The longest ttl of any key, if that is above the lease's expiry.
+    pub max_ttl_ms: Option<u64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Acquire {
     pub key: KeyConfig,
     /// The proposer made up the key's name for this request, so a repeated request would start another backend.
     pub is_generated: bool,
     /// What to start if the key is free. `None` only finds a holder.
     pub spawn: Option<Spawn>,
+    /// A new backend's key gets this ttl, or the ceiling if that is lower. `None` gives it the cluster's timeline.
+    pub ttl_ms: Option<u64>,
+    /// The caller may use only the key's namespace, so the backend shares its subdomain with no other namespace.
+    pub is_confined: bool,
 }
 
 /// See [`Command::Start`]. The proposer draws the random values, which are those of a [`Spawn`].
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Start {
     pub key: KeyConfig,
     pub template: String,
@@ -407,6 +436,9 @@ pub struct Start {
     pub backend_id: String,
     pub secret_token: String,
     pub candidates: Vec<i32>,
+    pub memory_bytes: u64,
+    /// The version on trial that the candidates were chosen for. The key gets it if it still may, and otherwise the current one.
+    pub trial_version: Option<u64>,
 }
 
 /// On whose behalf a template is started.
@@ -429,7 +461,7 @@ pub enum Starter {
 }
 
 /// The backend to start. The proposer draws the random values.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Spawn {
     pub backend_id: String,
     /// The caller chose the id. It stays reserved for a while after the backend has ended.
@@ -438,7 +470,8 @@ pub struct Spawn {
     pub pool: String,
     /// Only drones with these labels.
     pub labels: Labels,
-    /// Ids of drones; the eligible one with the fewest backends is chosen. At most [`crate::limits::CANDIDATES_MAX`].
+    /// Ids of drones; of the eligible ones with the best rank, the one with the fewest backends is chosen.
+    /// At most [`crate::limits::CANDIDATES_MAX`].
     pub candidates: Vec<i32>,
     /// JSON text.
     pub executable_json: String,
@@ -451,6 +484,10 @@ pub struct Spawn {
     /// Shows the backend that a request came through a proxy.
     pub secret_token: String,
     pub subdomain: Option<String>,
+    /// See [`crate::records::Workload::Program`]; at most [`crate::limits::PROGRAM_BYTES_MAX`].
+    pub program: String,
+    /// Its declared memory limit; 0 without one.
+    pub memory_bytes: u64,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -497,7 +534,7 @@ pub struct RenewKey {
     pub token: Option<u64>,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RegisterDrone {
     pub cluster: String,
     /// Unique in the cluster.
@@ -518,6 +555,11 @@ pub struct RegisterDrone {
     pub offer: Offer,
     pub version: String,
     pub git_hash: String,
+    /// The drone takes keys with timelines of their own.
+    pub own_leases: bool,
+    /// The session needs no list if the drone's record has this digest ([`crate::listing`]). Set it only with `own_leases`.
+    pub digest: Option<BackendsDigest>,
+    pub condition: DroneCondition,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]

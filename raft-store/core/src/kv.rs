@@ -24,7 +24,7 @@
 //! | `lost_drones` | `{cluster}\0{name}` | `LostDroneRecord` |
 //! | `access_tokens` | `{SHA-256 of the secret, hexadecimal}` | `AccessTokenRecord` |
 //! | `access_token_ends` | `{expires_at_ms: u64 BE}{key in access_tokens}` | empty; one for each access token that expires |
-//! | `failed_starts` | `{namespace}\0{name}` | id of a free key's last backend, if it has failed to start |
+//! | `failed_starts` | `{namespace}\0{name}` | id of a free key's last backend; below format level 3 only if it has failed to start |
 //! | `key_events` | `{number modulo the number kept: u32 BE}` | `KeyEventRecord` |
 //! | `lease_pages` | `{drone id: u32 BE}{hash of the backend id modulo the number of pages: u8}` | `LeasePage` |
 //! | `page_expiry` | `{expires_at_ms: u64 BE}{key in lease_pages}` | empty; one for each page |
@@ -34,6 +34,8 @@
 //! | `due_starts` | `{template}\0{version: u64 BE}{at_ms: u64 BE}{namespace}\0{name}` | empty; see `Due` |
 //! | `key_revocations` | `{namespace}\0{name}`, or `{namespace}\0{name}\0{user}` | `KeyRevocation` |
 //! | `key_revocation_ends` | `{forget_at_ms: u64 BE}{key in key_revocations}` | empty |
+//! | `template_versions` | `{name}\0{version: u64 BE}` | `TemplateVersion` |
+//! | `trials` | `{name of the template}` | `Trial` |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -82,11 +84,13 @@ pub enum Table {
     DueStarts = 28,
     KeyRevocations = 29,
     KeyRevocationEnds = 30,
+    TemplateVersions = 31,
+    Trials = 32,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 31] = [
+    pub const ALL: [Table; 33] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -118,6 +122,8 @@ impl Table {
         Table::DueStarts,
         Table::KeyRevocations,
         Table::KeyRevocationEnds,
+        Table::TemplateVersions,
+        Table::Trials,
     ];
 
     /// Name of the column family.
@@ -154,6 +160,8 @@ impl Table {
             Table::DueStarts => "due_starts",
             Table::KeyRevocations => "key_revocations",
             Table::KeyRevocationEnds => "key_revocation_ends",
+            Table::TemplateVersions => "template_versions",
+            Table::Trials => "trials",
         }
     }
 }
@@ -472,6 +480,7 @@ pub mod keys {
     pub const MEMBER_IDS: &[u8] = b"member_ids";
     pub const CHECKSUMS: &[u8] = b"checksums";
     pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
+    pub const WALL_CLOCK: &[u8] = b"wall_clock";
     /// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.
     pub const BACKFILL: &[u8] = b"backfill";
 
@@ -494,6 +503,11 @@ pub mod keys {
     pub fn split_pair(key: &[u8]) -> Option<(&str, &str)> {
         let text = std::str::from_utf8(key).ok()?;
         text.split_once('\0')
+    }
+
+    /// A row of `template_versions`.
+    pub fn template_version(template: &str, version: u64) -> Vec<u8> {
+        [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
     }
 
     /// An entry of `due_starts`. `key` is a [`pair`].

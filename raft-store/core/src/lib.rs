@@ -1,5 +1,7 @@
 //! The state machine of Holdfast: what each log entry does to the replicated state.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! Holdfast starts *backends* (processes or containers) for *keys*, and guarantees that at most one backend of a key
 //! is running. Every decision about a key is an entry in a Raft log, and every controller applies the same entries in
 //! the same order with the code in this crate. It has no IO, no clock, no randomness and no async.
@@ -122,3 +124,4 @@ pub mod outcome;
 pub mod records;
 mod state_error;
 pub mod view;
+pub mod wall_clock;

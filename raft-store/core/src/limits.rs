@@ -14,8 +14,20 @@ pub const IDEMPOTENCY_RECORDS_MAX: u64 = 1_000_000;
 pub const KEYS_HELD_FOR_LOCK_MAX: u64 = 2_000_000;
 /// How long a terminated backend is kept, unless configured otherwise.
 pub const TERMINATED_KEEP_MS_DEFAULT: u64 = HOUR_MS;
-/// A backend that ends with an error within this time after it was scheduled has failed to start.
+/// A backend that ends with an error within this time after it was scheduled has failed to start, even if it was ready.
 pub const START_FAILS_MS: u64 = 10_000;
+/// A backend that ends unasked within this time after it was scheduled counts towards a crash loop.
+pub const CRASH_MS: u64 = 10 * 60 * 1000;
+/// Most drones that a key remembers as those on which its last backends failed.
+pub const FAILED_ON_MAX: usize = 8;
+/// Most workloads that one drone is demoted for. Past it, the namespace that has most loses its oldest.
+pub const DEMOTIONS_MAX: usize = 32;
+/// How long a demoted drone waits for its next start of that workload; twice as long after each that does not work.
+pub const PROBE_MS_MIN: u64 = 30_000;
+/// Longest such wait.
+pub const PROBE_MS_MAX: u64 = 300_000;
+/// Longest name of a program in a workload, in bytes.
+pub const PROGRAM_BYTES_MAX: usize = 128;
 /// How long a key backs off after its second failed start in a row; twice as long after each further one. After the first one a
 /// backend can be started at once.
 pub const BACK_OFF_MS_MIN: u64 = 1_000;
@@ -62,6 +74,8 @@ pub const CERTIFICATE_KEEP_MS: u64 = DAY_MS;
 pub const ACCESS_TOKENS_MAX: usize = 10_000;
 /// Most templates.
 pub const TEMPLATES_MAX: u64 = 1_000;
+/// Most versions that are kept of one template. The current one and the released one before it are always among them.
+pub const TEMPLATE_VERSIONS_MAX: usize = 10;
 /// Most keys that are kept or suspended.
 pub const KEY_RULES_MAX: u64 = 100_000;
 /// Most revocations of keys' tokens that are remembered.

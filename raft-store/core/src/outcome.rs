@@ -175,7 +175,7 @@ pub enum Refusal {
     LastAdmin,
     /// The last backends of the key have all failed to start.
     #[error(
-        "the last {failed_starts} backends of this key failed right after they started ({cause}); the next one can be \
+        "the last {failed_starts} backends of this key failed to start ({cause}); the next one can be \
          started in {} s", .wait_ms.div_ceil(1000)
     )]
     BacksOff {
@@ -203,6 +203,10 @@ pub enum Refusal {
     UrlExpired,
     #[error("the key URL was revoked")]
     UrlRevoked,
+    #[error("the template has no version {0}; it keeps its last ten")]
+    NoSuchVersion(u64),
+    #[error("the template was changed meanwhile, and is at version {0}")]
+    VersionChanged(u64),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

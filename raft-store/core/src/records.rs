@@ -6,14 +6,18 @@
 mod key;
 mod key_event;
 mod lease_page;
+mod placement;
 mod template;
+mod version;
 
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
+pub use placement::{Demotion, DroneStanding, StartRecord, Workload};
 pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, Template, TemplateCounts, TemplateRecord,
 };
+pub use version::{TemplateVersion, Trial, VersionState};
 
 use crate::codec::{FORMAT_LEVEL_OWN_LEASES, OneVersion, appended_field};
 use crate::limits::{BACK_OFF_MS_MAX, BACK_OFF_MS_MIN, KEEP_ALIVE_COVERS_MS, START_FAILS_MS};
@@ -24,11 +28,12 @@ use holdfast_types::{
     AccessGrant, BackendState, BackendStatus, BackendsDigest, FieldError, KeyConfig, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
 };
+use std::net::SocketAddr;
 
 appended_field!(ClusterRecord, max_ttl_ms: Option<u64>);
-appended_field!(BackendRecord, ttl_ms: Option<u64>, template: Option<BackendTemplate>);
+appended_field!(BackendRecord, ttl_ms: Option<u64>, template: Option<BackendTemplate>, start: Option<StartRecord>);
 appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
-appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>);
+appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, standing: Option<DroneStanding>);
 appended_field!(RestoredRecord, max_ttl_ms: Option<u64>);
 impl OneVersion for ProgressRecord {}
 impl OneVersion for ChecksumsRecord {}
@@ -237,6 +242,8 @@ pub struct BackendRecord {
     /// The ttl of its key, for life; `None` if the key has the cluster's timeline.
     pub ttl_ms: Option<u64>,
     pub template: Option<BackendTemplate>,
+    /// `None` if it was scheduled below format level 3.
+    pub start: Option<StartRecord>,
 }
 
 /// The drone that a backend was given to.
@@ -291,6 +298,21 @@ impl BackendRecord {
         self.history.last().map_or(&BackendState::Scheduled, |(_, state)| state)
     }
 
+    /// The address that it has or had, if it was ever started.
+    pub fn last_address(&self) -> Option<SocketAddr> {
+        self.history.iter().rev().find_map(|(_, state)| state.address())
+    }
+
+    /// Whether what its drone keeps under its id can only be its own output.
+    ///
+    /// A drone keeps output for longer than the controllers remember a generated id, so a caller can supply the id of another
+    /// tenant's backend. No drone starts a backend whose id has a directory or a container, so a start proves that there was none.
+    pub fn owns_output(&self) -> bool {
+        !self.id_supplied
+            || self.last_address().is_some()
+            || matches!(self.state(), BackendState::Terminated { exit_code: Some(_), .. })
+    }
+
     /// The name of the template that it was started from.
     pub fn template_name(&self) -> Option<&str> {
         self.template.as_ref().map(|template| template.name.as_str())
@@ -335,8 +357,12 @@ impl BackendRecord {
         })
     }
 
-    /// Whether it has ended by itself with an error, so soon that the next one would probably do the same.
+    /// Whether the next one would probably fail too, so that its key backs off: it has ended by itself with an error very soon,
+    /// or without ever being ready.
     pub fn failed_to_start(&self) -> bool {
+        if self.start.is_some() && self.has_failed() && !self.was_ready() && !self.exited_cleanly() {
+            return true;
+        }
         let (Some((scheduled_at_ms, _)), Some((ended_at_ms, state))) =
             (self.history.first(), self.history.last())
         else {
@@ -357,19 +383,28 @@ impl BackendRecord {
     }
 
     /// Why no backend of its key can be started now, after this one has failed to start.
-    pub fn backs_off(&self, now_ms: u64) -> Option<Refusal> {
+    pub fn backs_off(&self, id: &str, now_ms: u64) -> Option<Refusal> {
         let back_off_ms = back_off_ms(self.failed_starts.checked_sub(2)?);
         let (ended_at_ms, _) = self.history.last()?;
         let wait_ms = ended_at_ms.saturating_add(back_off_ms).checked_sub(now_ms).filter(|ms| *ms > 0)?;
-        Some(Refusal::BacksOff { wait_ms, failed_starts: self.failed_starts, cause: self.cause_of_end() })
+        Some(Refusal::BacksOff { wait_ms, failed_starts: self.failed_starts, cause: self.failure(id) })
+    }
+
+    /// Why it has ended, with the command that shows its output. `id` is its own.
+    pub fn failure(&self, id: &str) -> String {
+        format!("{}; see `holdfast backends logs {id}`", self.cause_of_end())
     }
 
     /// Why it has ended, for people.
-    pub(crate) fn cause_of_end(&self) -> String {
+    pub fn cause_of_end(&self) -> String {
         match self.state() {
             BackendState::Terminated { message: Some(message), .. } => message.clone(),
             BackendState::Terminated { signal: Some(signal), .. } => format!("signal {signal} ended it"),
             BackendState::Terminated { exit_code: Some(code), .. } => format!("exit code {code}"),
+            BackendState::Terminated { reason: Some(TerminationReason::Lost), .. } => {
+                "its drone was lost".to_owned()
+            }
+            _ if self.was_ready() => "its exit code is not known".to_owned(),
             _ => "its drone could not run it".to_owned(),
         }
     }
@@ -462,6 +497,8 @@ pub struct DroneRecord {
     pub own_leases: bool,
     /// The digest of its backends that have not terminated. Kept with `own_leases`, once a list of this incarnation was applied.
     pub backends_digest: Option<BackendsDigest>,
+    /// Read it by [`Self::standing`]. `None` below format level 3.
+    pub standing: Option<DroneStanding>,
 }
 
 /// The connection of a drone to one controller.

@@ -1,31 +1,36 @@
-//! The bytes of the log and of the records at format level 1 are fixed: these tests pin them, also those that a program of a
-//! later level writes. A new variant adds a line (`UPDATE_GOLDENFILES=1` writes it); no other line ever changes.
+//! The bytes of the log and of the records are fixed at every format level, and these tests pin them. A new variant or field adds
+//! lines (`UPDATE_GOLDENFILES=1` writes them); no other line ever changes.
 
-use crate::common::templates::{put, revoke_key_tokens, start};
+use crate::common::templates::{end_trial, placed, put, revoke_key_tokens, roll_back, start, try_template};
 use crate::common::{
     LEASE, STATUSES, acquire, confined, form, heartbeat, idempotent, plain, proxy, register, register_from,
     resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
-use holdfast_core::codec::{Format, OneVersion, decode, encode, encode_at};
-use holdfast_core::command::{
-    ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, Renew,
-    RenewKey, ReportStates, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
+use holdfast_core::codec::{
+    FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode_at,
 };
+use holdfast_core::command::{
+    ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, RegisterDrone,
+    Renew, RenewKey, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
+};
+use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, BackendAccess, BackendDrone,
     BackendLimits, BackendRecord, BackendTemplate, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim,
-    ClusterRecord, DroneRecord, DroneSession, Due, HeartbeatRecord, IdempotencyRecord, Keep, KeyChange,
-    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LeasePage, LostDroneRecord,
-    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
-    RestoredRecord, Revocation, SpawnTarget, SubdomainRecord, Template, TemplateCounts, TemplateRecord,
+    ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding, Due, HeartbeatRecord,
+    IdempotencyRecord, Keep, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules,
+    LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord,
+    ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget, StartRecord, SubdomainRecord,
+    Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState, Workload,
 };
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Offer, TerminationKind,
+    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, TerminationKind,
     TerminationReason,
 };
 use proptest::prelude::*;
+use std::collections::BTreeSet;
 use std::fmt::{Debug, Write as _};
 
 fn key() -> KeyConfig {
@@ -204,9 +209,11 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
                 name: text("dr-a"),
                 grant: drone_grant(),
                 expires_in_ms: Some(60_000),
+                templates: None,
             }),
         ),
         ("revoke_access_token", plain(Command::RevokeAccessToken { name: text("dr-a") })),
+        ("wall_clock", plain(Command::WallClock { wall_ms: 61_000 })),
         ("put_template", plain(put("t", template()))),
         ("delete_template", plain(Command::DeleteTemplate { name: text("t") })),
         ("start_by_connect", start(Starter::Connect { is_generated: true })),
@@ -216,15 +223,56 @@ fn proposals() -> Vec<(&'static str, Proposal)> {
         ("revoke_key_tokens", plain(revoke_key_tokens("room", Some("alice")))),
         (
             "create_restricted_token",
-            plain(Command::CreateRestrictedToken {
+            plain(Command::CreateAccessToken {
                 digest: text("ab12"),
                 name: text("web"),
                 grant: drone_grant(),
                 expires_in_ms: Some(60_000),
-                templates: vec![text("t")],
+                templates: Some(vec![text("t")]),
             }),
         ),
     ]
+}
+
+fn condition() -> DroneCondition {
+    DroneCondition {
+        problem: Some("full".to_owned()),
+        memory_bytes: Some(1 << 33),
+        limits_memory: true,
+        is_short_of_memory: true,
+        ip: Some([10, 0, 0, 1].into()),
+    }
+}
+
+/// Those that the released layout lacks.
+pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
+    let Command::RegisterDrone(drone) = register("d1", "i1", "s1", true) else { unreachable!() };
+    let spawning = |program: &str, memory_bytes| {
+        acquire(key(), Some(Spawn { program: program.to_owned(), memory_bytes, ..spawn("b1", &[1]) }))
+    };
+    let starting = || start(key(), "t", Starter::Leader, "b1", &[1]);
+    let commands = [
+        ("acquire_with_program", spawning("node", 0)),
+        ("acquire_with_memory", spawning("", 1 << 30)),
+        ("start_with_memory", placed(starting(), 1 << 30, None)),
+        ("start_on_trial", placed(starting(), 0, Some(77))),
+        (
+            "register_with_condition",
+            Command::RegisterDrone(RegisterDrone { condition: condition(), ..drone }),
+        ),
+        ("try_template", try_template("t", template(), Some(key()), 30_000)),
+        ("end_trial", end_trial("t", 77, true)),
+        ("roll_back", roll_back("t", 77, 70, Some("exit code 1"))),
+        (
+            "drone_condition",
+            Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: condition() },
+        ),
+    ];
+    commands.into_iter().map(|(name, command)| (name, plain(command))).collect()
+}
+
+fn all_proposals() -> Vec<(&'static str, Proposal)> {
+    [proposals(), proposals_of_level_3()].concat()
 }
 
 fn holder() -> Holder {
@@ -294,6 +342,8 @@ fn outcomes() -> Vec<(&'static str, Outcome)> {
         ("suspended", refused(Refusal::Suspended)),
         ("url_expired", refused(Refusal::UrlExpired)),
         ("url_revoked", refused(Refusal::UrlRevoked)),
+        ("no_such_version", refused(Refusal::NoSuchVersion(77))),
+        ("version_changed", refused(Refusal::VersionChanged(77))),
         ("stored", Outcome::Stored { version: 77, kept_keys: 300 }),
         (
             "renewed",
@@ -356,11 +406,9 @@ fn backend() -> BackendRecord {
         failed_starts: 2,
         ttl_ms: None,
         template: None,
+        start: None,
     }
 }
-
-/// The version byte of everything at level 1.
-const VERSION: u8 = 1;
 
 /// A type that is only a part of others.
 #[derive(Debug, PartialEq, Encode, Decode)]
@@ -378,7 +426,11 @@ fn part<T: Encode + Decode<()> + PartialEq + Debug + Clone>(
 }
 
 fn line<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &str, value: &T) {
-    let bytes = encode_at(value, 1);
+    line_at(out, kind, name, value, 1);
+}
+
+fn line_at<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &str, value: &T, level: u32) {
+    let bytes = encode_at(value, level);
     assert_eq!(decode::<T>(&bytes).unwrap(), *value, "{kind} {name}");
     for cut in 0..bytes.len() {
         assert!(decode::<T>(&bytes[..cut]).is_err(), "{kind} {name} cut after {cut} bytes");
@@ -386,7 +438,9 @@ fn line<T: Format + PartialEq + Debug>(out: &mut String, kind: &str, name: &str,
     let mut longer = bytes.clone();
     longer.push(0);
     assert!(decode::<T>(&longer).is_err(), "{kind} {name} with a byte too many");
-    for version in (0..=255).filter(|version| *version != bytes[0]) {
+    // Some proposals have the same bytes after the version in both layouts.
+    let own_versions = [1, FORMAT_LEVEL_MAX].map(|level| encode_at(value, level)[0]);
+    for version in (0..=255).filter(|version| !own_versions.contains(version)) {
         let mut other = bytes.clone();
         other[0] = version;
         assert!(decode::<T>(&other).is_err(), "{kind} {name} of version {version}");
@@ -415,6 +469,39 @@ fn template_records(out: &mut String) {
     let started = BackendRecord { template: Some(from), ..backend() };
     line(out, "record", "backend-with-template", &started);
     line(out, "record", "backend-with-template-and-ttl", &BackendRecord { ttl_ms: Some(6_000), ..started });
+}
+
+fn records_of_level_3(out: &mut String, drone: DroneRecord) {
+    let text = str::to_owned;
+    let start = StartRecord {
+        workload: Workload::Program(text("node")),
+        memory_bytes: 1 << 30,
+        previous: Some(text("b0")),
+        failed_on: vec![1, 300],
+        cut_short_on: Some(2),
+        suspects: vec![300],
+        never_ready: 1,
+        crashes: 2,
+        is_evidence: true,
+    };
+    line(out, "record", "backend-with-start", &BackendRecord { start: Some(start), ..backend() });
+    let workload = Workload::Template(text("t"));
+    let demotion =
+        Demotion { namespace: text("games"), workload, since_ms: 1000, probes: 2, probe_at_ms: 31_000 };
+    let standing =
+        DroneStanding { condition: condition(), declared_bytes: 1 << 30, demotions: vec![demotion] };
+    line(out, "record", "drone-with-standing", &DroneRecord { standing: Some(standing), ..drone });
+    for (name, state) in [
+        ("version-released", VersionState::Released),
+        ("version-on-trial", VersionState::OnTrial),
+        ("version-withdrawn", VersionState::Withdrawn),
+        ("version-failed", VersionState::Failed { backend_id: Some(text("b1")), cause: text("exit code 1") }),
+    ] {
+        line(out, "record", name, &TemplateVersion { template: template(), stored_at_ms: Some(1000), state });
+    }
+    let trial =
+        Trial { version: 77, key: Some(key()), watch_ms: 30_000, backend_id: Some(text("b1")), strikes: 2 };
+    line(out, "record", "trial", &trial);
 }
 
 #[test]
@@ -536,6 +623,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         heard_filed_at_ms: Some(1500),
         own_leases: false,
         backends_digest: None,
+        standing: None,
     };
     line(&mut out, "record", "drone-with-leases", &DroneRecord { own_leases: true, ..drone.clone() });
     let backends_digest = Some(["ba-1"].into_iter().collect());
@@ -639,6 +727,10 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     for role in AccessRole::ALL {
         part(&mut out, "role", role.as_str(), &role);
     }
+    for (name, proposal) in all_proposals() {
+        line_at(&mut out, "proposal", &format!("extensible_{name}"), &proposal, FORMAT_LEVEL_EXTENSIBLE);
+    }
+    records_of_level_3(&mut out, drone);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {
@@ -651,14 +743,45 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     assert_eq!(out.lines().count(), pinned.lines().count());
 }
 
+#[test]
+fn a_released_layout_is_written_again_as_it_was_below_level_3() {
+    let pinned = include_str!("fixtures/bytes-v1.txt").lines().filter(|line| line.starts_with("proposal "));
+    let byte = |hex: &str, at: usize| u8::from_str_radix(&hex[at..at + 2], 16).unwrap();
+    let released: Vec<Vec<u8>> = pinned
+        .filter_map(|line| line.rsplit(' ').next().filter(|hex| hex.starts_with("01")))
+        .map(|hex| (0..hex.len()).step_by(2).map(|at| byte(hex, at)).collect())
+        .collect();
+    let variants: BTreeSet<u8> = released.iter().map(|bytes| bytes[1]).collect();
+    assert!(variants.into_iter().eq(0..=38), "the released programs have 39 commands");
+    for bytes in released {
+        let proposal: Proposal = decode(&bytes).unwrap();
+        assert_eq!(encode_at(&proposal, 1), bytes);
+        assert_eq!(encode_at(&proposal, 2), bytes);
+        assert_eq!(encode_at(&proposal, 3)[0], 2);
+    }
+}
+
+#[test]
+fn no_level_loses_a_field_or_the_idempotency_key() {
+    let spawning = acquire(key(), Some(spawn("b1", &[1])));
+    let combined =
+        [confined(spawning.clone()), with_ttl(spawning.clone(), 0), confined(with_ttl(spawning, 6_000))];
+    for command in all_proposals().into_iter().map(|(_, proposal)| proposal.command).chain(combined) {
+        let proposal = idempotent(command, "request-1", 0xab);
+        for level in 1..=FORMAT_LEVEL_MAX {
+            assert_eq!(decode::<Proposal>(&encode_at(&proposal, level)).unwrap(), proposal);
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 4000, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// Neither panics nor asks for memory that there is not (a length of 2^60 would abort the process).
     #[test]
-    fn garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..80), versioned in any::<bool>()) {
-        if versioned && !bytes.is_empty() {
-            bytes[0] = VERSION;
+    fn garbage_never_panics(mut bytes in prop::collection::vec(any::<u8>(), 0..80), version in 0..=2_u8) {
+        if version > 0 && !bytes.is_empty() {
+            bytes[0] = version;
         }
         let _ = decode::<Proposal>(&bytes);
         let _ = decode::<Part<Outcome>>(&bytes);
@@ -669,15 +792,15 @@ proptest! {
     }
 
     #[test]
-    fn a_flipped_byte_never_panics(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), to in any::<u8>()) {
-        let proposals = proposals();
+    fn a_flipped_byte_never_panics(which in any::<prop::sample::Index>(), at in any::<prop::sample::Index>(), to in any::<u8>(), level in 1..=FORMAT_LEVEL_MAX) {
+        let proposals = all_proposals();
         let (_, proposal) = which.get(&proposals);
-        let mut bytes = encode(proposal);
+        let mut bytes = encode_at(proposal, level);
         let at = at.index(bytes.len());
         bytes[at] = to;
         if let Ok(read) = decode::<Proposal>(&bytes) {
             // What decodes is a value of its own right.
-            prop_assert_eq!(decode::<Proposal>(&encode(&read)).unwrap(), read);
+            prop_assert_eq!(decode::<Proposal>(&encode_at(&read, level)).unwrap(), read);
         }
     }
 }
@@ -687,7 +810,7 @@ fn a_length_that_cannot_be_is_an_error() {
     // 2^60 heartbeats, and a namespace of 2^60 bytes.
     let empty = Command::RevokeKey { namespace: String::new(), name: String::new() };
     for command in [Command::Heartbeats(Vec::new()), empty] {
-        let mut bytes = encode(&plain(command))[..2].to_vec();
+        let mut bytes = encode_at(&plain(command), 1)[..2].to_vec();
         bytes.push(253);
         bytes.extend_from_slice(&(1u64 << 60).to_le_bytes());
         assert!(decode::<Proposal>(&bytes).is_err());
@@ -697,9 +820,35 @@ fn a_length_that_cannot_be_is_an_error() {
 #[test]
 fn what_is_unknown_was_written_by_a_newer_version() {
     let newer = |bytes: &[u8]| decode::<Proposal>(bytes).unwrap_err().to_string();
-    let mut tick = encode(&plain(Command::Tick));
+    let mut tick = encode_at(&plain(Command::Tick), 1);
     tick[1] = 250;
     assert!(newer(&tick).contains("newer version of Holdfast"), "a variant: {}", newer(&tick));
     tick[0] = 9;
     assert!(newer(&tick).contains("newer version of Holdfast"), "a version: {}", newer(&tick));
+}
+
+#[test]
+fn an_unknown_field_was_written_by_a_newer_version() {
+    let assert_newer = |bytes: &[u8]| {
+        let error = decode::<Proposal>(bytes).unwrap_err();
+        assert!(matches!(&error, StateError::Format(why) if why.contains("an unknown field")), "{error}");
+    };
+    let encode = |command| encode_at(&plain(command), FORMAT_LEVEL_EXTENSIBLE);
+    for command in [
+        acquire(key(), None),
+        start(key(), "t", Starter::Leader, "b1", &[1]),
+        register("d1", "i1", "s1", true),
+        form(LEASE, 3_600_000),
+    ] {
+        // The mask of optional fields follows version and variant. This one has only its highest bit set.
+        let mut bytes = encode(command);
+        assert_eq!(bytes[2], 0);
+        bytes.splice(2..3, [253, 0, 0, 0, 0, 0, 0, 0, 0x80]);
+        assert_newer(&bytes);
+    }
+    // A field that is present with its default value. Only the missing idempotency key follows it.
+    let mut bytes = encode(confined(acquire(key(), None)));
+    let at = bytes.len() - 2;
+    bytes[at] = 0;
+    assert_newer(&bytes);
 }

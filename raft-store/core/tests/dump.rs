@@ -9,7 +9,7 @@ use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
     AccessTokenRecord, CertificateRecord, IdempotencyRecord, KeyRevocation, LeasePage, LostDroneRecord,
-    MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord,
+    MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord, TemplateVersion, Trial,
 };
 use std::error::Error;
 use std::fmt::Write as _;
@@ -162,6 +162,16 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 let TemplateRecord { version, first_version, kept_keys, .. } = decode(&value)?;
                 format!("{}@{version} first={first_version} kept={kept_keys}", String::from_utf8_lossy(&key))
             }
+            Table::TemplateVersions => {
+                let (name, number) = key.split_last_chunk::<8>().ok_or("a version")?;
+                let name = String::from_utf8_lossy(name).replace('\0', "@");
+                format!(
+                    "{name}{} {:?}",
+                    u64::from_be_bytes(*number),
+                    decode::<TemplateVersion>(&value)?.state
+                )
+            }
+            Table::Trials => format!("{} {:?}", String::from_utf8_lossy(&key), decode::<Trial>(&value)?),
             Table::KeyRules => show_rules(&key, &decode(&value)?),
             Table::DueStarts => {
                 let (template, (namespace, name)) = keys::split_due_start(&key).ok_or("an entry")?;

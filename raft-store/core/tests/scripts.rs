@@ -1,5 +1,6 @@
 //! Golden scripts: each file in `scripts/` is a rule of the state machine, named as a sentence. After a deliberate
-//! change run with `UPDATE_GOLDENFILES=1` and read the difference.
+//! change run with `UPDATE_GOLDENFILES=1` and read the difference. Each entry is also applied in both layouts to a copy of the state
+//! at the newest format level.
 //!
 //! Entries (each takes `idem=KEY digest=N` and `at=TIME`, an own stamp):
 //! `form [renew= soft= hard= expiry= keep= history= admin=HASH level=]` ·
@@ -28,6 +29,7 @@ use crate::common;
 use crate::common::templates;
 use crate::common::{Replica, form, from_drone, idempotent, plain, register, state_of};
 use crate::dump::dump;
+use crate::format_level::assert_layouts_agree;
 use crate::show::{seconds, show_action, show_outcome, show_wakeup, show_writes};
 use goldenscript::{ArgumentConsumer, Command as ScriptCommand};
 use holdfast_core::command::{
@@ -172,12 +174,12 @@ fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Comma
             let user: Option<String> = args.lookup_parse("user")?;
             templates::revoke_key_tokens(&next(args, "the key")?, user.as_deref())
         }
-        "create_restricted_token" => Command::CreateRestrictedToken {
+        "create_restricted_token" => Command::CreateAccessToken {
             name: next(args, "the name")?,
             digest: next(args, "the hash")?,
             grant: AccessGrant { role: AccessRole::Connect, drone: None, namespace: None },
             expires_in_ms: None,
-            templates: rest(args),
+            templates: Some(rest(args)),
         },
         other => return Err(format!("there is no command {other}").into()),
     })
@@ -435,6 +437,7 @@ impl World {
                 expires_in_ms: time_arg(args, "expires")?,
                 name: next(args, "the name")?,
                 digest: next(args, "the hash")?,
+                templates: None,
             },
             "revoke_token" => Command::RevokeAccessToken { name: next(args, "the name")? },
             "revoke_tokens" => Command::RevokeTokens {
@@ -478,6 +481,7 @@ impl World {
             if idem.is_empty() { plain(command) } else { idempotent(command, &idem, digest) };
         let before = self.replica.state.clone();
         let stamp = Stamp { cluster_time_ms, own_term_only: self.own_term_only };
+        assert_layouts_agree(&self.replica, self.term, stamp, &proposal);
         let (applied, writes) = self.replica.apply(self.term, stamp, &proposal);
         common::tables_agree(&self.replica.state);
 

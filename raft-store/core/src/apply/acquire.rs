@@ -1,75 +1,71 @@
 //! Acquiring a key: in one step it is held and its backend scheduled.
 
+use super::placement::Chosen;
 use super::step::{SPAWN_SUB, Step, ensure};
-use crate::command::Spawn;
+use crate::codec::FORMAT_LEVEL_PLACEMENT;
+use crate::command::{Acquire, Spawn};
 use crate::kv::{ReadState, StateError, Table, keys};
-use crate::limits::{CANDIDATES_MAX, SUPPLIED_IDS_MAX, TOKEN_MAX};
+use crate::limits::{SUPPLIED_IDS_MAX, TOKEN_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{
     ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, Claim,
-    DroneRecord, HeartbeatRecord, KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget,
+    KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget, Workload,
 };
-use crate::view::{Demand, holder_of, is_eligible};
+use crate::view::{Demand, holder_of, was_failing};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig};
 
-/// Where the description of a backend comes from.
-#[derive(PartialEq)]
-pub(super) enum Source {
-    Request,
-    /// The request of a caller that may use only the key's namespace.
-    Tenant,
-    /// A template that [`crate::view::View::prospect`] allows to be started now.
-    Template(BackendTemplate),
-}
-
-/// The drone that gets a new backend.
-struct Chosen {
-    drone_id: i32,
-    drone: DroneRecord,
-    heartbeat: HeartbeatRecord,
-}
-
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    /// `template` is set for a start, which [`crate::view::View::prospect`] has allowed.
     pub(super) fn acquire(
         &mut self,
-        key: &KeyConfig,
-        spawn: Option<&Spawn>,
-        ttl_ms: Option<u64>,
-        source: Source,
+        acquire: &Acquire,
+        template: Option<BackendTemplate>,
     ) -> Result<Outcome, StateError> {
-        let is_confined = source == Source::Tenant;
+        let key = &acquire.key;
         let expired = match self.view().key(&key.namespace, &key.name)? {
             Some(held) if held.expires_at_ms > self.now_ms => return self.view().held_by(key, held),
             expired => expired,
         };
         let refused = |refusal| Ok(Outcome::Refused(refusal));
-        let Some(spawn) = spawn else { return refused(Refusal::NoSpawnConfig) };
+        let Some(spawn) = &acquire.spawn else { return refused(Refusal::NoSpawnConfig) };
         if let Some(refusal) = self.keeps_keys_free()? {
             return refused(refusal);
         }
         let failed = self.view().failed_start(key)?;
-        let template = match source {
-            Source::Template(template) => Some(template),
-            _ if self.is_kept(key)? => return refused(Refusal::Kept),
-            _ => match failed.as_ref().and_then(|failed| failed.backs_off(self.now_ms)) {
-                Some(refusal) => return refused(refusal),
-                None => None,
-            },
-        };
+        if template.is_none() {
+            if self.is_kept(key)? {
+                return refused(Refusal::Kept);
+            }
+            if failed.is_some()
+                && let Some(refusal) = self.view().backs_off(key, self.now_ms)?
+            {
+                return refused(refusal);
+            }
+        }
         if self.backend_id_used(&spawn.backend_id)? {
             // A generated one too: the proposer tries again with another.
             return refused(Refusal::BackendIdUsed(spawn.backend_id.clone()));
         }
-        if let Some(refusal) = self.check_subdomain(&key.namespace, spawn, is_confined)? {
+        if let Some(refusal) = self.check_subdomain(&key.namespace, spawn, acquire.is_confined)? {
             return refused(refusal);
         }
-        let own_ttl_ms = self.cluster()?.own_ttl_ms(ttl_ms);
+        let own_ttl_ms = self.cluster()?.own_ttl_ms(acquire.ttl_ms);
         let demand = Demand::new(self.cluster()?.lease, self.format_level).with_own_ttl(own_ttl_ms);
         if let Err(error) = demand.lease().check() {
             return refused(Refusal::Lease(error.to_string()));
         }
-        let Some(drone) = self.choose_drone(spawn, &demand)? else {
+        let version = template.as_ref().map(|from| from.version);
+        let need = if self.format_level < FORMAT_LEVEL_PLACEMENT {
+            None
+        } else {
+            let workload = match &template {
+                Some(from) => Workload::Template(from.name.clone()),
+                None => Workload::Program(spawn.program.clone()),
+            };
+            Some(self.view().need(key, workload, version, spawn.memory_bytes)?)
+        };
+        let Some(drone) = self.choose_drone(spawn, &demand, need.as_ref())? else {
             return refused(Refusal::NoDrone);
         };
         if spawn.id_supplied
@@ -79,16 +75,37 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return refused(Refusal::Full("the number of living backends with supplied ids".to_owned()));
         }
         // From here on nothing is refused.
-        if failed.is_some() {
+        let start = need.map(|need| need.start);
+        let has_last = failed.is_some() || start.as_ref().is_some_and(|start| start.previous.is_some());
+        let failed_starts = match &failed {
+            Some(failed) if self.continues_failures(failed, template.as_ref())? => failed.failed_starts,
+            _ => 0,
+        };
+        let base =
+            BackendRecord { failed_starts, ttl_ms: own_ttl_ms, template, start, ..BackendRecord::default() };
+        let backend = self.take(key, expired, spawn, drone, base)?;
+        if has_last {
             self.txn.delete(Table::FailedStarts, keys::pair(&key.namespace, &key.name));
         }
-        let version = |from: &Option<BackendTemplate>| from.as_ref().map(|from| from.version);
-        let failed = failed.filter(|failed| version(&failed.template) == version(&template));
-        let failed_starts = failed.map_or(0, |failed| failed.failed_starts);
-        let base = BackendRecord { failed_starts, ttl_ms: own_ttl_ms, template, ..BackendRecord::default() };
-        let backend = self.take(key, expired, spawn, drone, base)?;
-        self.index_backend(&spawn.backend_id, &backend, is_confined)?;
+        self.index_backend(&spawn.backend_id, &backend, acquire.is_confined)?;
         Ok(Outcome::held(holder_of(&spawn.backend_id, backend), true, own_ttl_ms))
+    }
+
+    /// Whether a start counts on from a failed one. Another version begins anew, except while a failing key alternates between the
+    /// current version and one on trial: it would never back off.
+    fn continues_failures(
+        &self,
+        failed: &BackendRecord,
+        template: Option<&BackendTemplate>,
+    ) -> Result<bool, StateError> {
+        let versions = [failed.template_version(), template.map(|from| from.version)];
+        let Some(from) = template.filter(|_| versions[0] != versions[1]) else {
+            return Ok(versions[0] == versions[1]);
+        };
+        let trial = self.view().trial(&from.name)?;
+        Ok(trial.is_some_and(|trial| {
+            versions.contains(&Some(trial.version)) && was_failing(failed, trial.version)
+        }))
     }
 
     /// Why no free key can be acquired now, whichever it is.
@@ -144,23 +161,6 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             || (self.progress.supplied_ids > 0 && self.txn.get(Table::SuppliedIds, id.as_bytes())?.is_some()))
     }
 
-    /// The eligible candidate with the fewest backends, the earlier one of equals.
-    fn choose_drone(&self, spawn: &Spawn, demand: &Demand) -> Result<Option<Chosen>, StateError> {
-        let own_term = self.own_term_only.then_some(self.at.term);
-        let mut best: Option<Chosen> = None;
-        for &drone_id in spawn.candidates.iter().take(CANDIDATES_MAX) {
-            let Some(drone) = self.view().drone(drone_id)? else { continue };
-            if drone.cluster != spawn.cluster || drone.pool != spawn.pool || !drone.offer.has(&spawn.labels) {
-                continue;
-            }
-            let Some(heartbeat) = is_eligible(&drone, self.now_ms, demand, own_term) else { continue };
-            if best.as_ref().is_none_or(|best| drone.backend_count < best.drone.backend_count) {
-                best = Some(Chosen { drone_id, drone, heartbeat });
-            }
-        }
-        Ok(best)
-    }
-
     /// Writes everything that belongs to a new holder. `base` has the fields of its record that `spawn` does not give.
     fn take(
         &mut self,
@@ -183,6 +183,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         drone.backend_count += 1;
         drone.backends_digest = drone.backends_digest.map(|digest| digest.with(&spawn.backend_id));
+        if let Some(start) = &base.start {
+            drone.change_standing(|standing| standing.add(&key.namespace, start, self.now_ms));
+        }
         self.put_drone(drone_id, &drone);
 
         let mut backend = BackendRecord {

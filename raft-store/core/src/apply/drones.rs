@@ -16,12 +16,7 @@ use holdfast_types::BackendsDigest;
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    pub(super) fn register_drone(
-        &mut self,
-        register: &RegisterDrone,
-        own_leases: bool,
-        digest: Option<BackendsDigest>,
-    ) -> Result<Outcome, StateError> {
+    pub(super) fn register_drone(&mut self, register: &RegisterDrone) -> Result<Outcome, StateError> {
         let (drone_id, old) = match self.view().drone_by_name(&register.cluster, &register.name)? {
             Some((drone_id, drone)) if drone.session.id == register.session => {
                 return Ok(Outcome::Registered { drone_id });
@@ -51,9 +46,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.put(Table::DroneNames, name, keys::drone(drone_id));
         }
         let old = old.unwrap_or_default();
-        let backends_digest =
-            old.backends_digest.filter(|_| own_leases && !restarted && old.data_id == register.data_id);
-        let resumes = match digest.zip(backends_digest) {
+        let backends_digest = old
+            .backends_digest
+            .filter(|_| register.own_leases && !restarted && old.data_id == register.data_id);
+        let resumes = match register.digest.zip(backends_digest) {
             Some((offered, known)) => {
                 offered == known || self.lacks_only_spawns(drone_id, &old, offered, known)?
             }
@@ -79,10 +75,15 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             // Another process has another clock: nothing can be chosen for it before its own first heartbeat.
             heartbeat: old.heartbeat.filter(|_| !restarted || planted(Bug::HeartbeatSurvivesRestart)),
             stopping: old.stopping && !restarted,
-            own_leases: own_leases && register.data_id.is_some(),
+            own_leases: register.own_leases && register.data_id.is_some(),
             backends_digest,
             ..old
         };
+        record.change_standing(|standing| {
+            standing.condition = register.condition.clone();
+            // A restart often follows a repair.
+            standing.demotions.iter_mut().filter(|_| restarted).for_each(|demotion| demotion.probe_at_ms = 0);
+        });
         self.file_drone(drone_id, &mut record);
         self.put_drone(drone_id, &record);
         self.wake(Wakeup::Session { drone_id, session: register.session.clone() });

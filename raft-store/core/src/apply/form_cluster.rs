@@ -9,19 +9,15 @@ use crate::records::{ClusterRecord, FIRST_ACCESS_TOKEN};
 use holdfast_types::AccessGrant;
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    pub(super) fn form_cluster(
-        &mut self,
-        form: &FormCluster,
-        max_ttl_ms: Option<u64>,
-    ) -> Result<Outcome, StateError> {
+    pub(super) fn form_cluster(&mut self, form: &FormCluster) -> Result<Outcome, StateError> {
         if self.cluster.is_some() {
             return Ok(Outcome::Formed(false));
         }
-        let ceiling = max_ttl_ms.map_or(Ok(()), |ms| form.lease.check_max_ttl("max_ttl_ms", ms));
+        let ceiling = form.max_ttl_ms.map_or(Ok(()), |ms| form.lease.check_max_ttl("max_ttl_ms", ms));
         if let Err(error) = form.lease.check().and(ceiling) {
             return Ok(Outcome::Refused(Refusal::Lease(error.to_string())));
         }
-        if max_ttl_ms.is_some() && form.format_level < FORMAT_LEVEL_OWN_LEASES {
+        if form.max_ttl_ms.is_some() && form.format_level < FORMAT_LEVEL_OWN_LEASES {
             return Ok(Outcome::Refused(Refusal::LevelTooLow));
         }
         // A restored state has a level already.
@@ -32,7 +28,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             lease: form.lease,
             terminated_keep_ms: form.terminated_keep_ms,
             key_events_kept: form.key_events_kept.max(1),
-            max_ttl_ms,
+            max_ttl_ms: form.max_ttl_ms,
         };
         if let Some(mut restored) = self.view().restored()? {
             // Id and secret of the old cluster are not kept, so that its drones and connection tokens can be told from those of

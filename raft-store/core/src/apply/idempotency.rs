@@ -34,7 +34,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         // Repeating one of these would start another backend, or find the key held by the caller itself.
         let needs_record = matches!(command, Command::Lock(_))
             || matches!(command, Command::Start(start) if start.by == Starter::Connect { is_generated: true })
-            || command.acquire().is_some_and(|acquire| acquire.is_generated);
+            || matches!(command, Command::Acquire(acquire) if acquire.is_generated);
         if is_full && needs_record && self.format_level < FORMAT_LEVEL_CLAIMS {
             return refused(Refusal::Full("the number of remembered Idempotency-Keys".to_owned()));
         }

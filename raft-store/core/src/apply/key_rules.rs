@@ -123,6 +123,16 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.change_rules(namespace, name, |rules| rules.is_suspended = is_suspended).map(Some)
     }
 
+    /// Makes a free key due at once, if it is kept with this template.
+    pub(super) fn end_back_off(&mut self, key: &KeyConfig, template: &str) -> Result<(), StateError> {
+        let hurry = |rules: &mut KeyRules| {
+            if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
+                keep.due = keep.due.map(|_| Due::default());
+            }
+        };
+        self.change_rules(&key.namespace, &key.name, hurry).map(drop)
+    }
+
     pub(super) fn kept_key_started(&mut self, key: &KeyConfig, version: u64) -> Result<(), StateError> {
         let started = |rules: &mut KeyRules| {
             if let Some(keep) = &mut rules.keep
@@ -143,16 +153,29 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         ended: Option<&BackendRecord>,
     ) -> Result<(), StateError> {
         let now_ms = self.now_ms;
+        // Due starts are found up to the current version, which is below one on trial.
+        let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name)
+        {
+            Some(template) if self.view().key_rules(namespace, name)?.keep.is_some() => {
+                self.view().template(template)?
+            }
+            _ => None,
+        };
+        let version_max = current.map_or(u64::MAX, |current| current.version);
         let freed = |rules: &mut KeyRules| {
             let Some(keep) = &mut rules.keep else { return };
             let is_quick = now_ms.saturating_sub(key.acquired_at_ms) < START_FAILS_MS;
             let failed = ended
-                .filter(|ended| is_quick && !ended.was_interrupted())
+                .filter(|ended| ended.start.is_none() || !ended.was_stopped_with_its_drone())
+                .filter(|ended| (is_quick && !ended.was_interrupted()) || ended.failed_to_start())
                 .and_then(|ended| ended.template.as_ref());
             (keep.due, keep.quick_ends) = match failed.filter(|from| from.name == keep.template) {
                 Some(from) => {
                     let at_ms = now_ms.saturating_add(back_off_ms(keep.quick_ends));
-                    (Some(Due { version: from.version, at_ms }), keep.quick_ends.saturating_add(1))
+                    (
+                        Some(Due { version: from.version.min(version_max), at_ms }),
+                        keep.quick_ends.saturating_add(1),
+                    )
                 }
                 None => (Some(Due { version: 0, at_ms: now_ms }), 0),
             };

@@ -27,6 +27,7 @@ mod listed;
 mod lock;
 mod lost_drones;
 mod namespaces;
+mod placement;
 mod proxies;
 mod raise_format_level;
 mod release;
@@ -37,14 +38,14 @@ mod step;
 mod sweep;
 mod templates;
 mod time_limits;
+mod versions;
 
-use crate::codec::{decode, encode_at};
+use crate::codec::encode_at;
 use crate::command::{Command, FromDrone, Proposal, Stamp};
-use crate::kv::{ReadState, StateError, Table, Txn, keys};
+use crate::kv::{Head, ReadState, StateError, Table, Txn, keys};
 use crate::limits::BATCH_ITEMS_MAX;
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::view::View;
-use acquire::Source;
 use step::Step;
 
 /// Where an entry stands in the log.
@@ -82,42 +83,40 @@ pub fn apply_encoded<R: ReadState + ?Sized>(
     stamp: Stamp,
     proposal: &[u8],
 ) -> Result<Applied, StateError> {
-    match decode(proposal) {
-        Ok(proposal) => apply(txn, at, stamp, &proposal),
-        // This program knows every command of the level in force, so this one is of a later level. A newer program
-        // refuses it too.
-        Err(StateError::Format(_)) => apply_if_known(txn, at, stamp, None),
-        Err(error) => Err(error),
-    }
+    txn.begin_entry();
+    let head = txn.take_head()?;
+    let known = Proposal::decode_at(proposal, head.format_level)?;
+    apply_if_known(txn, at, stamp, head, known.as_ref())
 }
 
-/// As [`apply_encoded`].
+/// As [`apply_encoded`], for a proposal in the layout of the level in force.
 pub fn apply<R: ReadState + ?Sized>(
     txn: &mut Txn<'_, R>,
     at: Position,
     stamp: Stamp,
     proposal: &Proposal,
 ) -> Result<Applied, StateError> {
-    apply_if_known(txn, at, stamp, Some(proposal))
+    txn.begin_entry();
+    let head = txn.take_head()?;
+    apply_if_known(txn, at, stamp, head, Some(proposal))
 }
 
 fn apply_if_known<R: ReadState + ?Sized>(
     txn: &mut Txn<'_, R>,
     at: Position,
     stamp: Stamp,
+    mut head: Head,
     proposal: Option<&Proposal>,
 ) -> Result<Applied, StateError> {
-    txn.begin_entry();
-    let mut head = txn.take_head()?;
+    let allowed = proposal.filter(|proposal| proposal.command.level() <= head.format_level);
     // Forming the cluster anchors cluster time, so nothing before it may move it.
-    let forms = proposal.is_some_and(|proposal| proposal.command.form().is_some());
+    let forms = allowed.is_some_and(|proposal| matches!(proposal.command, Command::FormCluster(_)));
     let is_formed = head.cluster.is_some() || forms;
     if is_formed {
         head.progress.cluster_time_ms = head.progress.cluster_time_ms.max(stamp.cluster_time_ms);
     }
     let mut step = Step::new(txn, at, stamp.own_term_only, head);
     let cluster_time_ms = step.now_ms;
-    let allowed = proposal.filter(|proposal| proposal.command.level() <= step.format_level);
     let outcome = match allowed {
         _ if !is_formed => Outcome::Refused(Refusal::NotFormed),
         None => Outcome::Refused(Refusal::LevelTooLow),
@@ -159,19 +158,18 @@ pub fn apply_membership<R: ReadState + ?Sized>(
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     fn run(&mut self, command: &Command) -> Result<Outcome, StateError> {
         match command {
-            Command::FormCluster(form) => self.form_cluster(form, None),
-            Command::FormWithCeiling { form, max_ttl_ms } => self.form_cluster(form, Some(*max_ttl_ms)),
-            Command::Acquire(acquire) => {
-                self.acquire(&acquire.key, acquire.spawn.as_ref(), None, Source::Request)
-            }
-            Command::AcquireFor { acquire, ttl_ms } => {
-                self.acquire(&acquire.key, acquire.spawn.as_ref(), Some(*ttl_ms), Source::Request)
-            }
-            Command::AcquireConfined { acquire, ttl_ms } => {
-                self.acquire(&acquire.key, acquire.spawn.as_ref(), *ttl_ms, Source::Tenant)
-            }
+            Command::FormCluster(form) => self.form_cluster(form),
+            Command::Acquire(acquire) => self.acquire(acquire, None),
             Command::Start(start) => self.start(start),
             Command::PutTemplate { name, template } => self.put_template(name, template),
+            Command::TryTemplate { name, template, key, watch_ms } => {
+                self.try_template(name, template, key.clone(), *watch_ms)
+            }
+            Command::EndTrial { name, version, releases } => self.end_trial(name, *version, *releases),
+            Command::RollBack { name, from, to, cause } => self.roll_back(name, *from, *to, cause.as_deref()),
+            Command::DroneCondition { drone_id, session, condition } => {
+                self.drone_condition(*drone_id, session, condition)
+            }
             Command::DeleteTemplate { name } => self.delete_template(name),
             Command::Keep { key, template: Some(template) } => self.keep(key, template),
             Command::Keep { key, template: None } => self.unkeep(key),
@@ -182,9 +180,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.set_allow_renew(namespace, name, *allow)
             }
             Command::RevokeKey { namespace, name } => self.revoke_key(namespace, name),
-            Command::RegisterDrone(register) => self.register_drone(register, false, None),
-            Command::RegisterWithLeases(register) => self.register_drone(register, true, None),
-            Command::ResumeDrone(register, digest) => self.register_drone(register, true, Some(*digest)),
+            Command::RegisterDrone(register) => self.register_drone(register),
             Command::Heartbeats(items) => self.heartbeats(items),
             Command::Terminate { backend_id, kind, reason } => self.terminate(backend_id, *kind, *reason),
             Command::Drain { cluster, drone, draining, deadline_in_ms } => {
@@ -193,6 +189,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Command::RevokeTokens { backend_id, user } => self.revoke_tokens(backend_id, user),
             Command::Sweep(sweep) => self.sweep(sweep),
             Command::Tick => Ok(Outcome::Done),
+            Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
             Command::Batch(commands) => self.batch(commands),
             Command::EnforceTimeLimits => self.enforce_time_limits(),
             Command::ChecksumSplit { index, values } => self.note_checksum_split(*index, values),
@@ -210,14 +207,20 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 self.declare_drone_lost(cluster, drone, incarnation)
             }
             Command::UndoDroneLost { cluster, drone } => self.undo_drone_lost(cluster, drone),
-            Command::CreateAccessToken { digest, name, grant, expires_in_ms } => {
-                self.create_access_token(digest, name, grant, *expires_in_ms, None)
-            }
-            Command::CreateRestrictedToken { digest, name, grant, expires_in_ms, templates } => {
-                self.create_access_token(digest, name, grant, *expires_in_ms, Some(templates.clone()))
+            Command::CreateAccessToken { digest, name, grant, expires_in_ms, templates } => {
+                self.create_access_token(digest, name, grant, *expires_in_ms, templates.clone())
             }
             Command::RevokeAccessToken { name } => self.revoke_access_token(name),
         }
+    }
+
+    fn wall_clock(&mut self, wall_ms: u64) -> Result<Outcome, StateError> {
+        let mut record = self.view().wall_clock()?;
+        let is_new = record.note(self.now_ms, wall_ms);
+        if is_new {
+            self.txn.put(Table::Meta, keys::WALL_CLOCK.to_vec(), self.encode(&record));
+        }
+        Ok(Outcome::Updated(is_new))
     }
 
     fn batch(&mut self, commands: &[FromDrone]) -> Result<Outcome, StateError> {

@@ -10,8 +10,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn set_format_level(&mut self, level: u32) -> Result<(), StateError> {
         check_level(level, || format!("the log sets the format level {level}"))?;
         self.txn.put(Table::Meta, keys::FORMAT.to_vec(), level.to_be_bytes().to_vec());
+        // A restored state may lack the index whatever its level.
+        let may_lack_index = self.cluster.is_none() || self.format_level < FORMAT_LEVEL_TENANTS;
         self.format_level = level;
-        if level >= FORMAT_LEVEL_TENANTS {
+        if may_lack_index && level >= FORMAT_LEVEL_TENANTS {
             self.backfill(None)?;
         }
         Ok(())

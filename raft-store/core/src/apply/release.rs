@@ -1,6 +1,7 @@
 //! The end of a backend, and of its key.
 
 use super::step::{SPAWN_SUB, Step, count_down, ensure};
+use crate::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::SUPPLIED_ID_KEEP_MS;
 use crate::outcome::{Outcome, Refusal, Wakeup};
@@ -84,6 +85,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.unfile_key(namespace, name, key)?;
         count_down(&mut self.progress.keys_held, "held keys")?;
         self.wake(Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
+        if let Some(id) = key.backend_id().filter(|_| self.format_level >= FORMAT_LEVEL_PLACEMENT) {
+            self.txn.put(Table::FailedStarts, keys::pair(namespace, name), id.as_bytes().to_vec());
+        }
         self.schedule_restart(namespace, name, key, ended)
     }
 
@@ -99,7 +103,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         ensure(status > backend.state().status(), || {
             format!("backend {id} would go from {} to {status}", backend.state().status())
         })?;
+        let was_ready = backend.was_ready();
         backend.history.push((self.now_ms, state));
+        if !was_ready && backend.was_ready() {
+            self.start_has_worked(backend)?;
+        }
         // An end that has begun is not taken back.
         backend.ends_as_idle &= status < BackendStatus::Terminating;
         if status == BackendStatus::Terminated {
@@ -111,7 +119,12 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let mut drone = self.view().known_drone(backend.drone.id)?;
             count_down(&mut drone.backend_count, "backends of a drone")?;
             drone.backends_digest = drone.backends_digest.map(|digest| digest.without(id));
+            let bytes = backend.start.as_ref().map_or(0, |start| start.memory_bytes);
+            drone.change_standing(|standing| {
+                standing.declared_bytes = standing.declared_bytes.saturating_sub(bytes)
+            });
             self.put_drone(backend.drone.id, &drone);
+            self.judge_trial(id, backend, &drone)?;
         }
         self.backend_changed(id);
         Ok(())

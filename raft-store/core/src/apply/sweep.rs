@@ -2,6 +2,7 @@
 //! expired key can be acquired without a sweep.
 
 use super::step::{Step, count_down};
+use crate::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::command::{Sweep, SweepKey};
 use crate::kv::{ReadState, StateError, Table, drone_of, keys, name_of};
 use crate::limits::{DRAINED_DRONE_KEEP_MS, DRONE_KEEP_MS, SWEEP_KEYS_MAX, SWEEP_RECORDS_MAX};
@@ -76,7 +77,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let backend = self.view().known_backend(&id)?;
             self.delete_actions_of(&backend)?;
             self.unindex_backend(&id, &backend)?;
-            if backend.failed_starts > 0 {
+            if backend.failed_starts > 0 || self.format_level >= FORMAT_LEVEL_PLACEMENT {
                 let key = keys::pair(&backend.key.namespace, &backend.key.name);
                 if self.txn.get(Table::FailedStarts, &key)?.as_deref() == Some(id.as_bytes()) {
                     self.txn.delete(Table::FailedStarts, key);

@@ -1,13 +1,16 @@
 //! Storing templates, and starting them.
 
-use super::acquire::Source;
 use super::step::{Step, count_down};
-use crate::command::{Spawn, Start};
+use crate::codec::FORMAT_LEVEL_PLACEMENT;
+use crate::command::{Acquire, Spawn, Start};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::TEMPLATES_MAX;
 use crate::outcome::{Outcome, Refusal};
-use crate::records::{BackendTemplate, Template, TemplateCounts, TemplateRecord};
+use crate::records::{BackendTemplate, Template, TemplateCounts, TemplateRecord, Trial, VersionState};
 use crate::view::Prospect;
+
+/// A trial passes only with its drone's next heartbeat, and the leader's next round.
+const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn put_counts(&mut self, counts: &TemplateCounts) {
@@ -26,6 +29,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             counts.templates += 1;
             self.put_counts(&counts);
         }
+        self.add_version(name, template, VersionState::Released)?;
         let (first_version, kept_keys) =
             known.map_or((version, 0), |known| (known.first_version, known.kept_keys));
         let record = TemplateRecord { template: template.clone(), version, first_version, kept_keys };
@@ -42,49 +46,72 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let mut counts = self.view().template_counts()?;
         count_down(&mut counts.templates, "templates")?;
         self.put_counts(&counts);
+        self.delete_versions(name)?;
         self.txn.delete(Table::Templates, name.into());
         Ok(Outcome::Updated(true))
     }
 
     /// Fills in the template, and acquires the key as for any other backend.
     pub(super) fn start(&mut self, start: &Start) -> Result<Outcome, StateError> {
-        let key = &start.key;
-        let TemplateRecord { template, version, .. } =
-            match self.view().prospect(key, &start.template, &start.by, self.now_ms)? {
-                Prospect::Settled(outcome) => return Ok(outcome),
-                Prospect::Free(template) => template,
-            };
-        let keep = self.view().key_rules(&key.namespace, &key.name)?.keep;
-        let is_kept = keep.is_some();
-        let failed = match keep.filter(|keep| keep.quick_ends > 0).and_then(|keep| keep.last_backend) {
-            Some(id) => self.view().backend(&id)?,
-            None => self.view().failed_start(key)?,
+        let (key, name) = (&start.key, &start.template);
+        let current = match self.view().prospect(key, name, &start.by, self.now_ms)? {
+            Prospect::Settled(outcome) => return Ok(outcome),
+            Prospect::Free(current) => current,
         };
-        // A drone that fails every spawn has the fewest backends, and would be chosen forever.
-        let mut candidates = start.candidates.clone();
-        if let Some(failed) = failed.filter(|_| candidates.len() > 1) {
-            candidates.retain(|drone_id| *drone_id != failed.drone.id);
-        }
+        let tried = match start.trial_version {
+            Some(asked) => self.view().trial_for(key, name)?.filter(|(version, _)| *version == asked),
+            None => None,
+        };
+        let trial = if tried.is_some() { self.view().trial(name)? } else { None };
+        let (version, template) = tried.unwrap_or((current.version, current.template));
+        // An idle limit must not end a backend before its trial does.
+        let watch_seconds =
+            trial.as_ref().map_or(0, |trial| trial.watch_ms / 1000 + TRIAL_IDLE_MARGIN_SECONDS);
+        let watch_seconds = u32::try_from(watch_seconds).unwrap_or(u32::MAX);
+        let is_kept = self.is_kept(key)?;
         let spawn = Spawn {
             backend_id: start.backend_id.clone(),
-            id_supplied: false,
             cluster: template.cluster,
             pool: template.pool,
             labels: template.labels,
-            candidates,
+            candidates: self.candidates(start)?,
             executable_json: template.executable_json,
             lifetime_limit_seconds: template.lifetime_limit_seconds,
-            max_idle_seconds: template.max_idle_seconds.filter(|_| !is_kept),
-            static_token: None,
+            max_idle_seconds: template
+                .max_idle_seconds
+                .filter(|_| !is_kept)
+                .map(|idle| idle.max(watch_seconds)),
             secret_token: start.secret_token.clone(),
-            subdomain: None,
+            memory_bytes: start.memory_bytes,
+            ..Spawn::default()
         };
         let has_urls = template.key_domain.is_some();
-        let from = BackendTemplate { name: start.template.clone(), version, has_urls, drains_until_ms: None };
-        let outcome = self.acquire(key, Some(&spawn), template.ttl_ms, Source::Template(from))?;
-        if is_kept && !matches!(outcome, Outcome::Refused(_)) {
-            self.kept_key_started(key, version)?;
+        let from = BackendTemplate { name: name.clone(), version, has_urls, drains_until_ms: None };
+        let acquire =
+            Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
+        let outcome = self.acquire(&acquire, Some(from))?;
+        if !matches!(outcome, Outcome::Refused(_)) {
+            if is_kept {
+                self.kept_key_started(key, current.version)?;
+            }
+            if let Some(trial) = trial {
+                self.put_trial(name, &Trial { backend_id: Some(start.backend_id.clone()), ..trial });
+            }
         }
         Ok(outcome)
+    }
+
+    /// Below format level 3 drones have no ranks, and the one on which the key has just failed is left out if there is another.
+    fn candidates(&self, Start { key, candidates, .. }: &Start) -> Result<Vec<i32>, StateError> {
+        let mut candidates = candidates.clone();
+        if self.format_level < FORMAT_LEVEL_PLACEMENT && candidates.len() > 1 {
+            let keep = self.view().key_rules(&key.namespace, &key.name)?.keep;
+            let failed = match keep.filter(|keep| keep.quick_ends > 0).and_then(|keep| keep.last_backend) {
+                Some(id) => self.view().backend(&id)?,
+                None => self.view().failed_start(key)?,
+            };
+            candidates.retain(|drone_id| failed.as_ref().is_none_or(|failed| *drone_id != failed.drone.id));
+        }
+        Ok(candidates)
     }
 }

@@ -31,7 +31,7 @@ pub struct Template {
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateRecord {
     pub template: Template,
-    /// Log index of the last write.
+    /// Log index of the entry that stored this version. It only grows.
     pub version: u64,
     /// Log index of the first. Older key URLs belong to a deleted template of the same name.
     pub first_version: u64,
@@ -84,7 +84,7 @@ pub struct Keep {
     pub tag: String,
     /// `None` while the key is held.
     pub due: Option<Due>,
-    /// How many backends of one version in a row have ended soon after their start.
+    /// How many backends of one version in a row have ended soon after their start, or failed before they were ready.
     pub quick_ends: u32,
     /// The last backend that has ended.
     pub last_backend: Option<String>,

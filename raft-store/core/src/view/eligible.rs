@@ -49,6 +49,11 @@ impl Demand {
         self.lease().soft_terminate_ms / 2
     }
 
+    /// Whether a drone has not been heard from for longer than its heartbeat may be old.
+    pub fn is_silent(&self, drone: &DroneRecord, now_ms: u64) -> bool {
+        now_ms.saturating_sub(drone.heard_at_ms()) > self.heartbeat_age_ms_max(drone)
+    }
+
     /// Greatest age of this drone's heartbeat.
     pub fn heartbeat_age_ms_max(&self, drone: &DroneRecord) -> u64 {
         let silent_ms = if drone.is_plane() || self.format_level < FORMAT_LEVEL_OWN_LEASES {

@@ -5,12 +5,16 @@ mod eligible;
 mod expiry;
 mod key_events;
 mod namespaces;
+mod placement;
 mod templates;
+mod versions;
 
 pub use due_actions::DueAction;
 pub use eligible::{Demand, is_eligible};
 pub use namespaces::BackendRows;
 pub(crate) use namespaces::record_name;
+pub(crate) use placement::was_failing;
+pub use placement::{Need, Rank};
 pub use templates::Prospect;
 
 use crate::codec::{Format, decode};
@@ -23,6 +27,9 @@ use crate::records::{
     RestoredRecord,
 };
 use holdfast_types::{BackendStatus, KeyConfig};
+
+/// Backends of a drone that one scan reads. Most callers stop at the first.
+const DRONE_BACKENDS_PER_SCAN: usize = 8;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NamedKey {
@@ -93,12 +100,16 @@ impl<R: ReadState> View<R> {
     /// The last backend of a free key, if it has failed to start.
     pub(crate) fn failed_start(&self, key: &KeyConfig) -> Result<Option<BackendRecord>, StateError> {
         let id = self.0.get(Table::FailedStarts, &keys::pair(&key.namespace, &key.name))?;
-        id.map_or(Ok(None), |id| self.backend(&text(id)?))
+        let last = id.map_or(Ok(None), |id| self.backend(&text(id)?))?;
+        // From format level 3 on the table has the last backend of every free key.
+        Ok(last.filter(BackendRecord::failed_to_start))
     }
 
     /// Why no backend of a free key can be started at `now_ms`, if the last ones have failed to start.
     pub fn backs_off(&self, key: &KeyConfig, now_ms: u64) -> Result<Option<Refusal>, StateError> {
-        Ok(self.failed_start(key)?.and_then(|failed| failed.backs_off(now_ms)))
+        let Some(failed) = self.failed_start(key)? else { return Ok(None) };
+        let id = self.0.get(Table::FailedStarts, &keys::pair(&key.namespace, &key.name))?;
+        Ok(failed.backs_off(&text(id.unwrap_or_default())?, now_ms))
     }
 
     /// Whether a backend holds its key and was not started yet.
@@ -332,6 +343,25 @@ impl<R: ReadState> View<R> {
                 id.zip(keys::split_token(&token)).ok_or_else(|| damaged("an entry of drone_backends"))
             })
             .collect()
+    }
+
+    /// Calls `visit` for the backends of a drone that have not terminated, until it returns `false`.
+    pub fn each_drone_backend(
+        &self,
+        drone_id: i32,
+        mut visit: impl FnMut(BackendRecord) -> bool,
+    ) -> Result<(), StateError> {
+        let mut after: Option<String> = None;
+        loop {
+            let mut rows = self.drone_backends(drone_id, after.as_deref(), DRONE_BACKENDS_PER_SCAN)?;
+            for (id, _) in &rows {
+                if self.backend(id)?.is_some_and(|backend| !visit(backend)) {
+                    return Ok(());
+                }
+            }
+            let Some((last, _)) = rows.pop() else { return Ok(()) };
+            after = Some(last);
+        }
     }
 
     /// Whether a time index has an entry at or before `until_ms`.

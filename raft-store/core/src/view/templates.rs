@@ -5,7 +5,7 @@ use crate::codec::decode;
 use crate::command::Starter;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::outcome::{Outcome, Refusal};
-use crate::records::{BackendRecord, KeyRevocation, KeyRules, TemplateCounts, TemplateRecord};
+use crate::records::{KeyRevocation, KeyRules, TemplateCounts, TemplateRecord};
 use holdfast_types::KeyConfig;
 
 /// What a [`crate::command::Command::Start`] would come to.
@@ -61,7 +61,13 @@ impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    /// Up to `limit` kept keys that are to be started at `now_ms` from a template, whose newest version this is.
+    /// How many kept keys of a template are free and not suspended, up to `limit`.
+    pub fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
+        let end = [template.as_bytes(), &[1]].concat();
+        Ok(self.0.scan(Table::DueStarts, &keys::pair(template, ""), Some(&end), limit)?.len())
+    }
+
+    /// Up to `limit` kept keys that are to be started at `now_ms` from a template, whose current version this is.
     pub fn due_keys(
         &self,
         template: &str,
@@ -154,13 +160,15 @@ impl<R: ReadState> View<R> {
         let refusal = match rules.keep {
             _ if rules.is_suspended && !matches!(by, Starter::Connect { .. }) => Some(Refusal::Suspended),
             None if *by == Starter::Leader => Some(Refusal::NotKept),
-            None => self.failed_start_of(key, template.version)?.and_then(|failed| failed.backs_off(now_ms)),
+            None if self.has_failed_with(key, name, template.version)? => self.backs_off(key, now_ms)?,
+            None => None,
             Some(keep) if keep.template != name || keep.tag != key.tag => Some(Refusal::Kept),
             Some(keep) => match keep.due.map_or(0, |due| due.wait_ms(template.version, now_ms)) {
                 0 => None,
                 wait_ms => {
-                    let last = keep.last_backend.map_or(Ok(None), |id| self.backend(&id))?;
-                    let cause = last.map_or_else(|| "cause unknown".to_owned(), |last| last.cause_of_end());
+                    let id = keep.last_backend.unwrap_or_default();
+                    let last = self.backend(&id)?;
+                    let cause = last.map_or_else(|| "cause unknown".to_owned(), |last| last.failure(&id));
                     Some(Refusal::BacksOff { wait_ms, failed_starts: keep.quick_ends, cause })
                 }
             },
@@ -168,11 +176,13 @@ impl<R: ReadState> View<R> {
         refusal.map_or(Ok(Prospect::Free(template)), refused)
     }
 
-    /// The last backend of a free key, if it has failed to start from this version of a template. A newer one gets a fresh try.
-    fn failed_start_of(&self, key: &KeyConfig, version: u64) -> Result<Option<BackendRecord>, StateError> {
-        Ok(self
-            .failed_start(key)?
-            .filter(|failed| failed.template.as_ref().is_some_and(|of| of.version == version)))
+    /// Whether the last backend of a free key has failed to start from this version of a template, or from one that is still on
+    /// trial. A newer one gets a fresh try.
+    fn has_failed_with(&self, key: &KeyConfig, name: &str, version: u64) -> Result<bool, StateError> {
+        let Some(of) = self.failed_start(key)?.and_then(|failed| failed.template_version()) else {
+            return Ok(false);
+        };
+        Ok(of == version || self.trial(name)?.is_some_and(|trial| trial.version == of))
     }
 }
 

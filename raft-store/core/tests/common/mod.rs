@@ -1,15 +1,16 @@
 //! What several test files need: a state under a log, builders of commands, and the invariants of the tables.
 
+pub mod fleet;
 pub mod templates;
 
-use holdfast_core::apply::{Applied, Position, apply, apply_blank, apply_membership};
-use holdfast_core::codec::decode;
+use holdfast_core::apply::{Applied, Position, apply_blank, apply_encoded, apply_membership};
+use holdfast_core::codec::{FORMAT_LEVEL_PLACEMENT, decode, encode_at};
 use holdfast_core::command::{
     Acquire, Command, FormCluster, FromDrone, HeartbeatItem, Idempotency, Proposal, RegisterDrone, Renew,
     RenewKey, ReportStates, Spawn, Stamp, StateReport,
 };
 use holdfast_core::kv::{MemState, Table, Txn, Writes, keys};
-use holdfast_core::limits::{HEARD_REFILE_MS, KEY_EVENTS_KEPT_DEFAULT};
+use holdfast_core::limits::{DEMOTIONS_MAX, HEARD_REFILE_MS, KEY_EVENTS_KEPT_DEFAULT};
 use holdfast_core::listing::{Differences, Listing};
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{
@@ -43,12 +44,19 @@ impl Replica {
         self.view().progress().unwrap()
     }
 
+    /// Applies a proposal in the layout of the format level in force.
+    pub fn apply(&mut self, term: u64, stamp: Stamp, proposal: &Proposal) -> (Applied, Writes) {
+        let bytes = encode_at(proposal, self.view().format_level().unwrap());
+        self.apply_bytes(term, stamp, &bytes)
+    }
+
     /// Applies the next entry and commits it. Returns its outcome, that of the one command if it is a batch of one, and
     /// what it wrote.
-    pub fn apply(&mut self, term: u64, stamp: Stamp, proposal: &Proposal) -> (Applied, Writes) {
+    pub fn apply_bytes(&mut self, term: u64, stamp: Stamp, proposal: &[u8]) -> (Applied, Writes) {
         self.index += 1;
         let mut txn = Txn::new(&self.state);
-        let mut applied = apply(&mut txn, Position { term, index: self.index }, stamp, proposal).unwrap();
+        let mut applied =
+            apply_encoded(&mut txn, Position { term, index: self.index }, stamp, proposal).unwrap();
         if let Outcome::Batch(outcomes) = &mut applied.outcome
             && outcomes.len() == 1
         {
@@ -99,6 +107,7 @@ pub fn form(lease: LeaseConfig, terminated_keep_ms: u64) -> Command {
         key_events_kept: KEY_EVENTS_KEPT_DEFAULT,
         format_level: 1,
         admin_digest: None,
+        max_ttl_ms: None,
     })
 }
 
@@ -128,42 +137,43 @@ pub fn spawn(backend_id: &str, candidates: &[i32]) -> Spawn {
         max_idle_seconds: None,
         static_token: None,
         secret_token: "secret".to_owned(),
-        subdomain: None,
+        ..Spawn::default()
     }
 }
 
 pub fn acquire(key: KeyConfig, spawn: Option<Spawn>) -> Command {
-    Command::Acquire(Box::new(Acquire { key, is_generated: false, spawn }))
+    Command::Acquire(Box::new(Acquire { key, spawn, ..Acquire::default() }))
 }
 
 /// A cluster at format level 2, with a ceiling.
 pub fn with_ceiling(form: Command, max_ttl_ms: u64) -> Command {
     let Command::FormCluster(form) = form else { panic!("{form:?}") };
-    Command::FormWithCeiling { form: FormCluster { format_level: 2, ..form }, max_ttl_ms }
+    Command::FormCluster(FormCluster { format_level: 2, max_ttl_ms: Some(max_ttl_ms), ..form })
 }
 
 pub fn with_ttl(acquire: Command, ttl_ms: u64) -> Command {
     let Command::Acquire(acquire) = acquire else { panic!("{acquire:?}") };
-    Command::AcquireFor { acquire, ttl_ms }
+    Command::Acquire(Box::new(Acquire { ttl_ms: Some(ttl_ms), ..*acquire }))
 }
 
 /// The same acquisition, by a caller that may use only the key's namespace.
-pub fn confined(command: Command) -> Command {
-    match command {
-        Command::Acquire(acquire) => Command::AcquireConfined { acquire, ttl_ms: None },
-        Command::AcquireFor { acquire, ttl_ms } => Command::AcquireConfined { acquire, ttl_ms: Some(ttl_ms) },
-        other => panic!("{other:?}"),
-    }
+pub fn confined(acquire: Command) -> Command {
+    let Command::Acquire(acquire) = acquire else { panic!("{acquire:?}") };
+    Command::Acquire(Box::new(Acquire { is_confined: true, ..*acquire }))
 }
 
 pub fn with_leases(register: Command) -> Command {
     let Command::RegisterDrone(register) = register else { panic!("{register:?}") };
-    Command::RegisterWithLeases(register)
+    Command::RegisterDrone(RegisterDrone { own_leases: true, ..register })
 }
 
 pub fn resuming(register: Command, backends: &[&str]) -> Command {
     let Command::RegisterDrone(register) = register else { panic!("{register:?}") };
-    Command::ResumeDrone(register, backends.iter().collect())
+    Command::RegisterDrone(RegisterDrone {
+        own_leases: true,
+        digest: Some(backends.iter().collect()),
+        ..register
+    })
 }
 
 /// A session of a Plane drone from an unknown address.
@@ -193,6 +203,7 @@ pub fn register_from(
         offer: Offer::default(),
         version: "1".to_owned(),
         git_hash: "abc".to_owned(),
+        ..RegisterDrone::default()
     })
 }
 
@@ -281,6 +292,7 @@ pub fn tables_agree(state: &MemState) {
     }
     let table = |t: Table| tables.get(&t).cloned().unwrap_or_default();
     let progress = View(state).progress().unwrap();
+    let has_ranks = View(state).format_level().unwrap() >= FORMAT_LEVEL_PLACEMENT;
     let backends: BTreeMap<String, BackendRecord> = table(Table::Backends)
         .into_iter()
         .map(|(id, bytes)| (String::from_utf8(id.to_vec()).unwrap(), decode(bytes).unwrap()))
@@ -346,6 +358,7 @@ pub fn tables_agree(state: &MemState) {
         if backend.id_supplied && backend.state().status() < BackendStatus::Terminated {
             supplied.insert(id.as_bytes());
         }
+        assert!(has_ranks || backend.start.is_none(), "a released replica cannot read {backend:?}");
         assert!(backend.history.windows(2).all(|w| w[0].1.status() < w[1].1.status() && w[0].0 <= w[1].0));
         let held_by_it = View(state)
             .key(&backend.key.namespace, &backend.key.name)
@@ -404,6 +417,14 @@ pub fn tables_agree(state: &MemState) {
         let id = keys::split_drone(id).unwrap();
         let drone: DroneRecord = decode(bytes).unwrap();
         assert_eq!(drone.backend_count, live.get(&id).copied().unwrap_or(0), "drone {id}");
+        let declared = backends
+            .values()
+            .filter(|backend| backend.drone.id == id && backend.state().status() < BackendStatus::Terminated)
+            .filter_map(|backend| backend.start.as_ref())
+            .map(|start| start.memory_bytes);
+        assert_eq!(drone.standing().declared_bytes, declared.sum::<u64>(), "drone {id}");
+        assert!(drone.standing().demotions.len() <= DEMOTIONS_MAX);
+        assert!(has_ranks || drone.standing.is_none(), "a released replica cannot read {drone:?}");
         if let Some(digest) = drone.backends_digest {
             let backends = View(state).drone_backends(id, None, usize::MAX).unwrap();
             assert_eq!(digest, backends.into_iter().map(|(id, _)| id).collect(), "drone {id}");
@@ -435,12 +456,14 @@ pub fn tables_agree(state: &MemState) {
         assert!(drone.draining && drone.drain_deadline_ms == Some(at_ms), "{drone:?}");
     }
 
-    // A key whose last backend has failed to start is free, and that backend is still known.
+    // The last backend of a key is still known, and no other holds the key. Below level 3 it has failed to start.
     for (key, id) in table(Table::FailedStarts) {
         let backend = &backends[std::str::from_utf8(id).unwrap()];
-        assert!(backend.failed_starts > 0 && backend.failed_to_start());
+        assert!(has_ranks || (backend.failed_starts > 0 && backend.failed_to_start()));
+        assert_eq!(backend.state().status(), BackendStatus::Terminated);
         assert_eq!(keys::pair(&backend.key.namespace, &backend.key.name), key);
-        assert!(!table(Table::Keys).contains_key(key));
+        let held = View(state).key(&backend.key.namespace, &backend.key.name).unwrap();
+        assert!(held.is_none_or(|held| has_ranks && held.backend_id().is_none()));
     }
 
     // Every action is that of its backend's records, and stands where they say.

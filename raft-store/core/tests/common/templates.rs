@@ -1,12 +1,13 @@
 //! Builders of the commands for templates, and the invariants of their tables.
 
 use super::key;
-use holdfast_core::codec::decode;
+use holdfast_core::codec::{FORMAT_LEVEL_VERSIONS, decode};
 use holdfast_core::command::{Command, Start, Starter};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
-use holdfast_core::records::{KeyRevocation, KeyRules, Template, TemplateCounts};
+use holdfast_core::limits::TEMPLATE_VERSIONS_MAX;
+use holdfast_core::records::{KeyRevocation, KeyRules, Template, TemplateCounts, VersionState};
 use holdfast_core::view::View;
-use holdfast_types::KeyConfig;
+use holdfast_types::{BackendStatus, KeyConfig};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const CONNECT: Starter = Starter::Connect { is_generated: false };
@@ -27,7 +28,27 @@ pub fn start(key: KeyConfig, template: &str, by: Starter, backend_id: &str, cand
         backend_id: backend_id.to_owned(),
         secret_token: "secret".to_owned(),
         candidates: candidates.to_vec(),
+        memory_bytes: 0,
+        trial_version: None,
     }))
+}
+
+/// The same start with the fields of format level 3.
+pub fn placed(start: Command, memory_bytes: u64, trial_version: Option<u64>) -> Command {
+    let Command::Start(start) = start else { panic!("{start:?}") };
+    Command::Start(Box::new(Start { memory_bytes, trial_version, ..*start }))
+}
+
+pub fn try_template(name: &str, template: Template, key: Option<KeyConfig>, watch_ms: u64) -> Command {
+    Command::TryTemplate { name: name.to_owned(), template: Box::new(template), key, watch_ms }
+}
+
+pub fn end_trial(name: &str, version: u64, releases: bool) -> Command {
+    Command::EndTrial { name: name.to_owned(), version, releases }
+}
+
+pub fn roll_back(name: &str, from: u64, to: u64, cause: Option<&str>) -> Command {
+    Command::RollBack { name: name.to_owned(), from, to, cause: cause.map(str::to_owned) }
 }
 
 pub fn keep(name: &str, template: Option<&str>) -> Command {
@@ -44,6 +65,7 @@ pub fn revoke_key_tokens(name: &str, user: Option<&str>) -> Command {
 
 /// Every count is that of its rows, and `due_starts` has exactly the kept keys that are free and not suspended.
 pub(super) fn tables_agree(state: &MemState) {
+    versions_agree(state);
     let view = View(state);
     let rows = |table| state.scan(table, &[], None, usize::MAX).unwrap();
     let index = |table| -> BTreeSet<Vec<u8>> { rows(table).into_iter().map(|(entry, _)| entry).collect() };
@@ -87,5 +109,40 @@ pub(super) fn tables_agree(state: &MemState) {
             None,
             "a released replica has none"
         );
+    }
+}
+
+/// Each template has a bounded history with its current version. Only the newest can be on trial, and a trial's backend lives.
+fn versions_agree(state: &MemState) {
+    let view = View(state);
+    let templates = BTreeMap::from_iter(view.templates("", usize::MAX).unwrap());
+    for (name, current) in &templates {
+        let versions = view.template_versions(name).unwrap();
+        assert!(versions.len() <= TEMPLATE_VERSIONS_MAX, "{versions:?}");
+        let (_, stored) = versions.iter().find(|(number, _)| *number == current.version).unwrap();
+        assert_eq!((&stored.template, &stored.state), (&current.template, &VersionState::Released));
+        let trial = view.trial(name).unwrap();
+        let on_trial = versions.iter().filter(|(_, stored)| stored.state == VersionState::OnTrial);
+        assert!(
+            on_trial.map(|(number, _)| *number).eq(trial.as_ref().map(|trial| trial.version)),
+            "{versions:?}"
+        );
+        let Some(trial) = trial else { continue };
+        assert_eq!(trial.version, versions[0].0);
+        if let Some(id) = &trial.backend_id {
+            let backend = view.backend(id).unwrap().unwrap();
+            assert!(backend.state().status() < BackendStatus::Terminated, "{trial:?} would never end");
+            assert_eq!(backend.template_version(), Some(trial.version));
+        }
+    }
+    for table in [Table::TemplateVersions, Table::Trials] {
+        for (row, _) in state.scan(table, &[], None, usize::MAX).unwrap() {
+            assert!(
+                view.format_level().unwrap() >= FORMAT_LEVEL_VERSIONS,
+                "a released replica has no {table:?}"
+            );
+            let name = row.split(|byte| *byte == 0).next().unwrap();
+            assert!(templates.contains_key(std::str::from_utf8(name).unwrap()), "{row:?}");
+        }
     }
 }

@@ -5,7 +5,7 @@ use super::ops::Message;
 use super::sim::{LEASE, Sim};
 use crate::common::{from_drone, list, register_from, report, state_of};
 use holdfast_core::codec::decode;
-use holdfast_core::command::{Command, FromDrone, Renew, RenewKey};
+use holdfast_core::command::{Command, FromDrone, RegisterDrone, Renew, RenewKey};
 use holdfast_core::kv::{Table, keys::lease_page};
 use holdfast_core::listing::Differences;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome, ReportOutcome};
@@ -49,7 +49,7 @@ impl Sim {
                 );
                 let outcome = self.propose(match register {
                     Command::RegisterDrone(register) if own_leases && self.has_own_leases() => {
-                        Command::ResumeDrone(register, digest)
+                        Command::RegisterDrone(RegisterDrone { own_leases, digest: Some(digest), ..register })
                     }
                     register => register,
                 });

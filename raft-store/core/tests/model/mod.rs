@@ -16,6 +16,7 @@ mod ops;
 mod sim;
 mod templates;
 mod tenants;
+mod versions;
 
 use ops::{Faults, Op, Stats};
 use proptest::collection::vec;
@@ -74,6 +75,10 @@ fn op_with_templates() -> impl Strategy<Value = Op> {
     prop_oneof![2 => op(), 1 => templates::op().prop_map(Op::Template)]
 }
 
+fn op_with_versions() -> impl Strategy<Value = Op> {
+    prop_oneof![4 => op_with_templates(), 1 => versions::op().prop_map(Op::Version)]
+}
+
 const KEYS: usize = 3;
 /// The last one is a Plane drone.
 const DRONES: usize = 3;
@@ -93,7 +98,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1500, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_invariants_hold_whatever_happens(ops in prop_oneof![vec(op(), 1..120), vec(op_with_templates(), 1..120)]) {
+    fn the_invariants_hold_whatever_happens(ops in prop_oneof![vec(op(), 1..120), vec(op_with_templates(), 1..120), vec(op_with_versions(), 1..120)]) {
         if let Err(broken) = run(&ops, Faults::none()) {
             return Err(TestCaseError::fail(broken));
         }
@@ -171,6 +176,19 @@ fn the_runs_with_templates_reach_what_matters() {
         ("refused for a backend of another template", stats.other_template),
         ("refused as suspended", stats.suspended),
         ("refused for a void key URL", stats.void_urls),
+    ] {
+        assert!(count >= 20, "only {count} times: {what} ({stats:?})");
+    }
+}
+
+#[test]
+fn the_runs_with_versions_reach_what_matters() {
+    let (stats, broken) = fixed_runs(400, op_with_versions(), Faults::none());
+    assert!(broken.is_empty(), "{broken:?}");
+    for (what, count) in [
+        ("started on trial", stats.started_on_trial),
+        ("trials withdrawn", stats.withdrawn),
+        ("rolled back", stats.rolled_back),
     ] {
         assert!(count >= 20, "only {count} times: {what} ({stats:?})");
     }

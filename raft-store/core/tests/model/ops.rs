@@ -1,6 +1,7 @@
 //! What can happen in a run, the messages in flight, and what is counted.
 
 use super::templates::TemplateOp;
+use super::versions::VersionOp;
 use holdfast_core::command::{HeartbeatItem, RenewKey, Sweep};
 use holdfast_core::listing::Differences;
 use holdfast_core::view::DueAction;
@@ -18,6 +19,7 @@ pub enum Op {
         ttl_ms: Option<u64>,
     },
     Template(TemplateOp),
+    Version(VersionOp),
     Heartbeat(usize),
     Renew(usize),
     ReadActions(usize),
@@ -218,4 +220,7 @@ stats!(
     other_template,
     suspended,
     void_urls,
+    started_on_trial,
+    withdrawn,
+    rolled_back,
 );

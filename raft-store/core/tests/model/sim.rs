@@ -3,10 +3,10 @@
 use super::drone::{SimBackend, SimDrone};
 use super::ops::{Faults, Message, Op, Stats};
 use super::templates::Rules;
-use crate::common::{Replica, acquire, form, key, plain, spawn};
+use crate::common::{Replica, form, key, plain, spawn};
 use holdfast_core::clock::ClusterClock;
 use holdfast_core::codec::{FORMAT_LEVEL_MAX, FORMAT_LEVEL_OWN_LEASES};
-use holdfast_core::command::{Command, FormCluster, Proposal, RenewKey, Sweep};
+use holdfast_core::command::{Acquire, Command, FormCluster, Proposal, RenewKey, Sweep};
 use holdfast_core::kv::keys::page_number;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{KeyRecord, PendingAction};
@@ -95,7 +95,7 @@ impl Sim {
             stats: Stats::default(),
             ceiling_ms: if is_released { LEASE.expiry_ms } else { CEILING_MS },
             faults,
-            clock: ClusterClock::new(),
+            clock: ClusterClock::default(),
             term: 1,
             leader_rate_permille: faults.leader_rate_permille.unwrap_or(1050),
             leader_boot_ms: 77_000,
@@ -104,10 +104,11 @@ impl Sim {
             next_backend: 0,
         };
         sim.propose(match form(LEASE, RECORDS_KEEP_MS) {
-            Command::FormCluster(form) if !is_released => {
-                let form = FormCluster { format_level: FORMAT_LEVEL_MAX, ..form };
-                Command::FormWithCeiling { form, max_ttl_ms: CEILING_MS }
-            }
+            Command::FormCluster(form) if !is_released => Command::FormCluster(FormCluster {
+                format_level: FORMAT_LEVEL_MAX,
+                max_ttl_ms: Some(CEILING_MS),
+                ..form
+            }),
             form => form,
         });
         for drone in 0..drones {
@@ -263,6 +264,7 @@ impl Sim {
                 return self.connect(*key, *tag, [*first, *second], *ttl_ms);
             }
             Op::Template(op) => return self.template_step(*op),
+            Op::Version(op) => return self.version_step(*op),
             Op::Heartbeat(drone) => self.send_heartbeat(*drone),
             Op::Renew(drone) => self.send_renewals(*drone),
             Op::ReadActions(drone) => self.read_actions(*drone),
@@ -444,10 +446,9 @@ impl Sim {
         // One of the keys.
         spawn.lifetime_limit_seconds = (at == 0).then_some(45);
         let ttl_ms = ttl_ms.filter(|_| self.has_own_leases());
-        let outcome = self.propose(match (acquire(key(&key_name(at), &tag), Some(spawn)), ttl_ms) {
-            (Command::Acquire(acquire), Some(ttl_ms)) => Command::AcquireFor { acquire, ttl_ms },
-            (command, _) => command,
-        });
+        let acquire =
+            Acquire { key: key(&key_name(at), &tag), spawn: Some(spawn), ttl_ms, ..Acquire::default() };
+        let outcome = self.propose(Command::Acquire(Box::new(acquire)));
         self.follow(at, tag, backend_id, (None, ttl_ms), outcome)
     }
 

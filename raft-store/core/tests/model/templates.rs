@@ -3,7 +3,7 @@
 use super::sim::{Sim, key_name};
 use super::{DRONES, KEYS, ttl_ms};
 use crate::common::key;
-use crate::common::templates::{CONNECT, keep, put, revoke_key_tokens, start, template};
+use crate::common::templates::{CONNECT, keep, placed, put, revoke_key_tokens, start, template};
 use holdfast_core::command::{Command, Starter};
 use holdfast_core::limits::BACK_OFF_MS_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
@@ -46,7 +46,7 @@ pub fn op() -> impl Strategy<Value = TemplateOp> {
 #[derive(Debug, Default)]
 pub struct Rules {
     /// The first version of each, and the ttl of the newest.
-    templates: BTreeMap<&'static str, (u64, Option<u64>)>,
+    pub templates: BTreeMap<&'static str, (u64, Option<u64>)>,
     pub kept: BTreeMap<usize, &'static str>,
     suspended: BTreeSet<usize>,
     /// The log index of each key's last revocation.
@@ -112,7 +112,12 @@ impl Sim {
             }
         };
         let (backend_id, ids) = (self.next_backend_id(), drones.map(|drone| self.drones[drone].id));
-        let outcome = self.propose(start(key(&key_name(at), ""), name, starter.clone(), &backend_id, &ids));
+        let trial_version = self.replica.view().trial(name).unwrap().map(|trial| trial.version);
+        let command = start(key(&key_name(at), ""), name, starter.clone(), &backend_id, &ids);
+        let outcome = self.propose(placed(command, 100 * at as u64, trial_version));
+        let trial = self.replica.view().trial(name).unwrap();
+        self.stats.started_on_trial +=
+            u64::from(trial.is_some_and(|trial| trial.backend_id.as_ref() == Some(&backend_id)));
         let live = self.model.get(&at).filter(|held| held.expires_at_ms > self.now_ms());
         if let Some(refusal) = self.rules.refusal(at, name, &starter, live.is_some()) {
             self.stats.void_urls += u64::from(refusal == Refusal::UrlRevoked);
@@ -165,7 +170,7 @@ impl Rules {
     }
 }
 
-fn expect(outcome: &Outcome, expected: &Outcome) -> Result<(), String> {
+pub fn expect(outcome: &Outcome, expected: &Outcome) -> Result<(), String> {
     if outcome == expected { Ok(()) } else { Err(format!("{outcome:?}, but the model has {expected:?}")) }
 }
 

@@ -1,0 +1,73 @@
+//! Choosing a drone, and learning from how starts end there.
+
+use super::step::Step;
+use crate::command::Spawn;
+use crate::kv::{ReadState, StateError};
+use crate::limits::CANDIDATES_MAX;
+use crate::outcome::Outcome;
+use crate::records::{BackendRecord, DroneRecord, HeartbeatRecord};
+use crate::view::{Demand, Need, Rank, is_eligible};
+use holdfast_types::DroneCondition;
+
+/// The drone that gets a new backend.
+pub(super) struct Chosen {
+    pub(super) drone_id: i32,
+    pub(super) drone: DroneRecord,
+    pub(super) heartbeat: HeartbeatRecord,
+}
+
+impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    /// Of the eligible candidates with the best rank, the one with the fewest backends; the earlier one of equals. Below format
+    /// level 3 there is no `need`, and all have the same rank.
+    pub(super) fn choose_drone(
+        &self,
+        spawn: &Spawn,
+        demand: &Demand,
+        need: Option<&Need>,
+    ) -> Result<Option<Chosen>, StateError> {
+        let own_term = self.own_term_only.then_some(self.at.term);
+        let mut suitable = Vec::new();
+        for &drone_id in spawn.candidates.iter().take(CANDIDATES_MAX) {
+            let Some(drone) = self.view().drone(drone_id)? else { continue };
+            if drone.cluster != spawn.cluster || drone.pool != spawn.pool || !drone.offer.has(&spawn.labels) {
+                continue;
+            }
+            let rank = need.map_or(Some(Rank::default()), |need| need.rank(drone_id, &drone, self.now_ms));
+            if let Some((rank, heartbeat)) = rank.zip(is_eligible(&drone, self.now_ms, demand, own_term)) {
+                suitable.push(((rank, drone.backend_count), Chosen { drone_id, drone, heartbeat }));
+            }
+        }
+        Ok(suitable.into_iter().min_by_key(|(order, _)| *order).map(|(_, chosen)| chosen))
+    }
+
+    /// A backend has become ready. So its workload works on its drone, and the drones on which it has just failed were at fault.
+    pub(super) fn start_has_worked(&mut self, backend: &BackendRecord) -> Result<(), StateError> {
+        let Some(start) = &backend.start else { return Ok(()) };
+        let (namespace, workload, now_ms) = (&backend.key.namespace, &start.workload, self.now_ms);
+        let mut own = self.view().known_drone(backend.drone.id)?;
+        if own.standing().demotion(namespace, workload).is_some() {
+            own.change_standing(|standing| standing.demotions.retain(|it| !it.is_for(namespace, workload)));
+            self.put_drone(backend.drone.id, &own);
+        }
+        for &drone_id in start.suspects.iter().filter(|id| **id != backend.drone.id) {
+            if let Some(mut drone) = self.view().drone(drone_id)? {
+                drone.change_standing(|standing| standing.demote(namespace, workload, now_ms));
+                self.put_drone(drone_id, &drone);
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn drone_condition(
+        &mut self,
+        drone_id: i32,
+        session: &str,
+        condition: &DroneCondition,
+    ) -> Result<Outcome, StateError> {
+        if let Some(mut drone) = self.view().drone(drone_id)?.filter(|drone| drone.session.id == session) {
+            drone.change_standing(|standing| standing.condition = condition.clone());
+            self.put_drone(drone_id, &drone);
+        }
+        Ok(Outcome::Done)
+    }
+}

@@ -1,0 +1,182 @@
+//! The versions of a template: its history, trials and rollbacks.
+//!
+//! A trial is decided here and not by the command line that began it, so it ends safely when that is interrupted.
+
+use super::step::Step;
+use crate::codec::FORMAT_LEVEL_VERSIONS;
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::limits::TEMPLATE_VERSIONS_MAX;
+use crate::outcome::{Outcome, Refusal};
+use crate::records::{BackendRecord, DroneRecord, Template, TemplateVersion, Trial, VersionState};
+use crate::view::Need;
+use holdfast_types::KeyConfig;
+
+/// The weight of a failure on a drone that is not suspect. On one that is, it is 1, and 0 if the drone reports a problem.
+const STRIKES_PER_FAILURE: u32 = 2;
+/// A version has failed at this weight. One failure may be its drone's, and the next start goes to another.
+const STRIKES_MAX: u32 = 2 * STRIKES_PER_FAILURE;
+
+impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    /// Adds the version of this entry to a template's history, before the template's own record changes.
+    pub(super) fn add_version(
+        &mut self,
+        name: &str,
+        template: &Template,
+        state: VersionState,
+    ) -> Result<(), StateError> {
+        if self.format_level < FORMAT_LEVEL_VERSIONS {
+            return Ok(());
+        }
+        self.close_trial(name, VersionState::Withdrawn)?;
+        let current = self.view().template(name)?.map(|record| record.version);
+        let mut versions = self.view().template_versions(name)?;
+        if let [(number, only)] = versions.as_slice() {
+            self.put_version(name, *number, only);
+        }
+        if versions.len() >= TEMPLATE_VERSIONS_MAX {
+            // Failed trials must not displace the version that a rollback needs.
+            let is_earlier = |(number, stored): &&(u64, TemplateVersion)| {
+                Some(*number) != current && stored.state == VersionState::Released
+            };
+            let earlier = versions.iter().find(is_earlier).map(|(number, _)| *number);
+            versions.retain(|(number, _)| ![current, earlier].contains(&Some(*number)));
+            if let Some((oldest, _)) = versions.last() {
+                self.txn.delete(Table::TemplateVersions, keys::template_version(name, *oldest));
+            }
+        }
+        let version = TemplateVersion { template: template.clone(), stored_at_ms: Some(self.now_ms), state };
+        self.put_version(name, self.at.index, &version);
+        Ok(())
+    }
+
+    pub(super) fn delete_versions(&mut self, name: &str) -> Result<(), StateError> {
+        if self.format_level >= FORMAT_LEVEL_VERSIONS {
+            for (number, _) in self.view().template_versions(name)? {
+                self.txn.delete(Table::TemplateVersions, keys::template_version(name, number));
+            }
+            self.txn.delete(Table::Trials, name.into());
+        }
+        Ok(())
+    }
+
+    fn put_version(&mut self, name: &str, number: u64, version: &TemplateVersion) {
+        self.txn.put(Table::TemplateVersions, keys::template_version(name, number), self.encode(version));
+    }
+
+    pub(super) fn put_trial(&mut self, name: &str, trial: &Trial) {
+        self.txn.put(Table::Trials, name.into(), self.encode(trial));
+    }
+
+    pub(super) fn try_template(
+        &mut self,
+        name: &str,
+        template: &Template,
+        key: Option<KeyConfig>,
+        watch_ms: u64,
+    ) -> Result<Outcome, StateError> {
+        let Some(current) = self.view().template(name)? else {
+            return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
+        };
+        self.add_version(name, template, VersionState::OnTrial)?;
+        if let Some(key) = &key {
+            self.end_back_off(key, name)?;
+        }
+        let version = self.at.index;
+        self.put_trial(name, &Trial { version, key, watch_ms, backend_id: None, strikes: 0 });
+        Ok(Outcome::Stored { version, kept_keys: current.kept_keys })
+    }
+
+    pub(super) fn end_trial(
+        &mut self,
+        name: &str,
+        version: u64,
+        releases: bool,
+    ) -> Result<Outcome, StateError> {
+        let Some(trial) = self.view().trial(name)?.filter(|trial| trial.version == version) else {
+            return Ok(Outcome::Updated(false));
+        };
+        if releases && !self.view().has_passed(&trial)? {
+            return Ok(Outcome::Updated(false));
+        }
+        self.close_trial(name, if releases { VersionState::Released } else { VersionState::Withdrawn })?;
+        Ok(Outcome::Updated(true))
+    }
+
+    /// Ends a template's trial, if there is one. A version that is released becomes the current one.
+    fn close_trial(&mut self, name: &str, state: VersionState) -> Result<(), StateError> {
+        let Some(trial) = self.view().trial(name)? else { return Ok(()) };
+        let found = self.view().template_version(name, trial.version)?.zip(self.view().template(name)?);
+        let (stored, mut record) = found.ok_or_else(|| damaged("a trial has no version"))?;
+        self.txn.delete(Table::Trials, name.into());
+        if state == VersionState::Released {
+            (record.template, record.version) = (stored.template.clone(), trial.version);
+            self.txn.put(Table::Templates, name.into(), self.encode(&record));
+        }
+        self.put_version(name, trial.version, &TemplateVersion { state, ..stored });
+        Ok(())
+    }
+
+    /// Judges a backend that has just terminated, if it was trying a version.
+    pub(super) fn judge_trial(
+        &mut self,
+        id: &str,
+        backend: &BackendRecord,
+        drone: &DroneRecord,
+    ) -> Result<(), StateError> {
+        let Some((name, start)) = backend.template_name().zip(backend.start.as_ref()) else { return Ok(()) };
+        let Some(mut trial) =
+            self.view().trial(name)?.filter(|trial| trial.backend_id.as_deref() == Some(id))
+        else {
+            return Ok(());
+        };
+        // A kept key is meant to run, while any other may be a job.
+        let has_failed = backend.has_failed() || (backend.ended_unasked() && self.is_kept(&backend.key)?);
+        // The backend of a lost drone may have died long before its lifetime was over.
+        let has_outlived = !backend.was_interrupted()
+            && backend.limits.lifetime_ends_at_ms.is_some_and(|at_ms| at_ms <= self.now_ms);
+        // What passes for a finished job here would end the template's kept keys.
+        let is_done =
+            backend.exited_cleanly() && self.view().template(name)?.is_some_and(|it| it.kept_keys == 0);
+        if !has_failed && backend.was_ready() && (is_done || has_outlived) {
+            return self.close_trial(name, VersionState::Released);
+        }
+        if has_failed && start.is_evidence && drone.standing().condition.problem.is_none() {
+            let need = Need { namespace: backend.key.namespace.clone(), start: start.clone() };
+            let is_suspect =
+                need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());
+            trial.strikes += if is_suspect { 1 } else { STRIKES_PER_FAILURE };
+        }
+        if trial.strikes >= STRIKES_MAX {
+            let failed =
+                VersionState::Failed { backend_id: Some(id.to_owned()), cause: backend.cause_of_end() };
+            return self.close_trial(name, failed);
+        }
+        self.put_trial(name, &Trial { backend_id: None, ..trial });
+        Ok(())
+    }
+
+    pub(super) fn roll_back(
+        &mut self,
+        name: &str,
+        from: u64,
+        to: u64,
+        cause: Option<&str>,
+    ) -> Result<Outcome, StateError> {
+        let refused = |refusal| Ok(Outcome::Refused(refusal));
+        match self.view().template(name)? {
+            None => return refused(Refusal::NoSuchTemplate(name.to_owned())),
+            Some(current) if current.version != from => {
+                return refused(Refusal::VersionChanged(current.version));
+            }
+            Some(_) => {}
+        }
+        let Some(target) = self.view().template_version(name, to)? else {
+            return refused(Refusal::NoSuchVersion(to));
+        };
+        if let Some((cause, broken)) = cause.zip(self.view().template_version(name, from)?) {
+            let state = VersionState::Failed { backend_id: None, cause: cause.to_owned() };
+            self.put_version(name, from, &TemplateVersion { state, ..broken });
+        }
+        self.put_template(name, &target.template)
+    }
+}

@@ -1,0 +1,169 @@
+//! Which of the eligible drones a start prefers. Proposers and `apply` use the same order.
+
+use super::{View, text};
+use crate::kv::{ReadState, StateError, Table, keys};
+use crate::limits::FAILED_ON_MAX;
+use crate::records::{BackendRecord, DroneRecord, KeyRecord, StartRecord, Workload};
+use holdfast_types::KeyConfig;
+
+/// After so many failed starts in a row a key also tries drones that report a problem, which may not affect it.
+const FAILURES_BEFORE_UNWELL: u32 = 3;
+
+/// What a start needs of its drone, besides pool and labels.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Need {
+    pub namespace: String,
+    /// What the backend's record will have.
+    pub start: StartRecord,
+}
+
+/// How little a drone suits a start. The lowest is best, and earlier fields weigh more.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Rank {
+    /// Its own checks have failed, or no other machine can reach its backends.
+    is_unwell: bool,
+    /// 0 unless the key has just failed there. The later that was, the higher, so a key that fails everywhere takes turns.
+    failed_here: usize,
+    is_demoted: bool,
+    was_cut_short_here: bool,
+    is_short_of_memory: bool,
+    is_overcommitted: bool,
+}
+
+impl Rank {
+    /// Whether a failure on that drone says little about the program.
+    pub(crate) fn is_suspect(self) -> bool {
+        self.is_unwell || self.is_demoted || self.is_short_of_memory
+    }
+}
+
+impl Need {
+    /// `last` is the key's previous backend, and `version` that of the template that is started now.
+    fn new(
+        key: &KeyConfig,
+        workload: Workload,
+        version: Option<u64>,
+        memory_bytes: u64,
+        last: Option<(String, BackendRecord)>,
+    ) -> Self {
+        let mut start = StartRecord {
+            workload,
+            memory_bytes,
+            previous: None,
+            failed_on: Vec::new(),
+            cut_short_on: None,
+            suspects: Vec::new(),
+            never_ready: 0,
+            crashes: 0,
+            is_evidence: false,
+        };
+        if let Some((id, last)) = last {
+            start.previous = Some(id);
+            start.never_ready = last.never_ready();
+            let then = last.start.as_ref();
+            let is_same = last.template_version() == version
+                && then.is_some_and(|then| then.workload == start.workload);
+            start.crashes = if is_same { last.crashes(u64::MAX) } else { 0 };
+            if last.was_cut_short() {
+                start.cut_short_on = Some(last.drone.id);
+            } else if !last.was_ready() || (last.has_failed() && last.was_short_lived()) {
+                start.failed_on = with_latest(then.map(|then| &then.failed_on), last.drone.id);
+                if is_same && !last.was_ready() {
+                    start.suspects = with_latest(then.map(|then| &then.suspects), last.drone.id);
+                }
+            }
+        }
+        Self { namespace: key.namespace.clone(), start }
+    }
+
+    /// `None` if the drone's memory limit forbids the start.
+    pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
+        let (standing, start) = (drone.standing(), &self.start);
+        let has_memory = standing.has_memory_for(start.memory_bytes, 0);
+        // A key that has just failed, and a version on trial, need a drone that is known to work.
+        let may_probe = start.failed_on.is_empty() && !start.is_evidence;
+        let demotion = standing.demotion(&self.namespace, &start.workload);
+        (has_memory || !standing.condition.limits_memory).then(|| Rank {
+            is_unwell: drone.offers_only_loopback()
+                || (standing.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
+            failed_here: start.failed_on.iter().position(|id| *id == drone_id).map_or(0, |at| at + 1),
+            is_demoted: demotion.is_some_and(|demotion| !may_probe || now_ms < demotion.probe_at_ms),
+            was_cut_short_here: start.cut_short_on == Some(drone_id),
+            is_short_of_memory: standing.condition.is_short_of_memory,
+            is_overcommitted: !has_memory,
+        })
+    }
+}
+
+fn with_latest(drones: Option<&Vec<i32>>, latest: i32) -> Vec<i32> {
+    let mut drones: Vec<i32> = drones.into_iter().flatten().copied().filter(|id| *id != latest).collect();
+    drones.push(latest);
+    drones.split_off(drones.len().saturating_sub(FAILED_ON_MAX))
+}
+
+impl<R: ReadState> View<R> {
+    /// The backend that holds a key, or else its last one while that is on record. Below format level 3, that of a free key is
+    /// known only if it failed to start.
+    pub fn last_backend(&self, key: &KeyConfig) -> Result<Option<(String, BackendRecord)>, StateError> {
+        let held = self.key(&key.namespace, &key.name)?;
+        let id = match held.as_ref().and_then(KeyRecord::backend_id) {
+            Some(id) => Some(id.to_owned()),
+            None => {
+                let row = self.0.get(Table::FailedStarts, &keys::pair(&key.namespace, &key.name))?;
+                row.map(text).transpose()?
+            }
+        };
+        let Some(id) = id else { return Ok(None) };
+        Ok(self.backend(&id)?.map(|backend| (id, backend)))
+    }
+
+    /// Up to `limit` of a key's backends that are on record, newest first.
+    pub fn backends_of_key(
+        &self,
+        key: &KeyConfig,
+        limit: usize,
+    ) -> Result<Vec<(String, BackendRecord)>, StateError> {
+        let mut found = Vec::from_iter(self.last_backend(key)?);
+        while let Some((_, later)) = found.last().filter(|_| found.len() < limit)
+            && let Some(id) = later.start.as_ref().and_then(|start| start.previous.clone())
+            && let Some(earlier) = self.backend(&id)?
+            // Once a record is deleted, another caller may supply its id.
+            && earlier.token < later.token
+        {
+            found.push((id, earlier));
+        }
+        found.truncate(limit);
+        Ok(found)
+    }
+
+    /// What the next start of a key needs. `version` is that of its template.
+    pub fn need(
+        &self,
+        key: &KeyConfig,
+        workload: Workload,
+        version: Option<u64>,
+        memory_bytes: u64,
+    ) -> Result<Need, StateError> {
+        let last = self.last_backend(key)?;
+        let is_evidence = match (&workload, version) {
+            (Workload::Template(name), Some(version)) => {
+                self.trial(name)?.is_some_and(|trial| trial.version == version)
+                    && last.as_ref().is_none_or(|(_, last)| !was_failing(last, version))
+            }
+            _ => false,
+        };
+        let mut need = Need::new(key, workload, version, memory_bytes, last);
+        need.start.is_evidence = is_evidence;
+        Ok(need)
+    }
+}
+
+/// Whether the key of this backend was failing before it tried a version.
+pub(crate) fn was_failing(last: &BackendRecord, trial_version: u64) -> bool {
+    if last.template_version() == Some(trial_version) {
+        last.start.as_ref().is_none_or(|start| !start.is_evidence)
+    } else {
+        last.has_failed()
+            || last.start.as_ref().is_some_and(|start| !last.was_ready() && start.never_ready > 0)
+    }
+}

@@ -1,0 +1,76 @@
+//! How far cluster time is behind the time of day. It falls behind by the length of every outage ([`crate::clock`]), so showing
+//! an old timestamp takes the offset of its own time. Nothing is decided by these offsets.
+
+use crate::codec::{FORMAT_LEVEL_WALL_CLOCK, OneVersion, decode};
+use crate::kv::{ReadState, StateError, Table, keys};
+use crate::view::View;
+use bincode::{Decode, Encode};
+
+/// Most offsets that are kept.
+const OFFSETS_MAX: usize = 64;
+/// A smaller change of the offset is not recorded.
+const TOLERANCE_MS: u64 = 1_000;
+
+/// `meta/wall_clock`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+pub struct WallClockRecord {
+    /// Oldest first: a cluster time, and the milliseconds by which the leader's wall clock was ahead from then on.
+    pub offsets: Vec<(u64, i64)>,
+}
+
+impl OneVersion for WallClockRecord {}
+
+impl WallClockRecord {
+    /// Records that the wall clock shows `wall_ms` at the cluster time `now_ms`. Returns whether that changed anything.
+    pub fn note(&mut self, now_ms: u64, wall_ms: u64) -> bool {
+        let (offsets, offset_ms) = (&mut self.offsets, wall_ms.wrapping_sub(now_ms).cast_signed());
+        if offsets.last().is_some_and(|(_, last_ms)| last_ms.abs_diff(offset_ms) <= TOLERANCE_MS) {
+            return false;
+        }
+        // The smallest step is forgotten, so that elections and drift do not displace a long outage.
+        if offsets.len() >= OFFSETS_MAX
+            && let Some(at) = (1..offsets.len()).min_by_key(|at| offsets[*at].1.abs_diff(offsets[at - 1].1))
+        {
+            offsets.remove(at);
+        }
+        // The last entry before an outage may have this very time.
+        offsets.push((now_ms.saturating_add(1), offset_ms));
+        true
+    }
+}
+
+impl<R: ReadState> View<R> {
+    /// It has no offsets below format level 3, and until the first is recorded after the level was raised.
+    pub fn wall_clock(&self) -> Result<WallClockRecord, StateError> {
+        if let Some(record) = self.0.get(Table::Meta, keys::WALL_CLOCK)? {
+            return decode(&record);
+        }
+        // Cluster time begins at the wall clock, and no outage of a cluster that was formed at this level goes unrecorded.
+        let is_exact = self.format_level()? >= FORMAT_LEVEL_WALL_CLOCK && self.format_since()? == 0;
+        Ok(WallClockRecord { offsets: Vec::from_iter(is_exact.then_some((0, 0))) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_change_of_more_than_a_second_is_recorded() {
+        let mut record = WallClockRecord::default();
+        let notes = [(10_000, 10_000), (20_000, 21_000), (30_000, 60_000), (40_000, 35_000)];
+        assert_eq!(notes.map(|(now_ms, wall_ms)| record.note(now_ms, wall_ms)), [true, false, true, true]);
+        assert_eq!(record.offsets, [(10_001, 0), (30_001, 30_000), (40_001, -5_000)]);
+    }
+
+    #[test]
+    fn many_elections_do_not_displace_a_long_outage() {
+        let mut record = WallClockRecord { offsets: vec![(0, 0), (5, 3_600_000)] };
+        for election in 1..1_000 {
+            let (now_ms, wall_ms) = (election * 10_000, election * 12_000 + 3_600_000);
+            assert!(record.note(now_ms, wall_ms) && !record.note(now_ms, wall_ms));
+        }
+        assert_eq!(record.offsets.len(), OFFSETS_MAX);
+        assert_eq!(record.offsets[..2], [(0, 0), (5, 3_600_000)]);
+    }
+}
