@@ -1,6 +1,6 @@
 //! The types with which the rest of Holdfast uses a replica. No type of openraft or RocksDB appears here.
 
-use crate::member::naming::DiskIdentity;
+use crate::identity::naming::DiskIdentity;
 use crate::state::handle::{DatedState, StateHandle};
 use crate::state::memory::StateMemory;
 use bincode::{Decode, Encode};

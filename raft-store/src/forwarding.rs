@@ -9,9 +9,9 @@ use crate::election::shared::Election;
 use crate::format_level::raise_here;
 use crate::in_flight::{Admitted, InFlight, forward, replaced};
 use crate::membership::changes::change_here;
-use crate::peers::server::Forwarded;
 use crate::raft::lanes::{Lane, Slot};
 use crate::raft::types::{LogId, Proposed};
+use crate::raft_rpc::server::Forwarded;
 use crate::replica::{Replica, until_acknowledged};
 use crate::transport::client::RpcError;
 use crate::transport::confirmations::Moment;
@@ -100,7 +100,9 @@ pub async fn propose_at(
     if leader == replica.id() {
         return propose_here(replica, proposal.clone(), slot, deadline).await;
     }
-    let Some(client) = replica.client(leader) else { return Err(ProposeRefusal::NotLeader) };
+    let Some(client) = replica.client_for(admitted.lane, leader) else {
+        return Err(ProposeRefusal::NotLeader);
+    };
     let deadline_ms = u64::try_from(deadline.as_millis()).unwrap_or(u64::MAX);
     let request = Request::Propose { proposal: proposal.to_vec(), deadline_ms };
     let election = replica.election.clone();

@@ -24,7 +24,7 @@ pub struct InFlight {
     count: Arc<()>,
     /// The windows of this replica's log, while it leads.
     appended: Budget,
-    /// The same windows for what it forwards. All lanes share one connection, which a flood must not fill.
+    /// The same windows for what it forwards. Several lanes share a connection, which a flood must not fill.
     forwarded: Budget,
     /// Drones prefer the leader, so what its followers forward causes work in its runtime too.
     requests: Pace,
@@ -42,7 +42,7 @@ pub struct InFlightNow {
 /// The memory of one proposal, until it is dropped.
 pub struct Admitted<'a> {
     in_flight: &'a InFlight,
-    lane: Lane,
+    pub lane: Lane,
     bytes: usize,
     _memory: (Slot, Arc<()>),
 }

@@ -1,10 +1,12 @@
 //! A replica: the key state machine of [`holdfast_core`], replicated by openraft over RocksDB.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!        propose / linearizable                    peers (binary streams, own listener)
 //!                │                                        │            ▲
 //!          ┌─────▼─────┐  not leader: forward             ▼            │
-//!          │   Store   │──────────────────────▶    peers::server      peers::network
+//!          │   Store   │──────────────────────▶ raft_rpc::server   raft_rpc::network
 //!          └─────┬─────┘                                  │            │
 //!                │ leader                                 ▼            │
 //!                ▼                                ┌────────────────────┴─┐
@@ -28,14 +30,14 @@
 //! | `membership` | forming the cluster, and changing its members |
 //! | `replica` | a running replica, as all of the above share it |
 //! | `data_dir` | the data directory of a replica that does not run |
-//! | `peers`, `machine` | openraft's network and state machine |
+//! | `raft_rpc`, `machine` | openraft's network and state machine |
 //! | `snapshot` | building, sending and installing snapshots |
 //! | `transport` | connections between members |
 //! | `election` | who leads: pulses between members, elections and hand-overs |
-//! | `known` | who belongs to the cluster, and whether their checksums agree |
+//! | `cluster_view` | who belongs to the cluster, and whether their checksums agree |
 //! | `api` | the types of the handle |
 //! | `state`, `log` | what is on disk |
-//! | `raft`, `rocksdb`, `system`, `member` | openraft, RocksDB and the machine, as this crate uses them; members' names |
+//! | `raft`, `rocksdb`, `system`, `identity` | openraft, RocksDB and the machine, as this crate uses them; members' names |
 //!
 //! No type of openraft or RocksDB appears in `api` or [`Store`].
 //!
@@ -54,21 +56,21 @@
 mod api;
 mod backup;
 mod checksums;
+mod cluster_view;
 mod data_dir;
 mod election;
 mod format_level;
 mod forwarding;
+mod identity;
 mod in_flight;
-mod known;
 mod log;
 mod machine;
-mod member;
 mod membership;
 mod open;
 mod orders;
 mod pace;
-mod peers;
 mod raft;
+mod raft_rpc;
 mod replica;
 mod rocksdb;
 mod snapshot;
@@ -82,8 +84,8 @@ mod transport;
 pub use api::*;
 pub use backup::{Backup, BackupRefused};
 pub use holdfast_backup as backup_file;
+pub use identity::naming::{CHOSEN_IDS, DiskIdentity, MEMBERS_MAX};
 pub use in_flight::InFlightNow;
-pub use member::naming::{CHOSEN_IDS, DiskIdentity, MEMBERS_MAX};
 pub use membership::init::{InitError, InitRequest, Initialised};
 pub use membership::waiting::{Waiting, WeakWaiting};
 pub use open::Opened;
@@ -117,7 +119,7 @@ pub mod restore {
 /// What reads bytes from peers and disks, for the fuzzer in `tests/fuzz`. No interface for others.
 #[doc(hidden)]
 pub mod fuzzed {
-    pub use crate::member::naming::{Founding, Start};
+    pub use crate::identity::naming::{Founding, Start};
     pub use crate::raft::encoding::*;
     pub use crate::rocksdb::sst_check::{check_table, listed};
     pub use crate::rocksdb::wal_check::{Found, examine, masked_crc};
@@ -131,24 +133,26 @@ pub mod fuzzed {
 /// What a replica decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {
+    pub use crate::cluster_view::standing::{AppliedMembers, Standing};
     pub use crate::election::pulse::Pulse;
     pub use crate::election::run::{Elector, hand_over, run as elect};
     pub use crate::election::shared::Election;
     pub use crate::election::timing::Timing;
-    pub use crate::known::standing::{AppliedMembers, Standing};
-    pub use crate::member::naming::{Disk, Me, Naming, Starts};
-    pub use crate::membership::changes::check_removal;
+    pub use crate::identity::naming::{Disk, Me, Naming, Starts};
+    pub use crate::membership::changes::{change_jointly, check_removal};
     pub use crate::membership::duties::next_of;
     pub use crate::open::raft_config;
+    pub use crate::raft::lease::vote_despite_lease;
+    pub use crate::raft::role_changes::RoleChanges;
     pub use crate::raft::stamper::Stamper;
     pub use crate::raft::types::{
-        LeaderId, LogEntry, LogId, Member, Payload, Proposed, Response, SnapshotMeta, StoredMembership,
-        TypeConfig, Vote,
+        JointChange, LeaderId, LogEntry, LogId, Member, Membership, Payload, Proposed, Response,
+        SnapshotMeta, StoredMembership, TypeConfig, Vote,
     };
     pub use crate::replica::{answer_to, has_answered, leads_with_quorum, until_acknowledged};
     pub use crate::state::entry::apply_entry;
     pub use crate::system::disk_fitness::{Judge as DiskJudge, Seen as DiskSeen, Waits as DiskWaits};
-    pub use crate::tasks::leader_duties::{due_ends, due_tick, needs_newer_snapshot};
+    pub use crate::tasks::leader_duties::{due_ends, due_tick};
     pub use crate::transport::confirmations::Moment;
     pub use crate::transport::contradiction::{contradicts, snapshot_contradicts};
     pub use crate::transport::early_election::{Follower, run as elect_early};

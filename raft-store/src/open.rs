@@ -2,26 +2,29 @@
 
 use crate::api::{LeaderInfo, OpenError, StoreConfig, storage};
 use crate::checksums::compare;
+use crate::cluster_view::checksums::Checksums;
+use crate::cluster_view::standing::Standing;
 use crate::data_dir::inspect::check_ends;
 use crate::data_dir::lock::lock_whole_dir;
 use crate::election;
 use crate::election::shared::Election;
 use crate::election::timing::Timing;
 use crate::forwarding::PeerRequests;
+use crate::identity::naming::{DiskIdentity, Founding, Me, founders};
 use crate::in_flight::InFlight;
-use crate::known::checksums::Checksums;
-use crate::known::standing::Standing;
 use crate::log::store::LogStore;
 use crate::machine::{AppliedTo, Raft, StateMachine};
-use crate::member::naming::{DiskIdentity, Founding, Me, founders};
 use crate::membership::duties;
 use crate::membership::reachability::watch_own_address;
 use crate::membership::waiting::Waiting;
-use crate::peers::network::PeerFactory;
-use crate::peers::server::PeerServer;
+use crate::raft::lanes::Lane;
 use crate::raft::proposal_queue::{GROUP_WAIT_MAX, Groups, Responder, proposal_queue};
+use crate::raft::role_changes::RoleChanges;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::Member;
+use crate::raft_rpc::network::PeerFactory;
+use crate::raft_rpc::probes::Probes;
+use crate::raft_rpc::server::PeerServer;
 use crate::replica::{Replica, Storage, leads_with_quorum};
 use crate::snapshot::receive::{SnapshotReceiver, Turns};
 use crate::snapshot::store::Snapshots;
@@ -39,7 +42,8 @@ use crate::transport::empty_append_delay::Hurries;
 use crate::transport::endpoint::Endpoint;
 use crate::transport::opening::Openings;
 use crate::transport::spares::Spares;
-use futures::future::BoxFuture;
+use crate::transport::wire::Request;
+use futures::future::{BoxFuture, join_all};
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ForwardToLeader, InitializeError, RaftError};
@@ -111,7 +115,8 @@ async fn start(
     in_flight: Arc<InFlight>,
     wakeups: Arc<Wakeups>,
 ) -> Result<Arc<Replica>, OpenError> {
-    let raft_config = Arc::new(raft_config(&config)?);
+    // A lone voter would elect itself at once, before `leader_duties` has decided whether it may.
+    let raft_config = Arc::new(Config { enable_elect: false, ..raft_config(&config)? });
     let dir = config.data_dir.clone();
     let lock = lock_whole_dir(&dir)?;
     let checksums = Checksums::open(&dir)?;
@@ -169,8 +174,10 @@ async fn start(
         proposals,
         storage: Storage { log, state, snapshots: snapshots.clone(), _lock: lock },
         clients: RpcClients::new(endpoint.clone()),
+        bulk_clients: RpcClients::new(endpoint.clone()),
         election_clients,
         election: election.clone(),
+        probes: Probes::default(),
         endpoint: endpoint.clone(),
         checksums: checksums.clone(),
         leader_link: Arc::default(),
@@ -288,9 +295,9 @@ pub fn raft_config(config: &StoreConfig) -> Result<Config, OpenError> {
         enable_pre_vote: Some(true),
         // A restarted leader must not continue in its old term: its clock has lost its base.
         enable_leader_restore: Some(false),
-        // No member may lack what it acknowledged: a lost disk has lost its id too (see `member::naming`).
+        // No member may lack what it acknowledged: a lost disk has lost its id too (see `identity::naming`).
         allow_log_reversion: Some(false),
-        backoff: "50ms".into(),
+        backoff: Some("50ms".into()),
         ..Config::default()
     };
     raft.validate()
@@ -324,7 +331,8 @@ async fn elect(replica: Arc<Replica>, spares: Arc<Spares>) {
         tokio::join!(
             election::run::run(&*replica),
             early_election::run(&*replica),
-            keep_spares(&replica, &spares)
+            keep_spares(&replica, &spares),
+            keep_bulk_connections(&replica)
         )
     };
     replica.life.cancel.run_until_cancelled(all).await;
@@ -341,18 +349,31 @@ async fn keep_spares(replica: &Replica, spares: &Spares) {
     }
 }
 
+/// Keeps the connections for bulky proposals open and tested. Opening one would add up to three round trips to a failover.
+async fn keep_bulk_connections(replica: &Replica) {
+    let timing = replica.election.timing;
+    loop {
+        let clients =
+            replica.election.links().into_keys().filter_map(|id| replica.client_for(Lane::Requests, id));
+        // Any request will do that every version answers without side effects. One that times out closes a dead connection.
+        join_all(
+            clients.map(|client| async move { client.request(&Request::MayLead, timing.steady()).await }),
+        )
+        .await;
+        tokio::time::sleep(timing.probe()).await;
+    }
+}
+
 /// Publishes the leader as this replica knows it, and notices when openraft has failed.
 async fn watch_leader(replica: Arc<Replica>) {
     let metrics = replica.raft.metrics();
-    // The metrics change with every entry, and this part of them when there is something to see here. Both are sent
-    // before this task runs, which shares its thread with their sender.
-    let mut server = replica.raft.server_metrics();
+    // The metrics show a change of the role before this task runs, which shares its thread with their sender.
+    let mut role = RoleChanges::of(&replica.raft);
     let mut urls = replica.endpoint.directory.changes();
     let mut fitness = replica.disk.changes();
     let mut outlook = replica.election.outlook();
     loop {
         {
-            let _seen = server.borrow_and_update();
             let now = metrics.borrow_watched();
             if let Err(fatal) = &now.running_state {
                 let why = fatal.to_string();
@@ -379,7 +400,7 @@ async fn watch_leader(replica: Arc<Replica>) {
             });
         }
         tokio::select! {
-            changed = server.changed() => if changed.is_err() && replica.life.cancel.is_cancelled() { return },
+            changed = role.changed() => if changed.is_err() && replica.life.cancel.is_cancelled() { return },
             _ = outlook.changed() => {}
             _ = urls.changed() => {}
             _ = fitness.changed() => {}

@@ -1,17 +1,18 @@
 //! A running replica, as its tasks, the requests of its peers and its handle ([`crate::store::Store`]) share it.
 
 use crate::api::{LeaderInfo, StoreConfig};
+use crate::cluster_view::checksums::Checksums;
 use crate::election::pulse::Pulse;
 use crate::election::run::Elector;
 use crate::election::shared::Election;
-use crate::known::checksums::Checksums;
+use crate::identity::naming::Naming;
 use crate::log::store::LogStore;
 use crate::machine::{AppliedTo, Raft, StateMachine};
-use crate::member::naming::Naming;
-use crate::raft::lanes::Slot;
+use crate::raft::lanes::{Lane, Slot};
 use crate::raft::proposal_queue::ProposalQueue;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{Member, Proposed, Response, TypeConfig};
+use crate::raft_rpc::probes::Probes;
 use crate::snapshot::store::Snapshots;
 use crate::state::handle::StateHandle;
 use crate::system::disk_fitness::DiskFitness;
@@ -22,6 +23,8 @@ use crate::transport::endpoint::Endpoint;
 use crate::transport::leader_link::LeaderLink;
 use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
 use bytes::Bytes;
+use holdfast_core::codec::encode_at;
+use holdfast_core::command::Proposal;
 use holdfast_types::planted::{Bug, planted};
 use openraft::async_runtime::instant::Instant as _;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -67,9 +70,12 @@ pub struct Replica {
     pub leader_link: Arc<LeaderLink>,
     /// For requests to its peers.
     pub clients: RpcClients,
+    /// For the proposals of [bulky](Lane::is_bulky) lanes, which must not hold up renewals and reads.
+    pub bulk_clients: RpcClients,
     /// For pulses, votes and heartbeats, which must not wait behind proposals.
     pub election_clients: Arc<RpcClients>,
     pub election: Arc<Election>,
+    pub probes: Probes,
     /// Gives entries their time.
     pub stamper: Arc<Stamper>,
     /// Whether the disk is good enough to lead.
@@ -214,6 +220,17 @@ impl Replica {
         Some(self.clients.get(target, self.node(target)?))
     }
 
+    /// As [`Self::client`], for the proposals of that lane.
+    pub fn client_for(&self, lane: Lane, target: u64) -> Option<Arc<RpcClient>> {
+        let clients = if lane.is_bulky() { &self.bulk_clients } else { &self.clients };
+        Some(clients.get(target, self.node(target)?))
+    }
+
+    /// Encodes a proposal at the format level that this replica has applied, which is never above the one in force.
+    pub fn encode(&self, proposal: &Proposal) -> Bytes {
+        encode_at(proposal, self.endpoint.standing.format_level()).into()
+    }
+
     /// Proposes here, whether or not that is of use, and waits until the entry is applied. `anchor_ms` is where cluster time
     /// begins, for the entry that forms the cluster.
     pub async fn write_entry(
@@ -284,6 +301,10 @@ impl Elector for Replica {
     async fn exchange(&self, member: u64, pulse: Pulse) -> Option<Pulse> {
         let client = self.election_clients.get(member, self.node(member)?);
         client.exchange(pulse, self.election.timing.response()).await
+    }
+
+    async fn probe(&self, member: u64, bytes: usize) -> Option<Duration> {
+        self.probes.send(&self.endpoint, member, self.node(member)?, bytes).await
     }
 
     async fn ask_to_lead(&self, request: TransferLeaderRequest<TypeConfig>) -> bool {

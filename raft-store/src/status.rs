@@ -2,9 +2,9 @@
 
 use crate::api::{ChecksumStatus, MemberStatus, ReplicaStatus};
 use crate::election::decide::Voters;
-use crate::election::explain::no_leader;
+use crate::election::explain::{narrow_link, no_leader};
+use crate::identity::naming::Naming;
 use crate::in_flight::InFlightNow;
-use crate::member::naming::Naming;
 use crate::membership::changes::settled_voters;
 use crate::membership::init::InitError;
 use crate::state::activity::Activity;
@@ -201,7 +201,8 @@ impl Store {
         let problem = |member: u64| {
             let Some(problem) = problems.get(&member) else {
                 let refusal = replica.endpoint.contacts.snapshot_refusal(member);
-                return refusal.or_else(|| replica.endpoint.standing.awaits(member));
+                let narrow = links.get(&member).filter(|link| link.is_narrow).map(|_| narrow_link(id));
+                return narrow.or(refusal).or_else(|| replica.endpoint.standing.awaits(member));
             };
             let lost = lost_majority.clone().filter(|_| *problem == Problem::LostDisk);
             Some(lost.unwrap_or_else(|| problem.to_string()))

@@ -14,8 +14,6 @@ use crate::state::wakeups::{RenewalsWanted, Wakeups};
 use crate::system::background::Background;
 use crate::system::raft_thread::RaftThread;
 use crate::transport::wire::{ProposeRefusal, ProposedReply};
-use bytes::Bytes;
-use holdfast_core::codec::encode;
 use holdfast_core::command::Proposal;
 use holdfast_core::outcome::Wakeup;
 use holdfast_core::view::View;
@@ -52,7 +50,7 @@ impl Store {
     /// Proposes a command through the leader (followers forward it over the peer transport) and waits until it is
     /// applied there. Retries while the answer is a definite "not done", until `deadline` from now.
     pub async fn propose(&self, proposal: Proposal, deadline: Duration) -> Result<Answer, ProposeError> {
-        let bytes = Bytes::from(encode(&proposal));
+        let bytes = self.replica.encode(&proposal);
         if bytes.len() > PROPOSAL_BYTES_MAX {
             return Err(ProposeError::TooLarge(bytes.len(), PROPOSAL_BYTES_MAX));
         }
@@ -172,15 +170,10 @@ impl Store {
         self.replica.leader.subscribe()
     }
 
-    /// If this replica leads, hands leadership to the most advanced follower and waits for the change, at most
-    /// `deadline`. Returns whether it no longer leads.
-    pub async fn transfer_leadership(&self, deadline: Duration) -> bool {
-        hand_over(&self.replica, None, deadline).await
-    }
-
-    /// As [`Store::transfer_leadership`], to that member only.
-    pub async fn transfer_leadership_to(&self, member: u64, deadline: Duration) -> bool {
-        hand_over(&self.replica, Some(member), deadline).await
+    /// If this replica leads, hands leadership to member `to`, or else to the most advanced follower, and waits for the change,
+    /// at most `deadline`. Returns whether it no longer leads.
+    pub async fn transfer_leadership(&self, to: Option<u64>, deadline: Duration) -> bool {
+        hand_over(&self.replica, to, deadline).await
     }
 
     /// Adds, moves or removes a member through the leader, which verifies the change. Retries while the answer is

@@ -5,7 +5,7 @@ use holdfast_core::command::{Command, FromDrone, Renew, RenewKey, Start, Starter
 use holdfast_core::kv::Table;
 use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::{SubdomainRecord, Template, TemplateCounts};
+use holdfast_core::records::{SubdomainRecord, Template, TemplateCounts, Trial};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
 use holdfast_types::{AccessGrant, AccessRole, BackendStatus, KeyConfig};
@@ -216,6 +216,7 @@ async fn a_restore_brings_back_no_administrator_unasked() {
             name: name.to_owned(),
             grant,
             expires_in_ms,
+            templates: None,
         };
         assert_eq!(propose(old.store(1), create).await.outcome, Outcome::Done);
     }
@@ -266,6 +267,8 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
             backend_id: backend_id.into(),
             secret_token: "x".into(),
             candidates: vec![drone_id],
+            memory_bytes: 0,
+            trial_version: None,
         }))
     };
     let template = Box::new(Template { cluster: "c".into(), ..Template::default() });
@@ -278,12 +281,12 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
         allow("suspended", false),
         allow("not-kept", false),
         Command::RevokeKeyTokens { namespace: String::new(), name: "held".into(), user: None },
-        Command::CreateRestrictedToken {
+        Command::CreateAccessToken {
             digest: "hash".into(),
             name: "web".into(),
             grant: AccessGrant { role: AccessRole::Connect, drone: None, namespace: None },
             expires_in_ms: None,
-            templates: vec!["t".into()],
+            templates: Some(vec!["t".into()]),
         },
     ] {
         let outcome = propose(old.store(1), command).await.outcome;
@@ -314,6 +317,46 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     assert!(matches!(early, Outcome::Refused(Refusal::Restored { .. })), "{early:?}");
     propose(new.store(1), allow("suspended", true)).await;
     assert_eq!(view().template_counts().unwrap().due_starts, 4);
+    new.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_versions_and_leaves_a_trial_to_the_next_start() {
+    let mut old = Cluster::plan_members(1, 10_000);
+    old.form().await;
+    let drone_id = drone(old.store(1), "s1").await;
+    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let template = Box::new(Template { cluster: "c".into(), ..Template::default() });
+    propose(old.store(1), Command::PutTemplate { name: "t".into(), template: template.clone() }).await;
+    propose(old.store(1), Command::TryTemplate { name: "t".into(), template, key: None, watch_ms: 1 }).await;
+    let trial = old.store(1).local().view.trial("t").unwrap().unwrap();
+    let start = Start {
+        key: KeyConfig { name: "k".into(), ..KeyConfig::default() },
+        template: "t".into(),
+        by: Starter::Connect { is_generated: false },
+        backend_id: "ba-1".into(),
+        secret_token: "x".into(),
+        candidates: vec![drone_id],
+        memory_bytes: 100,
+        trial_version: Some(trial.version),
+    };
+    take(old.store(1), drone_id, "s1", Command::Start(Box::new(start))).await;
+    let running = Trial { backend_id: Some("ba-1".into()), ..trial.clone() };
+    assert_eq!(old.store(1).local().view.trial("t").unwrap(), Some(running));
+    let versions = old.store(1).local().view.template_versions("t").unwrap();
+    assert_eq!(versions.len(), 2);
+    let file = old.dir.path().join("backup");
+    save(old.store(1), &file).await;
+    old.stop_all().await;
+
+    let mut new = Cluster::plan_members(1, 10_000);
+    restore(&options(&file, &new)).await.unwrap();
+    new.open(1).await;
+    drone(new.store(1), "s2").await;
+    let view = || new.store(1).local().view;
+    assert_eq!(view().template_versions("t").unwrap(), versions);
+    assert_eq!(view().trial("t").unwrap(), Some(trial));
+    assert_eq!(view().drone(drone_id).unwrap().unwrap().standing().declared_bytes, 0);
     new.stop_all().await;
 }
 

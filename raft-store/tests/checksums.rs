@@ -72,7 +72,7 @@ impl Cluster {
         let asked = async {
             while !self.store(id).status().is_leader {
                 for store in self.stores.values().filter(|store| store.status().is_leader) {
-                    store.transfer_leadership_to(id, Duration::from_secs(2)).await;
+                    store.transfer_leadership(Some(id), Duration::from_secs(2)).await;
                 }
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }

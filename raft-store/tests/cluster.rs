@@ -92,6 +92,25 @@ async fn a_stopped_leader_is_replaced_and_nothing_acknowledged_is_lost() {
     cluster.stop_all().await;
 }
 
+/// The followers restart with an election timeout that makes openraft's leader lease far longer than this test waits.
+#[tokio::test(flavor = "multi_thread")]
+async fn restarted_followers_replace_a_stopped_leader_without_waiting_out_its_lease() {
+    let mut cluster = start(10_000).await;
+    propose(cluster.store(1), Command::Tick).await;
+    let leader = cluster.leader().await;
+    let followers: Vec<u64> = cluster.stores.keys().copied().filter(|id| *id != leader).collect();
+    cluster.election_timeout_ms = 60_000;
+    for follower in &followers {
+        cluster.stop(*follower).await;
+        cluster.open(*follower).await;
+        let index = propose(cluster.store(*follower), Command::Tick).await.index;
+        cluster.store(*follower).wait_applied(index, DEADLINE).await.unwrap();
+    }
+    cluster.stop(leader).await;
+    cluster.store(followers[0]).linearizable(DEADLINE).await.unwrap();
+    cluster.stop_all().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn proposals_that_wait_for_a_leader_are_bounded_in_bytes() {
     let mut cluster = start(10_000).await;
@@ -134,7 +153,7 @@ async fn leadership_is_handed_over_on_request() {
     let mut cluster = start(10_000).await;
     drone(cluster.store(1), "s1").await;
     let leader = cluster.leader().await;
-    assert!(cluster.store(leader).transfer_leadership(DEADLINE).await);
+    assert!(cluster.store(leader).transfer_leadership(None, DEADLINE).await);
     let other = *cluster.stores.keys().find(|id| **id != leader).unwrap();
     let mut watch = cluster.store(other).leader();
     let changed = watch.wait_for(|l| l.as_ref().is_some_and(|l| l.id != leader));

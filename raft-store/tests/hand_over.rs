@@ -39,7 +39,7 @@ async fn a_hand_over_during_the_removal_of_the_last_follower_stops_no_write() {
         while appended.elapsed() < STEP * round {
             std::thread::yield_now();
         }
-        store.transfer_leadership(Duration::from_secs(1)).await;
+        store.transfer_leadership(None, Duration::from_secs(1)).await;
 
         let began = Instant::now();
         let tick =

@@ -81,8 +81,8 @@ async fn start(network: &watch::Sender<Network>) -> Cluster {
     cluster
 }
 
-/// The first answer commits an entry. openraft then makes an append without entries for the other follower, and credits it with
-/// that follower's old answer. The followers might have had another leader for long.
+/// The first response commits an entry. openraft then makes an append without entries for the other follower, for which that
+/// follower's old response must not count: the followers might have had another leader for long.
 #[tokio::test]
 async fn answers_from_before_a_read_do_not_confirm_it() {
     let network = watch::Sender::new(Network::default());

@@ -119,7 +119,7 @@ async fn a_snapshot_arrives_over_a_link_that_keeps_breaking(
     cluster.form().await;
     let drone_id = drone(cluster.store(1), "s1").await;
     if cluster.leader().await == 3 {
-        assert!(cluster.store(3).transfer_leadership(DEADLINE).await);
+        assert!(cluster.store(3).transfer_leadership(None, DEADLINE).await);
     }
     cluster.stop(3).await;
     std::fs::remove_dir_all(cluster.data_dir(3)).unwrap();

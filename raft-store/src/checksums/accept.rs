@@ -148,8 +148,8 @@ fn nothing_to_decide(replica: &Replica, state: &State) -> String {
 
 /// Proposes an operator's decision. Gives whether it changed anything.
 pub async fn decide(replica: &Replica, command: Command) -> Result<bool, MemberError> {
-    let bytes = holdfast_core::codec::encode(&Proposal { command, idempotency: None });
-    match replica.write_entry(bytes.into(), None, COMMIT_DEADLINE).await {
+    let bytes = replica.encode(&Proposal { command, idempotency: None });
+    match replica.write_entry(bytes, None, COMMIT_DEADLINE).await {
         Ok(reply) => match reply.outcome {
             Outcome::Updated(changed) => Ok(changed),
             Outcome::Refused(refusal) => Err(MemberError::Unsafe(refusal.to_string())),

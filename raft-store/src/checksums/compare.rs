@@ -15,11 +15,11 @@
 //!
 //! A snapshot makes its receiver agree with its sender, so a wrong state must not spread by one. A replica sends no
 //! snapshot before a majority has confirmed the state that it holds, unless too few answer
-//! ([`crate::known::checksums`]); none while values differ; and none at all once it is in the minority.
+//! ([`crate::cluster_view::checksums`]); none while values differ; and none at all once it is in the minority.
 
 use crate::api::{ChecksumState, ChecksumStatus};
-use crate::known::checksum_notes::{self, Note};
-use crate::known::checksums::Seen;
+use crate::cluster_view::checksum_notes::{self, Note};
+use crate::cluster_view::checksums::Seen;
 use crate::membership::hand_over::hand_over;
 use crate::replica::Replica;
 use crate::state::handle::StateHandle;
@@ -300,8 +300,8 @@ async fn record(replica: &Replica) -> Result<(), StateError> {
         }
         Command::ChecksumSplit { index, values }
     };
-    let bytes = holdfast_core::codec::encode(&Proposal { command, idempotency: None });
-    if let Err(refusal) = replica.write_entry(bytes.into(), None, RECORD_DEADLINE).await {
+    let bytes = replica.encode(&Proposal { command, idempotency: None });
+    if let Err(refusal) = replica.write_entry(bytes, None, RECORD_DEADLINE).await {
         tracing::debug!(?refusal, "the split was not recorded; the next look tries again");
     }
     Ok(())

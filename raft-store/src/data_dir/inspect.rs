@@ -10,7 +10,7 @@ use crate::state::handle::StateHandle;
 use crate::state::memory::StateMemory;
 use crate::state::read_only::scrub_dir;
 use holdfast_core::codec::decode;
-use holdfast_core::command::Proposal;
+use holdfast_core::command::{Command, Proposal};
 use holdfast_core::kv::{Table, Writes};
 use holdfast_core::view::View;
 use holdfast_types::KeyConfig;
@@ -99,7 +99,8 @@ impl Inspected {
         let Some(entry) = self.log.entry(index)? else { return Ok(None) };
         let EntryPayload::Normal(proposed) = &entry.payload else { return Ok(None) };
         let proposal: Proposal = decode(&proposed.bytes).map_err(io::Error::other)?;
-        Ok(proposal.command.acquire().map(|acquire| (entry.log_id.leader_id.term, acquire.key.clone())))
+        let Command::Acquire(acquire) = proposal.command else { return Ok(None) };
+        Ok(Some((entry.log_id.leader_id.term, acquire.key)))
     }
 
     /// Reads everything that log and state have on disk, so that every checksum is checked.

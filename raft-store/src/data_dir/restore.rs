@@ -23,8 +23,8 @@ use crate::data_dir::first_index::{INDEX_JUMP, first_index};
 use crate::data_dir::lock::{RESTORING, lock_dir};
 use crate::data_dir::old_directory;
 use crate::data_dir::ownership::Owner;
+use crate::identity::naming::{DiskIdentity, Naming};
 use crate::log::store::LogStore;
-use crate::member::naming::{DiskIdentity, Naming};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{CommittedLeader, LeaderId, LogId, Member, StoredMembership, Vote};
 use crate::state::bulk::TableRow;
@@ -39,7 +39,7 @@ use holdfast_core::kv::{StateError, Table, keys};
 use holdfast_core::limits::{NAME_HELD_MS, SUPPLIED_ID_KEEP_MS, TOKEN_MAX};
 use holdfast_core::records::{
     AccessTokenRecord, BackendRecord, ClusterRecord, DroneRecord, Due, FIRST_ACCESS_TOKEN, KeyRules,
-    MemberIdsRecord, Presence, ProgressRecord, RestoredRecord, TemplateCounts,
+    MemberIdsRecord, Presence, ProgressRecord, RestoredRecord, TemplateCounts, Trial,
 };
 use holdfast_types::address::check_host_port;
 use holdfast_types::planted::{Bug, planted};
@@ -364,6 +364,7 @@ impl<'a> Carry<'a> {
     fn row(&mut self, row: Row, kept: &mut Vec<TableRow>) -> Result<(), StateError> {
         let Row { table, key, value } = row;
         match table {
+            Table::Meta if key == keys::WALL_CLOCK => kept.push((table, key, value)),
             Table::Meta if key == keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == keys::PROGRESS => self.progress = Some(decode(&value)?),
             Table::Meta
@@ -389,6 +390,10 @@ impl<'a> Carry<'a> {
             Table::Templates => {
                 self.counts.templates += 1;
                 kept.push((table, key, value));
+            }
+            Table::Trials => {
+                let trial = Trial { backend_id: None, ..decode(&value)? };
+                kept.push((table, key, self.encode(&trial)));
             }
             Table::KeyRules => {
                 let mut rules = decode::<KeyRules>(&value)?;
@@ -429,6 +434,7 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
+                drone.standing = None;
                 // No backend is left on it.
                 drone.drain_deadline_ms = None;
                 drone.stopping = false;
@@ -444,6 +450,7 @@ impl<'a> Carry<'a> {
             | Table::SuppliedIds
             | Table::SuppliedEnds
             | Table::NamespaceBackends
+            | Table::TemplateVersions
             | Table::DroneNames
             | Table::LostDrones => kept.push((table, key, value)),
             Table::AccessTokens => {

@@ -1,6 +1,6 @@
 //! A member's role, and when it stands or hands over. Pure; times count from the machine's boot.
 
-use super::peers::{Link, Links};
+use super::failure_detector::{Link, Links};
 use super::pulse::{Pulse, Role};
 use super::timing::{NEAR, Timing};
 use crate::raft::encoding::WireLogId;
@@ -35,12 +35,33 @@ impl Voters {
         !self.0.is_empty() && self.0.iter().all(is_majority)
     }
 
-    /// See [`Pulse::quorum`].
+    /// The round trip within which member `me` reaches a quorum.
     pub fn round_trip(&self, me: u64, links: &Links) -> Option<Duration> {
+        self.round_trip_over(me, links, |_| true)
+    }
+
+    fn round_trip_over(&self, me: u64, links: &Links, counts: fn(&Link) -> bool) -> Option<Duration> {
         let suffices = |limit: &Duration| {
-            self.is_quorum(|id| id == me || links.get(&id).is_some_and(|link| link.round_trip <= *limit))
+            let is_within = |link: &Link| counts(link) && link.round_trip <= *limit;
+            self.is_quorum(|id| id == me || links.get(&id).is_some_and(is_within))
         };
         links.values().map(|link| link.round_trip).chain([Duration::ZERO]).filter(suffices).min()
+    }
+
+    /// The same without narrow links.
+    fn wide_round_trip(&self, me: u64, links: &Links) -> Option<Duration> {
+        self.round_trip_over(me, links, |link| !link.is_narrow)
+    }
+
+    /// The links that count. Narrow ones count only if no voter is known to reach a quorum without them: they are better than no
+    /// leader at all.
+    pub fn usable(&self, me: u64, mut links: Links) -> Links {
+        let others = links.iter().map(|(id, link)| (*id, link.pulse.quorum));
+        let mut quorums = others.chain([(me, self.wide_round_trip(me, &links))]);
+        if quorums.any(|(id, quorum)| self.contains(id) && quorum.is_some_and(|quorum| quorum <= NEAR)) {
+            links.retain(|_, link| !link.is_narrow);
+        }
+        links
     }
 }
 
@@ -150,15 +171,22 @@ impl Decider {
         self.rests_until = self.rests_until.max(now + self.timing.interval() * 2);
     }
 
+    /// `links` are the [usable](Voters::usable) ones.
     pub fn decide(&mut self, now: Duration, own: &Own, links: &Links) -> Decision {
         let term_began = self.note_term(now, own, links);
-        let quorum = own.voters.round_trip(own.id, links);
+        let round_trip = own.voters.round_trip(own.id, links);
+        let quorum =
+            own.voters.wide_round_trip(own.id, links).or(round_trip.and(Some(self.timing.response())));
         let leading =
             links.iter().filter(|(_, link)| link.pulse.role == Role::Leading && link.pulse.term >= own.term);
         let other_leader = leading.max_by_key(|(_, link)| link.pulse.term).map(|(id, _)| *id);
         let is_replaceable = !own.is_fit && candidates(own, links).next().is_some();
         let tries_to_lead = own.is_elected && other_leader.is_none() && quorum.is_some() && !is_replaceable;
-        let commits = self.commit_wait(now, own, links) <= self.timing.transfer(quorum.unwrap_or_default());
+        // Entries that queue on a slow link lengthen its round trips. That must not buy time if another voter is far faster.
+        let rivals = candidates(own, links).filter(|(_, link)| !link.pulse.was_slow);
+        let fastest = rivals.filter_map(|(_, link)| link.pulse.quorum).min();
+        let expected = if is_far_faster(fastest, round_trip) { fastest } else { round_trip };
+        let commits = self.commit_wait(now, own, links) <= self.timing.transfer(expected.unwrap_or_default());
         let is_followed = commits && own.acknowledged.unwrap_or(now - term_began) <= self.timing.lease();
         let (role, leader) = match other_leader {
             Some(_) => (Role::Following, other_leader),

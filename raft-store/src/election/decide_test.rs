@@ -1,6 +1,6 @@
 use super::decide::{Action, Decider, Own, Voters};
 use super::explain::no_leader;
-use super::peers::{Link, Links};
+use super::failure_detector::{Link, Links};
 use super::pulse::{Pulse, Role};
 use super::timing::Timing;
 use crate::raft::encoding::WireLogId;
@@ -54,18 +54,26 @@ impl Member {
     fn link(&mut self, id: u64, role: Role, round_trip: u64) -> &mut Pulse {
         let (last_log, quorum) = (log(9), Some(ms(1)));
         let pulse = Pulse { term: 1, role, may_lead: true, last_log, quorum, reach: 3, ..Pulse::default() };
-        let link = Link { pulse, round_trip: ms(round_trip), latest: ms(round_trip) };
+        let link = Link { pulse, round_trip: ms(round_trip), latest: ms(round_trip), is_narrow: false };
         &mut self.links.entry(id).insert_entry(link).into_mut().pulse
     }
 
+    fn narrow(&mut self, ids: &[u64]) {
+        self.links.iter_mut().for_each(|(id, link)| link.is_narrow = ids.contains(id));
+    }
+
+    fn usable(&self) -> Links {
+        self.own.voters.usable(self.own.id, self.links.clone())
+    }
+
     fn pulse(&mut self) -> Pulse {
-        self.decider.decide(self.now, &self.own, &self.links).pulse
+        self.decider.decide(self.now, &self.own, &self.usable()).pulse
     }
 
     /// What it does first within a minute, beyond heartbeats, and after how many milliseconds.
     fn acts(&mut self) -> Option<(Action, u64)> {
         (0..60_000).step_by(10).find_map(|after| {
-            let action = self.decider.decide(self.now, &self.own, &self.links).action;
+            let action = self.decider.decide(self.now, &self.own, &self.usable()).action;
             self.now += ms(10);
             Some((action.filter(|action| *action != Action::Heartbeat)?, after))
         })
@@ -133,6 +141,43 @@ fn a_leader_that_commits_nothing_gives_way_unless_a_voter_catches_up() {
     assert_eq!(role_after(|_| ()), Role::Free);
     assert_eq!(role_after(|own| own.purged = 10), Role::Leading);
     assert_eq!(role_after(|own| (own.purged, own.committed) = (0, 10)), Role::Leading);
+}
+
+#[test]
+fn long_round_trips_buy_a_leader_time_for_a_commit_only_if_no_voter_is_far_faster() {
+    for (their_quorum, role) in [(1, Role::Free), (400, Role::Leading)] {
+        let mut leader = Member::leading(400);
+        leader.links.values_mut().for_each(|link| link.pulse.quorum = Some(ms(their_quorum)));
+        leader.own.last_log = log(10);
+        leader.pulse();
+        leader.now += ms(2_011);
+        assert_eq!(leader.pulse().role, role);
+    }
+}
+
+#[test]
+fn a_leader_behind_narrow_links_gives_way_unless_all_voters_need_them() {
+    let mut leader = Member::leading(1);
+    leader.narrow(&[1, 3]);
+    assert_eq!(leader.pulse().role, Role::Free);
+    let over_narrow = Some(Timing(ms(200)).response());
+    leader.links.values_mut().for_each(|link| (link.pulse.quorum, link.pulse.reach) = (over_narrow, 0));
+    // A learner that reaches all voters well cannot lead.
+    leader.link(4, Role::Following, 1);
+    let pulse = leader.pulse();
+    assert_eq!((pulse.role, pulse.quorum, leader.acts()), (Role::Leading, over_narrow, None));
+}
+
+#[test]
+fn a_member_behind_narrow_links_neither_follows_nor_stands() {
+    let mut member = Member::of(&[&[1, 2, 3]]);
+    member.link(1, Role::Leading, 1);
+    member.link(3, Role::Free, 1);
+    member.narrow(&[1, 3]);
+    assert_eq!((member.acts(), member.pulse().role), (None, Role::Free));
+    let why = no_leader(2, &member.own.voters, &member.links);
+    assert_eq!(why.cause, "no_majority");
+    assert!(why.detail.ends_with("member 3 responds, but large messages do not get through"));
 }
 
 #[test]

@@ -1,17 +1,26 @@
 //! Tells the operator why a member has no leader. Pure.
 
 use super::decide::Voters;
-use super::peers::Links;
+use super::failure_detector::Links;
 use super::pulse::Role;
 use super::timing::NEAR;
 use crate::api::NoLeader;
 use std::collections::BTreeSet;
 
+/// What is wrong with a [narrow](super::probe) link from member `me`, and what to do.
+pub fn narrow_link(me: u64) -> String {
+    format!(
+        "it responds to member {me}, but large messages do not get through between them: check the MTU, the bandwidth and the \
+         packet loss of that link"
+    )
+}
+
 /// For member `me`, which has these links and no leader.
 pub fn no_leader(me: u64, voters: &Voters, links: &Links) -> NoLeader {
     let [no_majority, slow_majority, electing] = NoLeader::CAUSES;
-    let is_followed = links.values().any(|link| link.pulse.role == Role::Following);
-    let (cause, what) = match voters.round_trip(me, links) {
+    let usable = voters.usable(me, links.clone());
+    let is_followed = usable.values().any(|link| link.pulse.role == Role::Following);
+    let (cause, what) = match voters.round_trip(me, &usable) {
         None => (no_majority, "cannot reach a majority of the voters"),
         Some(quorum) if quorum > NEAR => (slow_majority, "reaches a majority of the voters only slowly"),
         Some(_) if is_followed => (electing, "cannot reach the leader that others follow"),
@@ -19,6 +28,9 @@ pub fn no_leader(me: u64, voters: &Voters, links: &Links) -> NoLeader {
     };
     let others: BTreeSet<u64> = voters.0.iter().flatten().copied().filter(|id| *id != me).collect();
     let each = others.into_iter().map(|id| match links.get(&id) {
+        Some(link) if link.is_narrow => {
+            format!("member {id} responds, but large messages do not get through")
+        }
         Some(link) => format!("member {id} responds in {:.1} ms", link.round_trip.as_secs_f64() * 1e3),
         None => format!("member {id} does not respond"),
     });

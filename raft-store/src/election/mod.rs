@@ -8,7 +8,8 @@
 //!   pulses in and out ─▶ peers: who is linked, how fast ─▶ decide: role, and what to do ─▶ run: heartbeat, stand, hand over
 //! ```
 //!
-//! - Two members are *linked* while each hears the other.
+//! - Two members are *linked* while each hears the other. A link that passes pulses but no real traffic is *narrow* ([`probe`]),
+//!   and counts only while no voter reaches a quorum without such links.
 //! - A leader *leads* while it is linked to a quorum that acknowledges its appends. Otherwise it gives way, and says so.
 //! - A member that is linked to no such leader is *free*. One that is linked to a quorum of free members with no newer log
 //!   stands for election. This takes the place of the pre-vote: a minority raises no term.
@@ -20,7 +21,8 @@ pub mod decide;
 #[cfg(test)]
 mod decide_test;
 pub mod explain;
-pub mod peers;
+pub mod failure_detector;
+pub mod probe;
 pub mod pulse;
 pub mod run;
 pub mod shared;

@@ -4,6 +4,9 @@ use crate::raft::encoding::WireLogId;
 use bincode::{Decode, Encode};
 use std::time::Duration;
 
+/// Stands for the round trip of a [narrow](super::probe) link. Members of protocol 2 take it for a very slow link.
+pub const NARROW: Duration = Duration::MAX;
+
 /// A member's part in the leadership.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub enum Role {
@@ -32,9 +35,10 @@ pub struct Pulse {
     pub last_log: Option<WireLogId>,
     /// Its log is committed and durable up to this index.
     pub stable_index: u64,
-    /// The members that it hears, with the median round trip if it has measured one.
+    /// The members that it hears, with the median round trip if it has measured one, or `NARROW`.
     pub hears: Vec<(u64, Option<Duration>)>,
-    /// The round trip within which it reaches a quorum; none if it reaches none.
+    /// The round trip within which it reaches a quorum; none if it reaches none. If it needs narrow links for that, the
+    /// time after which a response is given up.
     pub quorum: Option<Duration>,
     /// How many voters it could serve as the leader, of those that are part of a healthy majority.
     pub reach: usize,
@@ -48,7 +52,8 @@ impl Pulse {
 
     /// Whether this differs from an earlier pulse in a way that must not wait for the next interval.
     pub fn is_news(&self, earlier: &Self) -> bool {
+        let link = |(id, trip): &(u64, Option<Duration>)| (*id, *trip == Some(NARROW));
         (self.term, self.role, self.may_lead) != (earlier.term, earlier.role, earlier.may_lead)
-            || !self.hears.iter().map(|(id, _)| id).eq(earlier.hears.iter().map(|(id, _)| id))
+            || !self.hears.iter().map(link).eq(earlier.hears.iter().map(link))
     }
 }

@@ -1,11 +1,13 @@
-//! The task that exchanges pulses and carries out what [`super::decide`] decides. Shared with the simulation.
+//! The task that exchanges pulses and probes, and carries out what [`super::decide`] decides. Shared with the simulation.
 
 use super::decide::{Action, Decider, Decision, Own, Voters};
 use super::explain::no_leader;
-use super::peers::Links;
+use super::failure_detector::Links;
+use super::probe::{LARGE_BYTES, LARGE_TRIPS, Prober, SMALL_BYTES, SMALL_TRIPS};
 use super::pulse::Pulse;
 use super::shared::{Election, Outlook};
-use crate::raft::types::{LeaderId, LogId, Vote};
+use crate::raft::role_changes::RoleChanges;
+use crate::raft::types::{JointChange, LeaderId, LogId, Member, Membership, Vote};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use openraft::async_runtime::instant::Instant as _;
@@ -22,7 +24,15 @@ const LOGGED_CHANGE: Duration = Duration::from_millis(20);
 
 /// What elections need of a replica, or of a controller of the simulation.
 pub trait Elector: Sync {
-    type Config: RaftTypeConfig<NodeId = u64, Term = u64, LeaderId = LeaderId, Vote = Vote>;
+    type Config: RaftTypeConfig<
+            NodeId = u64,
+            Node = Member,
+            Term = u64,
+            LeaderId = LeaderId,
+            Vote = Vote,
+            Membership = Membership,
+            MembershipEdit = JointChange,
+        >;
     type Machine: RaftStateMachine<Self::Config>;
 
     fn raft(&self) -> &Raft<Self::Config, Self::Machine>;
@@ -34,6 +44,10 @@ pub trait Elector: Sync {
 
     /// Sends a pulse to `member`, and returns its response.
     fn exchange(&self, member: u64, pulse: Pulse) -> impl Future<Output = Option<Pulse>> + Send;
+
+    /// Sends `member` a probe of at least `bytes`, and waits without a limit. Returns how long the response took
+    /// once a connection was open, or none if the connection fails. A member of an earlier protocol passes without a probe.
+    fn probe(&self, member: u64, bytes: usize) -> impl Future<Output = Option<Duration>> + Send;
 
     /// Asks the member that the request names to stand for election. Returns whether it has agreed.
     fn ask_to_lead(&self, request: TransferLeaderRequest<Self::Config>) -> impl Future<Output = bool> + Send;
@@ -81,12 +95,11 @@ fn stable_index(elector: &impl Elector) -> u64 {
 /// Never returns.
 pub async fn run<E: Elector>(elector: &E) {
     let (election, raft) = (elector.election(), elector.raft());
-    let (timing, mut server) = (election.timing, raft.server_metrics());
+    let (timing, mut role) = (election.timing, RoleChanges::of(raft));
     let (mut decider, mut log, mut in_flight) =
         (Decider::new(timing), Log::default(), FuturesUnordered::new());
     let (mut due, mut silent_due, mut known) = (election.now(), election.now(), Vec::new());
     loop {
-        server.borrow_and_update();
         let (now, (own, others)) = (election.now(), own(elector));
         let stalled = Some(now.saturating_sub(due)).filter(|late| *late > timing.interval());
         if stalled.is_some() {
@@ -94,7 +107,8 @@ pub async fn run<E: Elector>(elector: &E) {
         }
         election.peers().expire(now, stalled.unwrap_or_default());
         let links = election.links();
-        let Decision { pulse, leader, action } = decider.decide(now, &own, &links);
+        let Decision { pulse, leader, action } =
+            decider.decide(now, &own, &own.voters.usable(own.id, links.clone()));
         let heard = election.peers().pulses().map(|(id, _)| id).collect();
         let outlook = Outlook { role: pulse.role, leader, heard };
         let (pulse, is_news) = publish(elector, pulse, &outlook);
@@ -103,8 +117,13 @@ pub async fn run<E: Elector>(elector: &E) {
         let (is_due, is_silent_due) = (now >= due, now >= silent_due);
         for member in others.iter().copied() {
             let is_heard = outlook.heard.contains(&member);
-            if (is_heard && (is_due || is_news)) || (!is_heard && is_silent_due) || !known.contains(&member) {
+            let is_its_turn = if is_heard { is_due } else { is_silent_due };
+            // News goes to silent members at once too. They may still hear this one, and follow it as their leader.
+            if is_news || is_its_turn || !known.contains(&member) {
                 in_flight.push(exchange(elector, member, pulse.clone()).boxed());
+            }
+            if !known.contains(&member) {
+                in_flight.push(keep_probing(elector, member).boxed());
             }
         }
         match action {
@@ -137,7 +156,7 @@ pub async fn run<E: Elector>(elector: &E) {
             biased;
             () = work => {}
             () = election.news.notified() => {}
-            Ok(()) = server.changed() => {}
+            Ok(()) = role.changed() => {}
             () = E::Config::sleep(due - now) => {}
         }
     }
@@ -163,6 +182,72 @@ async fn exchange<E: Elector>(elector: &E, member: u64, pulse: Pulse) {
         Some(response) => election.hear(member, response, Some(sent.elapsed())),
         None => election.peers().fail(member, election.now()),
     }
+}
+
+/// Probes the link to `member` for as long as that is a member.
+async fn keep_probing<E: Elector>(elector: &E, member: u64) {
+    let (election, mut prober) = (elector.election(), Prober::default());
+    let metrics = elector.raft().metrics();
+    let is_member = || metrics.borrow_watched().membership_config.membership().get_node(&member).is_some();
+    while is_member() {
+        E::Config::sleep(election.timing.probe() / 2).await;
+        let cause = probe(elector, member, &mut prober).await;
+        if election.peers().set_narrow(member, prober.is_narrow) {
+            election.news.notify_one();
+            match cause {
+                Some(cause) => tracing::warn!(member, "large messages do not reach a member: {cause}"),
+                None => tracing::info!(member, "large messages reach a member again"),
+            }
+        }
+    }
+    election.peers().set_narrow(member, false);
+}
+
+/// Sends a small probe if the member is linked, and a large one if `prober` wants it. Returns the likely cause if one is late.
+async fn probe<E: Elector>(elector: &E, member: u64, prober: &mut Prober) -> Option<&'static str> {
+    let (election, within) = (elector.election(), elector.election().timing.probe());
+    let round_trip = election.links().get(&member)?.round_trip;
+    let pulse_round_trip = || async move {
+        let (pulse, sent) = (election.own().clone(), E::Config::now());
+        elector.exchange(member, pulse).await.map(|_| sent.elapsed())
+    };
+    let is_overtaken = async {
+        wait_running(elector, member, within + round_trip * SMALL_TRIPS).await
+            && pulse_round_trip().await.is_some()
+    };
+    let took = tokio::select! {
+        biased;
+        took = elector.probe(member, SMALL_BYTES) => took?,
+        is_overtaken = is_overtaken => {
+            prober.is_narrow |= is_overtaken;
+            return is_overtaken.then_some("its link seems to drop large packets; check the MTU");
+        }
+    };
+    let needs_narrow = election.own().quorum == Some(election.timing.response());
+    if !prober.small_arrived(election.now(), took, round_trip, needs_narrow) {
+        return None;
+    }
+    // Measured now: the median lags behind a new delay, and the large probe will fill the link's queue.
+    let round_trip = pulse_round_trip().await?;
+    let is_in_time = tokio::select! {
+        biased;
+        took = elector.probe(member, LARGE_BYTES) => took.map(|_| true)?,
+        // On a slow link the probe itself may silence the member, so silence is no excuse here.
+        _ = wait_running(elector, member, within + round_trip * LARGE_TRIPS) => false,
+    };
+    prober.large_ended(election.now(), is_in_time, round_trip);
+    (!is_in_time).then_some("its link has too little bandwidth, or loses many packets")
+}
+
+/// Waits for so much time in which this process runs. Returns whether `member` was linked throughout.
+async fn wait_running<E: Elector>(elector: &E, member: u64, time: Duration) -> bool {
+    let (election, mut was_linked) = (elector.election(), true);
+    let step = election.timing.interval();
+    for _ in 0..time.as_micros().div_ceil(step.as_micros()) {
+        E::Config::sleep(step).await;
+        was_linked &= election.links().contains_key(&member);
+    }
+    was_linked
 }
 
 /// Stands for election, unless this member has voted in a later term than `term` meanwhile.

@@ -1,6 +1,6 @@
 //! What the election's task shares with the rest of a replica.
 
-use super::peers::{Links, Peers};
+use super::failure_detector::{Links, Peers};
 use super::pulse::{Pulse, Role};
 use super::timing::Timing;
 use parking_lot::{Mutex, MutexGuard};

@@ -39,6 +39,11 @@ impl Timing {
         (self.0 * 3).max(Duration::from_millis(1_500))
     }
 
+    /// How long a probe may take, apart from round trips. Half of this passes between two probes.
+    pub fn probe(self) -> Duration {
+        self.response() * 2 / 3
+    }
+
     /// A leader gives way when no quorum has acknowledged an append that is younger than this. It is openraft's leader lease.
     pub fn lease(self) -> Duration {
         self.response() * 4 / 3

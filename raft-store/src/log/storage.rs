@@ -7,7 +7,6 @@ use super::writer::Op;
 use crate::raft::encoding::encode_entry;
 use crate::raft::types::{LogEntry, LogId, TypeConfig, Vote};
 use crate::system::files::io_error;
-use futures::{Stream, TryStreamExt};
 use holdfast_types::planted::{Bug, planted};
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use openraft::{OptionalSend, entry::RaftEntry};
@@ -76,24 +75,6 @@ impl RaftLogReader<TypeConfig> for LogStore {
         } else {
             Vec::new()
         })
-    }
-
-    /// In pieces, so that applying a long committed range after a restart needs bounded memory.
-    async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
-        &mut self,
-        range: RB,
-    ) -> impl Stream<Item = io::Result<LogEntry>> + OptionalSend {
-        let (start, end) = bounds(&range);
-        let pieces = futures::stream::try_unfold((self.clone(), start), move |(log, at)| async move {
-            if at >= end {
-                return Ok::<_, io::Error>(None);
-            }
-            let piece = log.read_aside(at, end, READ_ENTRIES_MAX, READ_BYTES_MAX).await?;
-            let Some(last) = piece.last() else { return Ok(None) };
-            let next = last.log_id.index + 1;
-            Ok(Some((futures::stream::iter(piece.into_iter().map(Ok::<_, io::Error>)), (log, next))))
-        });
-        Box::pin(pieces.try_flatten())
     }
 }
 

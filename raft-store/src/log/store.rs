@@ -15,7 +15,7 @@ use super::tables::{
 };
 use super::tail::Tail;
 use super::writer::{BeforePurge, Op, Shared, write_batch};
-use crate::member::naming::{Disk, Naming};
+use crate::identity::naming::{Disk, Naming};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogEntry, LogId, Vote};

@@ -1,6 +1,6 @@
 //! The tables of the log's database, and what is read of them at the start.
 
-use crate::member::naming::{Disk, DiskIdentity, Starts};
+use crate::identity::naming::{Disk, DiskIdentity, Starts};
 use crate::raft::encoding::decode_entry;
 use crate::raft::types::{LogEntry, LogId};
 use crate::rocksdb::database::Database;

@@ -2,7 +2,7 @@
 
 use super::tables::{CF_LOG, CF_META, KEY_COMMITTED, KEY_PURGED, KEY_VOTE, index_key};
 use super::tail::Tail;
-use crate::member::naming::{Disk, Naming};
+use crate::identity::naming::{Disk, Naming};
 use crate::raft::encoding::{WireLogId, WireVote};
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogId, TypeConfig, Vote};

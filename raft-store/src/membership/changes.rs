@@ -3,8 +3,9 @@
 use super::hand_over::hand_over;
 use super::reachability::{answer_as_follower, ask_followers, check_leads_to};
 use crate::api::{MemberChange, MemberChanged, MemberError, MemberRole};
-use crate::member::naming::{CHOSEN_IDS, MEMBERS_MAX};
-use crate::raft::types::{LogId, Member};
+use crate::election::run::Elector;
+use crate::identity::naming::{CHOSEN_IDS, MEMBERS_MAX};
+use crate::raft::types::{JointChange, LogId, Member};
 use crate::replica::Replica;
 use crate::transport::client::{Identified, ask, dial};
 use crate::transport::hello::lacks_level;
@@ -14,7 +15,7 @@ use holdfast_core::records::MemberIdsRecord;
 use holdfast_types::address::check_host_port;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
-use openraft::{ChangeMembers, Membership, Precondition};
+use openraft::{ChangeMembers, Membership, Precondition, RaftMetrics};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -248,16 +249,21 @@ pub async fn majority_remains(
     let mut watched = replica.raft.metrics();
     let asked = Instant::now();
     let until = asked + replica.election.timing.response();
+    let links = replica.election.links();
     loop {
         let now = watched.borrow_and_update().clone();
-        // While checksums differ no unconfirmed snapshot is sent. A voter that needs one answers, but can acknowledge
-        // no entry.
         let purged = now.purged.map_or(0, |at| at.index);
         let follows = |voter: &u64| {
             let matched = now.replication.as_ref().and_then(|all| all.get(voter).copied().flatten());
-            *voter == replica.id()
-                || !replica.checksums.is_contested()
-                || matched.is_some_and(|at| at.index >= purged)
+            let matched = matched.map(|at| at.index);
+            // A voter whose disk hangs still responds to heartbeats, but does not acknowledge the entries that it has received.
+            let received = links.get(voter).and_then(|link| link.pulse.last_log);
+            let has_stored =
+                received.is_none_or(|end| end.term != now.current_term || matched >= Some(end.index));
+            // While checksums differ no unconfirmed snapshot is sent. A voter that needs one answers, but can acknowledge
+            // no entry.
+            let can_catch_up = !replica.checksums.is_contested() || matched >= Some(purged);
+            *voter == replica.id() || (has_stored && can_catch_up)
         };
         let answers = |voter: &u64| replica.answers_within(&now, *voter, asked.elapsed()) && follows(voter);
         let answering = remaining.iter().copied().filter(answers).collect();
@@ -272,17 +278,40 @@ fn check_addr(peer_addr: &str) -> Result<(), MemberError> {
     check_host_port("peer_addr", peer_addr).map_err(|error| MemberError::invalid(error.field, error.problem))
 }
 
-/// Proposes one change. Removed voters leave the membership and do not become learners.
+/// Proposes one change, and then the end of the joint membership if it has led to one. Removed voters leave the membership and do
+/// not become learners. The caller bounds the wait. Shared with the simulation.
+pub async fn change_jointly<E: Elector>(
+    leader: &E,
+    mut change: ChangeMembers<u64, Member>,
+    mut on_top_of: Option<LogId>,
+) -> Result<(), RaftError<E::Config, ClientWriteError<E::Config>>> {
+    // openraft refuses a change until the leader has committed an entry of its own term.
+    let is_settled = |now: &RaftMetrics<E::Config>| {
+        let committed: Option<LogId> = now.local_committed;
+        !now.state.is_leader() || committed.is_some_and(|at| at.leader_id.term == now.current_term)
+    };
+    let (raft, mut metrics) = (leader.raft(), leader.raft().metrics());
+    // If openraft has stopped, the proposal says so.
+    let _ = metrics.wait_until(is_settled).await;
+    loop {
+        let precondition = Precondition::LastMembershipLogId { last_membership_log_id: on_top_of };
+        let written = raft.change_membership_if(JointChange(change), false, [precondition]).await?;
+        if written.membership.as_ref().is_none_or(|made| made.get_joint_config().len() == 1) {
+            return Ok(());
+        }
+        (change, on_top_of) = (ChangeMembers::AddVoterIds(BTreeSet::new()), Some(written.log_id));
+    }
+}
+
+/// As [`change_jointly`], within a deadline.
 pub async fn write(
     replica: &Replica,
     change: ChangeMembers<u64, Member>,
     on_top_of: Option<LogId>,
 ) -> Result<(), MemberError> {
     tracing::info!(%change, "changing the membership");
-    let precondition = Precondition::LastMembershipLogId { last_membership_log_id: on_top_of };
-    let written = replica.raft.change_membership_if(change, false, [precondition]);
-    match tokio::time::timeout(STEP_DEADLINE, written).await {
-        Ok(Ok(_)) => Ok(()),
+    match tokio::time::timeout(STEP_DEADLINE, change_jointly(replica, change, on_top_of)).await {
+        Ok(Ok(())) => Ok(()),
         Err(_) => Err(MemberError::OutcomeUnknown("it was not committed in time".into())),
         Ok(Err(RaftError::APIError(error))) => Err(match error {
             // The first of two steps may have been made; the next leader completes the change.
@@ -303,7 +332,7 @@ pub async fn write(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::member::naming::DiskIdentity;
+    use crate::identity::naming::DiskIdentity;
 
     #[test]
     fn a_learner_is_no_voter_until_its_promotion_has_ended() {

@@ -1,9 +1,9 @@
 //! What a member does about the membership by itself: the leader promotes learners and completes joint memberships.
 
 use super::changes::write;
-use crate::raft::types::Member;
+use crate::raft::role_changes::RoleChanges;
+use crate::raft::types::{Member, Membership};
 use crate::replica::Replica;
-use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{ChangeMembers, RaftMetrics, RaftTypeConfig};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -78,11 +78,11 @@ impl Step {
 /// Shared with the simulation.
 pub fn next_of<C>(metrics: &RaftMetrics<C>, answers: &dyn Fn(u64) -> bool) -> Step
 where
-    C: RaftTypeConfig<NodeId = u64, Node = Member>,
+    C: RaftTypeConfig<NodeId = u64, Node = Member, Membership = Membership>,
 {
     let effective = &metrics.membership_config;
     let membership = effective.membership();
-    let learners: Vec<u64> = membership.learner_ids().collect();
+    let learners: Vec<u64> = membership.non_write_voter_ids().collect();
     let voters: Vec<u64> = membership.voter_ids().collect();
     let matched = |id: u64| {
         let at = metrics.replication.as_ref().and_then(|all| all.get(&id)?.as_ref());
@@ -99,7 +99,7 @@ where
     })
 }
 
-/// Keeps [`crate::known::standing::Standing`] current and does what a leader owes to its members, until the replica stops.
+/// Keeps [`crate::cluster_view::standing::Standing`] current and does what a leader owes to its members, until the replica stops.
 /// The first never waits for the second, because a change that the second waits for may need the members that the
 /// first publishes.
 pub async fn run(replica: Arc<Replica>) {
@@ -107,15 +107,15 @@ pub async fn run(replica: Arc<Replica>) {
 }
 
 async fn keep_current(replica: &Replica) {
-    let mut server = replica.raft.server_metrics();
+    let mut role = RoleChanges::of(&replica.raft);
     let mut applied = replica.endpoint.standing.applied_changes();
     loop {
         // The change is marked as seen before the value is read, so that no change is missed.
-        let in_force = server.borrow_and_update().membership_config.clone();
         applied.mark_unchanged();
-        replica.endpoint.keep_current(&in_force, replica.leads(&replica.metrics()));
+        let metrics = replica.metrics();
+        replica.endpoint.keep_current(&metrics.membership_config, replica.leads(&metrics));
         tokio::select! {
-            changed = server.changed() => if changed.is_err() { return },
+            changed = role.changed() => if changed.is_err() { return },
             changed = applied.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(LOOK_EVERY) => {}
             () = replica.life.cancel.cancelled() => return,
@@ -124,14 +124,13 @@ async fn keep_current(replica: &Replica) {
 }
 
 async fn do_duties(replica: &Replica) {
-    let mut server = replica.raft.server_metrics();
+    let mut role = RoleChanges::of(&replica.raft);
     loop {
-        server.borrow_and_update();
         if let Ok(_alone) = replica.changing.try_lock() {
             lead(replica).await;
         }
         tokio::select! {
-            changed = server.changed() => if changed.is_err() { return },
+            changed = role.changed() => if changed.is_err() { return },
             () = tokio::time::sleep(LOOK_EVERY) => {}
             () = replica.life.cancel.cancelled() => return,
         }

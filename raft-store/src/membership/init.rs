@@ -14,7 +14,7 @@
 //! writes the initial membership. If others could, a member that had lost its disk could write it a second time.
 
 use super::waiting::{Shared, Waiting};
-use crate::member::naming::{
+use crate::identity::naming::{
     CHOSEN_IDS, CHOSEN_IDS_LEVEL, DiskIdentity, Founding, MEMBERS_MAX, Naming, founders, with_max_ttl,
 };
 use crate::transport::client::{Identified, ask};

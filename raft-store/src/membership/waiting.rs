@@ -5,11 +5,11 @@
 //! the init can be repeated.
 
 use crate::api::{OpenError, StoreConfig, storage};
+use crate::cluster_view::checksums::Checksums;
 use crate::data_dir::lock::lock_whole_dir;
-use crate::known::checksums::Checksums;
+use crate::identity::address::host;
+use crate::identity::naming::Naming;
 use crate::log::store::LogStore;
-use crate::member::address::host;
-use crate::member::naming::{DiskIdentity, Naming};
 use crate::raft::stamper::Stamper;
 use crate::transport::certificates;
 use crate::transport::frames::reply;
@@ -120,11 +120,6 @@ impl Waiting {
     /// A handle for callers that may outlive the waiting, such as requests.
     pub fn downgrade(&self) -> WeakWaiting {
         WeakWaiting { shared: Arc::downgrade(&self.shared) }
-    }
-
-    /// Identity of this process's disk.
-    pub fn identity(&self) -> DiskIdentity {
-        self.shared.log.disk().identity
     }
 
     /// Whether a running cluster has looked for one of its members at this address.

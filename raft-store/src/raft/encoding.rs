@@ -1,7 +1,7 @@
 //! Bytes of what openraft gives us: entries, votes, memberships. Our own structures with bincode behind a version byte,
 //! because openraft promises no stable format of its own types.
 
-use crate::member::naming::DiskIdentity;
+use crate::identity::naming::DiskIdentity;
 use crate::raft::types::{
     CommittedLeader, LeaderId, LogEntry, LogId, Member, Payload, Proposed, SnapshotMeta, StoredMembership,
     Vote,
@@ -85,6 +85,9 @@ impl TryFrom<WireMembership> for Membership<u64, Member> {
     fn try_from(wire: WireMembership) -> Result<Self, StateError> {
         if wire.configs.is_empty() && wire.nodes.is_empty() {
             return Ok(Membership::default());
+        }
+        if wire.configs.iter().any(BTreeSet::is_empty) {
+            return Err(StateError::Damaged("a membership has an empty set of voters".into()));
         }
         let member = |(id, (peer_addr, identity))| (id, Member { peer_addr, identity });
         let nodes: BTreeMap<u64, Member> = wire.nodes.into_iter().map(member).collect();
@@ -230,6 +233,12 @@ mod tests {
                 assert!(decode_entry(42, &bytes.slice(..cut)).is_err());
             }
         }
+    }
+
+    #[test]
+    fn a_membership_with_an_empty_set_of_voters_is_damaged() {
+        let wire = WireMembership { configs: vec![BTreeSet::new()], nodes: BTreeMap::new() };
+        assert!(matches!(Membership::<u64, Member>::try_from(wire), Err(StateError::Damaged(_))));
     }
 
     #[test]

@@ -31,10 +31,10 @@ impl Lane {
     pub fn of(command: &Command) -> Self {
         match command {
             Command::Acquire(_)
-            | Command::AcquireFor { .. }
-            | Command::AcquireConfined { .. }
             | Command::Start(_)
             | Command::PutTemplate { .. }
+            | Command::TryTemplate { .. }
+            | Command::RollBack { .. }
             | Command::Keep { .. }
             | Command::Lock(_)
             | Command::Claim { .. }
@@ -45,6 +45,11 @@ impl Lane {
             Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
             _ => Self::Renewals,
         }
+    }
+
+    /// Whether its proposals can be large although no key depends on their speed.
+    pub fn is_bulky(self) -> bool {
+        matches!(self, Self::Lists | Self::Reports | Self::Requests)
     }
 
     /// The lane of a command in a batch: one of the first three.
@@ -96,7 +101,7 @@ impl Budget {
 mod tests {
     use super::*;
     use futures::FutureExt;
-    use holdfast_core::command::{Acquire, Listed, Lock, LockToken, Renew};
+    use holdfast_core::command::{Listed, Lock, LockToken, Renew};
     use holdfast_types::{KeyConfig, TerminationKind, TerminationReason};
 
     #[test]
@@ -105,7 +110,7 @@ mod tests {
             (KeyConfig::default(), LockToken { namespace: "".into(), name: "k".into(), token: 1 });
         let (kind, reason) = (TerminationKind::Soft, TerminationReason::External);
         for command in [
-            Command::Acquire(Box::new(Acquire { key: key.clone(), is_generated: false, spawn: None })),
+            Command::Acquire(Box::default()),
             Command::Lock(Lock { key, holder: "h".into(), expiry_ms: None }),
             Command::Unlock(held.clone()),
             Command::Terminate { backend_id: "b".into(), kind, reason },

@@ -2,8 +2,10 @@
 
 pub mod encoding;
 pub mod lanes;
+pub mod lease;
 pub mod proposal_queue;
 pub mod responder;
+pub mod role_changes;
 pub mod stamper;
 #[cfg(test)]
 mod storage_suite_test;

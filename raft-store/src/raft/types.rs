@@ -1,6 +1,6 @@
 //! The types that openraft is configured with. An entry gets its time in [`LogEntry::new`], and nowhere else.
 
-use crate::member::naming::DiskIdentity;
+use crate::identity::naming::DiskIdentity;
 use crate::raft::responder::ProposalResponder;
 use crate::raft::stamper::Stamper;
 use bytes::Bytes;
@@ -8,8 +8,11 @@ use holdfast_core::apply::Tally;
 use holdfast_core::command::Stamp;
 use holdfast_core::outcome::Outcome;
 use openraft::entry::{EntryPayload, RaftEntry};
+use openraft::errors::MembershipError;
 use openraft::impls::leader_id_std;
-use openraft::{Membership, RaftTypeConfig};
+use openraft::membership::{RaftMembership, RaftMembershipEdit};
+use openraft::{ChangeMembers, RaftTypeConfig};
+use std::convert::Infallible;
 use std::fmt;
 use std::sync::Arc;
 
@@ -21,9 +24,10 @@ mod leader_id_std_committed {
 pub type LeaderId = leader_id_std::LeaderId<u64, u64>;
 pub type LogId = openraft::LogId<CommittedLeader>;
 pub type Vote = openraft::impls::Vote<LeaderId>;
-pub type Payload = EntryPayload<Proposed, u64, Member>;
-pub type StoredMembership = openraft::StoredMembership<CommittedLeader, u64, Member>;
-pub type SnapshotMeta = openraft::storage::SnapshotMeta<CommittedLeader, u64, Member>;
+pub type Membership = openraft::Membership<u64, Member>;
+pub type Payload = EntryPayload<Proposed, Membership>;
+pub type StoredMembership = openraft::StoredMembership<CommittedLeader, Membership>;
+pub type SnapshotMeta = openraft::storage::SnapshotMeta<CommittedLeader, Membership>;
 
 /// openraft's type configuration.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq, Ord, PartialOrd)]
@@ -37,6 +41,8 @@ impl RaftTypeConfig for TypeConfig {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = JointChange;
     type Payload = Payload;
     type Entry = LogEntry;
     type AsyncRuntime = openraft::impls::TokioRuntime;
@@ -63,6 +69,27 @@ pub struct Member {
 impl fmt::Display for Member {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.peer_addr)
+    }
+}
+
+/// A change of the membership that leads to a joint one if it changes the voters. openraft alone would add or remove one voter
+/// in a single step, which released members never take, and which the model does not check.
+#[derive(Debug)]
+pub struct JointChange(pub ChangeMembers<u64, Member>);
+
+impl fmt::Display for JointChange {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(&self.0, f)
+    }
+}
+
+impl RaftMembershipEdit<Membership> for JointChange {
+    type Error = Infallible;
+
+    fn apply(self, now: &Membership, retain: bool) -> Result<Membership, MembershipError<u64, Infallible>> {
+        let goal = self.0.apply(now, retain)?;
+        let keeps_voters = now.get_joint_config().last() == goal.get_joint_config().last();
+        Ok(if keeps_voters { goal } else { now.joint_with(&goal) })
     }
 }
 
@@ -155,7 +182,7 @@ impl RaftEntry for LogEntry {
     type Payload = Payload;
 
     /// openraft calls this on the leader alone, synchronously and in log order, when it appends a proposal
-    /// (alpha.37, `engine/handler/leader_handler`), so this is where the entry gets its time: by the term in which it
+    /// (`engine/handler/leader_handler`), so this is where the entry gets its time: by the term in which it
     /// is appended, never by the one in which it was proposed. Blank and membership entries are never stamped, and
     /// decoders build the entry literally.
     fn new(log_id: LogId, mut payload: Payload) -> Self {
@@ -171,11 +198,7 @@ impl RaftEntry for LogEntry {
         (&self.log_id.leader_id, self.log_id.index)
     }
 
-    fn set_log_id(&mut self, new: LogId) {
-        self.log_id = new;
-    }
-
-    fn get_membership(&self) -> Option<Membership<u64, Member>> {
+    fn get_membership(&self) -> Option<Membership> {
         match &self.payload {
             EntryPayload::Membership(membership) => Some(membership.clone()),
             _ => None,
@@ -186,6 +209,7 @@ impl RaftEntry for LogEntry {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::collections::BTreeMap;
     use std::sync::atomic::Ordering;
 
     fn stamp(stamper: &Arc<Stamper>, term: u64) -> Stamp {
@@ -216,6 +240,23 @@ mod tests {
         stamper.last_in_log_ms.store(9_000, Ordering::Release);
         let entry = LogEntry::new(LogId { leader_id: CommittedLeader::new(3), index: 2 }, queued);
         assert_eq!(entry.stamp().unwrap().cluster_time_ms, 9_000);
+    }
+
+    #[test]
+    fn only_a_change_of_the_voters_leads_to_a_joint_membership() {
+        let of = |configs: &[&[u64]], nodes: &[u64]| {
+            let configs = configs.iter().map(|ids| ids.iter().copied().collect()).collect();
+            let nodes: BTreeMap<u64, Member> = nodes.iter().map(|id| (*id, Member::default())).collect();
+            Membership::new(configs, nodes).unwrap()
+        };
+        let after = |now: &Membership, change| JointChange(change).apply(now, false).unwrap();
+        let two = of(&[&[1, 2]], &[1, 2, 3]);
+        assert_eq!(after(&two, ChangeMembers::RemoveNodes([3].into())), of(&[&[1, 2]], &[1, 2]));
+        let joins = after(&two, ChangeMembers::AddVoterIds([3].into()));
+        assert_eq!(joins, of(&[&[1, 2], &[1, 2, 3]], &[1, 2, 3]));
+        let leaves = after(&two, ChangeMembers::RemoveVoters([2].into()));
+        assert_eq!(leaves, of(&[&[1, 2], &[1]], &[1, 2, 3]));
+        assert_eq!(after(&leaves, ChangeMembers::AddVoterIds([].into())), of(&[&[1]], &[1, 3]));
     }
 
     #[test]

@@ -69,7 +69,8 @@ mod tests {
     #[test]
     fn a_database_that_is_dropped_during_the_exit_aborts_nothing() {
         let dir = tempfile::tempdir().unwrap();
-        *DROPPED_LAST.lock().unwrap() = Some(DB::open_default(dir.path()).unwrap().into());
+        let options = crate::rocksdb::options::db_options(rocksdb::DBRecoveryMode::PointInTime).unwrap();
+        *DROPPED_LAST.lock().unwrap() = Some(DB::open(&options, dir.path()).unwrap().into());
     }
 
     #[test]

@@ -25,6 +25,9 @@ pub fn db_options(recovery: rocksdb::DBRecoveryMode) -> io::Result<Options> {
     options.set_paranoid_checks(true);
     options.set_max_log_file_size(NOTES_BYTES_MAX);
     options.set_keep_log_file_num(NOTES_FILES_MAX);
+    // Their timer thread reads tables that C++ destroys at the exit, which crashes a process whose database is still open.
+    options.set_stats_dump_period_sec(0);
+    options.set_stats_persist_period_sec(0);
     options.set_max_manifest_file_size(MANIFEST_BYTES_MAX);
     // A database has one flush and one compaction at a time. The process gets one thread for flushes and two for compactions:
     // the log's files must leave level 0 even while the state compacts for long.

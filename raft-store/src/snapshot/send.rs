@@ -1,6 +1,6 @@
 //! Sends a snapshot: its description, then the files from where the receiver has stopped.
 
-use crate::known::checksums::Checksums;
+use crate::cluster_view::checksums::Checksums;
 use crate::raft::types::Vote;
 use crate::snapshot::build::SnapshotOf;
 use crate::snapshot::messages::{

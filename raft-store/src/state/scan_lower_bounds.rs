@@ -18,11 +18,17 @@
 use holdfast_core::kv::Table;
 use parking_lot::{Mutex, MutexGuard};
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Known {
     /// Odd while something is being written.
     generation: u64,
     bounds: [Vec<u8>; Table::ALL.len()],
+}
+
+impl Default for Known {
+    fn default() -> Self {
+        Self { generation: 0, bounds: Table::ALL.map(|_| Vec::new()) }
+    }
 }
 
 #[derive(Debug, Default)]

@@ -4,14 +4,12 @@
 use crate::replica::Replica;
 use crate::system::boot_clock::{boot_ms, wall_ms};
 use crate::transport::wire::ProposeRefusal;
-use bytes::Bytes;
-use holdfast_core::codec::{FORMAT_LEVEL_FIRST, encode};
+use holdfast_core::codec::FORMAT_LEVEL_FIRST;
 use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::{CHECKSUM_EVERY, KEY_EVENTS_KEPT_DEFAULT, TERMINATED_KEEP_MS_DEFAULT};
 use holdfast_core::view::View;
 use openraft::async_runtime::watch::WatchReceiver;
-use openraft::{RaftMetrics, RaftTypeConfig};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -131,16 +129,9 @@ async fn look(replica: &Arc<Replica>, last_applied: &mut (u64, u64)) -> Result<(
     Ok(())
 }
 
-/// Whether entries are missing between the snapshot and the log. A follower can apply entries before its own log has them; if it
-/// crashes then, openraft begins the log after the state and keeps the older snapshot. As a leader it would send that snapshot
-/// again and again, and no member that is behind could catch up. Shared with the simulation, which found it.
-pub fn needs_newer_snapshot<C: RaftTypeConfig>(metrics: &RaftMetrics<C>) -> bool {
-    metrics.snapshot < metrics.purged
-}
-
 /// Asks for a snapshot when the log has grown by many bytes since the last one, because entries can be few and large;
 /// openraft counts only entries. `last` is the last snapshot's index, and the bytes that had been appended when it
-/// was first seen. Also asks for one if [`needs_newer_snapshot`].
+/// was first seen.
 async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
     let index = replica.storage.snapshots.index();
     let appended = replica.storage.log.appended_bytes();
@@ -153,9 +144,8 @@ async fn bound_log(replica: &Replica, last: &mut (u64, u64)) {
         }
         *last = (index, appended);
     }
-    let metrics = replica.metrics();
-    replica.storage.snapshots.transfers.set_purged(metrics.purged.map_or(0, |at| at.index));
-    if needs_newer_snapshot(&metrics) || appended - last.1 >= LOG_BYTES_PER_SNAPSHOT {
+    replica.storage.snapshots.transfers.set_purged(replica.metrics().purged.map_or(0, |at| at.index));
+    if appended - last.1 >= LOG_BYTES_PER_SNAPSHOT {
         last.1 = appended;
         // A replica that is stopping needs none.
         let _ = replica.raft.trigger().snapshot().await;
@@ -202,7 +192,7 @@ fn now_ms(replica: &Replica, term: u64) -> u64 {
 /// retention and format level are those that the restore has recorded.
 fn form(replica: &Replica) -> Command {
     let founding = replica.naming.founding.as_ref();
-    let form = FormCluster {
+    Command::FormCluster(FormCluster {
         cluster_id: replica.naming.cluster_id.clone(),
         token_secret: rand::random(),
         lease: founding.map_or_else(Default::default, |founding| founding.lease),
@@ -211,15 +201,12 @@ fn form(replica: &Replica) -> Command {
         key_events_kept: founding.map_or(KEY_EVENTS_KEPT_DEFAULT, |founding| founding.key_events_kept),
         format_level: founding.map_or(FORMAT_LEVEL_FIRST, |founding| founding.format_level),
         admin_digest: founding.and_then(|founding| founding.admin_digest.clone()),
-    };
-    match founding.and_then(|founding| founding.max_ttl_ms()) {
-        Some(max_ttl_ms) => Command::FormWithCeiling { form, max_ttl_ms },
-        None => Command::FormCluster(form),
-    }
+        max_ttl_ms: founding.and_then(|founding| founding.max_ttl_ms()),
+    })
 }
 
 async fn propose(replica: &Arc<Replica>, command: Command, anchor_ms: Option<u64>) -> bool {
-    let bytes = Bytes::from(encode(&Proposal { command, idempotency: None }));
+    let bytes = replica.encode(&Proposal { command, idempotency: None });
     match replica.write_entry(bytes, anchor_ms, PROPOSE_DEADLINE).await {
         Ok(_) => true,
         Err(ProposeRefusal::NotLeader) => false,

@@ -7,7 +7,7 @@
 //! accepts the new one soon afterwards.
 
 use super::wire::{Greeting, Refusal};
-use crate::member::address::{MemberAddrs, host};
+use crate::identity::address::{MemberAddrs, host};
 use holdfast_core::codec::{decode_small, encode};
 use holdfast_tls::CertificateDer;
 

@@ -4,11 +4,11 @@ use super::certificates;
 use super::contacts::Problem;
 use super::endpoint::Endpoint;
 use super::frames::{Frames, HELLO_TIMEOUT};
-use super::opening::{OpenError, open};
+use super::opening::{OpenError, open, open_member};
 use super::wire::{Bind, Greeting, Mode, Opening, OpeningReply, Refusal, Reply, Request, Versions};
 use crate::election::pulse::Pulse;
-use crate::member::address::host;
-use crate::member::naming::{DiskIdentity, Naming};
+use crate::identity::address::host;
+use crate::identity::naming::{DiskIdentity, Naming};
 use crate::raft::types::Member;
 use crate::system::boot_clock::{boot_ms, since_ms};
 use crate::transport::protocol_1;
@@ -20,10 +20,10 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
-use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
@@ -62,25 +62,35 @@ pub struct Identified {
     pub versions: Versions,
 }
 
-/// Connects to a member, where the membership says it is or else as `node` says, and says hello.
+/// Connects to a member, where `node` says it is or where it was seen, and says hello.
 pub async fn connect(
     endpoint: &Endpoint,
     target: u64,
     node: &Member,
     mode: Mode,
 ) -> Result<Connection, String> {
-    let recorded = endpoint.standing.member(target);
-    dial(endpoint, target, recorded.as_ref().unwrap_or(node), mode).await
+    dial_with(endpoint, target, node, &endpoint.sightings.hints(target, &node.peer_addr), mode).await
 }
 
 /// Connects to exactly that address and says hello to that disk.
 pub async fn dial(endpoint: &Endpoint, target: u64, node: &Member, mode: Mode) -> Result<Connection, String> {
+    dial_with(endpoint, target, node, &[], mode).await
+}
+
+async fn dial_with(
+    endpoint: &Endpoint,
+    target: u64,
+    node: &Member,
+    hints: &[SocketAddr],
+    mode: Mode,
+) -> Result<Connection, String> {
     let addr = &node.peer_addr;
     let dial = endpoint.contacts.begin_dial();
     within_time(addr, async {
         let hello = endpoint.greeting(Opening::Hello(endpoint.hello(target, node, mode)));
         let names = certificates::names(&endpoint.me.cluster_id, target, [addr.as_str()]);
-        let opened = open(addr, endpoint.tls.as_ref(), names, &hello).await.map_err(|error| {
+        let opened = open_member((addr, hints), node.identity, endpoint.tls.as_ref(), &names, &hello).await;
+        let opened = opened.map_err(|error| {
             if let OpenError::Tls(why) = &error {
                 endpoint.contacts.dialled(target, dial, Some(Problem::Refuses(why.clone())));
             }
@@ -211,7 +221,7 @@ impl RpcClient {
         if self.live.lock().await.as_ref().is_some_and(|live| !live.closed.load(Ordering::Acquire)) {
             return false;
         }
-        let connected = TcpStream::connect(&self.node.peer_addr).await;
+        let connected = holdfast_resolver::connect(&self.node.peer_addr).await;
         connected.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
     }
 
@@ -346,8 +356,8 @@ mod tests {
     use super::super::frames::reply;
     use super::super::opening::Openings;
     use super::*;
-    use crate::known::standing::Standing;
-    use crate::member::naming::{Disk, Me, Starts};
+    use crate::cluster_view::standing::Standing;
+    use crate::identity::naming::{Disk, Me, Starts};
     use tokio::net::TcpListener;
     use tokio::sync::watch;
 

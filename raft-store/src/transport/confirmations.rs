@@ -1,8 +1,7 @@
 //! Proof that this member still led after a read began: a quorum has accepted appends that were sent later.
 //!
-//! openraft's ReadIndex does not prove that. It credits an answer to the newest request that ends at the answer's index, which
-//! may be an append without entries that was made after the answer. So a deposed leader could confirm a read by old answers.
-//! Here each answer counts for its own request alone.
+//! openraft's ReadIndex does not prove that here, because it also counts the responses that [`super::known_prefix`] gives in place
+//! of a follower. Only real responses are recorded here.
 
 use crate::raft::types::LogId;
 use parking_lot::Mutex;
@@ -25,11 +24,8 @@ pub struct Confirmations {
     accepted: Mutex<BTreeMap<u64, Moment>>,
     changed: Notify,
     /// The last term in which each member has voted for this one, and where its log ended then.
-    votes: Mutex<BTreeMap<u64, Voted>>,
+    votes: Mutex<BTreeMap<u64, (u64, Option<LogId>)>>,
 }
-
-/// A vote's term, the end of the voter's log, and whether no one has asked for that yet.
-type Voted = (u64, Option<LogId>, bool);
 
 impl Confirmations {
     /// A number above all earlier ones. Take it before an append is sent, and before openraft is asked for a read index.
@@ -50,14 +46,12 @@ impl Confirmations {
 
     /// `member` has granted its vote in `term`.
     pub fn record_vote(&self, member: u64, term: u64, last_log_id: Option<LogId>) {
-        self.votes.lock().insert(member, (term, last_log_id, true));
+        self.votes.lock().insert(member, (term, last_log_id));
     }
 
-    /// The end of that member's log when it granted its vote in `term`, and whether this is the first call for that vote.
-    pub fn log_of_voter(&self, member: u64, term: u64) -> Option<(LogId, bool)> {
-        let mut votes = self.votes.lock();
-        let (_, end, is_new) = votes.get_mut(&member).filter(|(voted_in, ..)| *voted_in == term)?;
-        Some(((*end)?, std::mem::take(is_new)))
+    /// The end of that member's log when it granted its vote in `term`.
+    pub fn log_of_voter(&self, member: u64, term: u64) -> Option<LogId> {
+        self.votes.lock().get(&member).filter(|(voted_in, _)| *voted_in == term).and_then(|(_, end)| *end)
     }
 
     fn has_quorum(&self, me: u64, since: Moment, voter_sets: &[BTreeSet<u64>]) -> bool {

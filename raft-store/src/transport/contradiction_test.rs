@@ -2,8 +2,8 @@
 //! when a majority has lost what it promised, so a stranger plays it here.
 
 use crate::api::StoreConfig;
-use crate::known::standing::Standing;
-use crate::member::naming::{Disk, DiskIdentity, Me, Starts};
+use crate::cluster_view::standing::Standing;
+use crate::identity::naming::{Disk, DiskIdentity, Me, Starts};
 use crate::membership::init::InitRequest;
 use crate::open::Opened;
 use crate::raft::encoding::{WireLogId, WireVote};

@@ -1,7 +1,7 @@
 //! The address book: the HTTP URL and the versions of each member, as it last announced them.
 
 use super::wire::Versions;
-use crate::member::naming::PEERS_KNOWN_MAX;
+use crate::identity::naming::PEERS_KNOWN_MAX;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use tokio::sync::watch;

@@ -88,8 +88,7 @@ impl EmptyAppendDelay {
     }
 
     fn note(&mut self, sent: &Request) {
-        let last = sent.entries.last().map_or(sent.prev_log_id, |entry| Some(entry.log_id));
-        self.sent = Some((last, sent.leader_commit));
+        self.sent = Some((sent.last_log_id(), sent.leader_commit));
     }
 }
 

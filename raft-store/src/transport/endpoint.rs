@@ -5,10 +5,11 @@ use super::confirmations::Confirmations;
 use super::contacts::{Contacts, Dial, Problem};
 use super::directory::Directory;
 use super::hello::{KnownSender, judge, lacks_level};
+use super::sightings::Sightings;
 use super::wire::{Greeting, Hello, Mode, OpeningReply, Refusal, Versions};
-use crate::known::standing::Standing;
-use crate::member::address::MemberAddrs;
-use crate::member::naming::{Disk, DiskIdentity, Me, Naming, PEERS_KNOWN_MAX, Start, Starts};
+use crate::cluster_view::standing::Standing;
+use crate::identity::address::MemberAddrs;
+use crate::identity::naming::{Disk, DiskIdentity, Me, Naming, PEERS_KNOWN_MAX, Start, Starts};
 use crate::raft::types::{Member, StoredMembership};
 use holdfast_tls::{CertificateDer, PeerTls};
 use parking_lot::Mutex;
@@ -29,6 +30,7 @@ pub struct Endpoint {
     /// Whether this member knows who has added it, and so by which names to check certificates.
     knows_members: watch::Sender<bool>,
     pub directory: Directory,
+    pub sightings: Sightings,
     pub contacts: Contacts,
     /// Who has accepted this member as its leader, and when.
     pub confirmations: Confirmations,
@@ -52,6 +54,7 @@ impl Endpoint {
             told_addrs: Mutex::default(),
             knows_members: watch::Sender::new(false),
             directory,
+            sightings: Sightings::default(),
             seen: watch::Sender::default(),
             refused: Mutex::default(),
             contacts: Contacts::default(),
@@ -88,17 +91,19 @@ impl Endpoint {
         }
     }
 
-    /// Greets another member. With TLS it also tells who the members are.
+    /// Greets another member, and tells it where members were seen. With TLS it also tells who the members are.
     pub fn greeting<T>(&self, content: T) -> Greeting<T> {
         let mut greeting = Greeting::new(content);
+        self.sightings.report(&mut greeting);
         if self.tls.is_some() {
             certificates::tell(&mut greeting, &self.standing.committed_addrs());
         }
         greeting
     }
 
-    /// Learns who the members are from the greeting of a member whose certificate was checked.
+    /// Learns who and where the members are from the greeting of a member whose certificate was checked.
     pub fn greeted<T>(&self, by: u64, greeting: &Greeting<T>) {
+        self.sightings.learn(by, greeting);
         if self.tls.is_some()
             && let Some(told) = certificates::told(greeting)
         {

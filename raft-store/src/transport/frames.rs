@@ -6,7 +6,7 @@ use futures::SinkExt;
 use holdfast_core::codec::encode;
 use holdfast_tls::Stream;
 use std::io;
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_util::codec::{Framed, LengthDelimitedCodec};
@@ -63,6 +63,29 @@ fn keep_alive(stream: &TcpStream) {
     set(libc::IPPROTO_TCP, libc::TCP_KEEPINTVL, 3);
     set(libc::IPPROTO_TCP, libc::TCP_KEEPCNT, 3);
     set(libc::IPPROTO_TCP, libc::TCP_USER_TIMEOUT, 15_000);
+}
+
+/// What the kernel knows of a TCP connection; none if it does not say.
+pub fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
+    let mut bytes = size_of::<libc::tcp_info>() as libc::socklen_t;
+    // SAFETY: the structure holds only integers, and the kernel writes at most `bytes` of it.
+    unsafe {
+        let mut info: libc::tcp_info = std::mem::zeroed();
+        let code = libc::getsockopt(
+            socket,
+            libc::IPPROTO_TCP,
+            libc::TCP_INFO,
+            (&raw mut info).cast(),
+            &raw mut bytes,
+        );
+        (code == 0).then_some(info)
+    }
+}
+
+/// Whether data is in flight on a connection, and the peer's kernel has acknowledged some within that time.
+pub fn is_sending(socket: RawFd, within: Duration) -> bool {
+    tcp_info(socket)
+        .is_some_and(|info| info.tcpi_unacked > 0 && u128::from(info.tcpi_last_ack_recv) < within.as_millis())
 }
 
 /// Answers an opening.

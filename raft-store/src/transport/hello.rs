@@ -5,7 +5,7 @@
 //! member.
 
 use super::wire::{Hello, Refusal, Versions};
-use crate::member::naming::{DiskIdentity, Me, Start};
+use crate::identity::naming::{DiskIdentity, Me, Start};
 
 /// What a receiver knows of the member that connects.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -69,7 +69,7 @@ pub fn lacks_level(who: &str, versions: &Versions, format_level: u32) -> String 
 mod tests {
     use super::super::wire::Mode;
     use super::*;
-    use crate::member::naming::{Disk, Starts};
+    use crate::identity::naming::{Disk, Starts};
     use holdfast_core::codec::FORMAT_LEVEL_MAX;
 
     fn started() -> Starts {

@@ -1,19 +1,20 @@
 //! Spares a new leader the round trips in which openraft searches for the end of a follower's log.
 //!
-//! The search is binary, each probe carries eight entries, and nothing is committed before it ends. On a slow link that takes
-//! seconds. But the leader knows most of the answers:
+//! openraft sends a follower no stream of entries before a probe has succeeded. The first probe costs one round trip, and if it
+//! fails a binary search follows, which takes seconds on a slow link. But the leader knows most of the responses:
 //!
 //! - A follower's pulse says how far its log is committed and durable, and about where it ends.
 //! - Its vote says where its log ends. The log is durable by then, and no earlier leader can change it any more.
 //!
 //! Only entries of earlier terms are taken as known. Raft commits none by counting who has them, so no commit rests on this.
+//! openraft also takes these responses as proof that it still leads, so reads need [`super::confirmations`].
 
 use super::endpoint::Endpoint;
 use crate::election::pulse::Pulse;
 use crate::election::shared::Election;
 use crate::raft::types::{LeaderId, LogEntry, LogId, Vote};
 use openraft::RaftTypeConfig;
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult};
+use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint};
 
 /// The response of `target`, or a part of it, if that is known, so that the request need not be sent. Shared with the simulation.
 pub fn skip_known<C>(
@@ -21,26 +22,28 @@ pub fn skip_known<C>(
     target: u64,
     election: &Election,
     endpoint: &Endpoint,
-) -> Option<StreamAppendResult<C>>
+) -> Option<AppendResult<C>>
 where
     C: RaftTypeConfig<LeaderId = LeaderId, Vote = Vote, Entry = LogEntry>,
 {
     let term = request.vote.leader_id.term;
     let Pulse { stable_index, last_log, .. } = election.pulse_of(target, term).unwrap_or_default();
-    let (end, is_first) = endpoint.confirmations.log_of_voter(target, term).unzip();
-    // A conflict just behind the end of its log bounds the search. The pulse may be out of date, but a conflict that is none
-    // only makes the leader send entries again.
+    let end = endpoint.confirmations.log_of_voter(target, term);
+    let has_acknowledged = |index: u64| endpoint.contacts.has_acknowledged(target, term, index);
+    let prev: Option<LogId> = request.prev_log_id.filter(|prev| !has_acknowledged(prev.index));
+    // The pulse may be out of date, but a conflict that is none only makes the leader send entries again.
     if let Some(end) = end.or(last_log.map(Into::into))
-        && (is_first == Some(true) || request.prev_log_id.is_some_and(|prev| prev.index > end.index))
-        && !endpoint.contacts.has_acknowledged(target, term, end.index + 1)
+        && let Some(log_id) = prev.filter(|prev| *prev > end || prev.index > end.index)
+        && !has_acknowledged(end.index + 1)
     {
-        return Some(Err(StreamAppendError::Conflict(LogId { index: end.index + 1, ..end })));
+        return Some(Err(AppendError::Conflict { log_id, hint: Some(ConflictHint::new(vec![end])) }));
     }
     let is_known = |id: LogId| {
         let is_before_end = end.is_some_and(|end| id.leader_id == end.leader_id && id.index <= end.index);
         id.leader_id.term < term && (is_before_end || (1..=stable_index).contains(&id.index))
     };
-    let last = request.entries.iter().map(|entry| entry.log_id).rfind(|id| is_known(*id))?;
+    let last =
+        prev.into_iter().chain(request.entries.iter().map(|entry| entry.log_id)).rfind(|id| is_known(*id))?;
     // If it lacks them after all, it has lost them.
     endpoint.contacts.acknowledged(target, term, last.index);
     Some(Ok(Some(last)))
@@ -50,9 +53,9 @@ where
 mod tests {
     use super::super::empty_append_delay::tests::append;
     use super::*;
+    use crate::cluster_view::standing::Standing;
     use crate::election::timing::Timing;
-    use crate::known::standing::Standing;
-    use crate::member::naming::{Disk, DiskIdentity, Me, Starts};
+    use crate::identity::naming::{Disk, DiskIdentity, Me, Starts};
     use crate::raft::encoding::WireLogId;
 
     struct Leader(Election, Endpoint);
@@ -69,10 +72,11 @@ mod tests {
         fn probe(&self, term: u64, prev: u64, last: u64) -> Known {
             let mut request = append(prev, last, 0);
             request.vote.leader_id.term = term;
+            request.prev_log_id = Some(WireLogId { term: 1, index: prev }.into());
             request.entries.iter_mut().for_each(|entry| entry.log_id.leader_id.term = 1);
             match skip_known(&request, 2, &self.0, &self.1) {
                 Some(Ok(Some(id))) => Has(id.index),
-                Some(Err(StreamAppendError::Conflict(id))) => Lacks(id.index),
+                Some(Err(AppendError::Conflict { hint: Some(hint), .. })) => EndsAt(hint.log_ids[0].index),
                 _ => Nothing,
             }
         }
@@ -81,10 +85,10 @@ mod tests {
     #[derive(Debug, PartialEq)]
     enum Known {
         Has(u64),
-        Lacks(u64),
+        EndsAt(u64),
         Nothing,
     }
-    use Known::{Has, Lacks, Nothing};
+    use Known::{EndsAt, Has, Nothing};
 
     #[test]
     fn a_pulse_speaks_only_for_earlier_terms_and_to_no_deposed_leader() {
@@ -102,7 +106,7 @@ mod tests {
     fn a_probe_beyond_the_end_in_a_pulse_is_not_sent() {
         let leader = Leader::new();
         leader.0.respond(2, Pulse { last_log: Some(WireLogId { term: 1, index: 12 }), ..Pulse::default() });
-        assert_eq!([leader.probe(2, 4, 12), leader.probe(2, 30, 38)], [Nothing, Lacks(13)]);
+        assert_eq!([leader.probe(2, 4, 12), leader.probe(2, 30, 38)], [Nothing, EndsAt(12)]);
     }
 
     #[test]
@@ -110,17 +114,19 @@ mod tests {
         let leader = Leader::new();
         leader.1.confirmations.record_vote(2, 3, Some(WireLogId { term: 1, index: 12 }.into()));
         assert_eq!(
-            [leader.probe(3, 8, 16), leader.probe(3, 8, 16), leader.probe(3, 12, 90)],
-            [Lacks(13), Has(12), Nothing]
+            [leader.probe(3, 30, 31), leader.probe(3, 12, 20), leader.probe(3, 12, 90)],
+            [EndsAt(12), Has(12), Nothing]
         );
         assert_eq!(leader.probe(4, 4, 12), Nothing, "the vote was for another term");
         leader.1.contacts.acknowledged(2, 3, 13);
         assert_eq!(leader.probe(3, 20, 28), Nothing, "its log has grown since");
         leader.1.confirmations.record_vote(2, 5, Some(WireLogId { term: 2, index: 12 }.into()));
         assert_eq!(
-            [leader.probe(5, 4, 12), leader.probe(5, 4, 12)],
-            [Lacks(13), Nothing],
+            [leader.probe(5, 20, 28), leader.probe(5, 4, 12)],
+            [EndsAt(12), Nothing],
             "its log may differ"
         );
+        leader.1.confirmations.record_vote(2, 6, Some(WireLogId { term: 0, index: 40 }.into()));
+        assert_eq!(leader.probe(6, 20, 28), EndsAt(40), "its log is longer, but of an earlier term");
     }
 }

@@ -26,15 +26,11 @@ pub struct LearnerGate {
     told: Option<(Option<LogId>, Option<LogId>)>,
 }
 
-fn last_of(request: &Request) -> Option<LogId> {
-    request.entries.last().map_or(request.prev_log_id, |entry| Some(entry.log_id))
-}
-
 impl LearnerGate {
     /// Takes the next request. Gives what may be sent now, in this order.
     pub fn offer(&mut self, request: Request, to_voter: bool) -> Vec<Request> {
         match self.held.take() {
-            Some(mut held) if last_of(&held) == request.prev_log_id => {
+            Some(mut held) if held.last_log_id() == request.prev_log_id => {
                 held.entries.extend(request.entries);
                 held.leader_commit = held.leader_commit.max(request.leader_commit);
                 held.vote = request.vote;
@@ -64,7 +60,7 @@ impl LearnerGate {
         let waits = request.entries.split_off(cut);
         self.held = Some(Request {
             vote: request.vote,
-            prev_log_id: last_of(&request),
+            prev_log_id: request.last_log_id(),
             leader_commit: request.leader_commit,
             entries: waits,
         });
@@ -84,7 +80,10 @@ mod tests {
     /// Previous entry, last entry and commit index of each.
     fn shape(requests: Vec<Request>) -> Vec<(u64, u64, u64)> {
         let index = |id: Option<LogId>| id.map_or(0, |id| id.index);
-        requests.iter().map(|r| (index(r.prev_log_id), index(last_of(r)), index(r.leader_commit))).collect()
+        requests
+            .iter()
+            .map(|r| (index(r.prev_log_id), index(r.last_log_id()), index(r.leader_commit)))
+            .collect()
     }
 
     #[test]

@@ -30,5 +30,6 @@ pub mod leader_link;
 pub mod learner_gate;
 pub mod opening;
 pub mod protocol_1;
+pub mod sightings;
 pub mod spares;
 pub mod wire;

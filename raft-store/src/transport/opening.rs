@@ -13,6 +13,8 @@ use super::frames::{
     CONNECT_TIMEOUT, FRAME_BYTES_MAX, Frames, HELLO_TIMEOUT, OPENING_BYTES_MAX, frames, reply, set_options,
 };
 use super::wire::{Greeting, Opening, OpeningReply, Refusal};
+use crate::identity::address::host;
+use crate::identity::naming::DiskIdentity;
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use holdfast_core::codec::{decode_small, encode};
@@ -24,10 +26,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 
 /// A refused process tries again many times a second. The same reason is logged again after this time.
 const LOG_AGAIN: Duration = Duration::from_secs(60);
+/// Time for all hints of a dial. It is below [`HELLO_TIMEOUT`], so that a silent hint does not hide what the name has led to.
+const HINTS_TIMEOUT: Duration = Duration::from_millis(2_200);
 /// Reasons that are remembered.
 const REASONS_MAX: usize = 64;
 
@@ -52,9 +56,9 @@ pub async fn open(
         Some(why) => OpenError::Tls(format!("{addr}: {why}")),
         None => OpenError::Network(format!("{doing} {addr}: {error}")),
     };
-    let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect(addr)).await;
+    let connected = timeout(CONNECT_TIMEOUT, holdfast_resolver::connect(addr)).await;
     let socket = connected
-        .unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+        .unwrap_or_else(|_| Err(timed_out(addr)))
         .map_err(|error| failed("connecting to", &error))?;
     set_options(&socket);
     let stream = match tls {
@@ -71,6 +75,42 @@ pub async fn open(
     };
     let answer = decode_small(&answer).map_err(|error| OpenError::Network(format!("{addr}: {error}")))?;
     Ok((frames, answer))
+}
+
+fn timed_out(addr: &str) -> io::Error {
+    let name = host(addr);
+    if name.parse::<IpAddr>().is_err() && holdfast_resolver::cached(&name).is_empty() {
+        return io::Error::new(io::ErrorKind::TimedOut, "the name server has not responded yet");
+    }
+    io::ErrorKind::TimedOut.into()
+}
+
+/// As [`open`] with a hello to the member on `disk`, which is also tried at `hints` if `addr` fails or is slow. A hint counts
+/// only if that member welcomes the hello there; otherwise the result is that of `addr`.
+pub async fn open_member(
+    (addr, hints): (&str, &[SocketAddr]),
+    disk: DiskIdentity,
+    tls: Option<&PeerTls>,
+    names: &[String],
+    hello: &Greeting<Opening>,
+) -> Result<(Frames, Greeting<OpeningReply>), OpenError> {
+    let hints_end = tokio::time::Instant::now() + HINTS_TIMEOUT;
+    let attempt = |hint: Option<SocketAddr>| async move {
+        let at = hint.map_or_else(|| addr.to_owned(), |hint| hint.to_string());
+        let opened = tokio::select! {
+            opened = open(&at, tls, names.to_vec(), hello) => opened,
+            () = sleep_until(hints_end), if hint.is_some() => return Err(None),
+        };
+        match opened.as_ref().map(|(_, greeting)| &greeting.content) {
+            Ok(OpeningReply::Welcome { identity, .. }) if !identity.differs(disk) => Ok(opened),
+            _ => Err(hint.is_none().then_some(opened)),
+        }
+    };
+    let attempts = [None].into_iter().chain(hints.iter().copied().map(Some)).map(attempt).collect();
+    holdfast_resolver::race(attempts).await.unwrap_or_else(|failures| {
+        let by_name = failures.into_iter().flatten().next();
+        by_name.unwrap_or_else(|| Err(OpenError::Network(format!("{addr} was not dialled"))))
+    })
 }
 
 /// Why no opening was received.
@@ -190,6 +230,47 @@ async fn refuse_plain(socket: TcpStream) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::identity::naming::Starts;
+    use tokio::net::TcpListener;
+
+    /// A process that responds to every opening with `response`, or never.
+    async fn peer(response: Option<OpeningReply>) -> SocketAddr {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let addr = listener.local_addr().unwrap();
+        tokio::spawn(async move {
+            let mut kept = Vec::new();
+            while let Ok((socket, from)) = listener.accept().await {
+                let Ok((mut frames, _)) = Openings::default().receive(socket, from).await else { continue };
+                if let Some(response) = response.clone() {
+                    let _ = reply(&mut frames, Greeting::new(response)).await;
+                }
+                kept.push(frames);
+            }
+        });
+        addr
+    }
+
+    #[tokio::test]
+    async fn a_hint_counts_only_if_the_member_welcomes_the_hello_there() {
+        let welcome =
+            |identity| OpeningReply::Welcome { identity, starts: Starts::default(), url: String::new() };
+        let disk = DiskIdentity::random();
+        let waits = OpeningReply::Refused(Refusal::Waiting(disk));
+        let (member, silent) = (peer(Some(welcome(disk))).await, peer(None).await);
+        let (waiting, other) =
+            (peer(Some(waits.clone())).await, peer(Some(welcome(DiskIdentity::random()))).await);
+        let dismisses = peer(Some(OpeningReply::Refused(Refusal::Removed))).await;
+        for (named, hints, expected) in [
+            (silent, vec![member], welcome(disk)),
+            (other, vec![silent, dismisses, member], welcome(disk)),
+            (member, vec![silent], welcome(disk)),
+            (waiting, vec![dismisses, other, silent], waits),
+        ] {
+            let (addr, greeting) = (named.to_string(), Greeting::new(Opening::Identify));
+            let (_, response) = open_member((&addr, &hints), disk, None, &[], &greeting).await.unwrap();
+            assert_eq!(response.content, expected, "{named} and {hints:?}");
+        }
+    }
 
     #[test]
     fn no_plain_opening_is_taken_for_tls() {

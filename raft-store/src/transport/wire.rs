@@ -13,7 +13,7 @@
 use super::leader_link::Leadership;
 use crate::api::{MemberChange, MemberChanged, MemberError};
 use crate::election::pulse::Pulse;
-use crate::member::naming::{DiskIdentity, Naming, Starts};
+use crate::identity::naming::{DiskIdentity, Naming, Starts};
 use crate::raft::encoding::{WireLogId, WireVote, decode_entry, encode_entry};
 use crate::raft::types::{LogEntry, TypeConfig};
 use bincode::{Decode, Encode};
@@ -23,15 +23,14 @@ use holdfast_core::kv::StateError;
 use holdfast_core::outcome::Outcome;
 use holdfast_types::planted::{Bug, planted};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use std::{fmt, io};
 
 /// Oldest protocol that this program speaks.
 pub const PROTOCOL_MIN: u32 = 1;
 /// Newest protocol that this program speaks.
-pub const PROTOCOL: u32 = 2;
+pub const PROTOCOL: u32 = 3;
 
 /// What a program says of itself at the start of every connection, in each direction.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
@@ -211,6 +210,8 @@ pub enum Request {
     LeaderGone(Leadership),
     /// In protocol 2.
     Pulse(Pulse),
+    /// In protocol 3. Bytes without a meaning, which show whether the link carries that many.
+    Probe(Vec<u8>),
 }
 
 impl Request {
@@ -230,6 +231,7 @@ impl Request {
             | Self::RaiseFormatLevel { .. }
             | Self::LeaderGone(_) => 1,
             Self::Pulse(_) => 2,
+            Self::Probe(_) => 3,
         }
     }
 }
@@ -258,6 +260,7 @@ pub enum Reply {
     /// None if the peer has no such evidence.
     LeaderGone(Option<Witness>),
     Pulse(Pulse),
+    Probe,
 }
 
 /// What a follower that has seen its leader end says of itself.
@@ -295,6 +298,7 @@ pub enum StreamReply {
 pub struct VoteAsk {
     pub vote: WireVote,
     pub last_log_id: Option<WireLogId>,
+    /// Asks the voter to disregard the lease of its leader.
     pub leadership_transfer: bool,
 }
 
@@ -363,46 +367,47 @@ impl Append {
     }
 }
 
-impl From<AppendEntriesResponse<TypeConfig>> for AppendReply {
-    fn from(response: AppendEntriesResponse<TypeConfig>) -> Self {
-        match response {
-            AppendEntriesResponse::Success => Self::Success,
-            AppendEntriesResponse::PartialSuccess(id) => Self::Partial(id.map(Into::into)),
-            AppendEntriesResponse::Conflict => Self::Conflict,
-            AppendEntriesResponse::HigherVote(vote) => Self::HigherVote(vote.into()),
+impl From<AppendResult<TypeConfig>> for AppendReply {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<AppendReply> for AppendEntriesResponse<TypeConfig> {
-    fn from(reply: AppendReply) -> Self {
-        match reply {
-            AppendReply::Success => Self::Success,
-            AppendReply::Partial(id) => Self::PartialSuccess(id.map(Into::into)),
-            AppendReply::Conflict if planted(Bug::RefusalCountsAsAcknowledgement) => Self::Success,
-            AppendReply::Conflict => Self::Conflict,
-            AppendReply::HigherVote(vote) => Self::HigherVote(vote.into()),
-        }
+impl AppendReply {
+    /// What this says of `request`. None for a conflict if the request has no previous entry that could conflict.
+    pub fn into_result(self, request: &AppendEntriesRequest<TypeConfig>) -> Option<AppendResult<TypeConfig>> {
+        let streamed = match self {
+            Self::Success => StreamReply::Matching(request.last_log_id().map(Into::into)),
+            Self::Partial(id) => StreamReply::Matching(id),
+            Self::Conflict => StreamReply::Conflict(request.prev_log_id?.into()),
+            Self::HigherVote(vote) => StreamReply::HigherVote(vote),
+        };
+        Some(streamed.into())
     }
 }
 
-impl From<StreamAppendResult<TypeConfig>> for StreamReply {
-    fn from(result: StreamAppendResult<TypeConfig>) -> Self {
+impl From<AppendResult<TypeConfig>> for StreamReply {
+    fn from(result: AppendResult<TypeConfig>) -> Self {
         match result {
             Ok(id) => Self::Matching(id.map(Into::into)),
-            Err(StreamAppendError::Conflict(id)) => Self::Conflict(id.into()),
-            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
+            // The leader makes its own hint from the follower's pulses and vote (`super::known_prefix`).
+            Err(AppendError::Conflict { log_id, .. }) => Self::Conflict(log_id.into()),
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote.into()),
         }
     }
 }
 
-impl From<StreamReply> for StreamAppendResult<TypeConfig> {
+impl From<StreamReply> for AppendResult<TypeConfig> {
     fn from(reply: StreamReply) -> Self {
         match reply {
             StreamReply::Matching(id) => Ok(id.map(Into::into)),
             StreamReply::Conflict(id) if planted(Bug::RefusalCountsAsAcknowledgement) => Ok(Some(id.into())),
-            StreamReply::Conflict(id) => Err(StreamAppendError::Conflict(id.into())),
-            StreamReply::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
+            StreamReply::Conflict(id) => Err(AppendError::Conflict { log_id: id.into(), hint: None }),
+            StreamReply::HigherVote(vote) => Err(AppendError::HigherVote(vote.into())),
         }
     }
 }
@@ -422,16 +427,14 @@ impl From<&VoteRequest<TypeConfig>> for VoteAsk {
         Self {
             vote: request.vote.into(),
             last_log_id: request.last_log_id.map(Into::into),
-            leadership_transfer: request.leadership_transfer,
+            leadership_transfer: request.leadership_transfer_from.is_some(),
         }
     }
 }
 
 impl From<VoteAsk> for VoteRequest<TypeConfig> {
     fn from(ask: VoteAsk) -> Self {
-        let mut request = VoteRequest::new(ask.vote.into(), ask.last_log_id.map(Into::into));
-        request.leadership_transfer = ask.leadership_transfer;
-        request
+        VoteRequest::new(ask.vote.into(), ask.last_log_id.map(Into::into))
     }
 }
 
@@ -496,12 +499,12 @@ mod tests {
 
     #[test]
     fn a_refused_append_arrives_as_a_conflict() {
-        let single = AppendReply::from(AppendEntriesResponse::<TypeConfig>::Conflict);
-        assert!(AppendEntriesResponse::<TypeConfig>::from(single).is_conflict());
-        let streamed = StreamReply::Conflict(WireLogId { term: 1, index: 2 });
-        assert!(matches!(
-            StreamAppendResult::<TypeConfig>::from(streamed),
-            Err(StreamAppendError::Conflict(_))
-        ));
+        let (vote, prev) = (WireVote { term: 1, node: 1, committed: true }, WireLogId { term: 1, index: 2 });
+        let after = |prev| Append { vote, prev, commit: None, entries: Vec::new() }.into_request().unwrap();
+        let refused: AppendResult<TypeConfig> =
+            Err(AppendError::Conflict { log_id: prev.into(), hint: None });
+        assert_eq!(AppendResult::<TypeConfig>::from(StreamReply::from(refused.clone())), refused);
+        assert_eq!(AppendReply::from(refused.clone()).into_result(&after(Some(prev))), Some(refused));
+        assert_eq!(AppendReply::Conflict.into_result(&after(None)), None);
     }
 }

@@ -179,6 +179,7 @@ pub fn register(session: &str) -> Command {
         offer: Offer::default(),
         version: "0".into(),
         git_hash: "0".into(),
+        ..RegisterDrone::default()
     })
 }
 
@@ -202,7 +203,6 @@ pub async fn beat(store: &Store, drone_id: i32, session: &str) {
 pub fn acquire(name: &str, backend_id: &str, drone_id: i32, executable_bytes: usize) -> Command {
     Command::Acquire(Box::new(Acquire {
         key: KeyConfig { name: name.into(), ..KeyConfig::default() },
-        is_generated: false,
         spawn: Some(Spawn {
             backend_id: backend_id.into(),
             id_supplied: false,
@@ -215,8 +215,9 @@ pub fn acquire(name: &str, backend_id: &str, drone_id: i32, executable_bytes: us
             max_idle_seconds: None,
             static_token: None,
             secret_token: "x".into(),
-            subdomain: None,
+            ..Spawn::default()
         }),
+        ..Acquire::default()
     }))
 }
 

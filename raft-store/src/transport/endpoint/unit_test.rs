@@ -1,8 +1,8 @@
 //! What an endpoint concludes from starts and certificates.
 
 use super::*;
-use crate::known::standing::AppliedMembers;
-use crate::member::naming::Disk;
+use crate::cluster_view::standing::AppliedMembers;
+use crate::identity::naming::Disk;
 use holdfast_tls::PeerFiles;
 
 fn endpoint() -> Endpoint {

@@ -1,7 +1,7 @@
 //! Who belongs to the cluster and where, as the peer transport needs it.
 
-use crate::member::address::MemberAddrs;
-use crate::member::naming::DiskIdentity;
+use crate::identity::address::MemberAddrs;
+use crate::identity::naming::DiskIdentity;
 use crate::raft::types::{Member, StoredMembership};
 use holdfast_core::records::MemberIdsRecord;
 use parking_lot::Mutex;
@@ -67,7 +67,7 @@ impl Standing {
     pub fn set_in_force(&self, stored: &StoredMembership) {
         let members = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
         *self.members.lock() = members;
-        let learners = stored.membership().learner_ids().collect();
+        let learners = stored.membership().non_write_voter_ids().collect();
         *self.learners.lock() = learners;
         self.index.store(stored.log_id().map_or(0, |at| at.index), Ordering::Relaxed);
     }

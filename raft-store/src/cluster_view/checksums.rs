@@ -1,8 +1,8 @@
 //! What a replica knows of the checksums. Shared with the peer transport, which must not read the state.
 
 use crate::api::{ChecksumState, ChecksumStatus, OpenError, storage};
-use crate::known::checksum_notes::{self, Note};
-use crate::member::naming::PEERS_KNOWN_MAX;
+use crate::cluster_view::checksum_notes::{self, Note};
+use crate::identity::naming::PEERS_KNOWN_MAX;
 use holdfast_core::checksums::Published;
 use holdfast_core::limits::CHECKSUMS_KEPT;
 use holdfast_core::outcome::Refusal;

@@ -1,10 +1,11 @@
 //! Serving the peers.
 
 use crate::api::{MemberChange, MemberChanged, MemberError};
+use crate::cluster_view::checksums::Checksums;
 use crate::election::shared::Election;
-use crate::known::checksums::Checksums;
+use crate::identity::naming::Naming;
 use crate::machine::Raft;
-use crate::member::naming::Naming;
+use crate::raft::lease::vote_despite_lease;
 use crate::raft::stamper::Stamper;
 use crate::raft::types::{LogId, TypeConfig, Vote};
 use crate::rocksdb::open_files;
@@ -168,7 +169,10 @@ impl<F: Forwarded> PeerServer<F> {
         };
         let now = hello.starts.last();
         match endpoint.welcome(versions, hello, frames.get_ref().certificate()) {
-            Ok(welcome) => reply(&mut frames, endpoint.greeting(welcome)).await?,
+            Ok(welcome) => {
+                endpoint.sightings.saw(hello.from, from.ip());
+                reply(&mut frames, endpoint.greeting(welcome)).await?;
+            }
             Err(refusal) => {
                 reply(&mut frames, Greeting::new(OpeningReply::Refused(refusal.clone()))).await?;
                 return Err(io::Error::other(refusal));
@@ -254,7 +258,7 @@ impl<F: Forwarded> PeerServer<F> {
                 };
                 match self.raft.append_entries(request).await {
                     Ok(response) => {
-                        if response.is_success() {
+                        if response.is_ok() {
                             self.stamper.heard_of_leader();
                         }
                         Reply::Append(response.into())
@@ -262,9 +266,12 @@ impl<F: Forwarded> PeerServer<F> {
                     Err(error) => Reply::Failed(error.to_string()),
                 }
             }
-            Request::Vote(mut ask) => {
-                ask.leadership_transfer |= self.election.is_free();
-                match self.raft.vote(ask.into()).await {
+            Request::Vote(ask) => {
+                let voted = match ask.leadership_transfer || self.election.is_free() {
+                    true => vote_despite_lease(&self.raft, ask.into()).await,
+                    false => self.raft.vote(ask.into()).await,
+                };
+                match voted {
                     Ok(response) => Reply::Vote(response.into()),
                     Err(error) => Reply::Failed(error.to_string()),
                 }
@@ -308,6 +315,7 @@ impl<F: Forwarded> PeerServer<F> {
             Request::MayLead => Reply::MayLead(self.forwarded.may_lead()),
             Request::LeaderGone(leader) => Reply::LeaderGone(self.forwarded.witness(leader)),
             Request::Pulse(pulse) => Reply::Pulse(self.election.respond(from, pulse)),
+            Request::Probe(_) => Reply::Probe,
             Request::Checksums { from, published } => {
                 Reply::Checksums(self.checksums.exchange(from, published))
             }

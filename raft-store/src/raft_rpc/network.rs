@@ -1,7 +1,7 @@
 //! openraft's view of the peers.
 
+use crate::cluster_view::checksums::Checksums;
 use crate::election::shared::Election;
-use crate::known::checksums::Checksums;
 use crate::raft::types::{Member, TypeConfig, Vote};
 use crate::snapshot::build::SnapshotOf;
 use crate::snapshot::send::SnapshotSender;
@@ -11,7 +11,7 @@ use crate::transport::confirmations::Moment;
 use crate::transport::contacts::Problem;
 use crate::transport::empty_append_delay::{EMPTY_APPEND_DELAY, EmptyAppendDelay, Hurries};
 use crate::transport::endpoint::Endpoint;
-use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames};
+use crate::transport::frames::{APPENDS_IN_FLIGHT_MAX, Frames, is_sending};
 use crate::transport::known_prefix::skip_known;
 use crate::transport::learner_gate::{LearnerGate, PROMOTION_POLL};
 use crate::transport::spares::Spares;
@@ -24,11 +24,12 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
+    VoteRequest, VoteResponse,
 };
 use std::future::Future;
 use std::io;
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc};
@@ -36,7 +37,7 @@ use tokio::time::Instant;
 use tokio_util::task::AbortOnDropHandle;
 
 type C = TypeConfig;
-type StreamItem = Result<StreamAppendResult<C>, RPCError<C>>;
+type StreamItem = Result<AppendResult<C>, RPCError<C>>;
 
 /// Makes clients for the peers.
 pub struct PeerFactory {
@@ -77,7 +78,7 @@ impl RaftNetworkFactory<C> for PeerFactory {
     }
 
     async fn new_heartbeat_client(&mut self, target: u64, node: &Member) -> PeerNetwork {
-        // openraft can abandon a heartbeat at any moment. Requests with ids survive that, a pipeline does not.
+        // Heartbeats must not wait behind entries.
         self.client(target, node, false)
     }
 }
@@ -122,8 +123,9 @@ impl PeerNetwork {
             return Ok(Box::pin(stream::iter([Ok(known)])));
         }
         let input = stream::iter([first]).chain(input);
-        let node = self.endpoint.standing.member(self.target).unwrap_or_else(|| self.node.clone());
+        let node = self.node.clone();
         let frames = self.spares.take(&self.endpoint, self.target, &node).await.map_err(unreachable)?;
+        let socket = frames.get_ref().socket().as_raw_fd();
         let (sink, replies) = frames.split();
         let (under_way, sent) = mpsc::channel(APPENDS_IN_FLIGHT_MAX);
         let hurry = self.hurries.of(self.target);
@@ -140,7 +142,8 @@ impl PeerNetwork {
             to_voter,
             next_number,
         )));
-        let state = Pipeline { sent, replies, endpoint: self.endpoint.clone(), target: self.target, writer };
+        let state =
+            Pipeline { sent, replies, socket, endpoint: self.endpoint.clone(), target: self.target, writer };
         Ok(Box::pin(stream::unfold(Some((state, node)), move |state| async move {
             let (mut state, node) = state?;
             let Some(sent) = state.sent.recv().await else {
@@ -163,6 +166,8 @@ struct Pipeline {
     /// When each request was sent, in order.
     sent: mpsc::Receiver<Result<Moment, String>>,
     replies: stream::SplitStream<Frames>,
+    /// The descriptor below `replies`, which keeps it open.
+    socket: RawFd,
     endpoint: Arc<Endpoint>,
     target: u64,
     writer: AbortOnDropHandle<Option<stream::SplitSink<Frames, Bytes>>>,
@@ -175,6 +180,11 @@ impl Pipeline {
         if next.is_err() {
             // A new connection would begin its slow start again, and time out as well.
             let more = election.timing.transfer(election.round_trip(self.target)) - timeout;
+            (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
+        }
+        // On a slow link a large append is still on its way. Each new attempt would take as long, so the member would never catch up.
+        let more = election.timing.probe();
+        while next.is_err() && is_sending(self.socket, more) {
             (timeout, next) = (timeout + more, tokio::time::timeout(more, self.replies.next()).await);
         }
         let reply: StreamReply = match next {
@@ -288,7 +298,7 @@ impl RaftNetworkV2<C> for PeerNetwork {
         &mut self,
         rpc: AppendEntriesRequest<C>,
         option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    ) -> Result<AppendResult<C>, RPCError<C>> {
         let request = Request::Append(Append::of(&rpc).map_err(network)?);
         let (term, confirmations) = (rpc.vote.leader_id.term, &self.endpoint.confirmations);
         let sent = Moment { term, number: confirmations.next_number() };
@@ -305,7 +315,9 @@ impl RaftNetworkV2<C> for PeerNetwork {
         if !matches!(reply, AppendReply::HigherVote(_)) {
             confirmations.record(self.target, sent);
         }
-        Ok(reply.into())
+        reply
+            .into_result(&rpc)
+            .ok_or_else(|| network("an append without a previous entry was said to conflict"))
     }
 
     fn stream_append<'s, S>(

@@ -1,9 +1,9 @@
 //! The failure detector: which members are heard, and how fast they respond. Pure; times count from the machine's boot.
 
-use super::pulse::Pulse;
+use super::pulse::{NARROW, Pulse};
 use super::timing::Timing;
-use crate::member::naming::PEERS_KNOWN_MAX;
-use std::collections::{BTreeMap, VecDeque};
+use crate::identity::naming::PEERS_KNOWN_MAX;
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 /// Round trips that are kept for each member: those of eight election timeouts.
@@ -17,6 +17,8 @@ pub struct Link {
     pub round_trip: Duration,
     /// The same, or the last round trip if that was longer: the median lags behind a change.
     pub latest: Duration,
+    /// Whether either of the two has found it [narrow](super::probe).
+    pub is_narrow: bool,
 }
 
 pub type Links = BTreeMap<u64, Link>;
@@ -51,11 +53,13 @@ impl Peer {
 pub struct Peers {
     timing: Timing,
     peers: BTreeMap<u64, Peer>,
+    /// The members that this one's probes do not reach in time. Silence does not clear that.
+    narrow: BTreeSet<u64>,
 }
 
 impl Peers {
     pub fn new(timing: Timing) -> Self {
-        Self { timing, peers: BTreeMap::new() }
+        Self { timing, peers: BTreeMap::new(), narrow: BTreeSet::new() }
     }
 
     /// Records a pulse, and the round trip if it is a response. Returns whether it is news.
@@ -85,6 +89,11 @@ impl Peers {
         }
     }
 
+    /// Records what the probes to that member have shown. Returns whether it is news.
+    pub fn set_narrow(&mut self, id: u64, is_narrow: bool) -> bool {
+        if is_narrow { self.narrow.insert(id) } else { self.narrow.remove(&id) }
+    }
+
     /// Drops a member whose process is known to have ended.
     pub fn forget(&mut self, id: u64) {
         self.peers.remove(&id);
@@ -112,18 +121,21 @@ impl Peers {
 
     /// See [`Pulse::hears`].
     pub fn hears(&self, now: Duration) -> Vec<(u64, Option<Duration>)> {
-        self.heard(now).map(|(id, peer)| (id, peer.median)).collect()
+        let trip = |id: u64, peer: &Peer| if self.narrow.contains(&id) { Some(NARROW) } else { peer.median };
+        self.heard(now).map(|(id, peer)| (id, trip(id, peer))).collect()
     }
 
     /// The members that are linked to member `me`.
     pub fn links(&self, me: u64, now: Duration) -> Links {
-        let link = |peer: &Peer| {
+        let link = |id: u64, peer: &Peer| {
             let (_, theirs) = peer.pulse.hears.iter().find(|(id, _)| *id == me)?;
+            let is_narrow = self.narrow.contains(&id) || *theirs == Some(NARROW);
+            let theirs = theirs.filter(|theirs| *theirs != NARROW);
             let round_trip = peer.median.max(theirs.map(|theirs| theirs.min(self.timing.response())))?;
             let latest = peer.trips.back().map_or(round_trip, |last| round_trip.max(*last));
-            Some(Link { pulse: peer.pulse.clone(), round_trip, latest })
+            Some(Link { pulse: peer.pulse.clone(), round_trip, latest, is_narrow })
         };
-        self.heard(now).filter_map(|(id, peer)| Some((id, link(peer)?))).collect()
+        self.heard(now).filter_map(|(id, peer)| Some((id, link(id, peer)?))).collect()
     }
 }
 
@@ -177,6 +189,26 @@ mod tests {
         unreachable.fail(2, ms(1_000));
         unreachable.hear(2, hearing_me(6), None, ms(1_400));
         assert!(!is_linked(&mut unreachable, 1_400, 0));
+    }
+
+    #[test]
+    fn a_link_is_narrow_if_either_side_says_so_and_stays_so_after_silence() {
+        let is_narrow = |peers: &Peers| peers.links(1, ms(1_000))[&2].is_narrow;
+        let mut told = with_trips(&[1]);
+        assert!(told.hear(
+            2,
+            Pulse { hears: vec![(1, Some(NARROW))], term: 5, ..hearing_me(6) },
+            None,
+            ms(1_000)
+        ));
+        assert!(is_narrow(&told));
+        assert_eq!(told.hears(ms(1_000)), [(2, Some(ms(1)))], "an echo would keep the verdict alive forever");
+        let mut found = with_trips(&[1]);
+        found.set_narrow(2, true);
+        found.forget(2);
+        found.hear(2, hearing_me(6), Some(ms(1)), ms(1_000));
+        assert!(is_narrow(&found));
+        assert_eq!(found.hears(ms(1_000)), [(2, Some(NARROW))]);
     }
 
     #[test]
