@@ -13,13 +13,9 @@ const SET_MS_MAX: i64 = 5;
 /// How often setting a timer is repeated for that reason.
 const SET_ATTEMPTS_MAX: u32 = 10;
 
-/// `CLOCK_BOOTTIME`, in milliseconds: counts suspension, unlike `CLOCK_MONOTONIC`, and is the same in every process.
+/// `CLOCK_BOOTTIME` in milliseconds, signed like the deadlines that it is compared with.
 pub fn boot_ms() -> i64 {
-    let mut at = libc::timespec { tv_sec: 0, tv_nsec: 0 };
-    // SAFETY: `at` is a valid timespec to write to. The call is async-signal-safe, so it may run between fork and exec.
-    let rc = unsafe { libc::clock_gettime(libc::CLOCK_BOOTTIME, &raw mut at) };
-    assert_eq!(rc, 0, "every Linux since 2.6.39 has CLOCK_BOOTTIME");
-    at.tv_sec * 1_000 + at.tv_nsec / 1_000_000
+    holdfast_types::boot_clock::boot_ms().cast_signed()
 }
 
 /// A one-shot timer on `CLOCK_BOOTTIME`.

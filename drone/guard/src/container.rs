@@ -23,18 +23,20 @@
 //! 3. [`Report::Gone`] says that the permit is gone, and that the container's init has ended or none is seen; and if the
 //!    engine has said that it runs and nothing of it was ever seen here, that the engine has removed it.
 
-use crate::cgroup::{self, Init};
 use crate::clock::{BootTimer, boot_ms};
+use crate::container_processes::{self, Init};
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
 use crate::engine::{Answer, Call, NOT_FOUND};
 use crate::hunt::{Hunt, Remains};
 use crate::log::log_line;
+use crate::precedence;
 use crate::timeline::{Step, Timeline};
 use crate::watchdog::{self, WATCHDOG_NAME};
 use crate::{Arm, ContainerTarget, EndNow, Report, Update};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
 use serde::Deserialize;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -48,8 +50,8 @@ const CALL_INTERVAL_MS: i64 = 100;
 /// How long the engine may say that a container runs whose init is not seen here, in milliseconds.
 const UNSEEN_MS_MAX: i64 = 5_000;
 /// How long the engine is given to tell the exit code of a container that has ended, in milliseconds: by itself, and when
-/// it was killed.
-const EXIT_CODE_MS_MAX: i64 = 2_000;
+/// it was killed. A busy engine takes seconds to record an exit, and without the code a clean exit counts as a failure.
+const EXIT_CODE_MS_MAX: i64 = 10_000;
 const EXIT_CODE_KILLED_MS_MAX: i64 = 300;
 
 /// Guards the container of `arm` to its end.
@@ -57,6 +59,7 @@ pub(super) fn guard(arm: Arm, target: ContainerTarget, input: &mut Input) -> io:
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);
     let deadline = SharedDeadline::new(timeline.hard_at())?;
+    precedence::wake_promptly(Pid::this());
     let watchdog = watchdog::start(WATCHDOG_NAME, &deadline, || watchdog::end_container(&target));
     // Everything is forked.
     holdfast_logging::allow_thread();
@@ -70,6 +73,7 @@ pub(super) fn guard(arm: Arm, target: ContainerTarget, input: &mut Input) -> io:
         asked: None,
         ask_at: i64::MIN,
         killing: false,
+        others: Looks::default(),
         term_by_engine: false,
         engine_says_running: false,
         seen: false,
@@ -187,6 +191,8 @@ struct ContainerGuard {
     /// When the engine may be asked next.
     ask_at: i64,
     killing: bool,
+    /// Kills the other processes of an init that is slow to die.
+    others: Looks,
     /// SIGTERM is due, and this process may not send it.
     term_by_engine: bool,
     /// The engine has said that the container runs, and not yet that it is removed.
@@ -251,12 +257,16 @@ impl ContainerGuard {
             }
             Phase::Running(init) => {
                 if init.has_ended() {
-                    let wait_ms = if self.killing { EXIT_CODE_KILLED_MS_MAX } else { EXIT_CODE_MS_MAX };
+                    // No deadline is acknowledged from now on, and the drone waits for this guard only until the last one.
+                    let left_ms = if self.killing { 0 } else { self.timeline.hard_at().saturating_sub(now) };
+                    let wait_ms = left_ms.clamp(EXIT_CODE_KILLED_MS_MAX, EXIT_CODE_MS_MAX);
                     self.phase = Phase::Ended { until: now + wait_ms };
                     self.asked = None;
                     self.ask_at = now;
                 } else if self.killing {
                     let _ = init.signal(libc::SIGKILL);
+                    // The kernel kills them only once the init has run, and it competes with them for the container's CPU time.
+                    self.others.look(&self.remains, now);
                 }
             }
             Phase::Ended { until } => {
@@ -292,7 +302,7 @@ impl ContainerGuard {
             Phase::Started { .. } => return self.kill_now(),
             Phase::Running(init) => {
                 // A shell as first process ignores SIGTERM and passes nothing on.
-                if let Err(e) = cgroup::term_all_but(init, &self.target.id) {
+                if let Err(e) = container_processes::term_all_but(init, &self.target.id) {
                     log_line(&format!("cannot look for all processes that are to end: {e}"));
                 }
                 if let Err(e) = init.signal(libc::SIGTERM) {
@@ -314,7 +324,10 @@ impl ContainerGuard {
                 self.discard(true, "its deadline or its end came before the engine had started it");
             }
             Phase::Started { .. } | Phase::Running(_) => self.kill_now(),
-            Phase::Ended { .. } | Phase::Discarding(_) | Phase::Over => {}
+            Phase::Ended { until } => {
+                self.phase = Phase::Ended { until: until.min(boot_ms() + EXIT_CODE_KILLED_MS_MAX) };
+            }
+            Phase::Discarding(_) | Phase::Over => {}
         }
     }
 
@@ -327,6 +340,7 @@ impl ContainerGuard {
             let _ = init.signal(libc::SIGKILL);
         }
         if !std::mem::replace(&mut self.killing, true) {
+            self.others.at = boot_ms() + CALL_INTERVAL_MS;
             report(&Report::Killing);
         }
     }
@@ -350,8 +364,9 @@ impl ContainerGuard {
             Ask::ExitCode => ("POST", "/wait?condition=not-running"),
             Ask::Remove => ("DELETE", "?force=true&v=true"),
         };
+        let until = now + if ask == Ask::ExitCode { EXIT_CODE_MS_MAX } else { CALL_MS_MAX };
         match Call::begin(&self.target.engine, method, &self.path(what)) {
-            Ok(call) => self.asked = Some(Asked { ask, call, until: now + CALL_MS_MAX }),
+            Ok(call) => self.asked = Some(Asked { ask, call, until }),
             Err(e) => self.unanswered(&e.to_string()),
         }
     }
@@ -442,6 +457,10 @@ impl ContainerGuard {
         };
         self.engine_says_running = inspected.running;
         if !inspected.running {
+            // An engine that was restarted may have lost track of it.
+            if !container_processes::members(&self.target.id).is_ok_and(|left| left.is_empty()) {
+                return self.unseen(since, "the engine says that it has ended, but its cgroup is not empty");
+            }
             // It was short.
             report(&Report::Started { pid: 0 });
             return self.exited(Some(inspected.exit_code));

@@ -1,6 +1,10 @@
 //! The first and last steps of a process that the guard has forked.
 
-use nix::unistd::{Pid, setpgid};
+use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::signal::Signal;
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::{ForkResult, Pid, fork, setpgid};
+use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 
 /// Leaves the guard's process group, so that one signal does not stop both, and its pipes, whose ends must be seen when it dies.
@@ -11,6 +15,26 @@ pub fn detach() {
             // SAFETY: plain descriptor numbers of this process; nothing in it owns 0 and 1 as Rust objects across this.
             unsafe { libc::dup2(null.as_fd().as_raw_fd(), fd) };
         }
+    }
+}
+
+/// Tries `step` in a child, for steps that cannot be undone or for which a seccomp filter may kill the caller. This process must
+/// have a single thread.
+pub fn rehearse(step: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    // SAFETY: with one thread, the child may do everything the parent may.
+    let ForkResult::Parent { child } = unsafe { fork() }? else {
+        let _ = setrlimit(Resource::RLIMIT_CORE, 0, 0);
+        let code = step().map_or_else(|e| e.raw_os_error().unwrap_or(libc::EPERM), |()| 0);
+        // SAFETY: ends the process without running the guard's destructors, which are not the child's.
+        unsafe { libc::_exit(code) }
+    };
+    match waitpid(child, None)? {
+        WaitStatus::Exited(_, 0) => Ok(()),
+        WaitStatus::Exited(_, code) => Err(io::Error::from_raw_os_error(code)),
+        WaitStatus::Signaled(_, Signal::SIGSYS, _) => {
+            Err(io::Error::other("a seccomp filter forbids it (systemd: SystemCallFilter=)"))
+        }
+        other => Err(io::Error::other(format!("the process that tried it ended with {other:?}"))),
     }
 }
 

@@ -2,8 +2,10 @@
 //!
 //! A *look* kills what it finds and says whether anything may be left. One that fails has found nothing out.
 
-use crate::cgroup;
 use crate::log::log_line;
+use crate::{container_processes, processes};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU8, Ordering};
@@ -52,6 +54,28 @@ impl Hunt {
     }
 }
 
+/// The children of this process that a scan misses. With `hidepid`, `/proc` hides a process that has changed its user or
+/// forbids core dumps, but still lists it among its parent's children if the kernel has `CONFIG_PROC_CHILDREN`.
+pub fn hidden_children() -> io::Result<Vec<i32>> {
+    let mut hidden = Vec::new();
+    for thread in fs::read_dir("/proc/self/task")? {
+        let children = processes::if_there(fs::read_to_string(thread?.path().join("children")))?;
+        for pid in children.unwrap_or_default().split_ascii_whitespace().filter_map(|pid| pid.parse().ok()) {
+            if processes::one(pid)?.is_none() {
+                hidden.push(pid);
+            }
+        }
+    }
+    Ok(hidden)
+}
+
+/// Reaps this child, or kills it if it still runs. No other thread may reap it meanwhile.
+pub fn end_child(pid: i32) {
+    if matches!(processes::reap(Some(pid)), Ok(None)) {
+        let _ = kill(Pid::from_raw(pid), Signal::SIGKILL);
+    }
+}
+
 /// States of a container's permit.
 const THERE: u8 = 0;
 const BEING_REMOVED: u8 = 1;
@@ -75,7 +99,7 @@ impl Remains {
     /// A look. Only one that begins after the permit is gone can find nothing: it shows whatever was started until then.
     pub fn look(&self) -> io::Result<bool> {
         let may_start = !self.remove_permit();
-        let found = cgroup::kill_all(&self.id)? > 0;
+        let found = container_processes::kill_all(&self.id)? > 0;
         self.seen.fetch_or(found, Ordering::Relaxed);
         Ok(found || may_start)
     }

@@ -1,6 +1,6 @@
 //! What a backend sees of the file system: everything but the drone's data directory and mount base, of which it sees its own
 //! directories alone, at their usual places. So it can neither remove the drone's control files, nor connect to a guard, nor
-//! read the files of other keys. The base is hidden only if the drone names it in [`Confinement`].
+//! read the files of other keys. The base is hidden only if the drone names it in [`crate::Arm::mount_base`].
 //!
 //! ```text
 //!   DATA_DIR (tmpfs, read-only)/backends/<id>/work ──▶ the real one, writable
@@ -11,7 +11,6 @@
 //! that runs as root loses the rights with which it could undo its mounts, or go round them through its namespace's init,
 //! which has the machine's: see [`WITHHELD`]. The guard also listens to nothing in its backend's PID namespace.
 
-use crate::Confinement;
 use crate::start_error::Step;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
@@ -119,15 +118,19 @@ impl Shown {
 }
 
 impl Isolation {
-    /// Hides `data_dir` but for `work`, which is below it, and likewise the mount base, which must not contain `data_dir`.
-    pub(super) fn new(data_dir: &Path, work: &Path, confinement: &Confinement) -> io::Result<Self> {
-        let base = confinement.mount_base.as_deref();
-        let mount = base.zip(confinement.mount.as_deref());
+    /// Hides `data_dir` but for `work`, which is below it, and likewise `base` but for `mount`. `base` must not contain
+    /// `data_dir`.
+    pub(super) fn new(
+        data_dir: &Path,
+        work: &Path,
+        base: Option<&Path>,
+        mount: Option<&Path>,
+    ) -> io::Result<Self> {
         Ok(Self {
             data_dir: text(data_dir)?,
             work: Shown::new(data_dir, work)?,
             mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
-            mount: mount.map(|(base, mount)| Shown::new(base, mount)).transpose()?,
+            mount: base.zip(mount).map(|(base, mount)| Shown::new(base, mount)).transpose()?,
         })
     }
 
@@ -219,12 +222,12 @@ pub(super) fn show_own_processes() {
     let _ = own_mounts().and_then(|()| mount_proc());
 }
 
-/// Shows the command of `holdfast run` its own processes, where that is possible. Its other mounts still propagate.
-pub(super) fn replace_proc() {
+/// Shows the command of `holdfast run` its own processes. Its other mounts still propagate.
+pub(super) fn replace_proc() -> io::Result<()> {
     // SAFETY: a flag alone.
-    let _ = check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())
+    check(unsafe { libc::unshare(libc::CLONE_NEWNS) }.into())
         .and_then(|_| mount(None, c"/proc", None, libc::MS_REC | libc::MS_PRIVATE, None))
-        .and_then(|()| mount_proc());
+        .and_then(|()| mount_proc())
 }
 
 /// Changes the working directory. Async-signal-safe.
@@ -255,7 +258,7 @@ fn check(rc: libc::c_long) -> io::Result<libc::c_long> {
 /// Whether backends can be kept from the drone's files below `data_dir`: tries it, in a process that ends at once. `shown` is
 /// any directory below it. Nothing is written, since the disk may be full.
 pub fn probe(data_dir: &Path, shown: &Path) -> io::Result<()> {
-    let isolation = Isolation::new(data_dir, shown, &Confinement::default())?;
+    let isolation = Isolation::new(data_dir, shown, None, None)?;
     let mut command = Command::new("/proc/self/exe");
     // A guard without anything to do.
     command.arg(crate::GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null());

@@ -3,14 +3,15 @@
 
 use crate::clock::boot_ms;
 use crate::deadline::SharedDeadline;
-use crate::forked::exit_now;
+use crate::forked::{exit_now, rehearse};
 use crate::pid_namespace::{Container, own_group, start_init, tree, unshare_as_user};
-use crate::{Arm, Containment, control_group, isolation, processes, start_error, tracer, watchdog};
+use crate::{Arm, Containment, command_cgroup, isolation, processes, start_error, tracer, watchdog};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{ForkResult, Pid, fork, setpgid};
 use serde::{Deserialize, Serialize};
+use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{FromRawFd, OwnedFd, RawFd};
@@ -36,9 +37,11 @@ pub enum Method {
     UserNamespace,
 }
 
-/// The line after [`Arm`] to the guard of `holdfast run`. Both are the same program, so it has no version.
-#[derive(Debug, Clone, Serialize, Deserialize)]
+/// The command of `holdfast run`, as its guard gets it in [`Arm::job`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
+    /// Program and arguments, which need not be UTF-8. [`Arm::command`] only names the program for messages.
+    pub command: Vec<OsString>,
     /// The first of these that works is used.
     pub methods: Vec<Method>,
     /// How long other processes may run after the main one has exited, in milliseconds.
@@ -53,6 +56,7 @@ impl Job {
     /// Contains later children of this process, which must have a single thread. The method is `None` if none works.
     pub(crate) fn contain(&self, deadline: &SharedDeadline) -> io::Result<(Container, Option<Method>)> {
         prctl::set_child_subreaper(true)?;
+        let unshare_pids = || Ok(unshare(CloneFlags::CLONE_NEWPID)?);
         let mut problems = Vec::new();
         for &method in &self.methods {
             // After a successful `unshare` there is no way back, so a failure to start init is final.
@@ -61,10 +65,10 @@ impl Job {
             let (name, made) = match method {
                 Method::Init => ("no watchdog", watch_own_namespace(deadline).map(Some).map(watched)),
                 Method::Cgroup => ("no cgroup", own_group(deadline)),
-                Method::Ptrace => ("no ptrace", tracer::probe().map(|()| watched(None))),
-                Method::PidNamespace => match unshare(CloneFlags::CLONE_NEWPID) {
+                Method::Ptrace => ("no ptrace", rehearse(tracer::probe).map(|()| watched(None))),
+                Method::PidNamespace => match rehearse(unshare_pids).and_then(|()| unshare_pids()) {
                     Ok(()) => return Ok((namespace()?, Some(method))),
-                    Err(e) => ("no PID namespace", Err(e.into())),
+                    Err(e) => ("no PID namespace", Err(e)),
                 },
                 Method::UserNamespace => match unshare_as_user() {
                     Ok(()) => return Ok((namespace()?, Some(method))),
@@ -102,13 +106,16 @@ impl Job {
         let ForkResult::Parent { child } = unsafe { fork() }? else {
             holdfast_logging::forked();
             drop(go);
+            if let Some(limits) = &arm.limits {
+                limits.enter_as_command();
+            }
             // If the guard dies before it has contained this process, the read fails.
             let bound = prctl::set_pdeathsig(Signal::SIGKILL).map_err(io::Error::from);
             let prepared = bound
                 .and_then(|()| wait.read_exact(&mut [0]))
                 .and_then(|()| self.prepare(entrance.as_ref(), matches!(container, Container::Namespace(_))));
             let (code, problem) = match prepared {
-                Ok(()) => exec(arm, streams, start_before),
+                Ok(()) => exec(&self.command, arm, streams, start_before),
                 Err(e) => (1, e.to_string()),
             };
             let _ = writeln!(io::stderr(), "holdfast: not started: {problem}");
@@ -125,22 +132,23 @@ impl Job {
 
     /// The child's steps before its exec. All signals are blocked until the last one.
     fn prepare(&self, entrance: Option<&File>, is_in_namespace: bool) -> io::Result<()> {
-        entrance.map_or(Ok(()), control_group::enter)?;
+        entrance.map_or(Ok(()), command_cgroup::enter)?;
         // One that this process has received as well is still pending, so it is delivered once.
         let missed = self.witness.and_then(|witness| processes::pending_signals(witness).ok());
         for signal in &missed.unwrap_or_else(SigSet::empty) {
             kill(Pid::this(), signal)?;
         }
-        if is_in_namespace {
-            isolation::replace_proc();
+        // The command can do without a /proc of its own.
+        if is_in_namespace && rehearse(isolation::replace_proc).is_ok() {
+            let _ = isolation::replace_proc();
         }
         Ok(SigSet::empty().thread_set_mask()?)
     }
 }
 
 /// Replaces this process with the command. Returns the exit code and the reason if that fails.
-fn exec(arm: &Arm, [input, output]: [OwnedFd; 2], start_before: i64) -> (i32, String) {
-    let Some((program, arguments)) = arm.command.split_first() else {
+fn exec(command: &[OsString], arm: &Arm, [input, output]: [OwnedFd; 2], start_before: i64) -> (i32, String) {
+    let Some((program, arguments)) = command.split_first() else {
         return (EXIT_NOT_FOUND, "the command is empty".to_owned());
     };
     if let Err(e) = nix::unistd::dup2_stdin(input).and_then(|()| nix::unistd::dup2_stdout(output)) {

@@ -3,6 +3,8 @@
 //! The command of `holdfast run` is guarded in the same way, by `holdfast guard`; what is said of drones here is true of
 //! `holdfast run` too, unless [`Job`] says otherwise.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!   drone ──stdin: Arm, then Update…──▶ guard ──fork──▶ init (PID 1 of a PID namespace; reaps, ends at the deadline)
 //!     ▲                                   │                 ▲ killed with the guard (PDEATHSIG), and takes
@@ -25,6 +27,7 @@
 //!    ends before it. If the main process ends by itself, the rest is killed at once.
 //! 6. [`Report::Holds`] comes only after the kernel, or a container's watchdog, has the deadline that it names, and not
 //!    once everything is being killed or has ended.
+//! 7. What the backend consumes does not delay its kill: see the modules `resource_limits` and [`precedence`].
 //!
 //! A container is held the same way, but is no child of its guard: see the module `container`.
 //!
@@ -33,22 +36,24 @@
 //! backend's main process only; the drone finds the others by their environment. [`Containment`] says who may run so.
 
 mod alarm;
-pub mod cgroup;
 mod clock;
+mod command_cgroup;
 mod container;
-mod control_group;
+pub mod container_processes;
 mod deadline;
 mod drone_link;
 mod engine;
 mod forked;
+mod hierarchy;
 pub mod hunt;
 mod isolation;
 mod job;
 mod log;
+mod main_loop;
 pub mod open_files;
 pub mod output;
 mod pid_namespace;
-mod process;
+pub mod precedence;
 pub mod processes;
 mod resource_limits;
 mod start_error;
@@ -58,15 +63,17 @@ mod user;
 mod watchdog;
 
 pub use clock::{BootTimer, boot_ms};
-pub use control_group::ControlGroup;
+pub use command_cgroup::ControlGroup;
 pub use drone_link::{OUTCOME, SOCKET, socket_path};
-#[doc(hidden)]
 pub use engine::parse as parse_engine_answer;
 pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Update};
 pub use isolation::probe;
 pub use job::{Job, Method};
-pub use process::main;
-pub use resource_limits::{ResourceLimits, lift_cpu_limit, remove_groups};
+pub use main_loop::main;
+pub use resource_limits::{
+    ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups,
+    remove_groups,
+};
 pub use timeline::{Step as TimelineStep, Timeline};
 pub use user::Credentials;
 pub use watchdog::WATCHDOG_NAME;
@@ -111,7 +118,7 @@ pub enum Containment {
 }
 
 /// The first line to a guard.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Arm {
     /// Program and arguments.
     pub command: Vec<String>,
@@ -122,6 +129,9 @@ pub struct Arm {
     /// `USER` or `USER:GROUP` to run as, names or numbers; the guard's if absent.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
+    /// The operator has chosen `user`, so the backend must gain no other rights, not even through a setuid program.
+    #[serde(default)]
+    pub is_user_forced: bool,
     /// Receives standard output and error, beside a file of the output before. In the directory of the control files. Without
     /// it there are no such files, so no later drone can connect to the guard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -132,30 +142,23 @@ pub struct Arm {
     /// A directory that the backend is not to see, but for its [work](Arm::work) below it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hide: Option<PathBuf>,
+    /// With `hide`, another directory that the backend is not to see, but for its `mount`.
+    pub mount_base: Option<PathBuf>,
+    /// The backend's directory below `mount_base`.
+    pub mount: Option<PathBuf>,
     /// Its limit of open files, if not the guard's.
     #[serde(default)]
     pub open_files: Option<OpenFiles>,
-    /// What the command and all that it starts may use.
+    /// The cgroups of the command, and what it may use with all that it starts. Without them it is not set apart from the guard.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub limits: Option<ResourceLimits>,
     /// The container to start in place of the command, which is empty then.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub container: Option<ContainerTarget>,
+    /// The command of `holdfast run`. Required with [`Streams::Passed`], and ignored otherwise.
+    pub job: Option<Job>,
     /// The deadlines.
     pub update: Update,
-}
-
-/// More fields of the first line, beside those of [`Arm`], which is a released type.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
-#[non_exhaustive]
-pub struct Confinement {
-    /// The operator has chosen [`Arm::user`], so the backend must gain no other rights, not even through a setuid program.
-    pub is_user_forced: bool,
-    /// With [`Arm::hide`], another directory that the backend is not to see, but for its `mount`.
-    pub mount_base: Option<PathBuf>,
-    /// The backend's directory below `mount_base`.
-    pub mount: Option<PathBuf>,
 }
 
 /// A container that was created and not started.

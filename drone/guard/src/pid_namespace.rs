@@ -4,9 +4,9 @@
 
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
-use crate::control_group::ControlGroup;
+use crate::command_cgroup::ControlGroup;
 use crate::deadline::SharedDeadline;
-use crate::forked::{detach, exit_now};
+use crate::forked::{detach, exit_now, rehearse};
 use crate::hunt::Hunt;
 use crate::log::log_line;
 use crate::processes::{self, Process};
@@ -16,7 +16,6 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill, killpg};
 use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
-use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, fork, getegid, geteuid, pipe, read, write};
 use std::os::fd::AsRawFd;
 use std::{fs, io};
@@ -45,6 +44,16 @@ pub enum Container {
     },
 }
 
+impl Container {
+    /// The process that holds the deadline beside the guard.
+    pub(crate) fn deputy(&self) -> Option<Pid> {
+        match self {
+            Self::Namespace(pid) | Self::Group { watchdog: pid, .. } => Some(*pid),
+            Self::Tree { watchdog, .. } => *watchdog,
+        }
+    }
+}
+
 /// Makes a PID namespace for later children, with an init that dies with this process and at the deadline, or says why
 /// it cannot. This process must have a single thread. It keeps the machine's mounts; the backend gets its own later.
 pub fn contain(deadline: &SharedDeadline) -> Container {
@@ -68,20 +77,8 @@ pub fn contain(deadline: &SharedDeadline) -> Container {
 pub(crate) fn unshare_as_user() -> io::Result<()> {
     // Some systems let anyone make a user namespace and allow nothing in it. There is no way back out of it, so a child
     // tries first.
-    // SAFETY: a guard has one thread, so the child may do everything the parent may.
-    match unsafe { fork() }? {
-        ForkResult::Parent { child } => match waitpid(child, None)? {
-            WaitStatus::Exited(_, 0) => enter_user_namespace(),
-            WaitStatus::Exited(_, code) => Err(io::Error::from_raw_os_error(code)),
-            _ => Err(Errno::ECHILD.into()),
-        },
-        ForkResult::Child => {
-            let code =
-                enter_user_namespace().map_or_else(|e| e.raw_os_error().unwrap_or(libc::EPERM), |()| 0);
-            // SAFETY: ends the process without running the guard's destructors, which are not the child's.
-            unsafe { libc::_exit(code) }
-        }
-    }
+    rehearse(enter_user_namespace)?;
+    enter_user_namespace()
 }
 
 fn enter_user_namespace() -> io::Result<()> {
@@ -123,7 +120,7 @@ pub(crate) fn tree(problem: String, deadline: &SharedDeadline) -> Container {
 
 /// Kills what lives below a process, but for one; whether anything did. An error says that something may.
 fn kill_descendants(root: Pid, except: Option<Pid>) -> io::Result<bool> {
-    let below = processes::descendants(&processes::all()?, root.as_raw());
+    let below = processes::descendants(&processes::lineage()?, root.as_raw());
     let is_target = |p: &&Process| !p.zombie && except.is_none_or(|except| except.as_raw() != p.pid);
     let targets: Vec<&Process> = below.iter().filter(is_target).collect();
     for target in &targets {
@@ -212,7 +209,11 @@ pub(crate) fn start_init(deadline: &SharedDeadline, is_for_job: bool) -> nix::Re
                 main_has_ended && kill(Pid::from_raw(-1), None) == Err(Errno::ESRCH)
             };
             match until_deadline(deadline, is_done) {
-                Ok(()) => exit_now(0),
+                Ok(()) => {
+                    // The kernel would kill the others only at the end of this process's exit, which takes CPU time.
+                    let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
+                    exit_now(0)
+                }
                 Err(e) => {
                     log_line(&format!("the namespace's init cannot wait: {e}"));
                     exit_now(1);
@@ -248,7 +249,7 @@ pub fn term_all(container: &Container, backend: Option<Pid>) {
 
 fn term_descendants(watchdog: Option<Pid>) -> io::Result<()> {
     let own = Pid::this().as_raw();
-    let look = || Ok(processes::descendants(&processes::all()?, own));
+    let look = || Ok(processes::descendants(&processes::lineage()?, own));
     processes::ask_each(look, |process| {
         let pid = Pid::from_raw(process.pid);
         if Some(pid) != watchdog {
@@ -275,7 +276,7 @@ pub fn end_if_alone(container: &Container) -> io::Result<()> {
             let is_rest =
                 |p: &Process| p.parent == own && !p.zombie && watchdog.is_none_or(|w| w.as_raw() != p.pid);
             if let Some(watchdog) = watchdog
-                && !processes::all()?.iter().any(is_rest)
+                && !processes::lineage()?.iter().any(is_rest)
             {
                 let _ = kill(*watchdog, Signal::SIGKILL);
             }
@@ -287,6 +288,10 @@ pub fn end_if_alone(container: &Container) -> io::Result<()> {
 /// Kills everything below the guard. Called again until nothing is left to wait for: a process tree may grow while it is
 /// walked.
 pub fn kill_all(container: &Container, backend: Option<Pid>) {
+    // These calls stop most backends at once, however little CPU time is left for what follows.
+    if let Some(backend) = backend {
+        let _ = (killpg(backend, Signal::SIGKILL), kill(backend, Signal::SIGKILL));
+    }
     match container {
         // The kernel kills whatever is in the namespace, and init's end is complete only when all of it is gone.
         Container::Namespace(init) => {
@@ -304,9 +309,6 @@ pub fn kill_all(container: &Container, backend: Option<Pid>) {
             Err(e) => log_line(&format!("cannot kill the control group: {e}")),
         },
         Container::Tree { watchdog, .. } => {
-            if let Some(backend) = backend {
-                let _ = killpg(backend, Signal::SIGKILL);
-            }
             match (kill_descendants(Pid::this(), *watchdog), watchdog) {
                 // The watchdog last: until then it is there should we be stopped.
                 (Ok(false), Some(watchdog)) => {

@@ -53,6 +53,40 @@ pub fn all() -> io::Result<Vec<Process>> {
     Ok(all)
 }
 
+/// The processes from which to find this one's descendants: like [`all`], but also where `/proc` is mounted with `hidepid`. That
+/// hides the processes of other users, and of this user those that are not dumpable, such as `ssh-agent`. A hidden process is
+/// listed if its parent is visible, with its number and parent alone. A subreaper finds the rest once it has killed their parents.
+pub fn lineage() -> io::Result<Vec<Process>> {
+    let visible = |pid| match one(pid) {
+        Err(e) if e.kind() == io::ErrorKind::PermissionDenied => Ok(None),
+        found => found,
+    };
+    let mut found = Vec::new();
+    for pid in pids()? {
+        found.extend(visible(pid)?);
+    }
+    let mounts = fs::read("/proc/self/mounts")?;
+    if !mounts.windows(b"hidepid=".len()).any(|option| option == b"hidepid=") {
+        return Ok(found);
+    }
+    let known: HashSet<i32> = found.iter().map(|process| process.pid).collect();
+    for &parent in &known {
+        for pid in children(parent).into_iter().filter(|pid| !known.contains(pid)) {
+            let hidden = Process { pid, parent, zombie: false, kernel: false, started: 0 };
+            found.push(visible(pid)?.unwrap_or(hidden));
+        }
+    }
+    Ok(found)
+}
+
+/// The children of a process; none if it has ended or become hidden meanwhile.
+fn children(pid: i32) -> Vec<i32> {
+    let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    let lists: Vec<_> =
+        threads.filter_map(|thread| fs::read_to_string(thread.path().join("children")).ok()).collect();
+    lists.iter().flat_map(|list| list.split_ascii_whitespace()).filter_map(|pid| pid.parse().ok()).collect()
+}
+
 /// One process; none if it has been reaped.
 pub fn one(pid: i32) -> io::Result<Option<Process>> {
     let Some(stat) = read(pid, "stat")? else { return Ok(None) };

@@ -1,30 +1,32 @@
-//! Limits on what all processes of a backend use together. The kernel enforces them by control groups.
-//!
-//! | control groups | the backend's group | why |
-//! | --- | --- | --- |
-//! | version 1 | below the drone's, in the hierarchy of each controller | |
-//! | version 2 | in [`SHARED_PARENT`], beside the drone's | a group with processes cannot limit groups below it |
-//!
-//! The drone does not move itself into a group below its own: a service manager could then not start the next drone while
-//! backends run. Guard and init stay outside of the backend's groups, so no limit delays or kills them.
+//! The cgroups of a process backend. They enforce its limits, and with or without limits they keep it from taking the CPU time and
+//! the process ids that the drone and the guards need. Guard and init stay outside, so no limit delays or kills them.
 
+use crate::command_cgroup;
+use crate::hierarchy::{Controller, Hierarchies, Hierarchy, write};
+use crate::precedence;
 use crate::processes::if_there;
+use nix::sys::resource::{Resource, getrlimit};
+use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
-use std::io::{self, Write};
-use std::path::{Component, Path, PathBuf};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-/// Holds the groups of version 2. While it uses a controller, a service manager cannot switch that off above it.
-const SHARED_PARENT: &str = "holdfast-backends";
-/// One percent of the period in which a new group's CPU time is counted (100 ms), in microseconds.
+/// One percent of the period in which a new cgroup's CPU time is counted (100 ms), in microseconds.
 const CPU_PERCENT_US: u64 = 1_000;
+/// Backends together get this much of the processes and threads that the drone can have.
+const TASKS_PERCENT: u64 = 75;
+/// An empty cgroup that is older than this is not waiting for its backend.
+const ABANDONED_AFTER: Duration = Duration::from_secs(60);
+const CONTROLLERS: [Controller; 3] = [Controller::Memory, Controller::Pids, Controller::Cpu];
 
 /// What a backend may use.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResourceLimits {
-    /// Name of its groups, which no other backend of this machine has.
+    /// Name of its cgroups, which no other backend of this machine has.
     pub group: String,
-    /// Whether the operator allows a group beside the drone's, for which the restrictions of the drone's do not count.
+    /// Whether the operator allows a cgroup beside the drone's, for which the restrictions of the drone's do not count.
     pub may_be_sibling: bool,
     /// Memory and swap together.
     pub memory_bytes: Option<u64>,
@@ -34,183 +36,229 @@ pub struct ResourceLimits {
     pub processes: Option<u64>,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Controller {
-    Memory,
-    Cpu,
-    Pids,
+/// The way into a backend's cgroup of one controller.
+struct Entrance {
+    controller: Controller,
+    /// It enforces a limit, so the backend must not run without it.
+    is_required: bool,
+    file: io::Result<File>,
 }
 
-impl Controller {
-    fn name(self) -> &'static str {
-        match self {
-            Self::Memory => "memory",
-            Self::Cpu => "cpu",
-            Self::Pids => "pids",
+/// The cgroups that were created for a backend.
+pub(crate) struct BackendGroups {
+    entrances: Vec<Entrance>,
+    tasks_max: Option<u64>,
+}
+
+impl BackendGroups {
+    /// Moves this process, which must have one thread, into its cgroups, and does without those that enforce no limit and are
+    /// unavailable. Async-signal-safe.
+    pub(crate) fn enter(&self) -> io::Result<()> {
+        precedence::die_first_without_memory();
+        for entrance in &self.entrances {
+            match (entrance.file.as_ref().map(command_cgroup::enter), entrance.controller) {
+                (Ok(Ok(())), _) => {}
+                (Ok(Err(e)), _) if entrance.is_required => return Err(e),
+                (_, Controller::Cpu) => precedence::yield_cpu(),
+                (_, Controller::Pids) => self.tasks_max.into_iter().for_each(precedence::limit_tasks),
+                (_, Controller::Memory) => {}
+            }
+        }
+        Ok(())
+    }
+}
+
+impl ResourceLimits {
+    fn of(&self, controller: Controller) -> Option<u64> {
+        match controller {
+            Controller::Memory => self.memory_bytes,
+            Controller::Cpu => self.cpu_percent,
+            Controller::Pids => self.processes,
         }
     }
-}
 
-/// Where the groups of one controller are made.
-#[derive(Debug, PartialEq, Eq)]
-enum Hierarchy {
-    V1 { parent: PathBuf },
-    V2 { mount: PathBuf, parent: PathBuf },
-}
-
-impl Hierarchy {
-    fn find(controller: Controller) -> io::Result<Self> {
-        let (groups, mounts) = (fs::read("/proc/self/cgroup")?, fs::read("/proc/self/mountinfo")?);
-        Self::parse(controller, &String::from_utf8_lossy(&groups), &String::from_utf8_lossy(&mounts))
-            .ok_or_else(|| {
-                io::Error::other(format!("no control groups for {} are mounted", controller.name()))
-            })
+    fn has_limits(&self) -> bool {
+        CONTROLLERS.into_iter().any(|controller| self.of(controller).is_some())
     }
 
-    /// `groups` and `mounts` are the files `cgroup` and `mountinfo` of a process.
-    fn parse(controller: Controller, groups: &str, mounts: &str) -> Option<Self> {
-        let is_named = |list: &str| list.split(',').any(|name| name == controller.name());
-        let groups = || groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-        let of_v1 = groups().find(|(controllers, _)| is_named(controllers));
-        let (_, own) = of_v1.or_else(|| groups().find(|(controllers, _)| controllers.is_empty()))?;
-        mounts.lines().find_map(|line| {
-            let (place, file_system) = line.split_once(" - ")?;
-            let (mut place, mut file_system) = (place.split(' '), file_system.split(' '));
-            let (root, mount) = (place.nth(3)?, Path::new(place.next()?));
-            let own = Path::new(own).strip_prefix(root).ok()?;
-            // A group outside of this process's namespace is shown with `..`.
-            if own.components().any(|part| part == Component::ParentDir) {
-                return None;
+    fn may_use(&self, is_v2: bool) -> bool {
+        self.may_be_sibling || !(is_v2 && self.has_limits())
+    }
+
+    /// Creates the cgroups. Fails only if a limit cannot be enforced.
+    pub(crate) fn make_groups(&self) -> io::Result<BackendGroups> {
+        let hierarchies = Hierarchies::read();
+        let mut groups = BackendGroups { entrances: Vec::new(), tasks_max: tasks_max(&hierarchies) };
+        for controller in CONTROLLERS {
+            let is_required = self.of(controller).is_some();
+            if controller == Controller::Memory && !is_required {
+                continue;
             }
-            match (file_system.next()?, file_system.nth(1)?) {
-                ("cgroup", options) if is_named(options) => Some(Self::V1 { parent: mount.join(own) }),
-                ("cgroup2", _) if of_v1.is_none() => {
-                    let parent = mount.join(own.parent().unwrap_or(own)).join(SHARED_PARENT);
-                    Some(Self::V2 { mount: mount.to_owned(), parent })
+            match hierarchies.find(controller).and_then(|found| self.make_group(&found, groups.tasks_max)) {
+                Err(e) if is_required => {
+                    return Err(io::Error::other(format!(
+                        "resource_limits cannot be enforced on this drone: {e}"
+                    )));
                 }
-                _ => None,
+                file => groups.entrances.push(Entrance { controller, is_required, file }),
+            }
+        }
+        Ok(groups)
+    }
+
+    fn make_group(&self, hierarchy: &Hierarchy, tasks_max: Option<u64>) -> io::Result<File> {
+        if !self.may_use(hierarchy.is_v2) {
+            return Err(io::Error::other("with control groups of version 2 it needs --sibling-cgroups"));
+        }
+        let entrance = hierarchy.create(&self.group, self.has_limits())?;
+        let parent = hierarchy.parent(self.has_limits());
+        if let (Controller::Pids, Some(tasks_max)) = (hierarchy.controller, tasks_max) {
+            limit(hierarchy, &parent, tasks_max)?;
+        }
+        if let Some(value) = self.of(hierarchy.controller) {
+            limit(hierarchy, &parent.join(&self.group), value)?;
+        }
+        Ok(entrance)
+    }
+
+    /// The cgroup for the command of `holdfast run`, if it needs one: where real-time CPU time is budgeted by cgroup and the caller's
+    /// has none, the guard cannot [outweigh](precedence::outweigh_command) the command. Only version 1 has such budgets.
+    pub(crate) fn for_command() -> Option<Self> {
+        let hierarchy = Hierarchies::read().find(Controller::Cpu).ok()?;
+        let budget = number(hierarchy.own_and_above().next()?.join("cpu.rt_runtime_us"));
+        (budget == Some(0)).then(|| {
+            remove_abandoned(&hierarchy);
+            Self {
+                group: format!("holdfast-run-{}-{}", std::process::id(), crate::boot_ms()),
+                ..Self::default()
             }
         })
     }
 
-    fn dir(&self, group: &str) -> PathBuf {
-        let (Self::V1 { parent } | Self::V2 { parent, .. }) = self;
-        parent.join(group)
-    }
-
-    /// Version 2 offers a controller to a group only if all groups above it pass the controller on.
-    fn enable(&self, controller: Controller) -> io::Result<()> {
-        let Self::V2 { mount, parent } = self else { return Ok(()) };
-        let above: Vec<&Path> = parent.ancestors().take_while(|dir| dir.starts_with(mount)).collect();
-        for dir in above.into_iter().rev() {
-            let file = dir.join("cgroup.subtree_control");
-            let enabled = fs::read_to_string(&file).map_err(at(&file))?;
-            if enabled.split_ascii_whitespace().any(|name| name == controller.name()) {
-                continue;
-            }
-            // For `cpu` and `pids` the kernel would agree, and make all groups below unusable for processes. Only the root of
-            // the machine, which has no type, may have both.
-            if dir.join("cgroup.type").exists() && !fs::read(dir.join("cgroup.procs"))?.is_empty() {
-                let problem = "it has processes: start them, and the drone, in a group below it";
-                return Err(at(dir)(io::Error::other(problem)));
-            }
-            write(&file, &format!("+{}", controller.name()))?;
-        }
-        Ok(())
-    }
-
-    fn limit(&self, dir: &Path, controller: Controller, value: u64) -> io::Result<()> {
-        let set = |file: &str, value: u64| write(&dir.join(file), &value.to_string());
-        // A kernel that does not count swap has no such file.
-        let set_swap = |file, value| if_there(set(file, value)).map(drop);
-        match (controller, self) {
-            (Controller::Memory, Self::V1 { .. }) => {
-                set("memory.limit_in_bytes", value)?;
-                set_swap("memory.memsw.limit_in_bytes", value)
-            }
-            (Controller::Memory, Self::V2 { .. }) => {
-                set("memory.max", value)?;
-                set_swap("memory.swap.max", 0)
-            }
-            (Controller::Cpu, Self::V1 { .. }) => {
-                set("cpu.cfs_quota_us", value.saturating_mul(CPU_PERCENT_US))
-            }
-            (Controller::Cpu, Self::V2 { .. }) => set("cpu.max", value.saturating_mul(CPU_PERCENT_US)),
-            (Controller::Pids, _) => set("pids.max", value),
-        }
-    }
-}
-
-/// Adds the path to an error.
-fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
-    move |e| io::Error::new(e.kind(), format!("{}: {e}", path.display()))
-}
-
-fn open(file: &Path) -> io::Result<File> {
-    File::options().write(true).open(file).map_err(at(file))
-}
-
-fn write(file: &Path, text: &str) -> io::Result<()> {
-    open(file)?.write_all(text.as_bytes()).map_err(at(file))
-}
-
-impl ResourceLimits {
-    fn place(&self, hierarchy: &Hierarchy) -> io::Result<PathBuf> {
-        if matches!(hierarchy, Hierarchy::V2 { .. }) && !self.may_be_sibling {
-            return Err(io::Error::other("with control groups of version 2 it needs --sibling-cgroups"));
-        }
-        Ok(hierarchy.dir(&self.group))
-    }
-
-    /// Makes the groups. The backend enters each by one of these files and [`crate::control_group::enter`].
-    pub(crate) fn make_groups(&self) -> io::Result<Vec<File>> {
-        let make = |controller, value| {
-            let hierarchy = Hierarchy::find(controller)?;
-            let dir = self.place(&hierarchy)?;
-            fs::create_dir_all(&dir).map_err(at(&dir))?;
-            hierarchy.enable(controller)?;
-            hierarchy.limit(&dir, controller, value)?;
-            open(&dir.join("cgroup.procs"))
-        };
-        let wanted = [
-            (Controller::Memory, self.memory_bytes),
-            (Controller::Pids, self.processes),
-            (Controller::Cpu, self.cpu_percent),
-        ];
-        let made = wanted.into_iter().filter_map(|(controller, value)| Some(make(controller, value?)));
-        made.collect::<io::Result<_>>()
-            .map_err(|e| io::Error::other(format!("resource_limits cannot be enforced on this drone: {e}")))
+    /// Moves this process into that cgroup, if it may.
+    pub(crate) fn enter_as_command(&self) {
+        let entrance =
+            Hierarchies::read().find(Controller::Cpu).and_then(|cpu| cpu.create(&self.group, false));
+        let _ = entrance.and_then(|entrance| command_cgroup::enter(&entrance));
     }
 
     /// Whether the kernel has killed a process of the backend for lack of memory.
     pub(crate) fn ran_out_of_memory(&self) -> bool {
-        let Ok(hierarchy) = Hierarchy::find(Controller::Memory) else { return false };
-        let file = match hierarchy {
-            Hierarchy::V1 { .. } => "memory.oom_control",
-            Hierarchy::V2 { .. } => "memory.events",
-        };
-        let events = fs::read_to_string(hierarchy.dir(&self.group).join(file)).unwrap_or_default();
+        let Ok(hierarchy) = Hierarchies::read().find(Controller::Memory) else { return false };
+        let file = if hierarchy.is_v2 { "memory.events" } else { "memory.oom_control" };
+        let events =
+            fs::read_to_string(hierarchy.parent(true).join(&self.group).join(file)).unwrap_or_default();
         events.lines().filter_map(|line| line.strip_prefix("oom_kill ")).any(|count| count != "0")
     }
+}
+
+fn limit(hierarchy: &Hierarchy, dir: &Path, value: u64) -> io::Result<()> {
+    let set = |file: &str, value: u64| write(&dir.join(file), &value.to_string());
+    // A kernel that does not count swap has no such file.
+    let set_swap = |file, value| if_there(set(file, value)).map(drop);
+    match (hierarchy.controller, hierarchy.is_v2) {
+        (Controller::Memory, false) => {
+            set("memory.limit_in_bytes", value)?;
+            set_swap("memory.memsw.limit_in_bytes", value)
+        }
+        (Controller::Memory, true) => {
+            set("memory.max", value)?;
+            set_swap("memory.swap.max", 0)
+        }
+        (Controller::Cpu, false) => set("cpu.cfs_quota_us", value.saturating_mul(CPU_PERCENT_US)),
+        (Controller::Cpu, true) => set("cpu.max", value.saturating_mul(CPU_PERCENT_US)),
+        (Controller::Pids, _) => set("pids.max", value),
+    }
+}
+
+fn number(file: impl AsRef<Path>) -> Option<u64> {
+    fs::read_to_string(file).ok()?.trim().parse().ok()
+}
+
+/// The directories of this process's memory cgroup and of all above it.
+pub fn own_memory_cgroups() -> Vec<PathBuf> {
+    let memory = Hierarchies::read().find(Controller::Memory);
+    memory.iter().flat_map(Hierarchy::own_and_above).map(Path::to_owned).collect()
+}
+
+/// Where a backend's memory cgroup is, if it has a memory limit.
+pub fn memory_cgroup_of(group: &str) -> Option<PathBuf> {
+    Some(Hierarchies::read().find(Controller::Memory).ok()?.parent(true).join(group))
+}
+
+/// The backends' share of the processes and threads that the machine can have.
+pub fn machine_tasks_max() -> Option<u64> {
+    ["/proc/sys/kernel/pid_max", "/proc/sys/kernel/threads-max"]
+        .into_iter()
+        .filter_map(number)
+        .min()
+        .map(share)
+}
+
+/// The same, within the limits of the drone's cgroups and of its user.
+fn tasks_max(hierarchies: &Hierarchies) -> Option<u64> {
+    let pids = hierarchies.find(Controller::Pids);
+    let of_groups =
+        pids.iter().flat_map(Hierarchy::own_and_above).filter_map(|dir| number(dir.join("pids.max")));
+    let of_user =
+        getrlimit(Resource::RLIMIT_NPROC).ok().filter(|_| !geteuid().is_root()).map(|(soft, _)| soft);
+    of_groups.chain(of_user).map(share).chain(machine_tasks_max()).min()
+}
+
+fn share(tasks: u64) -> u64 {
+    tasks.saturating_mul(TASKS_PERCENT) / 100
 }
 
 /// Lifts the CPU limit of a backend that is being killed, if it has one: a process needs CPU time to give back its memory and
 /// to close its files. After a failure that only takes longer.
 pub fn lift_cpu_limit(group: &str) {
-    let Ok(hierarchy) = Hierarchy::find(Controller::Cpu) else { return };
-    let (file, unlimited) = match hierarchy {
-        Hierarchy::V1 { .. } => ("cpu.cfs_quota_us", "-1"),
-        Hierarchy::V2 { .. } => ("cpu.max", "max"),
-    };
-    let _ = write(&hierarchy.dir(group).join(file), unlimited);
+    let Ok(hierarchy) = Hierarchies::read().find(Controller::Cpu) else { return };
+    let (file, unlimited) = if hierarchy.is_v2 { ("cpu.max", "max") } else { ("cpu.cfs_quota_us", "-1") };
+    for dir in hierarchy.places(group) {
+        let _ = write(&dir.join(file), unlimited);
+    }
 }
 
-/// Removes the groups of a backend that has ended, if it has any. An empty group costs little, so a failure is ignored.
+fn all_hierarchies() -> impl Iterator<Item = Hierarchy> {
+    let hierarchies = Hierarchies::read();
+    CONTROLLERS.into_iter().flat_map(move |controller| hierarchies.find(controller))
+}
+
+/// Removes the cgroups of a backend that has ended, and their parents if it was the last. A failure is ignored.
 pub fn remove_groups(group: &str) {
-    let controllers = [Controller::Memory, Controller::Cpu, Controller::Pids];
-    for hierarchy in controllers.into_iter().flat_map(Hierarchy::find) {
-        let _ = fs::remove_dir(hierarchy.dir(group));
+    for hierarchy in all_hierarchies() {
+        hierarchy.places(group).for_each(|dir| command_cgroup::remove_subtree(&dir));
+        for dir in hierarchy.parents() {
+            let _ = fs::remove_dir(dir);
+        }
     }
+}
+
+/// Removes the empty cgroups that crashes have left.
+fn remove_abandoned(hierarchy: &Hierarchy) {
+    for parent in hierarchy.parents() {
+        for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
+            let age = entry.metadata().and_then(|it| it.modified()).ok().and_then(|at| at.elapsed().ok());
+            let mut lists = ["cgroup.threads", "tasks"]
+                .into_iter()
+                .filter_map(|file| fs::read(entry.path().join(file)).ok());
+            if age.is_some_and(|age| age > ABANDONED_AFTER)
+                && lists.next().is_some_and(|list| list.is_empty())
+            {
+                command_cgroup::remove_subtree(&entry.path());
+            }
+        }
+    }
+}
+
+/// For a drone that starts: removes the cgroups that crashes have left, and tries to create those of a backend under the
+/// name `probe`. Returns why that failed, for each controller for which it did.
+pub fn prepare_groups(probe: &str) -> Vec<String> {
+    all_hierarchies().for_each(|hierarchy| remove_abandoned(&hierarchy));
+    let groups = ResourceLimits { group: probe.to_owned(), ..ResourceLimits::default() }.make_groups();
+    remove_groups(probe);
+    let entrances = groups.into_iter().flat_map(|groups| groups.entrances);
+    entrances.filter_map(|it| it.file.err().map(|e| format!("{}: {e}", it.controller.name()))).collect()
 }
 
 #[cfg(test)]
@@ -219,38 +267,11 @@ mod tests {
 
     #[test]
     fn no_backend_leaves_the_drones_group_unless_the_operator_allows_it() {
-        let below = Hierarchy::V1 { parent: PathBuf::new() };
-        let beside = Hierarchy::V2 { mount: PathBuf::new(), parent: PathBuf::new() };
         for may_be_sibling in [false, true] {
-            let limits = ResourceLimits {
-                group: "b".to_owned(),
-                may_be_sibling,
-                memory_bytes: None,
-                cpu_percent: None,
-                processes: Some(1),
-            };
-            assert_eq!((limits.place(&below).is_ok(), limits.place(&beside).is_ok()), (true, may_be_sibling));
-        }
-    }
-
-    #[test]
-    fn groups_are_below_the_drones_in_version_1_and_beside_it_in_2() {
-        let v2 = "30 25 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
-        let hybrid = "30 25 0:26 / /cg/unified rw - cgroup2 cgroup2 rw\n\
-                      31 25 0:27 / /cg/cpuset rw - cgroup cgroup rw,cpuset\n\
-                      32 25 0:28 / /cg/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct";
-        let container = "32 25 0:28 /docker/1 /cg/cpu rw - cgroup cgroup rw,cpu";
-        for (groups, mounts, dir) in [
-            ("0::/system.slice/drone.service", v2, Some("/cg/system.slice/holdfast-backends/b")),
-            ("0::/", v2, Some("/cg/holdfast-backends/b")),
-            ("0::/../other", v2, None),
-            ("3:cpuset:/x\n2:cpu,cpuacct:/drone\n0::/y", hybrid, Some("/cg/cpu,cpuacct/drone/b")),
-            ("2:cpu:/docker/1", container, Some("/cg/cpu/b")),
-            ("2:cpu:/\n0::/", v2, None),
-            ("0::/", "", None),
-        ] {
-            let found = Hierarchy::parse(Controller::Cpu, groups, mounts).map(|found| found.dir("b"));
-            assert_eq!(found, dir.map(PathBuf::from), "{groups}");
+            let unlimited = ResourceLimits { may_be_sibling, ..ResourceLimits::default() };
+            let limited = ResourceLimits { processes: Some(1), ..unlimited.clone() };
+            assert!(unlimited.may_use(false) && unlimited.may_use(true) && limited.may_use(false));
+            assert_eq!(limited.may_use(true), may_be_sibling);
         }
     }
 }

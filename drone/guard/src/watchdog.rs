@@ -8,7 +8,7 @@ use crate::deadline::SharedDeadline;
 use crate::forked::{detach, exit_now};
 use crate::hunt::{Hunt, Remains};
 use crate::log::log_line;
-use crate::{ContainerTarget, engine, processes};
+use crate::{ContainerTarget, engine, precedence, processes};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::unistd::{ForkResult, Pid, fork};
@@ -44,6 +44,8 @@ pub(crate) fn start(name: &CStr, deadline: &SharedDeadline, end: impl FnOnce()) 
                 let _ = (nix::unistd::setsid(), processes::retitle(name.to_bytes()));
             }
             detach();
+            // No timer of the kernel kills in its place. The guard runs the same code, which so stays in memory for both.
+            precedence::stay_in_memory();
             // If it cannot wait it kills now: a backend without a watchdog must not run.
             if let Err(e) = wait(&guard, deadline) {
                 log_line(&format!("the watchdog cannot wait: {e}"));

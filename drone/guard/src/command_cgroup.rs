@@ -43,7 +43,17 @@ impl ControlGroup {
             Self { dir: parent.join(format!("holdfast-{}-{}", std::process::id(), crate::boot_ms())) };
         fs::create_dir(&group.dir)?;
         // Linux has it since 5.14.
-        if let Err(e) = File::options().write(true).open(group.dir.join("cgroup.kill")) {
+        let killable = File::options().write(true).open(group.dir.join("cgroup.kill"));
+        let usable =
+            killable.and_then(|_| fs::read_to_string(group.dir.join("cgroup.type"))).and_then(|kind| {
+                // Below a threaded cgroup, such as a backend's, it could not be entered.
+                if kind.trim() == "domain" {
+                    Ok(())
+                } else {
+                    Err(io::Error::other("this process is in a threaded one"))
+                }
+            });
+        if let Err(e) = usable {
             group.remove();
             return Err(e);
         }
@@ -89,10 +99,16 @@ impl ControlGroup {
     /// Asks all of it to end.
     pub(crate) fn term(&self) -> io::Result<()> {
         let look = || {
-            let pids = fs::read_to_string(self.dir.join("cgroup.procs"))?;
             let mut members = Vec::new();
-            for pid in pids.lines().filter_map(|pid| pid.parse().ok()) {
-                members.extend(processes::one(pid)?);
+            for dir in subtree(&self.dir) {
+                let pids = match fs::read_to_string(dir.join("cgroup.procs")) {
+                    // It was removed meanwhile, or is threaded, so that its processes are listed above it.
+                    Err(_) if dir != self.dir => continue,
+                    pids => pids?,
+                };
+                for pid in pids.lines().filter_map(|pid| pid.parse().ok()) {
+                    members.extend(processes::one(pid)?);
+                }
             }
             Ok(members)
         };
@@ -104,7 +120,25 @@ impl ControlGroup {
 
     /// An empty group that is left costs little, so a failure changes nothing.
     fn remove(&self) {
-        let _ = fs::remove_dir(&self.dir);
+        remove_subtree(&self.dir);
+    }
+}
+
+/// A cgroup and those that its processes have created in it, as `holdfast run` does. Parents come first.
+fn subtree(top: &Path) -> Vec<PathBuf> {
+    let (mut found, mut unread) = (Vec::new(), vec![top.to_owned()]);
+    while let Some(dir) = unread.pop() {
+        let entries = fs::read_dir(&dir).into_iter().flatten().flatten();
+        unread.extend(entries.filter(|it| it.file_type().is_ok_and(|it| it.is_dir())).map(|it| it.path()));
+        found.push(dir);
+    }
+    found
+}
+
+/// Removes a cgroup with those below it. The kernel refuses for those with processes.
+pub(crate) fn remove_subtree(top: &Path) {
+    for dir in subtree(top).into_iter().rev() {
+        let _ = fs::remove_dir(dir);
     }
 }
 

@@ -3,19 +3,19 @@
 use crate::alarm::Alarm;
 use crate::clock::{BootTimer, boot_ms};
 use crate::container;
-use crate::control_group;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
 use crate::isolation::{Isolation, change_dir, give_up_privileges, show_own_processes};
 use crate::log::log_line;
 use crate::output::{Output, both};
 use crate::pid_namespace::{Container, contain, end_if_alone, kill_all, leave_namespace, term_all};
+use crate::precedence;
 use crate::processes;
-use crate::resource_limits::{lift_cpu_limit, remove_groups};
+use crate::resource_limits::{BackendGroups, ResourceLimits, lift_cpu_limit, remove_groups};
 use crate::start_error;
 use crate::timeline::{Step, Timeline};
 use crate::user::Credentials;
-use crate::{Arm, Confinement, Containment, Job, Method, Report, Streams, tracer};
+use crate::{Arm, Containment, Job, Method, Report, Streams, tracer};
 use holdfast_types::lease::KILL_MS_MAX;
 use nix::errno::Errno;
 use nix::sys::prctl;
@@ -24,7 +24,6 @@ use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::stat::{Mode, fchmod};
 use nix::unistd::{Pid, setsid};
 use std::ffi::CString;
-use std::fs::File;
 use std::io;
 use std::os::fd::{AsRawFd, RawFd};
 use std::os::unix::ffi::OsStrExt;
@@ -62,17 +61,20 @@ fn run(streams: Streams) -> io::Result<()> {
     let _ = prctl::set_name(c"holdfast-guard");
     // The guard outlives Ctrl-C, hang-ups and a drone's stop; its children unblock all signals again.
     sigprocmask(SigmaskHow::SIG_SETMASK, Some(&SigSet::all()), None)?;
+    // It may fork, so it is decided before there is a namespace for children.
+    precedence::is_allowed();
     let mut input = Input::new()?;
     let Some(first) = input.first_line() else { return Ok(()) };
     let mut arm: Arm = serde_json::from_slice(&first).map_err(io::Error::other)?;
-    let confinement = serde_json::from_slice(&first).map_err(io::Error::other)?;
-    let job: Option<Job> = match streams {
+    let job = match streams {
         Streams::Logged => None,
         Streams::Passed => {
-            let Some(second) = input.first_line() else { return Ok(()) };
-            Some(serde_json::from_slice(&second).map_err(io::Error::other)?)
+            Some(arm.job.take().ok_or_else(|| io::Error::other("it was armed without a job"))?)
         }
     };
+    if job.is_some() {
+        arm.limits = ResourceLimits::for_command();
+    }
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
     input.listen(&backend, &arm);
@@ -111,7 +113,6 @@ fn run(streams: Streams) -> io::Result<()> {
     })?;
     let guard = Guard {
         arm,
-        confinement,
         job,
         method,
         grace_until: None,
@@ -129,7 +130,6 @@ fn run(streams: Streams) -> io::Result<()> {
 
 struct Guard {
     arm: Arm,
-    confinement: Confinement,
     /// Only the guard of `holdfast run` has one.
     job: Option<Job>,
     /// What contains the job.
@@ -166,7 +166,10 @@ impl Guard {
         if self.method != Some(Method::UserNamespace) {
             leave_namespace(&self.container);
         }
-        // Everything is forked.
+        // Everything is forked, so the backend does not inherit this.
+        let advance =
+            if self.job.is_some() { precedence::outweigh_command } else { precedence::wake_promptly };
+        [Pid::this()].into_iter().chain(self.container.deputy()).for_each(advance);
         holdfast_logging::allow_thread();
         if let (Some(output), Some(log)) = (&output, &self.arm.log) {
             output.write_to(log);
@@ -259,7 +262,8 @@ impl Guard {
         let work = self.arm.work();
         let isolation = match (&self.arm.hide, &work) {
             (Some(hidden), Some(work)) => {
-                Some(Isolation::new(hidden, work, &self.confinement).map_err(NotStarted::from_io)?)
+                let (base, mount) = (self.arm.mount_base.as_deref(), self.arm.mount.as_deref());
+                Some(Isolation::new(hidden, work, base, mount).map_err(NotStarted::from_io)?)
             }
             (Some(_), None) => {
                 return Err(NotStarted::from_io(io::Error::other(
@@ -272,7 +276,7 @@ impl Guard {
         let cwd = std::path::absolute(&self.arm.cwd).unwrap_or_default();
         let starts_in_own = work.as_ref() == Some(&cwd);
         let cwd = CString::new(cwd.as_os_str().as_bytes()).map_err(|e| NotStarted::from_io(e.into()))?;
-        let is_user_forced = self.confinement.is_user_forced;
+        let is_user_forced = self.arm.is_user_forced;
         let user = match &self.arm.user {
             Some(user) => {
                 let user = Credentials::find(user).map_err(NotStarted::from_io)?;
@@ -285,8 +289,8 @@ impl Guard {
         // SAFETY: only async-signal-safe calls between fork and exec.
         unsafe {
             command.pre_exec(move || {
-                for group in &groups {
-                    start_error::Step::ControlGroup.mark(control_group::enter(group))?;
+                if let Some(groups) = &groups {
+                    start_error::Step::ControlGroup.mark(groups.enter())?;
                 }
                 setsid()?;
                 die_with(parent)?;
@@ -336,8 +340,8 @@ impl Guard {
     }
 
     /// The control groups that the backend enters before its exec.
-    fn groups(&self) -> io::Result<Vec<File>> {
-        self.arm.limits.as_ref().map_or(Ok(Vec::new()), |limits| limits.make_groups())
+    fn groups(&self) -> io::Result<Option<BackendGroups>> {
+        self.arm.limits.as_ref().map(ResourceLimits::make_groups).transpose()
     }
 
     fn command(&self, output: Option<io::PipeWriter>) -> io::Result<Command> {
@@ -367,7 +371,7 @@ impl Guard {
         if self.method != Some(Method::Ptrace) {
             let _ = self.alarm.set(None);
         }
-        if let Some(limits) = &self.arm.limits {
+        if let Some(limits) = self.arm.limits.as_ref().filter(|limits| limits.cpu_percent.is_some()) {
             lift_cpu_limit(&limits.group);
         }
     }

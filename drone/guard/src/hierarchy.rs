@@ -1,0 +1,236 @@
+//! Where the cgroups of process backends are. All backends share one parent, so that together they weigh no more than one
+//! thread of the drone or of a guard.
+//!
+//! | cgroups | the parent | why |
+//! | --- | --- | --- |
+//! | v1 | below the drone's cgroup, in the hierarchy of each controller | |
+//! | v2 | threaded, in [`CONTROL`] below the drone's | a cgroup with processes can have only threaded controllers below it |
+//! | v2, with limits | beside the drone's | `memory` is not a threaded controller |
+//!
+//! The drone does not move itself into a cgroup below its own: a service manager could then not start the next drone while
+//! backends run.
+
+use std::ffi::CString;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Component, Path, PathBuf};
+
+/// The parent of all backends. While it uses a controller, a service manager cannot switch that off above it.
+const SHARED_PARENT: &str = "holdfast-backends";
+/// Where systemd runs the `ExecReload=` of a delegated unit. Beside a threaded cgroup it takes processes only if it is threaded
+/// too, and at each restart systemd removes it if it is empty. With the backends inside, it stays threaded as long as they run,
+/// whichever version of the drone comes next.
+const CONTROL: &str = ".control";
+/// A guard that ends removes the parent if it is empty, so creating a cgroup in it is tried this often.
+const CREATE_ATTEMPTS_MAX: u32 = 10;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Controller {
+    Memory,
+    Cpu,
+    Pids,
+}
+
+impl Controller {
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Cpu => "cpu",
+            Self::Pids => "pids",
+        }
+    }
+}
+
+/// The files `cgroup` and `mountinfo` of this process.
+pub(crate) struct Hierarchies {
+    groups: String,
+    mounts: String,
+}
+
+impl Hierarchies {
+    /// A file that cannot be read names no hierarchy.
+    pub(crate) fn read() -> Self {
+        let read = |path| String::from_utf8_lossy(&fs::read(path).unwrap_or_default()).into_owned();
+        Self { groups: read("/proc/self/cgroup"), mounts: read("/proc/self/mountinfo") }
+    }
+
+    pub(crate) fn find(&self, controller: Controller) -> io::Result<Hierarchy> {
+        self.parse(controller)
+            .ok_or_else(|| io::Error::other(format!("no cgroups for {} are mounted", controller.name())))
+    }
+
+    fn parse(&self, controller: Controller) -> Option<Hierarchy> {
+        let is_named = |list: &str| list.split(',').any(|name| name == controller.name());
+        let groups = || self.groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
+        let of_v1 = groups().find(|(controllers, _)| is_named(controllers));
+        let (_, own) = of_v1.or_else(|| groups().find(|(controllers, _)| controllers.is_empty()))?;
+        self.mounts.lines().find_map(|line| {
+            let (place, file_system) = line.split_once(" - ")?;
+            let (mut place, mut file_system) = (place.split(' '), file_system.split(' '));
+            let (root, mount) = (place.nth(3)?, Path::new(place.next()?));
+            let own = Path::new(own).strip_prefix(root).ok()?;
+            // A cgroup outside of this process's namespace is shown with `..`.
+            if own.components().any(|part| part == Component::ParentDir) {
+                return None;
+            }
+            let is_v2 = match (file_system.next()?, file_system.nth(1)?) {
+                ("cgroup", options) if is_named(options) => false,
+                ("cgroup2", _) if of_v1.is_none() => true,
+                _ => return None,
+            };
+            Some(Hierarchy { controller, is_v2, mount: mount.to_owned(), own: mount.join(own) })
+        })
+    }
+}
+
+/// The cgroups of one controller.
+#[derive(Debug)]
+pub(crate) struct Hierarchy {
+    pub(crate) controller: Controller,
+    pub(crate) is_v2: bool,
+    mount: PathBuf,
+    /// The cgroup of this process.
+    own: PathBuf,
+}
+
+impl Hierarchy {
+    /// The cgroup of this process, and all above it.
+    pub(crate) fn own_and_above(&self) -> impl Iterator<Item = &Path> {
+        self.own.ancestors().take_while(|dir| dir.starts_with(&self.mount))
+    }
+
+    /// The parent of the backends with or without limits.
+    pub(crate) fn parent(&self, has_limits: bool) -> PathBuf {
+        match (self.is_v2, has_limits) {
+            (false, _) => self.own.join(SHARED_PARENT),
+            (true, false) => self.own.join(CONTROL).join(SHARED_PARENT),
+            (true, true) => self.own_and_above().nth(1).unwrap_or(&self.own).join(SHARED_PARENT),
+        }
+    }
+
+    /// The parents that backends of this drone may have.
+    pub(crate) fn parents(&self) -> Vec<PathBuf> {
+        let mut parents = vec![self.parent(false), self.parent(true)];
+        parents.dedup();
+        parents
+    }
+
+    /// Where a backend's cgroup may be. With v1, guards of earlier releases created it directly below the drone's.
+    pub(crate) fn places(&self, group: &str) -> impl Iterator<Item = PathBuf> {
+        let earlier = (!self.is_v2).then(|| self.own.clone());
+        self.parents().into_iter().chain(earlier).map(move |parent| parent.join(group))
+    }
+
+    /// Creates a backend's cgroup in its [parent](Self::parent), and opens the file by which a process with one thread enters it.
+    pub(crate) fn create(&self, group: &str, has_limits: bool) -> io::Result<File> {
+        let is_threaded = self.is_v2 && !has_limits;
+        // A threaded cgroup changes what others can create beside it.
+        if is_threaded && !is_delegated(&self.own) {
+            return Err(at(&self.own)(io::Error::other("it is not delegated (systemd: Delegate=cpu pids)")));
+        }
+        let parent = self.parent(has_limits);
+        let dir = parent.join(group);
+        if !(1..CREATE_ATTEMPTS_MAX).any(|_| fs::create_dir_all(&dir).is_ok()) {
+            fs::create_dir_all(&dir).map_err(at(&dir))?;
+        }
+        // Moving a whole process takes a global lock, which waits for an RCU grace period. Moving one's own thread does not.
+        let entrance = if is_threaded {
+            let control = self.own.join(CONTROL);
+            for below in [&control, &parent, &dir] {
+                write(&below.join("cgroup.type"), "threaded")?;
+            }
+            for above in [&self.own, &control, &parent] {
+                self.pass_on(above, true)?;
+            }
+            "cgroup.threads"
+        } else if self.is_v2 {
+            let above: Vec<&Path> =
+                parent.ancestors().take_while(|dir| dir.starts_with(&self.mount)).collect();
+            for above in above.into_iter().rev() {
+                self.pass_on(above, false)?;
+            }
+            "cgroup.procs"
+        } else {
+            "tasks"
+        };
+        open(&dir.join(entrance))
+    }
+
+    /// Version 2 offers a controller to a cgroup only if all above it pass the controller on.
+    fn pass_on(&self, dir: &Path, is_threaded: bool) -> io::Result<()> {
+        let file = dir.join("cgroup.subtree_control");
+        let enabled = fs::read_to_string(&file).map_err(at(&file))?;
+        if enabled.split_ascii_whitespace().any(|name| name == self.controller.name()) {
+            return Ok(());
+        }
+        // For `cpu` and `pids` the kernel would agree, and make all cgroups below unusable that are not threaded. Only the root of
+        // the machine, which has no type, may have both.
+        if !is_threaded && dir.join("cgroup.type").exists() && !fs::read(dir.join("cgroup.procs"))?.is_empty()
+        {
+            let problem = "it has processes: start them, and the drone, in a group below it";
+            return Err(at(dir)(io::Error::other(problem)));
+        }
+        write(&file, &format!("+{}", self.controller.name()))
+    }
+}
+
+/// Whether systemd has marked this cgroup as handed over to its processes.
+fn is_delegated(dir: &Path) -> bool {
+    let Ok(path) = CString::new(dir.as_os_str().as_bytes()) else { return false };
+    [c"user.delegate", c"trusted.delegate"].into_iter().any(|name| {
+        let mut value = 0u8;
+        // SAFETY: valid C strings, and one byte to write.
+        let length = unsafe { libc::getxattr(path.as_ptr(), name.as_ptr(), (&raw mut value).cast(), 1) };
+        length == 1 && value == b'1'
+    })
+}
+
+/// Adds the path to an error.
+fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
+    move |e| io::Error::new(e.kind(), format!("{}: {e}", path.display()))
+}
+
+fn open(file: &Path) -> io::Result<File> {
+    File::options().write(true).open(file).map_err(at(file))
+}
+
+/// Writes to a file of a cgroup. An error names the file.
+pub(crate) fn write(file: &Path, text: &str) -> io::Result<()> {
+    open(file)?.write_all(text.as_bytes()).map_err(at(file))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_backend_with_limits_in_version_2_leaves_the_drones_cgroup() {
+        let v2 = "30 25 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw,nsdelegate";
+        let hybrid = "30 25 0:26 / /cg/unified rw - cgroup2 cgroup2 rw\n\
+                      31 25 0:27 / /cg/cpuset rw - cgroup cgroup rw,cpuset\n\
+                      32 25 0:28 / /cg/cpu,cpuacct rw - cgroup cgroup rw,cpu,cpuacct";
+        let container = "32 25 0:28 /docker/1 /cg/cpu rw - cgroup cgroup rw,cpu";
+        for (groups, mounts, above) in [
+            (
+                "0::/system.slice/d.service",
+                v2,
+                Some(["/cg/system.slice/d.service/.control", "/cg/system.slice"]),
+            ),
+            ("0::/", v2, Some(["/cg/.control", "/cg"])),
+            ("0::/../other", v2, None),
+            ("3:cpuset:/x\n2:cpu,cpuacct:/drone\n0::/y", hybrid, Some(["/cg/cpu,cpuacct/drone"; 2])),
+            ("2:cpu:/docker/1", container, Some(["/cg/cpu"; 2])),
+            ("2:cpu:/\n0::/", v2, None),
+            ("0::/", "", None),
+        ] {
+            let all = Hierarchies { groups: groups.to_owned(), mounts: mounts.to_owned() };
+            let found = all.parse(Controller::Cpu).map(|it| [it.parent(false), it.parent(true)]);
+            assert_eq!(
+                found,
+                above.map(|dirs| dirs.map(|dir| Path::new(dir).join(SHARED_PARENT))),
+                "{groups}"
+            );
+        }
+    }
+}

@@ -1,0 +1,156 @@
+//! Puts the processes that renew a key and hold its deadline ahead of the backend, by means that need no cgroup. Each step is
+//! best effort: what the kernel refuses is left as it was.
+
+use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::wait::{WaitStatus, waitpid};
+use nix::unistd::{ForkResult, Pid, fork};
+use std::fs;
+use std::io::{Read, Write};
+use std::os::fd::{FromRawFd, OwnedFd};
+use std::sync::OnceLock;
+
+/// A backend's `oom_score_adj`: the OOM killer counts it as if it used another half of all memory.
+pub const BACKEND_OOM_SCORE_ADJ: i64 = 500;
+/// The shortest time slice, in nanoseconds. From Linux 6.12 on, a task with a short slice waits for fewer of the busy
+/// threads of its cgroup when it wakes up. Neither that nor a nice value bounds the wait: only a cgroup or a real-time policy does.
+const SLICE_NS: u64 = 100_000;
+/// `SCHED_FLAG_RESET_ON_FORK`.
+const RESET_ON_FORK: u64 = 1;
+const NICE_LOWEST: i32 = 19;
+
+/// As sched_setattr(2) has it.
+#[repr(C)]
+#[derive(Default)]
+struct SchedAttr {
+    size: u32,
+    policy: u32,
+    flags: u64,
+    nice: i32,
+    priority: u32,
+    runtime: u64,
+    deadline: u64,
+    period: u64,
+}
+
+/// Whether the system calls of this module return. A seccomp filter such as systemd's `SystemCallFilter=~@resources` kills the
+/// caller instead, so a child tries them. Children that are forked after the first call inherit the result.
+pub(crate) fn is_allowed() -> bool {
+    static IS_ALLOWED: OnceLock<bool> = OnceLock::new();
+    // SAFETY: integers alone.
+    *IS_ALLOWED
+        .get_or_init(|| unsafe { libc::prctl(libc::PR_GET_SECCOMP, 0, 0, 0, 0) } <= 0 || survives_calls())
+}
+
+fn survives_calls() -> bool {
+    // SAFETY: the child makes only system calls.
+    match unsafe { fork() } {
+        Ok(ForkResult::Parent { child }) => matches!(waitpid(child, None), Ok(WaitStatus::Exited(..))),
+        Ok(ForkResult::Child) => {
+            let _ = prctl::set_dumpable(false);
+            shorten_slice(0);
+            set_nice(0, NICE_LOWEST);
+            // SAFETY: an empty range. The exit runs none of the parent's destructors.
+            unsafe {
+                libc::mlock(std::ptr::null(), 0);
+                libc::_exit(0)
+            }
+        }
+        Err(_) => false,
+    }
+}
+
+fn shorten_slice(pid: i32) {
+    reschedule(pid, |attr| attr.runtime = SLICE_NS);
+}
+
+/// Changes how a process is scheduled, unless it has another policy than the default.
+fn reschedule(pid: i32, change: impl FnOnce(&mut SchedAttr)) {
+    let mut attr = SchedAttr::default();
+    // SAFETY: a struct of the size that is named, to write and then to read.
+    unsafe {
+        let is_read =
+            libc::syscall(libc::SYS_sched_getattr, pid, &raw mut attr, size_of::<SchedAttr>(), 0) == 0;
+        if is_read && attr.policy == libc::SCHED_OTHER.cast_unsigned() {
+            change(&mut attr);
+            libc::syscall(libc::SYS_sched_setattr, pid, &raw const attr, 0);
+        }
+    }
+}
+
+fn set_nice(pid: i32, nice: i32) {
+    // SAFETY: integers alone.
+    unsafe { libc::setpriority(libc::PRIO_PROCESS, pid.cast_unsigned(), nice) };
+}
+
+/// Has a process run sooner after it wakes up. Its later children inherit that.
+pub(crate) fn wake_promptly(pid: Pid) {
+    if is_allowed() {
+        shorten_slice(pid.as_raw());
+    }
+}
+
+/// Puts a process of `holdfast run` as far ahead of the command as it may, which keeps its caller's priority. The lowest real-time
+/// priority takes `CAP_SYS_NICE` or `RLIMIT_RTPRIO`. Later children and threads do not inherit it.
+pub fn outweigh_command(pid: Pid) {
+    if is_allowed() {
+        shorten_slice(pid.as_raw());
+        reschedule(pid.as_raw(), |attr| {
+            (attr.policy, attr.priority) = (libc::SCHED_RR.cast_unsigned(), 1);
+            (attr.flags, attr.runtime) = (RESET_ON_FORK, 0);
+        });
+    }
+}
+
+/// Keeps the program, libraries, stack and heap of this process in memory, so that it need not wait for a disk when backends have
+/// used up the memory. Without `CAP_IPC_LOCK` it locks what fits into `RLIMIT_MEMLOCK`. Returns whether all was locked.
+pub fn stay_in_memory() -> bool {
+    let lock = |line: &str| {
+        let mut fields = line.split_ascii_whitespace();
+        let (range, rights, name) = (fields.next()?, fields.next()?, fields.nth(3)?);
+        if !rights.starts_with('r') || !(name.starts_with('/') || ["[stack]", "[heap]"].contains(&name)) {
+            return None;
+        }
+        let (start, end) = range.split_once('-')?;
+        let (start, end) = (usize::from_str_radix(start, 16).ok()?, usize::from_str_radix(end, 16).ok()?);
+        // SAFETY: it changes no memory.
+        Some(unsafe { libc::mlock(std::ptr::without_provenance(start), end - start) } == 0)
+    };
+    let failures =
+        |maps: Vec<u8>| String::from_utf8_lossy(&maps).lines().filter(|it| lock(it) == Some(false)).count();
+    is_allowed() && fs::read("/proc/self/maps").is_ok_and(|maps| failures(maps) == 0)
+}
+
+/// For a backend without a CPU cgroup. Async-signal-safe after [`is_allowed`].
+pub(crate) fn yield_cpu() {
+    if is_allowed() {
+        set_nice(0, NICE_LOWEST);
+    }
+}
+
+/// For a backend without a `pids` cgroup: it cannot fork once its user has so many processes and threads. Root is exempt.
+/// Async-signal-safe.
+pub(crate) fn limit_tasks(tasks_max: u64) {
+    if let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NPROC) {
+        let _ = setrlimit(Resource::RLIMIT_NPROC, soft.min(tasks_max), hard.min(tasks_max));
+    }
+}
+
+/// Has the OOM killer choose this backend before the drone and the guards. Async-signal-safe.
+pub(crate) fn die_first_without_memory() {
+    // SAFETY: a valid C string.
+    let fd = unsafe { libc::open(c"/proc/self/oom_score_adj".as_ptr(), libc::O_RDWR | libc::O_CLOEXEC) };
+    if fd < 0 {
+        return;
+    }
+    // SAFETY: the descriptor is new, and no one else owns it.
+    let mut file = fs::File::from(unsafe { OwnedFd::from_raw_fd(fd) });
+    let mut text = [0u8; 8];
+    let length = file.read(&mut text).unwrap_or(0);
+    let inherited = str::from_utf8(&text[..length]).ok().and_then(|it| it.trim().parse().ok()).unwrap_or(0);
+    // The drone of a Kubernetes pod may have a high score itself.
+    let score = (BACKEND_OOM_SCORE_ADJ + i64::max(inherited, 0)).min(1_000);
+    if write!(&mut text[..], "{score:<4}").is_ok() {
+        let _ = file.write(&text[..4]);
+    }
+}
