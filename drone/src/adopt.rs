@@ -44,6 +44,11 @@ impl AdoptedProcess {
         Ok(Self { pid, handle })
     }
 
+    /// Its number.
+    pub fn pid(&self) -> i32 {
+        self.pid
+    }
+
     /// Whether this process was forked by that one, as was reported in an earlier drone's time, and has not been reaped
     /// since. If that one has ended too this cannot be told, and counts as true.
     pub fn has_child(&self, pid: i32) -> io::Result<bool> {

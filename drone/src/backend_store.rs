@@ -5,17 +5,16 @@
 //! and renamed. So a directory exists exactly if its backend was taken on, and an id whose directory exists in any form is
 //! never started again.
 
-use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, has_guard, is_over};
+use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, file_id, has_guard, is_over};
 use crate::small_files::{read, write_synced};
-use holdfast_agent::{
-    Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record, RecordExtras,
-};
-use holdfast_guard::{OUTCOME, SOCKET};
+use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
+use holdfast_guard::{OUTCOME, SOCKET, processes};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
+use tracing::warn;
 
 /// Name of a journal once its backend's end is acknowledged.
 const FINISHED: &str = "journal.finished";
@@ -23,8 +22,8 @@ const FINISHED: &str = "journal.finished";
 /// Why a backend was not made durable.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
-    /// Its id has a directory, so it was taken on before.
-    #[error("its directory exists already")]
+    /// Its id has a directory or a guard, so it was taken on before.
+    #[error("its directory or its guard exists already")]
     Exists,
     /// The disk failed. It has no directory.
     #[error(transparent)]
@@ -50,25 +49,40 @@ impl BackendsDir {
         Ok(names)
     }
 
+    /// Gives an empty journal to each backend that has lost its files while its guard lives, as when an older copy was restored
+    /// over this directory. It then counts as damaged: it is ended, and a spawn that is sent again does not start it twice.
+    pub(crate) fn recreate_deleted(&self) -> io::Result<()> {
+        // The kernel shows a guard's standard error like this once its log is deleted.
+        let deleted_log = format!("{GUARD_LOG} (deleted)");
+        for pid in processes::pids()? {
+            let Ok(stderr) = fs::read_link(format!("/proc/{pid}/fd/2")) else { continue };
+            let dir = stderr.parent().filter(|dir| dir.parent() == Some(self.path()));
+            let Some(dir) = dir.filter(|_| stderr.ends_with(&deleted_log)) else { continue };
+            match fs::create_dir_all(dir).and_then(|()| File::create_new(dir.join(JOURNAL))) {
+                Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
+                    warn!("{} was deleted while its guard runs, and cannot be recreated: {e}", dir.display());
+                }
+                _ => {}
+            }
+        }
+        Ok(())
+    }
+
     /// Whether earlier drones have left a backend whose end is not acknowledged, or that may run.
     pub fn has_unfinished(&self) -> io::Result<bool> {
         Ok(self.names()?.iter().any(|name| !is_over(&self.path().join(name)).unwrap_or(false)))
     }
 
-    /// Makes a backend and its record durable. After an error its directory is removed again, as far as the disk allows.
+    /// Makes a backend and its record durable, with the guard's log that it creates as [`Record::guard_log`]. After an error its
+    /// directory is removed again, as far as the disk allows.
     pub fn create_backend(&self, record: &Record) -> Result<(), CreateError> {
-        self.create_backend_with(record, &RecordExtras::default())
-    }
-
-    /// Like [`Self::create_backend`], with the newer fields of the journal.
-    pub fn create_backend_with(&self, record: &Record, extras: &RecordExtras) -> Result<(), CreateError> {
         let aside = self.path().join(format!("{ASIDE}{}", record.backend));
         remove_any(&aside)?;
         let dir = self.path().join(&record.backend);
-        if lstat(&dir)?.is_some() {
+        if lstat(&dir)?.is_some() || self.earlier_guards.get().is_some_and(|all| all.guard(&record.backend)) {
             return Err(CreateError::Exists);
         }
-        let made = make_aside(&aside, record, extras)
+        let made = make_aside(&aside, record)
             .map_err(Into::into)
             .and_then(|()| put_in_place(&aside, &dir))
             .and_then(|()| Ok(File::open(self.path())?.sync_all()?));
@@ -114,12 +128,10 @@ impl BackendsDir {
     }
 
     /// A backend's record, also after its end was acknowledged: proxies may still have a route to its port.
-    pub(crate) fn last_record(&self, backend: &str) -> Option<(Record, RecordExtras)> {
+    pub(crate) fn last_record(&self, backend: &str) -> Option<Record> {
         [JOURNAL, FINISHED].into_iter().find_map(|name| {
             match read(&self.path().join(backend).join(name), JOURNAL_BYTES_MAX) {
-                Ok(Content::Bytes(bytes)) => {
-                    Record::decode(&bytes).ok().zip(RecordExtras::decode(&bytes).ok())
-                }
+                Ok(Content::Bytes(bytes)) => Record::decode(&bytes).ok(),
                 _ => None,
             }
         })
@@ -136,9 +148,11 @@ impl BackendsDir {
     }
 }
 
-fn make_aside(aside: &Path, record: &Record, extras: &RecordExtras) -> io::Result<()> {
+fn make_aside(aside: &Path, record: &Record) -> io::Result<()> {
     fs::create_dir(aside)?;
-    write_synced(&aside.join(JOURNAL), &record.encode_with(extras).map_err(io::Error::other)?)?;
+    let guard_log = Some(file_id(&File::create(aside.join(GUARD_LOG))?.metadata()?));
+    let journal = Record { guard_log, ..record.clone() }.encode().map_err(io::Error::other)?;
+    write_synced(&aside.join(JOURNAL), &journal)?;
     File::open(aside)?.sync_all()
 }
 
@@ -194,7 +208,18 @@ mod tests {
             soft_boot_ms: 1,
             hard_boot_ms: 2,
             options: Default::default(),
+            contained: false,
+            is_container: false,
+            guard_log: None,
+            lease: None,
+            live: None,
         }
+    }
+
+    /// The fate of a backend that was created and has no guard.
+    fn unguarded(dirs: &BackendsDir, backend: &str) -> Fate {
+        let guard_log = Some(file_id(&fs::metadata(dirs.guard_log(backend)).unwrap()));
+        Fate::Unguarded(Record { guard_log, ..record(backend) })
     }
 
     fn fate(dirs: &BackendsDir, backend: &str) -> Fate {
@@ -208,7 +233,7 @@ mod tests {
         let dirs = DataDir::open(dir.path()).unwrap().backends();
         let at = |name: &str| dir.path().join("backends").join(name);
         dirs.create_backend(&record("ba-1")).unwrap();
-        assert_eq!(fate(&dirs, "ba-1"), Fate::Unguarded(record("ba-1")));
+        assert_eq!(fate(&dirs, "ba-1"), unguarded(&dirs, "ba-1"));
         dirs.forget_backend("ba-1").unwrap();
         assert_eq!(fate(&dirs, "ba-1"), Fate::Finished);
         fs::create_dir(at("ba-2")).unwrap();
@@ -314,6 +339,6 @@ mod tests {
         }
         dirs.create_backend(&record("ba-outcome")).unwrap();
         fs::create_dir(at("ba-outcome").join(OUTCOME)).unwrap();
-        assert_eq!(fate(&dirs, "ba-outcome"), Fate::Unguarded(record("ba-outcome")));
+        assert_eq!(fate(&dirs, "ba-outcome"), unguarded(&dirs, "ba-outcome"));
     }
 }

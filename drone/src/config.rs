@@ -1,8 +1,7 @@
 //! The flags of `holdfast-drone`.
 
 use crate::data_dir::OUTPUT_BYTES_MAX;
-use clap::builder::BoolishValueParser;
-use clap::{ArgAction, Parser, ValueEnum};
+use clap::{Parser, ValueEnum};
 use holdfast_api::names::{check_cluster, check_drone_name, check_pool};
 use holdfast_api::{ControllerUrl, FieldError};
 use holdfast_logging::{Filter, Format};
@@ -55,6 +54,9 @@ pub struct Config {
     /// Maximum number of backends that this drone runs at a time
     #[arg(long, value_name = "NUMBER", value_parser = number("max-backends", MAX_BACKENDS))]
     pub max_backends: Option<u32>,
+    /// Maximum sum of the memory limits of this drone's backends, in bytes or with KiB, MiB or GiB; needs format level 3
+    #[arg(long, value_name = "SIZE", value_parser = size_bytes("max-memory", u64::MAX))]
+    pub max_memory: Option<u64>,
     /// Directory for this drone's journal and its backends' files and output; must not be shared
     #[arg(long, value_name = "DIR")]
     pub data_dir: PathBuf,
@@ -80,16 +82,7 @@ pub struct Config {
     #[arg(long, value_name = "USER[:GROUP]")]
     pub backend_user: Option<String>,
     /// With --runtime docker: keep containers from reaching each other
-    #[arg(
-        long,
-        value_name = "BOOL",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_possible_values = true,
-        value_parser = BoolishValueParser::new()
-    )]
+    #[arg(long, value_name = "BOOL")]
     pub isolate_containers: bool,
     /// With --runtime docker: OCI runtime for containers, such as runsc; if omitted, the engine's default
     #[arg(long, value_name = "NAME")]
@@ -104,41 +97,14 @@ pub struct Config {
     #[arg(long = "prune-after", value_name = "DURATION", value_parser = duration_ms("prune-after", PRUNE_AFTER_MS))]
     pub prune_after_ms: Option<u64>,
     /// Start even if backends can access the drone's files and guards, which is the case without root
-    #[arg(
-        long,
-        value_name = "BOOL",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_possible_values = true,
-        value_parser = BoolishValueParser::new()
-    )]
+    #[arg(long, value_name = "BOOL")]
     pub shared_user: bool,
     /// Allow resource_limits for processes with cgroup v2; such backends leave the drone's cgroup, and with it the restrictions
     /// of its systemd unit
-    #[arg(
-        long,
-        value_name = "BOOL",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_possible_values = true,
-        value_parser = BoolishValueParser::new()
-    )]
+    #[arg(long, value_name = "BOOL")]
     pub sibling_cgroups: bool,
     /// With --runtime docker: start even if only the engine can kill containers, which is the case without root or CAP_KILL
-    #[arg(
-        long,
-        value_name = "BOOL",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_possible_values = true,
-        value_parser = BoolishValueParser::new()
-    )]
+    #[arg(long, value_name = "BOOL")]
     pub engine_kills: bool,
     /// Total backend output to keep, in bytes or with KiB, MiB or GiB
     #[arg(

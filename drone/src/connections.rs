@@ -302,7 +302,7 @@ mod tests {
     /// Gives this thread a network namespace with a loopback interface, if it has the right to.
     fn enter_new_namespace() -> bool {
         if nix::sched::unshare(nix::sched::CloneFlags::CLONE_NEWNET).is_err() {
-            let _ = writeln!(io::stderr(), "SKIP: no right to make a network namespace");
+            holdfast_test_support::skip("no right to make a network namespace");
             return false;
         }
         let any = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();

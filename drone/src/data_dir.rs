@@ -12,6 +12,7 @@
 //!   DIR/backends/<id>/journal          see `holdfast_agent`; as long as its end is not acknowledged
 //!   DIR/backends/<id>/journal.finished the journal after that, from which a later drone learns which port has to rest
 //!   DIR/backends/<id>/end              an end that was asked for, as long as the journal is there
+//!   DIR/backends/<id>/container        the id of its container, written before its guard is started
 //!   DIR/backends/<id>/outcome          how it ended, as its guard saw it
 //!   DIR/backends/<id>/guard.sock       where a later drone reaches its guard
 //! ```
@@ -24,17 +25,18 @@
 //! A guard holds a shared lock on its `guard.log` as long as it or anything in its namespace lives (they inherit the locked
 //! file). A directory whose guard has outlived its drone is not removed.
 
+use crate::earlier_guards::EarlierGuards;
 use crate::small_files::{self, write_synced};
-use holdfast_agent::{Content, JOURNAL};
+use holdfast_agent::{Content, FileId, JOURNAL};
 use holdfast_guard::WORK;
 use holdfast_guard::output::{FILE_BYTES_MAX, KEPT_BYTES, older, shorten};
 use nix::fcntl::{Flock, FlockArg};
 use std::collections::HashSet;
 use std::fs::{self, File, OpenOptions};
 use std::io;
-use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, TryLockError};
+use std::sync::{Arc, Mutex, OnceLock, TryLockError};
 use std::time::SystemTime;
 
 /// Directories of finished backends that are kept.
@@ -75,6 +77,7 @@ pub enum DataDirError {
 /// An open data directory; others are kept out until it is dropped.
 #[derive(Debug)]
 pub struct DataDir {
+    pub(crate) earlier_guards: Arc<OnceLock<EarlierGuards>>,
     path: PathBuf,
     output_bytes_max: u64,
     _lock: Flock<File>,
@@ -101,7 +104,12 @@ impl DataDir {
             .or_else(|e| File::open(&lock).map_err(|_| e))
             .map_err(|source| DataDirError::Io { path: path.clone(), source })?;
         match Flock::lock(lock, FlockArg::LockExclusiveNonblock) {
-            Ok(lock) => Ok(Self { path, output_bytes_max: OUTPUT_BYTES_MAX, _lock: lock }),
+            Ok(lock) => Ok(Self {
+                path,
+                output_bytes_max: OUTPUT_BYTES_MAX,
+                _lock: lock,
+                earlier_guards: Arc::default(),
+            }),
             Err((_, nix::errno::Errno::EWOULDBLOCK)) => Err(DataDirError::InUse(path)),
             Err((_, e)) => Err(DataDirError::Io { path, source: e.into() }),
         }
@@ -149,6 +157,7 @@ impl DataDir {
             path: self.path.join("backends"),
             output_bytes_max: self.output_bytes_max,
             tidying: Arc::default(),
+            earlier_guards: Arc::clone(&self.earlier_guards),
         }
     }
 }
@@ -160,6 +169,7 @@ pub struct BackendsDir {
     output_bytes_max: u64,
     /// Held while it is tidied.
     tidying: Arc<Mutex<()>>,
+    pub(crate) earlier_guards: Arc<OnceLock<EarlierGuards>>,
 }
 
 /// The places of one backend.
@@ -361,6 +371,10 @@ fn surplus_output(mut files: Vec<OutputFile>, bytes_max: u64) -> Vec<OutputFile>
     surplus
 }
 
+pub(crate) fn file_id(file: &fs::Metadata) -> FileId {
+    FileId { device: file.dev(), inode: file.ino() }
+}
+
 /// Whether a guard holds this log; if that cannot be told, it does.
 pub(crate) fn has_guard(guard_log: &Path) -> bool {
     // It does not wait for the other end of what is no file.
@@ -396,7 +410,7 @@ mod tests {
     #[test]
     fn a_directory_that_has_become_read_only_can_be_opened() {
         use nix::mount::{MntFlags, MsFlags, mount, umount2};
-        if !nix::unistd::geteuid().is_root() {
+        if holdfast_test_support::lacks_root() {
             return;
         }
         let (dir, none) = (tempfile::tempdir().unwrap(), None::<&str>);

@@ -1,7 +1,7 @@
-//! The data id: a random number of a drone's data directory, valid on one machine only.
+//! The data id: a random number of a drone's data directory, valid for that directory on one machine only.
 //!
 //! ```text
-//!   DIR/data_id    {"version", "data_id", "machine_id", "product_uuid", "boot_id"}, written in one step
+//!   DIR/data_id    {"version", "data_id", "machine_id", "product_uuid", "boot_id", "directory"}, written in one step
 //! ```
 //!
 //! A field is added with `#[serde(default)]`, which earlier drones ignore. The version rises only if earlier drones must not
@@ -12,9 +12,13 @@
 //! one, so it gets a new data id there. A machine is identified by `/etc/machine-id` and the product UUID of its firmware,
 //! both of which must be readable, by a drone that does not run in a container. Where it cannot be told for certain, each
 //! boot gets a new data id.
+//!
+//! A copy of the directory gets a new data id too, since the original may have started backends that the copy does not name.
+//! The copy is recognised by the inode of `DIR/backends`, which a rename, a link or a bind mount keeps.
 
+use crate::data_dir::file_id;
 use crate::small_files::{self, write_synced};
-use holdfast_agent::Content;
+use holdfast_agent::{Content, FileId};
 use serde::{Deserialize, Serialize};
 use std::fs::{self, File};
 use std::io;
@@ -80,12 +84,19 @@ struct Stored {
     machine_id: Option<String>,
     product_uuid: Option<String>,
     boot_id: String,
+    /// Identifies `DIR/backends`; missing in what earlier releases have written.
+    #[serde(default)]
+    directory: Option<FileId>,
 }
 
-/// Whether the stored id is still valid here: on certainly the same machine, or in the same boot.
-fn is_valid(stored: &Stored, machine: &Machine) -> bool {
+/// Whether the stored id is still valid here: in the same directory, on certainly the same machine or in the same boot.
+fn is_valid(stored: &Stored, machine: &Machine, directory: FileId) -> bool {
+    let same_boot = stored.boot_id == machine.boot_id;
+    // Each boot may number the devices differently.
+    let same_directory =
+        stored.directory.is_none_or(|was| was == directory || (!same_boot && was.inode == directory.inode));
     let same_facts = stored.machine_id == machine.machine_id && stored.product_uuid == machine.product_uuid;
-    same_facts && (machine.is_certain() || stored.boot_id == machine.boot_id)
+    same_directory && same_facts && (machine.is_certain() || same_boot)
 }
 
 /// The data id of a directory that this process has locked; a new one if the stored one is not valid here. `new` is drawn
@@ -93,7 +104,8 @@ fn is_valid(stored: &Stored, machine: &Machine) -> bool {
 /// has backends to look after. An id that is not durable is replaced at the next start, which only makes keys expire.
 pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<String> {
     let before = read(&dir.join(FILE))?;
-    let valid = before.as_ref().filter(|before| is_valid(before, machine));
+    let directory = file_id(&fs::metadata(dir.join("backends"))?);
+    let valid = before.as_ref().filter(|before| is_valid(before, machine, directory));
     let data_id = valid.map_or(new, |valid| valid.data_id.clone());
     let stored = Stored {
         version: VERSION,
@@ -101,6 +113,7 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
         machine_id: machine.machine_id.clone(),
         product_uuid: machine.product_uuid.clone(),
         boot_id: machine.boot_id.clone(),
+        directory: Some(directory),
     };
     if valid.is_none() {
         let certain = machine.is_certain();
@@ -160,9 +173,15 @@ mod tests {
         }
     }
 
+    fn data_dir() -> tempfile::TempDir {
+        let dir = tempfile::tempdir().unwrap();
+        fs::create_dir(dir.path().join("backends")).unwrap();
+        dir
+    }
+
     /// The data id that a directory of `first` has on `second`, where a new one would be `new`.
     fn moved(first: &Machine, second: &Machine) -> String {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = data_dir();
         assert_eq!(of_directory(dir.path(), first, "old".into()).unwrap(), "old");
         let moved = of_directory(dir.path(), second, "new".into()).unwrap();
         let again = of_directory(dir.path(), second, "newer".into()).unwrap();
@@ -192,6 +211,28 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_of_the_directory_gets_a_new_data_id_in_any_boot() {
+        let (dir, here) = (data_dir(), machine(Some("m"), Some("u"), "boot-1"));
+        of_directory(dir.path(), &here, "old".into()).unwrap();
+        for boot in ["boot-1", "boot-2"] {
+            let copy = data_dir();
+            fs::copy(dir.path().join(FILE), copy.path().join(FILE)).unwrap();
+            let here = Machine { boot_id: boot.into(), ..here.clone() };
+            assert_eq!(of_directory(copy.path(), &here, "new".into()).unwrap(), "new", "{boot}");
+        }
+    }
+
+    #[test]
+    fn another_device_number_means_a_copy_only_within_one_boot() {
+        let (dir, here) = (data_dir(), machine(Some("m"), Some("u"), "boot-1"));
+        of_directory(dir.path(), &here, "old".into()).unwrap();
+        let stored = read(&dir.path().join(FILE)).unwrap().unwrap();
+        let renumbered = FileId { device: u64::MAX, ..stored.directory.unwrap() };
+        assert!(!is_valid(&stored, &here, renumbered));
+        assert!(is_valid(&stored, &Machine { boot_id: "boot-2".into(), ..here }, renumbered));
+    }
+
+    #[test]
     fn where_the_machine_is_uncertain_each_boot_gets_a_new_data_id() {
         let contained = Machine { in_container: true, ..machine(Some("m"), Some("u"), "boot-1") };
         for first in [machine(Some("m"), None, "boot-1"), machine(None, None, "boot-1"), contained] {
@@ -204,7 +245,7 @@ mod tests {
 
     #[test]
     fn a_directory_that_cannot_be_written_has_a_data_id_all_the_same() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = data_dir();
         let here = machine(Some("m"), Some("u"), "boot-1");
         of_directory(dir.path(), &here, "old".into()).unwrap();
         // As on a full disk.
@@ -223,7 +264,7 @@ mod tests {
     fn a_newer_drones_data_id_is_used_unless_its_version_forbids_it() {
         let here = machine(Some("m"), Some("u"), "boot-1");
         for (version, data_id) in [(VERSION, "old"), (VERSION + 1, "new")] {
-            let dir = tempfile::tempdir().unwrap();
+            let dir = data_dir();
             let stored = serde_json::json!({"version": version, "data_id": "old", "machine_id": "m", "product_uuid": "u",
                                             "boot_id": "boot-1", "added": 1});
             fs::write(dir.path().join(FILE), stored.to_string()).unwrap();
@@ -233,7 +274,7 @@ mod tests {
 
     #[test]
     fn a_damaged_data_id_is_replaced() {
-        let dir = tempfile::tempdir().unwrap();
+        let dir = data_dir();
         let here = machine(Some("m"), Some("u"), "boot-1");
         fs::write(dir.path().join(FILE), "{torn").unwrap();
         assert_eq!(of_directory(dir.path(), &here, "new".into()).unwrap(), "new");

@@ -1,8 +1,8 @@
 //! The events that tasks send to the event loop.
 
 use crate::adopt::Link;
-use holdfast_agent::{CreateFailure, Input, Load};
-use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone};
+use holdfast_agent::{CreateFailure, Input, Judged, Load, Observation, Record};
+use holdfast_api::drone::{ControllerHandshake, LogLines, MessageFromDrone, MessageToDrone, RoutedPorts};
 use std::net::SocketAddr;
 use tokio::sync::{mpsc, oneshot};
 
@@ -11,18 +11,39 @@ use tokio::sync::{mpsc, oneshot};
 pub enum Event {
     /// In the session with a controller.
     Session(SessionEvent),
+    /// A controller has named the ports that the drone asked for.
+    RoutedPorts(RoutedPorts),
     /// SIGTERM or SIGINT: stop; the second time, at once.
     Stop,
     /// SIGHUP: exit and end nothing.
     Leave,
     /// The guard of an earlier drone's backend has greeted.
     Greeted(String, Box<Link>),
+    /// The directory of an earlier drone's backend was read.
+    Looked {
+        /// The backend.
+        backend: String,
+        /// What the directory says; nothing if it could not be read.
+        judged: Option<Box<Judged>>,
+        /// Its record, even if its end was acknowledged.
+        last: Option<Box<Record>>,
+    },
     /// A task about a backend is done, or has found something out.
     Learned(Input),
     /// A backend was not made durable; its port is free again.
     NotCreated(String, SocketAddr, CreateFailure),
     /// Someone asks for metrics.
     Measure(oneshot::Sender<Load>),
+}
+
+impl Event {
+    /// Whether it says that a backend could not be started, for which this machine may be at fault.
+    pub(crate) fn is_failed_start(&self) -> bool {
+        matches!(
+            self,
+            Self::NotCreated(..) | Self::Learned(Input::Observed { observation: Observation::Failed(_), .. })
+        )
+    }
 }
 
 /// What the agent hears of a session.
@@ -36,6 +57,8 @@ pub enum SessionEvent {
         handshake: ControllerHandshake,
         /// Takes messages for it.
         sender: mpsc::Sender<MessageFromDrone>,
+        /// Takes output for it, while nothing else waits.
+        output: mpsc::Sender<LogLines>,
     },
     /// It has sent something.
     Message {

@@ -5,6 +5,7 @@
 use crate::adopt::{Link, reach};
 use crate::backend_store::CreateError;
 use crate::boot_timer::AsyncBootTimer;
+use crate::condition::Checks;
 use crate::connections::{LOOK_EVERY, Polled, poll};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::disk_tasks::DiskTasks;
@@ -12,16 +13,17 @@ use crate::event::{Event, SessionEvent};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
 use crate::runtime::{BackendSpec, Runtime};
-use crate::session::{Resumption, Session};
+use crate::session::Holdings;
 use crate::{liveness, orphans, readiness};
 use futures::FutureExt;
 use futures::future::{BoxFuture, Fuse};
 use holdfast_agent::{
-    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Judged, Observation, Place,
-    Record, RecordExtras, Spawn, Start, judge,
+    Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Observation, Place, Record,
+    Spawn, Start, judge,
 };
+use holdfast_api::LeaseConfig;
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone, ReadLogs};
-use holdfast_api::http::RunOptions;
+use holdfast_api::http::{Executable, LiveCheck, RunOptions};
 use holdfast_api::names::check_name;
 use std::collections::{BTreeMap, HashMap};
 use std::io;
@@ -29,7 +31,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, watch};
-use tokio::task::{AbortHandle, JoinSet};
+use tokio::task::AbortHandle;
 use tracing::{debug, warn};
 
 /// Events that wait for the loop; the sender of one more waits.
@@ -50,22 +52,12 @@ pub enum EventLoopError {
     List(io::Error),
 }
 
-/// What one of the loop's own tasks has found out. [`Event`] is released and cannot get variants.
-enum Finding {
-    /// The directory of an earlier drone's backend was read. `judged` is missing if that failed.
-    Directory {
-        backend: String,
-        judged: Option<(Box<Judged>, RecordExtras)>,
-        last: Option<Box<(Record, RecordExtras)>>,
-    },
-    /// A backend has failed its liveness check.
-    NotLive { backend: String, problem: String },
-}
-
 /// A backend that may be running, until it is released.
 struct Running {
     address: SocketAddr,
-    extras: RecordExtras,
+    /// Its key's own timeline, which says how long its port rests.
+    lease: Option<LeaseConfig>,
+    live: Option<LiveCheck>,
     /// The task that probes it, from when it is ready until it begins to end.
     prober: Option<AbortHandle>,
 }
@@ -90,13 +82,8 @@ pub struct EventLoop {
     first: Vec<Effect>,
     boot: Boot,
     ports: Ports,
-    findings: JoinSet<Finding>,
     running: HashMap<String, Running>,
-    /// [`Agent::renewal_room_ms`], for the session.
-    renewal_room: watch::Sender<Option<u64>>,
-    /// The cluster's ceiling for ttls, from the session.
-    max_ttl_ms: watch::Sender<Option<u64>>,
-    resumption: Arc<parking_lot::Mutex<Resumption>>,
+    holdings: watch::Sender<Holdings>,
     /// To the controller, while there is a session.
     session: Option<mpsc::Sender<MessageFromDrone>>,
     /// What is wanted of each backend that is watched.
@@ -136,10 +123,10 @@ impl EventLoop {
                 None
             }),
             found: dirs.names().map_err(EventLoopError::List)?,
+            guarded: dirs.earlier_guards.get().iter().flat_map(|all| all.backends()).cloned().collect(),
             seed: rand::random(),
         };
-        let (mut agent, first) = Agent::new(start, clock.now_ms());
-        agent.require_acknowledgements();
+        let (agent, first) = Agent::new(start, clock.now_ms());
         Ok(Self {
             clock,
             data_dir,
@@ -152,11 +139,8 @@ impl EventLoop {
             first,
             boot,
             ports: Ports::new(ip),
-            findings: JoinSet::new(),
             running: HashMap::new(),
-            renewal_room: watch::Sender::new(None),
-            max_ttl_ms: watch::Sender::new(None),
-            resumption: Arc::default(),
+            holdings: watch::Sender::new(Holdings::default()),
             session: None,
             desired: HashMap::new(),
             connecting: HashMap::new(),
@@ -167,16 +151,17 @@ impl EventLoop {
         })
     }
 
-    /// Connects the session to what this loop knows and needs to know.
-    pub fn attach(&self, session: Session) -> Session {
-        session
-            .with_renewal_room(self.renewal_room.subscribe())
-            .with_max_ttl(self.max_ttl_ms.clone())
-            .with_resumption(self.resumption.clone())
+    /// Always the latest, for the session.
+    pub fn holdings(&self) -> watch::Receiver<Holdings> {
+        self.holdings.subscribe()
     }
 
     /// Runs until it was told to stop and has ended its backends, or to leave.
-    pub async fn run(mut self, mut events: mpsc::Receiver<Event>) -> Result<(), EventLoopError> {
+    pub async fn run(
+        mut self,
+        mut events: mpsc::Receiver<Event>,
+        checks: Checks,
+    ) -> Result<(), EventLoopError> {
         let timer = AsyncBootTimer::new()?;
         let mut tidy = tokio::time::interval(TIDY_INTERVAL);
         tidy.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -194,15 +179,14 @@ impl EventLoop {
             timer.arm(self.agent.next_wake().map(|at| self.clock.to_boot_ms(at)))?;
             tokio::select! {
                 event = events.recv() => match event {
-                    Some(event) => self.take(event),
+                    Some(event) => {
+                        if event.is_failed_start() {
+                            checks.hurry();
+                        }
+                        self.take(event);
+                    }
                     None => return Ok(()),
                 },
-                Some(finding) = self.findings.join_next() => {
-                    // An error is a prober that was aborted.
-                    if let Ok(finding) = finding {
-                        self.found(finding);
-                    }
-                }
                 fired = timer.fired() => fired?,
                 _ = tidy.tick() => self.tidy(),
                 _ = looks.tick() => self.look_for_connections(),
@@ -212,43 +196,17 @@ impl EventLoop {
 
     fn step(&mut self, input: Input) {
         let effects = self.agent.step(input, self.clock.now_ms());
-        self.stepped(effects);
-    }
-
-    fn stepped(&mut self, effects: Vec<Effect>) {
-        self.renewal_room.send_replace(self.agent.renewal_room_ms());
-        self.resumption.lock().digest = self.agent.backends_digest();
+        let (renewal_room_ms, digest) = (self.agent.renewal_room_ms(), self.agent.backends_digest());
+        self.holdings.send_replace(Holdings { renewal_room_ms, digest });
         for effect in effects {
             self.carry_out(effect);
         }
     }
 
-    fn found(&mut self, finding: Finding) {
-        match finding {
-            Finding::Directory { backend, judged, last } => {
-                if let Some((record, extras)) = last.map(|last| *last) {
-                    // When it ended is not known, so its port rests from now. The agent has those of running ones kept.
-                    self.ports.rest(record.address, extras.lease);
-                }
-                let judged = judged.map(|(judged, extras)| {
-                    self.agent.found_extras(&backend, extras);
-                    judged
-                });
-                self.step(Input::Looked { backend, judged });
-            }
-            Finding::NotLive { backend, problem } => {
-                warn!(backend, "{problem}");
-                let effects = self.agent.not_live(&backend, problem, self.clock.now_ms());
-                self.stepped(effects);
-            }
-        }
-    }
-
     fn take(&mut self, event: Event) {
         let input = match event {
-            Event::Session(SessionEvent::Connected { session, handshake, sender }) => {
-                self.agent.set_max_ttl_ms(*self.max_ttl_ms.borrow());
-                self.agent.set_resumed(self.resumption.lock().session == Some(session));
+            Event::Session(SessionEvent::Connected { session, handshake, sender, output }) => {
+                self.log_readers.begin_session(output);
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
@@ -266,6 +224,7 @@ impl EventLoop {
                 self.log_readers.end_all();
                 Input::Lost { session }
             }
+            Event::RoutedPorts(routed) => return self.ports.rest_routed(routed),
             Event::Stop => Input::Stop,
             Event::Leave => Input::Leave,
             Event::Greeted(backend, link) => {
@@ -277,8 +236,15 @@ impl EventLoop {
                 self.links.remove(&backend);
                 return;
             }
+            Event::Looked { backend, judged, last } => {
+                if let Some(record) = last {
+                    // When it ended is not known, so its port rests from now. The agent has those of running ones kept.
+                    self.ports.rest(record.address, record.lease);
+                }
+                Input::Looked { backend, judged }
+            }
             Event::NotCreated(backend, address, failure) => {
-                self.ports.release(address);
+                self.ports.release(address, None);
                 Input::Created { backend, result: Err(failure) }
             }
             Event::Measure(answer) => {
@@ -296,7 +262,6 @@ impl EventLoop {
     }
 
     fn read_logs(&mut self, request: ReadLogs) {
-        let Some(session) = &self.session else { return };
         // It becomes part of a path.
         let backend = if check_name("backend", &request.backend).is_ok() {
             request.backend.clone()
@@ -304,7 +269,7 @@ impl EventLoop {
             String::new()
         };
         let output = || self.runtime.output(&backend, request.tail, request.follow);
-        self.log_readers.read(&request, output, session);
+        self.log_readers.read(&request, output);
     }
 
     fn carry_out(&mut self, effect: Effect) {
@@ -331,9 +296,9 @@ impl EventLoop {
                 self.ask_disk(work, Event::Learned(Input::Tick));
             }
             Effect::Look { backend } => self.look(backend),
-            Effect::Connect { backend, address } => {
+            Effect::Connect { backend, address, lease, live } => {
                 self.ports.keep(address);
-                self.runs(&backend, address);
+                self.running.insert(backend.clone(), Running { address, lease, live, prober: None });
                 self.connect(backend);
             }
             Effect::Adopt { backend, desired, address, options } => {
@@ -343,24 +308,17 @@ impl EventLoop {
             Effect::Release { backend, address } => {
                 let lease = self.running.remove(&backend).and_then(|mut running| {
                     running.stop_probing();
-                    running.extras.lease
+                    running.lease
                 });
                 self.desired.remove(&backend);
                 self.places.remove(&backend);
                 if let Some(address) = address {
-                    self.ports.release_after(address, lease);
+                    self.ports.release(address, lease);
                 }
             }
             Effect::WatchConnections { backend, token, place } => self.watch_ready(backend, token, place),
             Effect::KeepClusterId(id) => self.keep_cluster_id(id),
         }
-    }
-
-    fn runs(&mut self, backend: &str, address: SocketAddr) {
-        self.running.insert(
-            backend.to_owned(),
-            Running { address, extras: self.agent.extras(backend), prober: None },
-        );
     }
 
     /// Polls the connections of a ready backend from now on, and probes it if it has a liveness check.
@@ -369,11 +327,14 @@ impl EventLoop {
         self.places.insert(backend.clone(), Arc::clone(&polled));
         let Some(running) = self.running.get_mut(&backend) else { return };
         running.stop_probing();
-        let (address, Some(live)) = (running.address, running.extras.live.clone()) else { return };
-        running.prober = Some(self.findings.spawn(async move {
+        let (address, Some(live)) = (running.address, running.live.clone()) else { return };
+        let events = self.events.clone();
+        let prober = tokio::spawn(async move {
             let problem = liveness::until_failed(&backend, address, &live, &polled.probes).await;
-            Finding::NotLive { backend, problem }
-        }));
+            warn!(backend, "{problem}");
+            let _ = events.send(Event::Learned(Input::NotLive { backend, problem })).await;
+        });
+        running.prober = Some(prober.abort_handle());
     }
 
     fn send(&mut self, message: MessageFromDrone) {
@@ -406,6 +367,8 @@ impl EventLoop {
                 return self.ask_disk(|_| event, Event::Learned(Input::Tick));
             }
         };
+        let mut options = spawn.options;
+        let (lease, live) = (options.lease.take(), options.live.take());
         let record = Record {
             boot_id: self.boot.id.clone(),
             data_id: Some(self.boot.data_id.clone()),
@@ -415,14 +378,17 @@ impl EventLoop {
             address,
             soft_boot_ms: self.clock.to_boot_ms(spawn.deadlines.soft_terminate_at),
             hard_boot_ms: self.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
-            options: spawn.options,
+            options,
+            contained: self.runtime.contains(),
+            is_container: matches!(spawn.executable, Executable::Docker(_)),
+            guard_log: None,
+            lease,
+            live,
         };
-        let mut extras = self.agent.extras(&backend);
-        extras.contained = self.runtime.contains();
         let panicked = CreateFailure::Failed { problem: "the disk's thread panicked".to_owned(), left: true };
         let panicked = Event::NotCreated(backend.clone(), address, panicked);
         let work = move |dirs: BackendsDir| {
-            let failure = match dirs.create_backend_with(&record, &extras) {
+            let failure = match dirs.create_backend(&record) {
                 Ok(()) => return Event::Learned(Input::Created { backend, result: Ok(address) }),
                 Err(CreateError::Exists) => CreateFailure::Exists,
                 Err(e) => {
@@ -446,23 +412,21 @@ impl EventLoop {
         self.ask_disk(work, failed);
     }
 
-    fn look(&mut self, backend: String) {
-        let (boot, dirs, disk) = (self.boot.clone(), self.dirs.clone(), self.disk.clone());
-        let failed = Finding::Directory { backend: backend.clone(), judged: None, last: None };
-        let work = move || {
+    fn look(&self, backend: String) {
+        let boot = self.boot.clone();
+        let failed = Event::Looked { backend: backend.clone(), judged: None, last: None };
+        let work = move |dirs: BackendsDir| {
             let judged = match dirs.look(&backend) {
-                Ok(found) => {
-                    Some((Box::new(judge(&backend, &found, &boot)), RecordExtras::of(&found.journal)))
-                }
+                Ok(found) => Some(Box::new(judge(&backend, &found, &boot))),
                 Err(e) => {
                     warn!(backend, "its directory cannot be read: {e}; trying again");
                     None
                 }
             };
             let last = dirs.last_record(&backend).map(Box::new);
-            Finding::Directory { backend, judged, last }
+            Event::Looked { backend, judged, last }
         };
-        self.findings.spawn(async move { disk.run(work).await.unwrap_or(failed) });
+        self.ask_disk(work, failed);
     }
 
     fn keep_cluster_id(&self, id: String) {
@@ -503,7 +467,9 @@ impl EventLoop {
 
     fn start(&mut self, spawn: Spawn, address: SocketAddr, desired: Desired) {
         let backend = spawn.backend.clone();
-        self.runs(&backend, address);
+        let running =
+            Running { address, lease: spawn.options.lease, live: spawn.options.live.clone(), prober: None };
+        self.running.insert(backend.clone(), running);
         let watched = (address, spawn.options);
         let spec = BackendSpec {
             id: spawn.backend,

@@ -1,5 +1,7 @@
 //! The Holdfast drone: runs backends on one machine, renews their keys, and ends them on the deadline.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!                   ┌─────────────────────────── holdfast-drone ───────────────────────────┐
 //!   controllers ◀─▶ │ session ◀─▶ event_loop ──Desired──▶ runtime ──Update──▶ guard process │ ──▶ backend
@@ -33,15 +35,18 @@ mod adopt;
 mod backend_store;
 mod boot_timer;
 mod check;
+mod condition;
 mod config;
 mod connections;
 mod data_dir;
 mod data_id;
 mod disk_tasks;
+mod earlier_guards;
 mod event;
 mod event_loop;
 mod liveness;
 mod log_readers;
+mod memory;
 mod metrics;
 mod orphans;
 mod output_reader;
@@ -56,7 +61,7 @@ mod usage;
 
 pub use check::{CHECK_ARGUMENT, check};
 pub use config::Config;
-pub use holdfast_agent::{DroneClock, Duty, LeaseKeeper};
+pub use holdfast_agent::DroneClock;
 pub use run::run;
 
 // For tests that play a drone, or a part of one.
@@ -67,4 +72,4 @@ pub use holdfast_program::discovery::Discovery;
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;
 pub use runtime::{BackendSpec, Runtime};
-pub use session::{Identity, Resumption, Session, random_id};
+pub use session::{Holdings, Identity, Session, random_id};

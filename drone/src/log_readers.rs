@@ -1,17 +1,14 @@
 //! Sends backends' output to the controller that asks for it.
 //!
-//! Heartbeats and renewals have to get through, also on a slow line. So output is sent only while nothing else waits in the
-//! session, one small message at a time. The session ends when the drone's event loop has let go of it, however many still read.
+//! Heartbeats and renewals have to get through, also on a slow line. So the session takes output only while nothing else
+//! waits, one small message at a time.
 
 use crate::output_reader::Output;
-use holdfast_api::drone::{LogLines, MessageFromDrone, ReadLogs};
+use holdfast_api::drone::{LogLines, ReadLogs};
 use holdfast_api::limits::LOGS_BYTES_MAX;
 use std::collections::HashMap;
-use std::sync::Arc;
-use std::time::Duration;
-use tokio::sync::{Mutex, mpsc};
+use tokio::sync::mpsc;
 use tokio::task::AbortHandle;
-use tokio::time::sleep;
 
 /// Readers at a time. One more gets an error.
 const READERS_MAX: usize = 16;
@@ -19,25 +16,23 @@ const READERS_MAX: usize = 16;
 const MESSAGE_BYTES_MAX: usize = 16 * 1024;
 // A byte that is no text becomes three.
 const _: () = assert!(3 * MESSAGE_BYTES_MAX < LOGS_BYTES_MAX);
-/// Time between two looks whether the session has room.
-const ROOM_INTERVAL: Duration = Duration::from_millis(10);
 
 /// The readers of one drone.
 #[derive(Debug, Default)]
 pub struct LogReaders {
     tasks: HashMap<u64, AbortHandle>,
-    /// Held by the reader that sends.
-    turn: Arc<Mutex<()>>,
+    session: Option<mpsc::Sender<LogLines>>,
 }
 
 impl LogReaders {
+    /// Sends the output of later requests there.
+    pub fn begin_session(&mut self, session: mpsc::Sender<LogLines>) {
+        self.session = Some(session);
+    }
+
     /// Begins what a controller asks for, in place of what it has asked for under the same id.
-    pub fn read(
-        &mut self,
-        request: &ReadLogs,
-        output: impl FnOnce() -> Output,
-        session: &mpsc::Sender<MessageFromDrone>,
-    ) {
+    pub fn read(&mut self, request: &ReadLogs, output: impl FnOnce() -> Output) {
+        let Some(session) = self.session.clone() else { return };
         self.tasks.retain(|_, task| !task.is_finished());
         if let Some(earlier) = self.tasks.remove(&request.id) {
             earlier.abort();
@@ -45,7 +40,7 @@ impl LogReaders {
         if request.is_end() {
             return;
         }
-        let reader = Reader { id: request.id, session: session.downgrade(), turn: Arc::clone(&self.turn) };
+        let reader = Reader { id: request.id, session };
         let task = if self.tasks.len() < READERS_MAX {
             tokio::spawn(reader.pass_on(output()))
         } else {
@@ -67,9 +62,7 @@ impl LogReaders {
 
 struct Reader {
     id: u64,
-    /// It does not keep the session open.
-    session: mpsc::WeakSender<MessageFromDrone>,
-    turn: Arc<Mutex<()>>,
+    session: mpsc::Sender<LogLines>,
 }
 
 impl Reader {
@@ -84,13 +77,15 @@ impl Reader {
                     break;
                 }
             }
+            // Someone waits for a sign of life, and lines may take long on a slow link.
+            if std::mem::take(&mut is_first) && !self.send(Vec::new(), false, None).await {
+                return;
+            }
             loop {
                 let lines = take_lines(&mut unsent);
-                // The first message is sent even without lines: someone waits for a sign of life.
-                if lines.is_empty() && !std::mem::take(&mut is_first) {
+                if lines.is_empty() {
                     break;
                 }
-                is_first = false;
                 if !self.send(lines, false, None).await {
                     return;
                 }
@@ -102,19 +97,7 @@ impl Reader {
 
     /// Sends a message when the session has nothing else to send; false if it is over.
     async fn send(&self, lines: Vec<String>, last: bool, problem: Option<String>) -> bool {
-        let message = LogLines { id: self.id, lines, last, problem };
-        let _turn = self.turn.lock().await;
-        loop {
-            match self.session.upgrade() {
-                None => return false,
-                Some(session) if session.is_closed() => return false,
-                Some(session) if session.capacity() == session.max_capacity() => {
-                    return session.try_send(MessageFromDrone::Logs(message)).is_ok();
-                }
-                Some(_) => {}
-            }
-            sleep(ROOM_INTERVAL).await;
-        }
+        self.session.send(LogLines { id: self.id, lines, last, problem }).await.is_ok()
     }
 }
 
@@ -138,8 +121,6 @@ fn text(line: &[u8]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_api::drone::Heartbeat;
-    use tokio::time::timeout;
 
     fn request(id: u64, follow: bool) -> ReadLogs {
         ReadLogs { id, backend: "ba".into(), tail: 1, follow }
@@ -166,58 +147,38 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn output_waits_for_everything_else_and_ends_with_the_last_line() {
-        let (session, mut queue) = mpsc::channel(8);
-        session.try_send(MessageFromDrone::Heartbeat(Heartbeat { local_time: 1 })).unwrap();
+    async fn output_begins_with_a_sign_of_life_and_ends_with_the_last_line() {
+        let (session, mut queue) = mpsc::channel(1);
         let mut readers = LogReaders::default();
-        readers.read(&request(7, false), || output(&[b"one\ntw", b"o"]), &session);
-        sleep(ROOM_INTERVAL * 5).await;
-        assert_eq!(queue.len(), 1, "only the heartbeat");
-        let (mut lines, mut ended) = (Vec::new(), false);
-        while !ended {
-            match timeout(Duration::from_secs(10), queue.recv()).await.unwrap().unwrap() {
-                MessageFromDrone::Logs(logs) => {
-                    assert_eq!((logs.id, logs.problem), (7, None));
-                    lines.extend(logs.lines);
-                    ended = logs.last;
-                }
-                other => assert!(matches!(other, MessageFromDrone::Heartbeat(_))),
-            }
+        readers.begin_session(session);
+        readers.read(&request(7, false), || output(&[b"one\ntw", b"o"]));
+        for (line, last) in [(None, false), (Some("one"), false), (Some("two"), true)] {
+            let lines = line.map(str::to_owned).into_iter().collect();
+            assert_eq!(queue.recv().await, Some(LogLines { id: 7, lines, last, problem: None }));
         }
-        assert_eq!(lines, ["one", "two"]);
     }
 
     #[tokio::test]
     async fn a_reader_can_be_ended_and_their_number_is_bounded() {
         let (session, mut queue) = mpsc::channel(64);
         let mut readers = LogReaders::default();
+        readers.begin_session(session);
         // Their output never comes.
         let (_open, mut pending): (Vec<_>, Vec<_>) = (0..=READERS_MAX).map(|_| mpsc::channel(1)).unzip();
         for id in 0..READERS_MAX as u64 {
             let output = pending.pop().unwrap();
-            readers.read(&request(id, true), || output, &session);
+            readers.read(&request(id, true), || output);
         }
-        readers.read(&request(99, true), || panic!("there is no room"), &session);
-        let Some(MessageFromDrone::Logs(refused)) = queue.recv().await else { panic!("an answer") };
+        readers.read(&request(99, true), || panic!("there is no room"));
+        let refused = queue.recv().await.unwrap();
         assert!(refused.last && refused.problem.is_some_and(|problem| problem.contains("16 output readers")));
-        readers.read(&ReadLogs::end(3), || panic!("nothing is read"), &session);
+        readers.read(&ReadLogs::end(3), || panic!("nothing is read"));
         let output = pending.pop().unwrap();
         while readers.tasks.len() >= READERS_MAX {
             readers.tasks.retain(|_, task| !task.is_finished());
             tokio::task::yield_now().await;
         }
-        readers.read(&request(99, true), || output, &session);
+        readers.read(&request(99, true), || output);
         assert_eq!(readers.tasks.len(), READERS_MAX);
-    }
-
-    /// The event loop ends a session in which too much waits by letting go of it. Renewals would go nowhere if it stayed open.
-    #[tokio::test]
-    async fn a_reader_keeps_no_session_open() {
-        let (session, mut queue) = mpsc::channel(8);
-        let (_open, output) = mpsc::channel(1);
-        LogReaders::default().read(&request(7, true), || output, &session);
-        tokio::task::yield_now().await;
-        drop(session);
-        assert_eq!(timeout(Duration::from_secs(10), queue.recv()).await, Ok(None));
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::event::Event;
 use holdfast_agent::Load;
-use holdfast_api::BackendStatus;
+use holdfast_api::{BackendStatus, DroneCondition};
 use holdfast_program::metrics::Report;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
@@ -10,22 +10,26 @@ use prometheus_client::registry::Registry;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tracing::{info, warn};
 
 /// Serves `/metrics` and `/ready`. If that fails the drone runs without: its backends are worth more.
-pub async fn serve(address: SocketAddr, events: mpsc::Sender<Event>) {
+pub async fn serve(
+    address: SocketAddr,
+    events: mpsc::Sender<Event>,
+    condition: watch::Receiver<DroneCondition>,
+) {
     match TcpListener::bind(address).await {
         Ok(listener) => {
             info!(%address, "serves metrics");
-            holdfast_program::metrics::serve(listener, || report(events.clone())).await;
+            holdfast_program::metrics::serve(listener, || report(events.clone(), condition.clone())).await;
         }
         Err(error) => warn!("cannot serve metrics: --metrics-listen {address}: {error}"),
     }
 }
 
 /// Asks the event loop. If it has ended, so has the drone.
-async fn report(events: mpsc::Sender<Event>) -> Report {
+async fn report(events: mpsc::Sender<Event>, condition: watch::Receiver<DroneCondition>) -> Report {
     let (answer, load) = oneshot::channel();
     let _ = events.send(Event::Measure(answer)).await;
     let mut metrics = Registry::with_prefix("holdfast_drone");
@@ -34,6 +38,11 @@ async fn report(events: mpsc::Sender<Event>) -> Report {
     };
     let help = "Whether there is a session with a controller";
     metrics.register("connected", help, ConstGauge::new(i64::from(is_connected)));
+    let DroneCondition { problem, is_short_of_memory, .. } = condition.borrow().clone();
+    let help = "Whether the drone cannot write to its disks or reach its container engine";
+    metrics.register("checks_failing", help, ConstGauge::new(i64::from(problem.is_some())));
+    let help = "Whether the drone measures that its memory is running out";
+    metrics.register("short_of_memory", help, ConstGauge::new(i64::from(is_short_of_memory)));
     let family = Family::<[(&str, &str); 1], Gauge>::default();
     for status in BackendStatus::ALL {
         let count = backends.get(&status).copied().unwrap_or(0);

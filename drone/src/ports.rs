@@ -1,6 +1,7 @@
 //! Ports for backends.
 
 use holdfast_api::LeaseConfig;
+use holdfast_api::drone::RoutedPorts;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::io;
@@ -59,7 +60,7 @@ enum Owner {
 ///
 /// A proxy that cannot ask the controllers uses a route for as long as a lease lives. So the port of a backend that has ended is
 /// given to no other one for that time, which would get requests that are meant for the first. Only if hardly any other port is
-/// left it is given earlier.
+/// left it is given earlier. The controllers name the ports of those who had this address before.
 #[derive(Debug)]
 pub struct Ports {
     ip: IpAddr,
@@ -139,13 +140,8 @@ impl Ports {
         self.owners.insert(address.port(), Owner::Backend { _claim: claim });
     }
 
-    /// The backend has ended.
-    pub fn release(&mut self, address: SocketAddr) {
-        self.release_after(address, None);
-    }
-
-    /// The same for a backend whose key may have had a timeline of its own.
-    pub fn release_after(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
+    /// The backend has ended. `own`: its key's own timeline, if it had one.
+    pub fn release(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         self.owners.remove(&address.port());
         self.rest(address, own);
     }
@@ -153,12 +149,22 @@ impl Ports {
     /// An earlier backend had this address. A backend that has it now keeps it, and a longer rest stands.
     pub(crate) fn rest(&mut self, address: SocketAddr, own: Option<LeaseConfig>) {
         let rest = own.map_or(Duration::ZERO, |lease| Duration::from_millis(lease.expiry_ms) + REPORT_TIME);
-        let rest = match self.owners.get(&address.port()) {
+        self.rest_for(address.port(), rest);
+    }
+
+    /// Proxies may route to these ports for backends that this drone has never had, or has forgotten.
+    pub(crate) fn rest_routed(&mut self, RoutedPorts { ports, routed_ms }: RoutedPorts) {
+        let rest = Duration::from_millis(routed_ms).saturating_add(REPORT_TIME);
+        ports.into_iter().for_each(|port| self.rest_for(port, rest));
+    }
+
+    fn rest_for(&mut self, port: u16, rest: Duration) {
+        let rest = match self.owners.get(&port) {
             Some(Owner::Backend { .. }) => return,
             Some(Owner::Ended(at, other)) => rest.max(other.saturating_sub(at.elapsed())),
             None => rest,
         };
-        self.owners.insert(address.port(), Owner::Ended(Instant::now(), rest));
+        self.owners.insert(port, Owner::Ended(Instant::now(), rest));
     }
 }
 
@@ -188,12 +194,12 @@ mod tests {
     fn a_released_port_is_not_given_while_a_proxy_may_lead_to_it() {
         let mut ports = Ports { preferred: 18_900..19_900, ..Ports::new(HERE) };
         let released: HashSet<SocketAddr> = (0..100).map(|_| ports.take().unwrap()).collect();
-        released.iter().for_each(|address| ports.release(*address));
+        released.iter().for_each(|address| ports.release(*address, None));
         assert!((0..100).all(|_| !released.contains(&ports.take().unwrap())));
         // Unless there is no other.
         let mut one = Ports { preferred: 18_899..18_900, ..Ports::new(HERE) };
         let only = one.take().unwrap();
-        one.release(only);
+        one.release(only, None);
         assert_eq!(one.take().unwrap(), only);
     }
 
@@ -206,11 +212,11 @@ mod tests {
             for _ in 0..20 {
                 let others = other.take().unwrap();
                 assert_ne!(others, taken);
-                other.release(others);
+                other.release(others, None);
             }
         }
         let taken = one.take().unwrap();
-        one.release(taken);
+        one.release(taken, None);
         // A drone that adopts a backend keeps its port from the others too.
         other.keep(taken);
         assert!((0..20).all(|_| one.take().unwrap() != taken));
@@ -235,7 +241,7 @@ mod tests {
                 .filter_map(|_| {
                     let address = ports.take().unwrap();
                     let listening = TcpListener::bind(address);
-                    ports.release(address);
+                    ports.release(address, None);
                     listening.err()
                 })
                 .collect();

@@ -128,6 +128,9 @@ pub async fn timed_out(address: SocketAddr, options: &RunOptions, place: Place) 
         // It listens where it should, or that cannot be seen.
         _ => {}
     }
+    if options.ready.is_none() {
+        problem.push_str(r#"; if the program serves no HTTP, set "ready": "none""#);
+    }
     Observation::StartupTimeout(problem)
 }
 
@@ -213,7 +216,8 @@ mod tests {
         assert_eq!(
             problem,
             format!(
-                "nothing answered HTTP at {address} within 7 s; it listens on 127.0.0.2 only: use the variable HOST"
+                "nothing answered HTTP at {address} within 7 s; it listens on 127.0.0.2 only: use the variable HOST; \
+                 if the program serves no HTTP, set \"ready\": \"none\""
             )
         );
         drop(elsewhere);

@@ -1,10 +1,13 @@
 //! A drone from its configuration to its end.
 
+use crate::condition::Checks;
 use crate::config::{Config, RuntimeKind};
 use crate::data_dir::DataDir;
 use crate::data_id::{self, Machine};
+use crate::earlier_guards::EarlierGuards;
 use crate::event::Event;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
+use crate::memory::MemoryPool;
 use crate::metrics;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
 use crate::runtime::process::ProcessRuntime;
@@ -12,11 +15,11 @@ use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base, own_ip};
 use crate::session::{Identity, Session, random_id};
 use holdfast_agent::{Boot, DroneClock};
-use holdfast_api::Offer;
 use holdfast_api::drone::MOUNT_BASE_LABEL;
 use holdfast_api::limits::LABELS_MAX;
+use holdfast_api::{DroneCondition, Offer};
 use holdfast_guard::open_files::{self, OpenFiles};
-use holdfast_guard::{Credentials, probe, processes};
+use holdfast_guard::{Credentials, own_memory_cgroups, precedence, prepare_groups, probe, processes};
 use holdfast_program::discovery::Discovery;
 use std::io;
 use std::process::ExitCode;
@@ -118,14 +121,16 @@ pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
         return usage(&e);
     }
     let docker = (config.runtime == RuntimeKind::Docker).then(|| DockerConfig {
+        socket: config.docker_socket.clone(),
+        mount_base: config.mount_base.clone(),
         runtime: config.docker_runtime.clone(),
         log: config.log_driver.clone().map(|driver| (driver, config.log_opt.clone())),
         prune_after: config.prune_after_ms.map(Duration::from_millis),
         isolate: config.isolate_containers,
         // The engine would look a name up in the image, which the request chooses.
         backend_user: backend_user.map(|user| user.numbers()),
-        ..DockerConfig::new(config.docker_socket.clone(), config.mount_base.clone())
     });
+    take_precedence(config.runtime);
     // What a killed guard leaves comes to us, and can be reaped: it is gone only then.
     if let Err(e) = nix::sys::prctl::set_child_subreaper(true) {
         warn!("cannot become a child subreaper: {e}");
@@ -175,6 +180,25 @@ pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
         Err(e) => {
             error!("{e}");
             ExitCode::from(EXIT_FAILED)
+        }
+    }
+}
+
+/// Prepares what keeps backends from starving the drone and the guards, and logs what is missing.
+fn take_precedence(runtime: RuntimeKind) {
+    if !precedence::stay_in_memory() {
+        info!(
+            "cannot lock the program in memory (CAP_IPC_LOCK): if backends use up the memory, renewals may wait for the disk"
+        );
+    }
+    if runtime == RuntimeKind::Process {
+        let problems = prepare_groups(&format!("holdfast-probe-{}", random_id()));
+        if !problems.is_empty() {
+            warn!(
+                "backends cannot have their own cgroups ({}): they run at nice 19 instead of in one for cpu, and under \
+                 RLIMIT_NPROC, which does not bind root, instead of in one for pids",
+                problems.join("; ")
+            );
         }
     }
 }
@@ -229,7 +253,15 @@ async fn run_on(
     docker: Option<DockerConfig>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let boot_id = data_id::boot_id()?;
-    let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), random_id())?;
+    let new_data_id = random_id();
+    let data_id = data_id::of_directory(data_dir.path(), &Machine::read(&boot_id), new_data_id.clone())?;
+    // A spawn is sent again only to the data id that it was made for.
+    if data_id != new_data_id {
+        let found = EarlierGuards::find().map(|guards| data_dir.earlier_guards.get_or_init(|| guards));
+        if let Err(e) = found.and_then(|_| data_dir.backends().recreate_deleted()) {
+            warn!("cannot scan for guards whose directories are gone: {e}");
+        }
+    }
     let boot = Boot { id: boot_id, data_id: data_id.clone() };
     let identity = Identity {
         // The same one as long as backends can be adopted.
@@ -249,15 +281,14 @@ async fn run_on(
     let (inputs, waiting) = mpsc::channel(EVENTS_MAX);
     let backends: Arc<dyn Runtime> = match docker {
         None => {
-            let mut backends = ProcessRuntime::new(clock, data_dir.backends())?
-                .with_sibling_cgroups(config.sibling_cgroups)
-                .with_mount_base(config.mount_base)
-                .with_backend_user(config.backend_user);
-            if let Some(open_files) = backends_open_files {
-                backends = backends.with_open_files(open_files);
-            }
+            let mut backends = ProcessRuntime::new(clock, data_dir.backends())?;
+            backends.sibling_cgroups = config.sibling_cgroups;
+            backends.mount_base.clone_from(&config.mount_base);
+            backends.backend_user = config.backend_user;
+            backends.open_files = backends_open_files;
             if hides_data_dir {
-                backends = backends.with_hidden(data_dir.path().to_owned(), can_hide);
+                backends.hidden = Some(data_dir.path().to_owned());
+                backends.contains = can_hide;
             }
             Arc::new(backends)
         }
@@ -269,21 +300,38 @@ async fn run_on(
         }
     };
     let backends: Arc<dyn Runtime> = Arc::new(Supervised::new(backends));
+    let stay_in_cgroup = config.runtime == RuntimeKind::Process && !config.sibling_cgroups;
+    let memory = MemoryPool { cgroups: if stay_in_cgroup { own_memory_cgroups() } else { Vec::new() } };
+    let condition = DroneCondition {
+        memory_bytes: config.max_memory.or_else(|| memory.bytes()),
+        limits_memory: config.max_memory.is_some(),
+        ip: Some(config.ip),
+        ..DroneCondition::default()
+    };
+    let checks = Checks::start(
+        condition,
+        memory,
+        data_dir.path().to_owned(),
+        config.mount_base,
+        Arc::clone(&backends),
+    );
     let event_loop =
         EventLoop::new(clock, data_dir, backends, config.ip, inputs.clone(), &identity.incarnation, boot)?;
     if let Some(address) = config.metrics_listen {
-        tokio::spawn(metrics::serve(address, inputs.clone()));
+        tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition()));
     }
     let controllers = config.access.authorise(config.controllers)?;
     let discovery = Discovery::new(controllers, config.access.tls()?)?;
-    let session = event_loop.attach(Session::new(identity, clock, discovery, inputs.clone()));
+    let session =
+        Session::new(identity, Some(config.ip), clock, discovery, inputs.clone(), event_loop.holdings())
+            .with_condition(checks.condition());
     let stop = CancellationToken::new();
     let signals = tokio::spawn(pass_on_signals(inputs)?);
     let mut session = tokio::spawn(session.run(stop.clone()));
     // Without waiting for a controller: systemd would stop a drone that starts too slowly, and that ends its backends.
     holdfast_logging::notify_started("running");
     let result = tokio::select! {
-        result = event_loop.run(waiting) => result,
+        result = event_loop.run(waiting, checks) => result,
         // It ends only at the drone's end, or by a panic. The next drone adopts the backends.
         ended = &mut session => {
             return Err(format!("the session with the controllers has failed: {ended:?}").into());

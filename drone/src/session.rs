@@ -10,34 +10,34 @@
 //! moves from a follower to the leader, unless it avoids the leader or cannot reach it. In a move it uses the old session until
 //! the new one is open: if the whole cluster is slow, the response that a short lease needs is about to arrive there.
 
+mod writer;
+
 use crate::event::{Event, SessionEvent};
-use futures::{FutureExt, SinkExt, StreamExt};
+use futures::{FutureExt, StreamExt};
 use holdfast_agent::{DroneClock, RenewalWait};
-use holdfast_api::Offer;
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::{
     BackendsDigest, CLOSE_BAD_MESSAGE, CLOSE_DECLARED_LOST, CLOSE_GO_ELSEWHERE, CLOSE_NAME_TAKEN,
-    ControllerHello, DroneHandshake, DroneHello, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone,
-    MessageToDrone, VersionInfo, heartbeat_ms,
+    ControllerHandshake, DroneHandshake, HEARTBEAT_MS_MAX, Heartbeat, MessageFromDrone, MessageToDrone,
+    VersionInfo, heartbeat_ms,
 };
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::message;
+use holdfast_api::{DroneCondition, Offer};
 use holdfast_program::discovery::{
-    Discovery, Message, Purpose, Socket, SocketError, frame, percent_encoded, receive, send,
+    Discovery, Message, Purpose, Socket, SocketError, frame, percent_encoded, receive_frame, send,
 };
+use holdfast_program::link::{BadPart, Parts};
 use parking_lot::Mutex;
 use rand::Rng;
-use std::sync::Arc;
+use std::net::IpAddr;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
+use writer::{Backlog, Writer};
 
-/// Time between two pings.
-const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// Longest wait for the socket to close when the drone stops.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Longest time between two questions whether another controller leads.
 const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(4);
 /// How often per timeout the session checks whether a renewal is overdue.
@@ -51,8 +51,6 @@ const SETTLED: Duration = Duration::from_secs(1);
 /// Messages to the controller that wait. A session that lets more of them wait is replaced: so no message is lost within a
 /// session.
 const QUEUE_MAX: usize = 32_768;
-/// Messages that are sent with one flush.
-const FLUSH_MAX: usize = 64;
 /// Largest message, in bytes: a spawn holds an executable of at most [`BODY_BYTES_MAX`], and more around it.
 const MESSAGE_BYTES_MAX: usize = 2 * BODY_BYTES_MAX;
 
@@ -88,6 +86,8 @@ pub fn heartbeat_interval(renew_ms: Option<u64>) -> Duration {
 enum End {
     #[error("{0}")]
     Socket(#[from] SocketError),
+    #[error("{0}")]
+    BadPart(#[from] BadPart),
     #[error("more than {QUEUE_MAX} messages are queued")]
     Full,
     #[error("the drone is stopping")]
@@ -98,16 +98,18 @@ enum End {
 struct Opened {
     url: String,
     socket: Socket,
-    hello: ControllerHello,
+    handshake: ControllerHandshake,
+    /// Has seen the condition that the drone's handshake had.
+    condition: watch::Receiver<DroneCondition>,
 }
 
-/// What the session task and the owner of the backends tell each other, so that a session can begin without a list.
-#[derive(Debug, Default)]
-pub struct Resumption {
-    /// For the next handshake.
+/// What the session needs to know of the drone's backends. The event loop publishes it after each step of the agent.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Holdings {
+    /// The least time that any key leaves for a renewal, in milliseconds. The session fits its timeouts to it.
+    pub renewal_room_ms: Option<u64>,
+    /// Offered in the next handshake, so that the session can begin without a list.
     pub digest: Option<BackendsDigest>,
-    /// The latest session that a controller has resumed. It is set before [`SessionEvent::Connected`].
-    pub session: Option<u64>,
 }
 
 /// The session task.
@@ -121,57 +123,43 @@ pub struct Session {
     renewal_wait: Mutex<RenewalWait>,
     /// The latest timeout for opening a session that has passed since one was opened.
     timed_out_after: Mutex<Duration>,
-    /// The least time that any key leaves for a renewal, in milliseconds.
-    renewal_room: watch::Receiver<Option<u64>>,
-    /// The cluster's ceiling for ttls, as the latest controller has given it.
-    max_ttl_ms: watch::Sender<Option<u64>>,
-    resumption: Arc<Mutex<Resumption>>,
+    holdings: watch::Receiver<Holdings>,
+    condition: watch::Receiver<DroneCondition>,
+    /// The backends' address, until a controller has named its routed ports. No session is resumed before that.
+    asks_ports_at: Mutex<Option<IpAddr>>,
 }
 
 impl Session {
-    /// Tells the agent at the other end of `inputs`.
+    /// Tells the agent at the other end of `inputs`. With `ip`, it asks which ports of that address proxies may still route to.
     pub fn new(
         identity: Identity,
+        ip: Option<IpAddr>,
         clock: DroneClock,
         discovery: Discovery,
         inputs: mpsc::Sender<Event>,
+        holdings: watch::Receiver<Holdings>,
     ) -> Self {
-        let (renewal_wait, timed_out_after, max_ttl_ms, resumption) = Default::default();
-        let (_, renewal_room) = watch::channel(None);
         Self {
             identity,
             clock,
             discovery,
             inputs,
             session: 0,
-            renewal_wait,
-            timed_out_after,
-            renewal_room,
-            max_ttl_ms,
-            resumption,
+            renewal_wait: Mutex::default(),
+            timed_out_after: Mutex::default(),
+            holdings,
+            condition: watch::channel(DroneCondition::default()).1,
+            asks_ports_at: Mutex::new(ip),
         }
     }
 
-    /// Fits the session's timeouts to the least time that any key leaves for a renewal, in milliseconds.
-    #[must_use]
-    pub fn with_renewal_room(self, renewal_room: watch::Receiver<Option<u64>>) -> Self {
-        Self { renewal_room, ..self }
-    }
-
-    /// Publishes the cluster's ceiling for ttls there, in milliseconds, before each [`SessionEvent::Connected`].
-    #[must_use]
-    pub fn with_max_ttl(self, max_ttl_ms: watch::Sender<Option<u64>>) -> Self {
-        Self { max_ttl_ms, ..self }
-    }
-
-    /// Offers controllers to resume.
-    #[must_use]
-    pub fn with_resumption(self, resumption: Arc<Mutex<Resumption>>) -> Self {
-        Self { resumption, ..self }
+    /// Also reports the results of the drone's own checks.
+    pub(crate) fn with_condition(self, condition: watch::Receiver<DroneCondition>) -> Self {
+        Self { condition, ..self }
     }
 
     fn room_ms(&self) -> Option<u64> {
-        *self.renewal_room.borrow()
+        self.holdings.borrow().renewal_room_ms
     }
 
     fn first_timeout(&self) -> Duration {
@@ -189,7 +177,7 @@ impl Session {
             }
             for url in candidates {
                 let (started, previous_session) = (Instant::now(), self.session);
-                let (url, end) = match self.open(&url).await {
+                let (url, end) = match self.open(&url, false).await {
                     Ok(opened) => self.keep(opened, &stop).await,
                     Err(error) => (url, error.into()),
                 };
@@ -241,29 +229,41 @@ impl Session {
     /// Serves this session and those that the drone moves to. Returns where and how the last one ended.
     async fn keep(&mut self, mut opened: Opened, stop: &CancellationToken) -> (String, End) {
         loop {
-            let Opened { url, mut socket, hello } = opened;
-            info!(controller = url, name = hello.handshake.name, resumed = hello.resumed, "connected");
-            let heartbeat_every = heartbeat_interval(hello.handshake.lease.map(|lease| lease.renew_ms));
+            let Opened { url, mut socket, handshake, condition } = opened;
+            info!(controller = url, name = handshake.name, resumed = handshake.resumed, "connected");
+            let heartbeat_every = heartbeat_interval(handshake.lease.map(|lease| lease.renew_ms));
             // Before the agent hears of it, so that acquisitions can count from it.
             if let Err(error) = send(&mut socket, self.heartbeat()).await {
                 return (url, error.into());
             }
-            let (sender, queue) = mpsc::channel(QUEUE_MAX);
+            let (sender, messages) = mpsc::channel(QUEUE_MAX);
+            let (output_sender, output) = mpsc::channel(1);
             self.session += 1;
             self.renewal_wait.lock().new_session(self.clock.now_ms());
             let session = self.session;
-            self.max_ttl_ms.send_replace(hello.max_ttl_ms);
-            if hello.resumed {
-                self.resumption.lock().session = Some(session);
-            }
-            if !self.tell(SessionEvent::Connected { session, handshake: hello.handshake, sender }).await {
+            let backlog = Backlog::new(handshake.parts);
+            let sends_condition = handshake.conditions;
+            let connected = SessionEvent::Connected { session, handshake, sender, output: output_sender };
+            if !self.tell(connected).await {
                 return (url, End::Stopping);
             }
             let (sink, stream) = socket.split();
+            let (latest_pong, pongs) = watch::channel(Vec::new());
+            let writer = Writer {
+                clock: self.clock,
+                renewal_wait: &self.renewal_wait,
+                heartbeat_every,
+                messages,
+                output,
+                pongs,
+                condition,
+                sends_condition,
+                backlog,
+            };
             let talk = async {
                 tokio::select! {
-                    end = self.write(sink, queue, heartbeat_every, stop) => end,
-                    end = self.read(stream) => end,
+                    end = writer.run(sink, stop) => end,
+                    end = self.read(stream, latest_pong) => end,
                 }
             };
             let next = self.until_moved(url, talk).await;
@@ -290,12 +290,13 @@ impl Session {
         tokio::pin!(talk);
         let (mut backoff, mut pause) = (BACKOFF, Duration::ZERO);
         loop {
-            let other = tokio::select! {
+            let (other, is_optional) = tokio::select! {
                 end = &mut talk => return Err((url, end)),
-                leader = self.watch_leader(&url) => leader,
-                other = sleep(pause).then(|()| self.watch_renewals(&url)) => other,
+                leader = self.watch_leader(&url) => (leader, true),
+                other = sleep(pause).then(|()| self.watch_renewals(&url)) => (other, false),
             };
-            let opening = self.open(&other);
+            // A session that works is not given up for one whose path drops large packets.
+            let opening = self.open(&other, is_optional);
             tokio::pin!(opening);
             let error = tokio::select! {
                 opened = &mut opening => match opened {
@@ -315,81 +316,73 @@ impl Session {
     }
 
     /// Opens a session. A short lease cannot wait for the socket's own timeouts, but a slow link must not fail for ever.
-    async fn open(&self, url: &str) -> Result<Opened, SocketError> {
-        let socket = format!("drone-socket?pool={}", percent_encoded(&self.identity.pool));
+    async fn open(&self, url: &str, needs_large_packets: bool) -> Result<Opened, SocketError> {
+        let ip = self.asks_ports_at.lock().map(|ip| format!("&ip={ip}")).unwrap_or_default();
+        let socket = format!("drone-socket?pool={}{ip}", percent_encoded(&self.identity.pool));
         let purpose = Purpose {
             cluster: &self.identity.cluster,
             socket: &socket,
             message_bytes_max: MESSAGE_BYTES_MAX,
+            needs_large_packets,
         };
+        let mut condition = self.condition.clone();
         let handshake = DroneHandshake {
             version: VersionInfo::current(),
             name: self.identity.name.clone(),
             incarnation: Some(self.identity.incarnation.clone()),
             data_id: Some(self.identity.data_id.clone()),
             offer: self.identity.offer.clone(),
+            own_leases: true,
+            backends_digest: self.holdings.borrow().digest,
+            parts: true,
+            condition: Some(condition.borrow_and_update().clone()),
         };
-        let hello =
-            DroneHello { handshake, own_leases: true, backends_digest: self.resumption.lock().digest };
         let by_lease = Duration::from_millis(self.renewal_wait.lock().timeout_ms(self.room_ms()));
         let limit = OPEN_TIMEOUT_MIN.max(2 * by_lease.max(*self.timed_out_after.lock()));
-        let opened = timeout(limit, self.discovery.open_socket(url, purpose, &hello)).await;
-        let (socket, hello) = opened.map_err(|_| {
-            *self.timed_out_after.lock() = limit;
+        let opened = timeout(limit, self.discovery.open_socket(url, purpose, &handshake)).await;
+        let (socket, handshake) = opened.map_err(|_| {
+            if !needs_large_packets {
+                *self.timed_out_after.lock() = limit;
+            }
             SocketError::Handshake(format!("none within {limit:?}"))
         })??;
         *self.timed_out_after.lock() = Duration::ZERO;
-        Ok(Opened { url: url.to_owned(), socket, hello })
+        Ok(Opened { url: url.to_owned(), socket, handshake, condition })
     }
 
     fn heartbeat(&self) -> Option<Message> {
         frame(&MessageFromDrone::Heartbeat(Heartbeat { local_time: self.clock.now_ms() }))
     }
 
-    async fn write(
+    async fn read(
         &self,
-        mut sink: futures::stream::SplitSink<Socket, Message>,
-        mut queue: mpsc::Receiver<MessageFromDrone>,
-        heartbeat_every: Duration,
-        stop: &CancellationToken,
+        mut stream: futures::stream::SplitStream<Socket>,
+        latest_pong: watch::Sender<Vec<u8>>,
     ) -> End {
-        let mut heartbeats = interval(heartbeat_every);
-        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut pings = interval(PING_INTERVAL);
-        pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        let mut taken = Vec::with_capacity(FLUSH_MAX);
+        let mut parts = Parts::new(MESSAGE_BYTES_MAX);
         loop {
-            let mut frames = Vec::new();
-            tokio::select! {
-                count = queue.recv_many(&mut taken, FLUSH_MAX) => {
-                    if count == 0 {
-                        return End::Full;
-                    }
-                    if taken.iter().any(|message| matches!(message, MessageFromDrone::RenewKeys(_))) {
-                        self.renewal_wait.lock().requested(self.clock.now_ms());
-                    }
-                    frames.extend(taken.drain(..).filter_map(|message| frame(&message)));
+            let text = match receive_frame(&mut stream).await {
+                Ok(Message::Text(text)) => text,
+                Ok(Message::Binary(part)) => match parts.join(&part) {
+                    Ok(Some(text)) => text.into(),
+                    Ok(None) => continue,
+                    Err(error) => return error.into(),
+                },
+                Ok(Message::Pong(payload)) => {
+                    latest_pong.send_replace(payload.into());
+                    continue;
                 }
-                _ = heartbeats.tick() => frames.extend(self.heartbeat()),
-                _ = pings.tick() => frames.push(Message::Ping(Vec::new().into())),
-                () = stop.cancelled() => {
-                    let _ = timeout(CLOSE_TIMEOUT, sink.close()).await;
-                    return End::Stopping;
-                }
-            }
-            if let Err(error) = send(&mut sink, frames).await {
-                return error.into();
-            }
-        }
-    }
-
-    async fn read(&self, mut stream: futures::stream::SplitStream<Socket>) -> End {
-        loop {
-            let text = match receive(&mut stream).await {
-                Ok(text) => text,
+                Ok(_) => continue,
                 Err(error) => return error.into(),
             };
             match message::read::<MessageToDrone>(text.as_str()) {
+                Ok(MessageToDrone::RoutedPorts(routed)) => {
+                    if self.inputs.send(Event::RoutedPorts(routed)).await.is_err() {
+                        return End::Stopping;
+                    }
+                    // The queue keeps its order, so the loop has the ports before any spawn of a later session.
+                    *self.asks_ports_at.lock() = None;
+                }
                 Ok(message) => {
                     if matches!(
                         message,

@@ -172,8 +172,7 @@ async fn a_backend_that_expired_without_a_drone_is_reported_as_expired() {
 
 #[tokio::test]
 async fn a_backend_whose_guard_was_killed_or_hangs_for_good_is_ended_and_lost() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     // One that hangs is waited for until its hard deadline is certainly over.
@@ -412,17 +411,7 @@ async fn the_ports_of_an_earlier_drones_backends_rest() {
     let resting = 20_000..21_000;
     let dirs = holdfast_drone::DataDir::open(dir.path()).unwrap().backends();
     for port in resting.clone() {
-        let record = Record {
-            boot_id: "earlier".into(),
-            data_id: None,
-            backend: format!("ba-ended-{port}"),
-            key: Default::default(),
-            token: 1,
-            address: ([127, 0, 0, 1], port).into(),
-            soft_boot_ms: 1,
-            hard_boot_ms: 2,
-            options: Default::default(),
-        };
+        let record = earlier_record(&format!("ba-ended-{port}"), port);
         let journal = dirs.create(&record.backend).unwrap().dir.join(holdfast_agent::JOURNAL);
         std::fs::write(journal, record.encode().unwrap()).unwrap();
         dirs.forget_backend(&record.backend).unwrap();

@@ -20,7 +20,7 @@ struct Disk {
 impl Disk {
     /// None where this process may not mount one.
     fn new() -> Option<Self> {
-        if !is_root() {
+        if lacks_root() {
             return None;
         }
         let dir = tempfile::tempdir().unwrap();
@@ -56,7 +56,7 @@ fn run(program: &str, args: &[&str], path: &Path) {
 
 /// Writes until there is no room even for a directory.
 fn fill(path: &Path) {
-    let mut file = File::create(path).unwrap();
+    let mut file = File::options().create(true).append(true).open(path).unwrap();
     for bytes in [64 * 1024, 1024, 1024] {
         while file.write_all(&vec![0; bytes]).is_ok() {}
         // Only then it is known how much room is left.
@@ -74,7 +74,7 @@ fn hangs(pid: u32) -> bool {
 }
 
 #[tokio::test]
-async fn a_spawn_waits_for_room_on_a_full_disk_and_is_then_reported_as_ended() {
+async fn a_spawn_on_a_full_disk_is_reported_as_ended_and_so_is_the_disk() {
     let Some(disk) = Disk::new() else { return };
     let mut fake = Fake::start(long_lease()).await;
     let _drone = Drone::start(&fake.url, &disk.path);
@@ -82,18 +82,19 @@ async fn a_spawn_waits_for_room_on_a_full_disk_and_is_then_reported_as_ended() {
     conn.heartbeat().await;
     let filler = disk.path.join("filler");
     fill(&filler);
-    let begun = Instant::now();
+    // One of the drone's checks may have held some blocks meanwhile.
+    conn.heartbeat().await;
+    fill(&filler);
     conn.spawn("ba-no-room", FOREVER).await;
     let state = conn.expect("ba-no-room", BackendStatus::Terminated).await;
     let BackendState::Terminated { last_status, reason, .. } = state else { panic!("{state:?}") };
     assert_eq!((last_status, reason), (BackendStatus::Scheduled, Some(TerminationReason::InternalError)));
-    assert!(begun.elapsed() > Duration::from_secs(9), "until then it counts as one of this drone's backends");
     let left = std::fs::read_dir(disk.path.join("backends")).unwrap().count();
     assert_eq!(left, 0, "it would fill the disk even more");
-    conn.spawn("ba-room", FOREVER).await;
-    // By then the first attempt has failed.
-    conn.heartbeat().await;
+    conn.problem(|problem| problem.starts_with("cannot write in --data-dir: No space left")).await;
     std::fs::remove_file(filler).unwrap();
+    conn.heartbeat().await;
+    conn.spawn("ba-room", FOREVER).await;
     conn.expect("ba-room", BackendStatus::Loading).await;
 }
 
@@ -114,6 +115,8 @@ async fn a_drone_that_leaves_a_disk_that_hangs_keeps_its_lock_until_it_is_gone()
         assert!(Instant::now() < end, "no thread waits for the disk");
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
+    conn.problem(|problem| problem == "cannot write in --data-dir: no response within 10s").await;
+    let end = Instant::now() + PATIENCE;
     drone.signal(Signal::SIGHUP);
     while conn.any_until_gone().await.is_some() {}
     // It has left, as far as it can: its main thread has ended.

@@ -1,5 +1,6 @@
 //! A real drone that runs containers on this machine's engine, and a controller that the test plays.
 
+mod hogs;
 mod isolation;
 
 use crate::common::*;
@@ -138,6 +139,25 @@ async fn a_soft_end_reaches_every_process_of_a_container() {
     ready(&mut conn, backend, ground.executable(env, json!({}))).await;
     conn.act("end", backend, terminate(TerminationKind::Soft));
     conn.expect(backend, BackendStatus::Terminating).await;
+    let ended = conn.expect(backend, BackendStatus::Terminated).await;
+    assert!(matches!(ended, BackendState::Terminated { exit_code: Some(3), .. }), "{ended:?}");
+}
+
+#[tokio::test]
+async fn an_exit_code_is_reported_although_the_engine_takes_seconds_for_it() {
+    let Some(ground) = Ground::new() else { return };
+    let mut fake = Fake::start(container_lease()).await;
+    let proxy = ground.proxy();
+    let _drone = ground.drone_at(&fake, &proxy.path);
+    let mut conn = fake.conn().await;
+    let backend = "ba-slow-engine";
+    ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "3"}), json!({}))).await;
+    proxy.set(crate::docker_support::proxy::Mode::Hang);
+    conn.act("end", backend, terminate(TerminationKind::Soft));
+    conn.expect(backend, BackendStatus::Terminating).await;
+    until("the container has exited", || alive(backend) == 0).await;
+    tokio::time::sleep(std::time::Duration::from_secs(3)).await;
+    proxy.set(crate::docker_support::proxy::Mode::Open);
     let ended = conn.expect(backend, BackendStatus::Terminated).await;
     assert!(matches!(ended, BackendState::Terminated { exit_code: Some(3), .. }), "{ended:?}");
 }

@@ -31,6 +31,7 @@ async fn a_container_runs_on_under_the_successor_of_a_killed_drone() {
     kill9(drone);
     let drone = ground.drone(&fake);
     let mut conn = fake.conn().await;
+    conn.renew_unread();
     // For longer than the deadlines that its guard had when the first drone died.
     let first = conn.renewal().await;
     assert_eq!(

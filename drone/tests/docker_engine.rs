@@ -5,7 +5,7 @@ use crate::docker_support::engine::Engine;
 use crate::docker_support::proxy::Mode;
 use crate::docker_support::*;
 use holdfast_api::{BackendState, BackendStatus, TerminationKind};
-use holdfast_guard::cgroup::{Init, members};
+use holdfast_guard::container_processes::{Init, members};
 use nix::sys::signal::Signal;
 use serde_json::json;
 use std::time::SystemTime;
@@ -23,7 +23,7 @@ async fn a_stopped_engine_keeps_no_container_past_its_deadline() {
     conn.expect("ba-killed", BackendStatus::HardTerminating).await;
     conn.expect("ba-killed", BackendStatus::Terminated).await;
     assert_eq!(alive("ba-killed"), 0);
-    conn.renew = false;
+    conn.stop_renewing();
     conn.expect("ba-deadline", BackendStatus::Terminating).await;
     conn.expect("ba-deadline", BackendStatus::HardTerminating).await;
     conn.expect("ba-deadline", BackendStatus::Terminated).await;
@@ -74,7 +74,7 @@ async fn a_container_whose_engine_is_dead_is_ended_at_its_deadline() {
 #[tokio::test]
 async fn under_gvisor_a_soft_end_reaches_the_backend_and_a_hard_one_kills() {
     if std::process::Command::new("runsc").arg("--version").output().is_err() {
-        return eprintln!("SKIP: no runsc here");
+        return skip("gVisor is not installed");
     }
     // Old versions cannot set up their own network stack on new kernels.
     let config = json!({"runtimes": {"runsc": {"path": "runsc", "runtimeArgs": ["--network=host"]}}});

@@ -23,7 +23,9 @@ async fn a_container_whose_drone_is_killed_lives_on_and_ends_at_its_deadlines() 
         eprintln!(
             "a container's guard or its watchdog: {rss} KiB, {pss} KiB with shares, {own} KiB of its own"
         );
-        assert!(rss < 10 * 1024, "{rss} KiB");
+        assert!(own < 2 * 1024, "{own} KiB of its own");
+        // A watchdog locks the whole program in memory, and shares those pages with the drone and all others.
+        assert!(rss < 10 * 1024 || !guards.contains(process), "{rss} KiB");
     }
     conn.renewal().await;
     conn.renewal().await;
@@ -113,7 +115,7 @@ async fn a_container_without_drone_and_with_a_stopped_guard_ends_in_time() {
     let backend = "ba-watchdog";
     ready(&mut conn, backend, ground.executable(json!({"ON_TERM": "ignore"}), json!({}))).await;
     // The latest deadline has to reach the guard before that is stopped.
-    conn.renew = false;
+    conn.stop_renewing();
     conn.renewal().await;
     let guards = drone.guards();
     for guard in &guards {
@@ -189,7 +191,7 @@ async fn an_engine_that_hangs_holds_up_neither_an_end_nor_a_deadline() {
     conn.expect("ba-hard", BackendStatus::Terminated).await;
     assert_eq!(alive("ba-hard"), 0);
     let at = conn.renewal().await.local_time;
-    conn.renew = false;
+    conn.stop_renewing();
     conn.expect("ba-deadline-container", BackendStatus::Terminating).await;
     conn.expect("ba-deadline-container", BackendStatus::HardTerminating).await;
     conn.expect("ba-deadline-container", BackendStatus::Terminated).await;
@@ -262,7 +264,7 @@ async fn a_start_whose_answer_is_late_is_undone() {
     let _drone = ground.drone_at(&fake, &proxy.path);
     let mut conn = fake.conn().await;
     proxy.set(Mode::HoldStartAnswers);
-    conn.renew = false;
+    conn.stop_renewing();
     let backend = "ba-late-answer";
     let executable = ground.executable(json!({"ON_TERM": "ignore"}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;
@@ -282,7 +284,7 @@ async fn a_start_that_the_engine_does_late_does_nothing() {
     let _drone = ground.drone_at(&fake, &proxy.path);
     let mut conn = fake.conn().await;
     proxy.set(Mode::HoldStarts);
-    conn.renew = false;
+    conn.stop_renewing();
     let backend = "ba-late-start";
     let executable = ground.executable(json!({}), json!({"mount": "marks"}));
     spawn(&mut conn, backend, executable, key("room", "")).await;

@@ -175,8 +175,7 @@ fn refused(ground: &Ground, surroundings: &str) -> (Option<i32>, String) {
 #[tokio::test]
 async fn a_drone_that_cannot_see_the_engine_does_not_start() {
     let Some(ground) = Ground::new() else { return };
-    if !is_root() {
-        eprintln!("skipped: only root can make such surroundings");
+    if lacks_root() {
         return;
     }
     let other_namespace = "exec timeout -k 1 60 unshare --pid --fork --kill-child --mount-proc \"$@\"";

@@ -8,8 +8,7 @@ use tokio::net::UdpSocket;
 /// A thread that looks a name up cannot be interrupted.
 #[tokio::test]
 async fn a_drone_that_waits_for_a_name_server_exits_at_once() {
-    if !is_root() {
-        eprintln!("skipped: only root can have a name server of its own");
+    if lacks_root() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();

@@ -13,8 +13,6 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
-const GUARD: &str = DRONE;
-
 struct Guarded {
     guard: Child,
     stdin: Option<ChildStdin>,
@@ -40,7 +38,7 @@ fn update(soft_in_ms: i64, hard_in_ms: i64, end: Option<EndNow>) -> Update {
 
 /// Arms a guard with a shell script.
 fn guarded(script: &str, update: Update) -> Guarded {
-    guarded_by(Command::new(GUARD), &["sh", "-c", script], update)
+    guarded_by(Command::new(public_drone()), &["sh", "-c", script], update)
 }
 
 fn guarded_by(mut program: Command, command: &[&str], update: Update) -> Guarded {
@@ -116,18 +114,15 @@ impl Guarded {
         }
     }
 
-    /// The guard may report an exit before it has written all output.
+    /// The guard may report an exit before it has created the file or written all output.
     fn output_of_lines(&self, lines: usize) -> String {
         let end = Instant::now() + PATIENCE;
-        while self.output().matches('\n').count() < lines {
-            assert!(Instant::now() < end, "the output is incomplete: {:?}", self.output());
+        let so_far = || std::fs::read_to_string(self.dir.path().join("output.log")).unwrap_or_default();
+        while so_far().matches('\n').count() < lines {
+            assert!(Instant::now() < end, "the output is incomplete: {:?}", so_far());
             std::thread::sleep(Duration::from_millis(10));
         }
-        self.output()
-    }
-
-    fn output(&self) -> String {
-        std::fs::read_to_string(self.dir.path().join("output.log")).unwrap()
+        so_far()
     }
 }
 
@@ -141,7 +136,7 @@ fn the_exit_code_and_the_output_pass_through() {
     guarded.started();
     assert_eq!(guarded.event(), Report::Exited { code: Some(7), signal: None });
     assert_eq!(guarded.event(), Report::Gone);
-    assert_eq!(guarded.output(), "to-stdout\nto-stderr\n");
+    assert_eq!(guarded.output_of_lines(2), "to-stdout\nto-stderr\n");
 }
 
 #[test]
@@ -203,8 +198,7 @@ fn a_graceful_backend_of_a_dead_drone_ends_at_the_soft_deadline() {
 
 #[test]
 fn the_death_of_the_guard_is_the_death_of_everything_below_it() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let mut guarded = guarded(STUBBORN_FAMILY, update(60_000, 70_000, None));
@@ -234,8 +228,7 @@ fn ends_though_the_guard_is_stopped(mut guarded: Guarded, update: Update) {
 
 #[test]
 fn a_backend_without_drone_and_with_a_stopped_guard_ends_in_time() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let update = update(1_500, 2_000, None);
@@ -244,11 +237,10 @@ fn a_backend_without_drone_and_with_a_stopped_guard_ends_in_time() {
 
 #[test]
 fn so_it_does_without_a_namespace() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a guard as another user here");
+    if lacks_root() {
         return;
     }
-    let mut guard = Command::new(GUARD);
+    let mut guard = Command::new(public_drone());
     guard.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
     let update = update(1_500, 2_000, None);
     ends_though_the_guard_is_stopped(guarded_by(guard, &["sh", "-c", STUBBORN_FAMILY], update), update);
@@ -280,16 +272,15 @@ fn hangs_before_its_exec(guard: Command) {
 
 #[test]
 fn a_backend_that_hangs_before_its_exec_ends_at_the_hard_deadline() {
-    hangs_before_its_exec(Command::new(GUARD));
+    hangs_before_its_exec(Command::new(public_drone()));
 }
 
 #[test]
 fn so_does_one_without_a_namespace() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a guard as another user here");
+    if lacks_root() {
         return;
     }
-    let mut guard = Command::new(GUARD);
+    let mut guard = Command::new(public_drone());
     guard.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
     hangs_before_its_exec(guard);
 }
@@ -347,17 +338,16 @@ fn the_whole_backend_has_the_grace(guard: impl Fn() -> Command) {
 
 #[test]
 fn a_soft_end_gives_the_whole_backend_the_grace_period() {
-    the_whole_backend_has_the_grace(|| Command::new(GUARD));
+    the_whole_backend_has_the_grace(|| Command::new(public_drone()));
 }
 
 #[test]
 fn a_soft_end_without_a_namespace_gives_all_the_grace_period() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a guard as another user here");
+    if lacks_root() {
         return;
     }
     the_whole_backend_has_the_grace(|| {
-        let mut guard = Command::new(GUARD);
+        let mut guard = Command::new(public_drone());
         guard.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         guard
     });
@@ -381,9 +371,9 @@ fn what_outlives_the_grace_is_killed(guard: Command) {
 
 #[test]
 fn what_outlives_the_main_process_of_a_soft_end_is_killed_in_time() {
-    what_outlives_the_grace_is_killed(Command::new(GUARD));
-    if can_run_unprivileged() {
-        let mut guard = Command::new(GUARD);
+    what_outlives_the_grace_is_killed(Command::new(public_drone()));
+    if is_root() {
+        let mut guard = Command::new(public_drone());
         guard.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         what_outlives_the_grace_is_killed(guard);
     }
@@ -399,7 +389,8 @@ fn a_backend_whose_soft_deadline_has_passed_is_not_started() {
 
 #[test]
 fn a_command_that_does_not_exist_is_said_so() {
-    let guarded = guarded_by(Command::new(GUARD), &["/nonexistent/program"], update(60_000, 70_000, None));
+    let guarded =
+        guarded_by(Command::new(public_drone()), &["/nonexistent/program"], update(60_000, 70_000, None));
     let problem = "/nonexistent/program: No such file or directory".to_owned();
     assert_eq!(guarded.event(), Report::NotStarted { late: false, problem });
     assert_eq!(guarded.event(), Report::Gone);
@@ -407,15 +398,19 @@ fn a_command_that_does_not_exist_is_said_so() {
 
 #[test]
 fn a_drone_that_dies_before_arming_leaves_nothing() {
-    let mut guard =
-        Command::new(GUARD).arg("guard").stdin(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap();
+    let mut guard = Command::new(public_drone())
+        .arg("guard")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
     drop(guard.stdin.take());
     assert!(guard.wait().unwrap().success());
 }
 
 #[test]
 fn a_backend_has_only_its_own_descriptors_and_default_signals() {
-    let mut guard = Command::new(GUARD);
+    let mut guard = Command::new(public_drone());
     // SAFETY: one async-signal-safe call; the descriptor is left open on purpose, as a careless parent would.
     unsafe {
         guard.pre_exec(|| {
@@ -440,8 +435,7 @@ fn a_backend_has_only_its_own_descriptors_and_default_signals() {
 
 #[test]
 fn inside_the_namespace_a_backend_sees_itself_in_proc() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let guarded = guarded(
@@ -457,11 +451,10 @@ fn inside_the_namespace_a_backend_sees_itself_in_proc() {
 
 #[test]
 fn without_root_descendants_are_killed_all_the_same() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a guard as another user here");
+    if lacks_root() {
         return;
     }
-    let mut guard = Command::new(GUARD);
+    let mut guard = Command::new(public_drone());
     guard.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
     let update = update(700, 1_200, None);
     let guarded = guarded_by(guard, &["sh", "-c", STUBBORN_FAMILY], update);

@@ -10,8 +10,7 @@ use std::time::Duration;
 
 #[tokio::test]
 async fn a_guard_that_is_killed_takes_its_backend_along_and_that_is_reported() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
@@ -30,8 +29,7 @@ async fn a_guard_that_is_killed_takes_its_backend_along_and_that_is_reported() {
 
 #[tokio::test]
 async fn a_guard_that_is_killed_before_it_reports_the_start_leaves_nothing() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
@@ -69,8 +67,7 @@ async fn a_guard_that_is_killed_before_it_reports_the_start_leaves_nothing() {
 
 #[tokio::test]
 async fn a_backend_that_ended_under_a_stopped_guard_does_not_keep_its_key() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let (_fake, _dir, drone, mut conn) = connected(lease(500, 1_500, 2_500)).await;
@@ -87,8 +84,7 @@ async fn a_backend_that_ended_under_a_stopped_guard_does_not_keep_its_key() {
 
 #[tokio::test]
 async fn a_guard_that_does_not_do_its_work_is_killed() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;
@@ -111,8 +107,7 @@ async fn a_guard_that_does_not_do_its_work_is_killed() {
 #[tokio::test]
 async fn without_root_the_drone_ends_what_a_killed_guard_leaves() {
     use std::os::unix::process::CommandExt;
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;

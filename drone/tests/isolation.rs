@@ -22,8 +22,7 @@ async fn running(fake: &mut Fake, data_dir: &Path, backend: &str, script: &str) 
 
 #[tokio::test]
 async fn a_backend_that_removes_all_it_sees_is_adopted_all_the_same() {
-    if !is_root() {
-        eprintln!("skipped: only root can hide the drone's files");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;
@@ -55,8 +54,7 @@ async fn a_backend_that_removes_all_it_sees_is_adopted_all_the_same() {
 
 #[test]
 fn where_nothing_can_be_hidden_a_drone_starts_only_with_shared_user() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -71,8 +69,7 @@ fn where_nothing_can_be_hidden_a_drone_starts_only_with_shared_user() {
 /// What an earlier drone has left would end if this one did not start.
 #[tokio::test]
 async fn where_nothing_can_be_hidden_any_more_only_new_backends_are_refused() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;
@@ -100,8 +97,7 @@ async fn where_nothing_can_be_hidden_any_more_only_new_backends_are_refused() {
 
 #[test]
 fn a_drone_that_cannot_kill_containers_starts_only_with_engine_kills() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
         return;
     }
     let dir = tempfile::tempdir().unwrap();
@@ -115,8 +111,7 @@ fn a_drone_that_cannot_kill_containers_starts_only_with_engine_kills() {
 
 #[tokio::test]
 async fn a_backend_of_root_reaches_nothing_through_its_namespaces_init() {
-    if !is_root() {
-        eprintln!("skipped: only root can hide the drone's files");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;
@@ -202,8 +197,7 @@ fn extend(socket: &Path, inside: Option<i32>) -> String {
 
 #[tokio::test]
 async fn a_backend_cannot_move_its_own_deadline() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(lease(500, 2_500, 3_500)).await;
@@ -251,8 +245,7 @@ async fn no_deadline_is_taken_beyond_the_expiry() {
 
 #[tokio::test]
 async fn without_a_namespace_a_backend_cannot_move_its_deadline_either() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(lease(500, 1_500, 2_500)).await;
@@ -301,8 +294,7 @@ async fn a_log_like_directory_in_a_backends_own_directory_harms_nothing() {
 
 #[tokio::test]
 async fn a_backend_can_run_as_another_user_in_its_own_directory() {
-    if !is_root() {
-        eprintln!("skipped: only root can give a backend another user");
+    if lacks_root() {
         return;
     }
     let (_fake, _dir, drone, mut conn) = connected(long_lease()).await;

@@ -11,12 +11,15 @@
 
 mod adoption;
 mod common;
+mod condition;
 mod conversation;
 mod disk;
 mod docker;
 mod docker_adoption;
+mod docker_condition;
 mod docker_engine;
 mod docker_faults;
+mod docker_forgetful;
 mod docker_pull;
 mod docker_support;
 mod docker_unseen;
@@ -31,6 +34,8 @@ mod liveness;
 mod mounts;
 mod newer;
 mod output;
+mod podman;
+mod proof_of_end;
 mod readiness;
 mod resource_limits;
 mod skew;

@@ -15,14 +15,6 @@ use tempfile::TempDir;
 
 const AS_USER: [&str; 2] = ["--backend-user", "54321"];
 
-fn lacks_root() -> bool {
-    let lacks = !is_root();
-    if lacks {
-        eprintln!("skipped: only root can mount, and give a backend another user");
-    }
-    lacks
-}
-
 /// A directory that any user can pass through, and its path without links.
 fn public_dir() -> (TempDir, PathBuf) {
     let dir = tempfile::tempdir().unwrap();
@@ -230,10 +222,9 @@ fn a_guard_follows_no_link_to_a_mount() {
     let mut arm = crate::common::arm(&dir.join("data"), update);
     (arm.command, arm.hide, arm.containment) =
         (vec!["/bin/true".into()], Some(dir.join("data")), Containment::Namespace);
-    let mut line = json!(arm);
-    line["mount_base"] = json!(dir.join("base"));
-    line["mount"] = json!(dir.join("base/a/b"));
-    let mut guard = Command::new(DRONE);
+    (arm.mount_base, arm.mount) = (Some(dir.join("base")), Some(dir.join("base/a/b")));
+    let line = json!(arm);
+    let mut guard = Command::new(public_drone());
     let mut guard = guard.arg(GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     writeln!(guard.stdin.as_ref().unwrap(), "{line}").unwrap();
     let reports: String = BufReader::new(guard.stdout.take().unwrap()).lines().map(Result::unwrap).collect();
@@ -292,8 +283,8 @@ async fn a_drone_does_not_start_with_an_unknown_backend_user() {
 
 #[tokio::test]
 async fn a_drone_that_cannot_change_users_refuses_a_backend_user() {
-    if lacks_root() || !readable_by_others(DRONE.as_ref()) {
-        return eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
+        return;
     }
     let (_dir, dir) = public_dir();
     chown(&dir, Some(65_534), Some(65_534)).unwrap();

@@ -67,8 +67,7 @@ impl Drop for Small {
 
 #[tokio::test]
 async fn a_full_disk_drops_output_and_holds_up_neither_backend_nor_hand_over() {
-    if !is_root() {
-        eprintln!("skipped: only root can mount a small file system");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;

@@ -30,6 +30,7 @@ async fn a_backend_that_never_listens_ends_with_a_hint() {
     let message = message.unwrap();
     assert!(message.starts_with("nothing answered HTTP at 127.0.0.1:"), "{message}");
     assert!(message.contains("within 1 s; nothing listens on port "), "{message}");
+    assert!(message.ends_with(r#"set "ready": "none""#), "{message}");
     assert_eq!(drone.output("ba-silent-readiness"), format!("127.0.0.1 {TOKEN}\n"));
 }
 

@@ -21,7 +21,7 @@ async fn controller() -> Option<Fake> {
     let has_v1 = ["memory/tasks", "cpu/cpu.cfs_quota_us", "pids/tasks"].into_iter().all(is_writable);
     let has_v2 = is_writable("cgroup.procs") && !top.join("cgroup.type").exists();
     if !is_root() || !(has_v1 || has_v2) {
-        eprintln!("SKIP: no control groups can be made here");
+        skip("no cgroups can be made here");
         return None;
     }
     Some(Fake::start(long_lease()).await)
@@ -109,9 +109,11 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
         .await;
         let guard = drone.guard();
         assert!(!read("cgroup.procs").lines().any(|pid| pid == guard.to_string()), "the guard is limited");
-        // A group with another one below it cannot be removed, and shows the limit under which the backend died.
+        // A group with a process below it cannot be removed, and shows the limit under which the backend died.
+        let mut keeper = tokio::process::Command::new("sleep").arg("300").kill_on_drop(true).spawn().unwrap();
         for group in groups.iter().filter(|_| is_kept) {
             std::fs::create_dir(group.join("keep")).unwrap();
+            std::fs::write(group.join("keep/cgroup.procs"), keeper.id().unwrap().to_string()).unwrap();
         }
         if kills_guard {
             kill(guard, Signal::SIGKILL).unwrap();
@@ -121,6 +123,7 @@ async fn a_busy_backend_is_throttled_can_be_ended_and_leaves_no_group() {
         }
         end(&mut conn).await;
         let quota = ["cpu.max", "cpu.cfs_quota_us"].map(read).concat();
+        keeper.kill().await.unwrap();
         for group in groups.iter().filter(|_| is_kept) {
             std::fs::remove_dir(group.join("keep")).unwrap();
             std::fs::remove_dir(group).unwrap();

@@ -60,8 +60,8 @@ async fn ends_within(backend: &str, ms: u64) {
 
 #[tokio::test]
 async fn a_backend_ends_in_time_while_every_process_of_ours_is_stopped() {
-    if !is_root() {
-        return eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
+        return;
     }
     let (mut fake, dir) = (Fake::start(short_lease()).await, tempfile::tempdir().unwrap());
     let (drone, mut conn) = running(&mut fake, dir.path(), "ba-all-stopped", FOREVER).await;
@@ -167,8 +167,8 @@ async fn renewals_that_wait_for_a_stopped_guard_outlast_a_restart_of_the_drone()
 
 #[tokio::test]
 async fn a_backend_that_gets_no_pid_namespace_is_not_started() {
-    if !is_root() {
-        return eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
+        return;
     }
     let (mut fake, dir) = (Fake::start(long_lease()).await, tempfile::tempdir().unwrap());
     // The limit below is that of the drone's own user namespace.

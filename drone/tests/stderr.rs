@@ -11,7 +11,6 @@ use std::fs::OpenOptions;
 use std::io::{BufRead, BufReader, Write};
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Command, Stdio};
 
 /// Standard errors that take nothing, and what has to be kept for them meanwhile.
@@ -75,13 +74,13 @@ fn wrong_use_without_a_log_ends_with_its_exit_code() {
 /// A guard without a PID namespace says so on its standard error, and has a watchdog, which shares that.
 #[test]
 fn a_guard_and_a_watchdog_that_cannot_log_keep_the_deadlines() {
-    let program = Path::new(DRONE);
+    let program = &public_drone();
     for (what, stderr, _reader) in useless_stderrs() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::os::unix::fs::PermissionsExt::from_mode(0o777)).unwrap();
         let mut command = Command::new(program);
         command.arg("guard").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(stderr);
-        if can_run_unprivileged() {
+        if is_root() {
             command.uid(UNPRIVILEGED).gid(UNPRIVILEGED);
         }
         let mut guard = command.spawn().unwrap();

@@ -3,7 +3,7 @@
 use crate::common;
 use crate::common::*;
 use futures::future::BoxFuture;
-use holdfast_agent::{Desired, Left, Observation, Record, RecordExtras};
+use holdfast_agent::{Desired, Left, Observation, Record};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_api::{KeyConfig, TerminationKind};
 use holdfast_drone::{BackendSpec, DataDir, DroneClock, Link, ProcessRuntime, Runtime, Supervised};
@@ -79,6 +79,7 @@ fn spec(backend: &str) -> BackendSpec {
             cwd: None,
             user: None,
             resource_limits: None,
+            mount: None,
         }),
         key: KeyConfig::default(),
         token: 1,
@@ -94,7 +95,8 @@ async fn the_exec_of_a_guard_that_hangs_holds_up_nothing() {
     let (data_dir, program) = (DataDir::open(&dir.path().join("data")).unwrap(), dir.path().join("program"));
     let (clock, _leased, began) =
         (DroneClock::start(), common::leased_program(&program), std::time::Instant::now());
-    let runtime = ProcessRuntime::new(clock, data_dir.backends()).unwrap().with_guard_program(program);
+    let mut runtime = ProcessRuntime::new(clock, data_dir.backends()).unwrap();
+    runtime.guard_program = program;
     let ((wanted, desired), (sender, mut observations)) = (watch::channel(first(clock)), mpsc::channel(16));
     tokio::spawn(runtime.run(spec("ba-no-exec"), desired, sender));
     assert_eq!(observations.recv().await, Some(Observation::Starting));
@@ -110,10 +112,12 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
     let dir = tempfile::tempdir().unwrap();
     let data_dir = DataDir::open(dir.path()).unwrap();
     let clock = DroneClock::start();
-    let mut inner = ProcessRuntime::new(clock, data_dir.backends()).unwrap().with_guard_program(DRONE.into());
+    let mut inner = ProcessRuntime::new(clock, data_dir.backends()).unwrap();
+    inner.guard_program = DRONE.into();
     let mut last = Observation::MayBeLeft;
     if is_root() {
-        inner = inner.with_hidden(data_dir.path().to_owned(), true);
+        inner.hidden = Some(data_dir.path().to_owned());
+        inner.contains = true;
         last = Observation::Gone;
     }
     let now = Arc::new(Notify::new());
@@ -122,20 +126,8 @@ async fn a_backend_whose_watcher_panics_is_ended_and_reported() {
     let (sender, mut observations) = mpsc::channel(16);
     let backend = "ba-unwatched";
     let spec = spec(backend);
-    let record = Record {
-        boot_id: String::new(),
-        data_id: None,
-        backend: spec.id.clone(),
-        key: spec.key.clone(),
-        token: spec.token,
-        address: spec.address,
-        soft_boot_ms: 0,
-        hard_boot_ms: 0,
-        options: Default::default(),
-    };
-    let mut extras = RecordExtras::default();
-    extras.contained = runtime.contains();
-    data_dir.backends().create_backend_with(&record, &extras).unwrap();
+    let record = Record { contained: runtime.contains(), ..earlier_record(backend, spec.address.port()) };
+    data_dir.backends().create_backend(&record).unwrap();
     let task = tokio::spawn(runtime.run(spec, desired, sender));
     while soon("it starts", observations.recv()).await.unwrap() != Observation::Started {}
     populated(backend, 2).await;

@@ -40,8 +40,7 @@ fn hold_up(pid: i32) -> Child {
 
 #[tokio::test]
 async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     for guard_lives in [true, false] {
@@ -86,8 +85,7 @@ async fn a_backend_that_hangs_in_the_kernel_is_not_reported_as_ended() {
 
 #[tokio::test]
 async fn what_may_have_left_an_unmarked_process_is_not_reported_as_ended() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;
@@ -125,8 +123,7 @@ async fn what_may_have_left_an_unmarked_process_is_not_reported_as_ended() {
 
 #[tokio::test]
 async fn a_guard_that_greets_late_is_waited_for_and_delays_nothing_else() {
-    if !is_root() {
-        eprintln!("skipped: only root can make PID namespaces");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;
@@ -169,13 +166,11 @@ async fn what_may_run_on_another_machine_is_listed_and_not_reported() {
     let record = Record {
         boot_id: "00000000-0000-0000-0000-000000000000".into(),
         data_id: Some("of-the-old-machine".into()),
-        backend: backend.into(),
         key: KeyConfig { name: "room".into(), ..KeyConfig::default() },
         token: TOKEN,
-        address: "127.0.0.1:20001".parse().unwrap(),
         soft_boot_ms: i64::MAX - 1,
         hard_boot_ms: i64::MAX,
-        options: Default::default(),
+        ..earlier_record(backend, 20_001)
     };
     std::fs::create_dir_all(dir_of(dir.path(), backend)).unwrap();
     std::fs::write(dir_of(dir.path(), backend).join("journal"), record.encode().unwrap()).unwrap();
@@ -242,23 +237,23 @@ async fn a_damaged_directory_is_ended_and_delays_nothing_else() {
     ];
     let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();
-    let (drone, mut conn) = running(&mut fake, dir.path(), "ba-well", FOREVER).await;
+    let (drone, mut conn) = running(&mut fake, dir.path(), "ba-well-kept", FOREVER).await;
     let backends = damages.map(|(what, _)| format!("ba-{what}"));
     for backend in &backends {
         conn.waiting(backend, "setsid sleep 300 & echo up; exec sleep 300").await;
         populated(backend, 2).await;
     }
-    let before = pids("ba-well");
+    let before = pids("ba-well-kept");
     kill9(drone);
     for (backend, (_, damage)) in backends.iter().zip(damages) {
         damage(&dir_of(dir.path(), backend).join("journal"));
     }
     // A guard cannot leave its outcome: the backend is ended and lost, and that is reported.
-    std::fs::create_dir(dir_of(dir.path(), "ba-well").join("outcome")).unwrap();
+    std::fs::create_dir(dir_of(dir.path(), "ba-well-kept").join("outcome")).unwrap();
     let _drone = Drone::start(&fake.url, dir.path());
     let mut conn = fake.conn().await;
     assert_eq!(conn.renewal().await.keys.len(), 1, "the others are not renewed");
-    assert_eq!(pids("ba-well"), before, "it was not interrupted");
+    assert_eq!(pids("ba-well-kept"), before, "it was not interrupted");
     for backend in &backends {
         vanished(backend).await;
         forgotten(dir.path(), backend).await;
@@ -268,6 +263,6 @@ async fn a_damaged_directory_is_ended_and_delays_nothing_else() {
     conn.acknowledged("spawn-ba-flipped").await;
     conn.waiting("ba-next-uncertain", FOREVER).await;
     assert_eq!(alive("ba-flipped"), 0);
-    refuse(&conn, "ba-well");
-    terminated(&mut conn, "ba-well").await;
+    refuse(&conn, "ba-well-kept");
+    terminated(&mut conn, "ba-well-kept").await;
 }

@@ -17,8 +17,7 @@ fn limit_files(pid: u32, files: u64) {
 
 #[tokio::test]
 async fn what_cannot_be_looked_at_is_not_reported_as_ended() {
-    if !can_run_unprivileged() {
-        eprintln!("skipped: cannot start a drone as another user here");
+    if lacks_root() {
         return;
     }
     let mut fake = Fake::start(long_lease()).await;

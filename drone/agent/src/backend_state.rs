@@ -90,7 +90,9 @@ pub enum Observation {
     Lost,
     /// Where its connections are seen, if not at its port on this machine.
     ConnectionsAt(Place),
-    /// What it uses, in the form that the controllers get. A bare number is [`Observation::holds`].
+    /// Its guard has this hard deadline, in milliseconds of `CLOCK_BOOTTIME`, or will be started with it.
+    Holds(i64),
+    /// What it uses, in the form that the controllers get.
     Metrics(serde_json::Value),
     /// All that can be found of it was ended, but it may have started processes that cannot be told from others.
     MayBeLeft,
@@ -117,12 +119,6 @@ pub enum Left {
 }
 
 impl Observation {
-    /// The backend's guard has this hard deadline, in milliseconds of `CLOCK_BOOTTIME`, or will be started with it. This enum
-    /// is released and cannot get a variant, so the deadline travels as a bare number where metrics are an object.
-    pub fn holds(hard_boot_ms: i64) -> Self {
-        Self::Metrics(hard_boot_ms.into())
-    }
-
     /// What a guard's report says of the backend, if anything. That nothing of it is left is a fact only once its guard has
     /// ended too.
     pub fn of(report: &Report) -> Option<Self> {
@@ -134,7 +130,7 @@ impl Observation {
             Report::NotStarted { late: true, .. } => Some(Self::StartedTooLate),
             Report::NotStarted { late: false, problem } => Some(Self::Failed(problem.clone())),
             Report::OutOfMemory { limit_bytes } => Some(Self::OutOfMemory(*limit_bytes)),
-            Report::Holds { hard_boot_ms } => Some(Self::holds(*hard_boot_ms)),
+            Report::Holds { hard_boot_ms } => Some(Self::Holds(*hard_boot_ms)),
             Report::Ready => Some(Self::Ready),
             Report::SoftDeadline => Some(Self::SoftDeadline),
             Report::Killing => Some(Self::Killing),
@@ -234,7 +230,10 @@ impl Lifecycle {
             }
             Observation::Lost => self.failure = Some(TerminationReason::Lost),
             // No change of state.
-            Observation::Metrics(_) | Observation::ConnectionsAt(_) | Observation::MayBeLeft => {}
+            Observation::Holds(_)
+            | Observation::Metrics(_)
+            | Observation::ConnectionsAt(_)
+            | Observation::MayBeLeft => {}
             Observation::Exited { code, signal } => {
                 self.exited = true;
                 (self.exit_code, self.signal) = (code, signal);

@@ -6,8 +6,6 @@
 //!
 //! Only the drone calls [`DroneClock::start`] and [`DroneClock::now_ms`]. The agent is given the time with each input.
 
-use nix::sys::time::TimeValLike;
-use nix::time::ClockId;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The drone's clock: see the module.
@@ -48,9 +46,8 @@ impl DroneClock {
     }
 }
 
-#[expect(clippy::expect_used, reason = "no input can make it fail")]
 fn boot_ms() -> i64 {
-    ClockId::CLOCK_BOOTTIME.now().expect("every Linux since 2.6.39 has CLOCK_BOOTTIME").num_milliseconds()
+    holdfast_types::boot_clock::boot_ms().cast_signed()
 }
 
 #[cfg(test)]

@@ -69,24 +69,33 @@ pub struct Record {
     pub soft_boot_ms: i64,
     /// When it was to be killed, as of its start, in milliseconds of `CLOCK_BOOTTIME`.
     pub hard_boot_ms: i64,
-    /// How it is watched and ended.
+    /// How it is watched and ended, without `lease` and `live`: drones of version 0.3 read those from the fields below.
     #[serde(default)]
     pub options: RunOptions,
-}
-
-/// The fields of the journal that were added after [`Record`] was released. They are stored in the same JSON object.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[non_exhaustive]
-pub struct RecordExtras {
     /// It was to be started only in a PID namespace or a container, so nothing of it can be overlooked.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub contained: bool,
+    /// It was to be started as a container.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_container: bool,
+    /// The file that its guard holds a lock on: see [`crate::Evidence`].
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub guard_log: Option<FileId>,
     /// The key's own timeline, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
     /// The backend's liveness check, if it has one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
+}
+
+/// Identifies a file or a namespace within one boot, for as long as something uses it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileId {
+    /// `st_dev`.
+    pub device: u64,
+    /// `st_ino`.
+    pub inode: u64,
 }
 
 /// Why a record cannot be used.
@@ -150,40 +159,12 @@ fn decode<T: DeserializeOwned>(head: &str, newest: u32, bytes: &[u8]) -> Result<
 impl Record {
     /// As it is kept.
     pub fn encode(&self) -> Result<Vec<u8>, serde_json::Error> {
-        self.encode_with(&RecordExtras::default())
+        encode(HEAD, if self.lease.is_some() { VERSION } else { VERSION_FIRST }, self)
     }
 
-    /// As it is kept, together with the newer fields.
-    pub fn encode_with(&self, extras: &RecordExtras) -> Result<Vec<u8>, serde_json::Error> {
-        #[derive(Serialize)]
-        struct Journal<'a> {
-            #[serde(flatten)]
-            record: &'a Record,
-            #[serde(flatten)]
-            extras: &'a RecordExtras,
-        }
-        let version = if extras.lease.is_some() { VERSION } else { VERSION_FIRST };
-        encode(HEAD, version, &Journal { record: self, extras })
-    }
-
-    /// Reads what was kept, exactly. A journal with unreadable [`RecordExtras`] is damaged too.
-    pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
-        RecordExtras::decode(bytes).and_then(|_| decode(HEAD, VERSION, bytes))
-    }
-}
-
-impl RecordExtras {
-    /// Reads these fields of a journal.
+    /// Reads what was kept, exactly.
     pub fn decode(bytes: &[u8]) -> Result<Self, Damage> {
         decode(HEAD, VERSION, bytes)
-    }
-
-    /// These fields of a journal that was found; the defaults if it is missing or damaged.
-    pub fn of(journal: &Content) -> Self {
-        match journal {
-            Content::Bytes(bytes) => Self::decode(bytes).unwrap_or_default(),
-            Content::None | Content::NoFile => Self::default(),
-        }
     }
 }
 
@@ -223,7 +204,7 @@ pub enum Fate {
     OtherBoot(Record),
     /// It is of another boot, perhaps of another machine, on which it may still run. Nothing can be reported of it.
     Elsewhere(Record),
-    /// Its guard has died without reporting an end: something of it may be left.
+    /// No guard holds its directory, and none has reported an end. Its guard has died, or the directory is a copy.
     Unguarded(Record),
     /// A newer drone has started it, with a journal of this version, and its guard lives and will end it.
     Newer(u32),
@@ -329,10 +310,10 @@ fn outcome(bytes: &[u8]) -> Option<Vec<Report>> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
-    fn record() -> Record {
+    pub(crate) fn record() -> Record {
         Record {
             boot_id: "boot-1".into(),
             data_id: Some("di-1".into()),
@@ -343,20 +324,45 @@ mod tests {
             soft_boot_ms: -1,
             hard_boot_ms: i64::MAX,
             options: Default::default(),
+            contained: false,
+            is_container: false,
+            guard_log: None,
+            lease: None,
+            live: None,
         }
     }
 
+    /// 0.2 writes the first of these journals and 0.3 the first three. Both ignore fields that they do not know, and 0.2 refuses
+    /// version 2.
     #[test]
-    fn only_a_key_with_its_own_timeline_has_a_journal_that_released_drones_refuse() {
-        let live = RecordExtras { live: Some(LiveCheck::new("/up")), contained: true, lease: None };
-        let own = RecordExtras { lease: Some(LeaseConfig::of_ttl(6_000)), ..live.clone() };
-        for (extras, head) in [(RecordExtras::default(), "1 "), (live, "1 "), (own, "2 ")] {
-            let journal = record().encode_with(&extras).unwrap();
-            assert!(journal.starts_with(format!("holdfast-journal {head}").as_bytes()));
-            assert_eq!(
-                (Record::decode(&journal), RecordExtras::decode(&journal)),
-                (Ok(record()), Ok(extras))
-            );
+    fn journals_have_the_bytes_that_released_drones_write_and_read() {
+        const COMMON: &str = concat!(
+            r#"{"boot_id":"boot-1","data_id":"di-1","backend":"ba-1","key":{"name":"k","namespace":"","tag":""},"#,
+            r#""token":7,"address":"[::1]:20001","soft_boot_ms":-1,"hard_boot_ms":2,"options":{}"#
+        );
+        let key = KeyConfig { name: "k".into(), ..KeyConfig::default() };
+        let plain = Record { key, token: 7, hard_boot_ms: 2, ..record() };
+        let live = Record { contained: true, live: Some(LiveCheck::new("/up")), ..plain.clone() };
+        let lease = LeaseConfig { renew_ms: 1, soft_terminate_ms: 2, hard_terminate_ms: 3, expiry_ms: 4 };
+        let own = Record { lease: Some(lease), ..live.clone() };
+        let guard_log = Some(FileId { device: 1, inode: 2 });
+        let container = Record { is_container: true, guard_log, ..plain.clone() };
+        for (record, head, rest) in [
+            (plain, "1 70afbbf9", ""),
+            (live, "1 18a68315", r#","contained":true,"live":{"http":"/up"}"#),
+            (
+                own,
+                "2 23bfce74",
+                concat!(
+                    r#","contained":true,"lease":{"renew_ms":1,"soft_terminate_ms":2,"#,
+                    r#""hard_terminate_ms":3,"expiry_ms":4},"live":{"http":"/up"}"#
+                ),
+            ),
+            (container, "1 d1da15fd", r#","is_container":true,"guard_log":{"device":1,"inode":2}"#),
+        ] {
+            let journal = format!("holdfast-journal {head}\n{COMMON}{rest}}}\n");
+            assert_eq!(String::from_utf8(record.encode().unwrap()).unwrap(), journal);
+            assert_eq!(Record::decode(journal.as_bytes()), Ok(record));
         }
     }
 

@@ -153,18 +153,9 @@ struct Round {
 }
 
 impl LeaseKeeper {
-    /// Without leases.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
     /// A backend is about to be started under these deadlines. Does nothing and answers false if it has a lease already.
-    pub fn acquired(&mut self, backend: &str, token: u64, deadlines: Deadlines) -> bool {
-        self.acquired_for(backend, token, deadlines, None)
-    }
-
-    /// The same for a key that may have a timeline of its own.
-    pub fn acquired_for(
+    /// `own`: the key's own timeline, if it has one.
+    pub fn acquired(
         &mut self,
         backend: &str,
         token: u64,
@@ -372,6 +363,7 @@ impl LeaseKeeper {
     }
 
     /// The deadlines that stand for a backend.
+    #[cfg(test)]
     pub fn deadlines(&self, backend: &str) -> Option<Deadlines> {
         self.leases.get(backend).map(|lease| lease.deadlines)
     }

@@ -1,5 +1,7 @@
 //! The drone's decisions, without any IO: the [`Agent`] takes what happens and answers what has to be done.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!   Input, drone time ──▶ Agent ──▶ Effect…
 //!                           ├ admission       which spawns are taken
@@ -19,6 +21,7 @@ mod clock;
 mod journal;
 mod lease;
 mod outbox;
+mod proof;
 mod renewal_wait;
 mod tables;
 
@@ -27,9 +30,9 @@ pub use agent::{Agent, CreateFailure, Effect, Input, Load, Spawn, Start};
 pub use backend_state::{Desired, Left, Observation};
 pub use clock::DroneClock;
 pub use journal::{
-    Boot, Content, Damage, END, EndNote, Fate, Found, JOURNAL, JOURNAL_BYTES_MAX, Judged, OUTCOME_BYTES_MAX,
-    Record, RecordExtras, judge,
+    Boot, Content, Damage, END, EndNote, Fate, FileId, Found, JOURNAL, JOURNAL_BYTES_MAX, Judged,
+    OUTCOME_BYTES_MAX, Record, judge,
 };
-pub use lease::{Duty, LeaseKeeper, Renewal};
 pub use outbox::Outbox;
+pub use proof::{CONTAINER_NOTE, ContainerNote, Evidence, Proof};
 pub use renewal_wait::RenewalWait;

@@ -39,12 +39,7 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Empty; the first report gets number 1.
-    pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Adds a report.
+    /// Adds a report; the first gets number 1.
     pub fn push(&mut self, backend_id: &str, state: BackendState, timestamp: i64, token: Option<u64>) {
         self.last_id += 1;
         let event_id = self.last_id;
@@ -143,7 +138,7 @@ mod tests {
     }
 
     fn three() -> Outbox {
-        let mut outbox = Outbox::new();
+        let mut outbox = Outbox::default();
         for state in [BackendState::Loading, BackendState::Starting] {
             outbox.push("ba-1", state, 0, Some(7));
         }
@@ -173,7 +168,7 @@ mod tests {
 
     #[test]
     fn no_more_reports_than_the_window_are_in_flight() {
-        let mut outbox = Outbox::new();
+        let mut outbox = Outbox::default();
         for _ in 0..IN_FLIGHT_MAX + 2 {
             outbox.push("ba", BackendState::Loading, 0, None);
         }
@@ -184,7 +179,7 @@ mod tests {
 
     #[test]
     fn few_reports_are_repeated_and_each_gets_its_turn() {
-        let mut outbox = Outbox::new();
+        let mut outbox = Outbox::default();
         for now in 0..100 {
             outbox.push("ba", BackendState::Loading, now, None);
             flushed(&mut outbox, now);

@@ -3,8 +3,7 @@
 use super::leftovers::{Family, KnownGuard};
 use crate::adopt::{AdoptedProcess, Link};
 use crate::data_dir::{BackendPaths, BackendsDir};
-use holdfast_guard::{GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
-use serde::Serialize;
+use holdfast_guard::{Arm, GUARD_ARGUMENT, PROTOCOL_VERSION_ACKNOWLEDGES, line};
 use std::ffi::CString;
 use std::fs::File;
 use std::io;
@@ -27,6 +26,14 @@ pub(super) enum GuardProcess {
 }
 
 impl GuardProcess {
+    /// Its number, unless it has been reaped.
+    pub(super) fn pid(&self) -> Option<i32> {
+        match self {
+            Self::Child(child) => child.id().map(u32::cast_signed),
+            Self::Adopted(process) => Some(process.pid()),
+        }
+    }
+
     /// Kills it.
     pub(super) fn start_kill(&mut self) -> io::Result<()> {
         match self {
@@ -77,7 +84,7 @@ impl Guard {
         program: &Path,
         backend: &str,
         log: File,
-        arm: &impl Serialize,
+        arm: &Arm,
     ) -> io::Result<Self> {
         let arm_line = line(arm)?;
         let mut command = Command::new(program);

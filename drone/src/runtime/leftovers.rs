@@ -8,7 +8,7 @@ use crate::orphans::guards;
 use crate::ports::between_trials;
 use holdfast_agent::{Content, Record};
 use holdfast_guard::WATCHDOG_NAME;
-use holdfast_guard::hunt::Hunt;
+use holdfast_guard::hunt::{Hunt, end_child, hidden_children};
 use holdfast_guard::processes::{self, Process};
 use nix::sys::prctl;
 use nix::sys::signal::{Signal, kill};
@@ -37,6 +37,8 @@ pub(super) struct Family {
     own_pid: i32,
     /// The children from before the start, each with its number and [`Process::started`].
     inherited: Arc<HashSet<(i32, u64)>>,
+    /// Those that `/proc` hides.
+    inherited_hidden: Arc<[i32]>,
 }
 
 /// A guard that counts as known until this is dropped, which has to be after it was reaped.
@@ -61,7 +63,11 @@ impl Family {
         let own_pid = Pid::this().as_raw();
         let children =
             processes::all()?.into_iter().filter(|p| p.parent == own_pid).map(|p| (p.pid, p.started));
-        Ok(Self { own_pid, inherited: Arc::new(children.collect()) })
+        Ok(Self {
+            own_pid,
+            inherited: Arc::new(children.collect()),
+            inherited_hidden: hidden_children()?.into(),
+        })
     }
 
     /// Starts a guard. `command` must not wait for the exec.
@@ -87,7 +93,20 @@ impl Family {
     /// started before `since`, when the backend's guard was, is the backend's. An error says that there may be more than was
     /// seen.
     pub(super) fn hunt(&self, dirs: &BackendsDir, backend: &str, since: u64) -> io::Result<bool> {
-        self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)
+        let found_hidden = self.end_hidden()?;
+        Ok(self.hunt_by(|pid| mark_of(pid, dirs, backend), &dirs.mark(backend), since)? || found_hidden)
+    }
+
+    /// Kills the children that were left behind and that `/proc` hides; whether there were any.
+    fn end_hidden(&self) -> io::Result<bool> {
+        if !prctl::get_child_subreaper()? {
+            return Ok(false);
+        }
+        let mut hidden = hidden_children()?;
+        let known = guards();
+        hidden.retain(|pid| !known.contains(pid) && !self.inherited_hidden.contains(pid));
+        hidden.iter().copied().for_each(end_child);
+        Ok(!hidden.is_empty())
     }
 
     fn hunt_by(

@@ -6,6 +6,7 @@ mod leftovers;
 mod mount;
 pub mod mount_base;
 pub mod process;
+mod proof;
 pub mod supervised;
 mod watcher;
 
@@ -92,14 +93,18 @@ pub trait Runtime: Send + Sync + 'static {
     ) -> BoxFuture<'static, ()>;
 
     /// Whether it starts a backend only in a PID namespace or a container.
-    fn contains(&self) -> bool {
-        false
+    fn contains(&self) -> bool;
+
+    /// Checks that its container engine responds. It succeeds at once without one.
+    fn ping(&self) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async { Ok(()) })
     }
 
     /// The last `lines` lines of a backend's output, and what comes until it has ended if it is to be followed.
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output;
 
     /// Ends whatever earlier drones may have left of a backend, its guard first; done when nothing of it is found any more.
+    /// The result is [`Left::Nothing`] only with a [`holdfast_agent::Proof`].
     fn end_left(&self, id: String) -> BoxFuture<'static, Left>;
 }
 

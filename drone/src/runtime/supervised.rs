@@ -88,6 +88,10 @@ impl Runtime for Supervised {
         self.inner.contains()
     }
 
+    fn ping(&self) -> BoxFuture<'static, std::io::Result<()>> {
+        self.inner.ping()
+    }
+
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         self.inner.output(backend, lines, follow)
     }

@@ -190,7 +190,7 @@ async fn ended(process: Option<&AsyncFd<OwnedFd>>) {
 
 /// The acknowledgement of these deadlines, where no guard gives one.
 pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
-    Observation::holds(desired.update(clock).hard_boot_ms)
+    Observation::Holds(desired.update(clock).hard_boot_ms)
 }
 
 /// Waits until an end is desired; forever if no one can ask for one any more.

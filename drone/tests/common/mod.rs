@@ -1,5 +1,7 @@
 //! A controller that the test plays itself, and a real drone that talks to it.
 
+pub use holdfast_test_support::{lacks_root, skip};
+
 use axum::extract::ws::{CloseFrame, Message, WebSocket, WebSocketUpgrade};
 use axum::extract::{Path, Query, State};
 use axum::response::{IntoResponse, Response};
@@ -14,9 +16,11 @@ use parking_lot::Mutex;
 use std::collections::{BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 use tokio::net::TcpListener;
+use tokio::runtime::{Builder, Runtime};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::timeout;
 
@@ -81,6 +85,11 @@ struct Shared {
     conns: UnboundedSender<Conn>,
 }
 
+/// Runs the fake controllers. A test blocks its own thread, for seconds if it waits for a busy container engine, and a drone
+/// leaves a controller that does not answer its pings.
+static SERVERS: LazyLock<Runtime> =
+    LazyLock::new(|| Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap());
+
 pub struct Fake {
     pub url: String,
     shared: Arc<Shared>,
@@ -95,6 +104,7 @@ enum Out {
 
 /// One drone socket, after the drone's handshake and its list.
 pub struct Conn {
+    /// Its `condition` is the latest that the test took.
     pub handshake: DroneHandshake,
     /// What the drone said that it has.
     pub listed: Vec<ListedBackend>,
@@ -108,6 +118,7 @@ pub struct Conn {
     pub activity_id: i64,
     /// Answer every renewal.
     pub renew: bool,
+    renews_unread: Arc<AtomicBool>,
     /// Acknowledge every event.
     pub acknowledge: bool,
 }
@@ -149,12 +160,17 @@ async fn talk(
         name: "fake".to_owned(),
         cluster_id: Some(setting.cluster_id),
         lease: Some(setting.lease),
+        max_ttl_ms: None,
+        resumed: false,
+        parts: false,
+        conditions: true,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {
         return;
     }
     let (sender, from) = unbounded_channel();
     let (to, mut outgoing) = unbounded_channel();
+    let renews_unread = Arc::new(AtomicBool::new(false));
     let mut conn = Some(Conn {
         handshake,
         listed: Vec::new(),
@@ -166,6 +182,7 @@ async fn talk(
         latest_heartbeat: i64::MIN,
         activity_id: 0,
         renew: true,
+        renews_unread: Arc::clone(&renews_unread),
         acknowledge: true,
     });
     let (mut sink, mut stream) = socket.split();
@@ -185,6 +202,14 @@ async fn talk(
                             return;
                         }
                         continue;
+                    }
+                    if let MessageFromDrone::RenewKeys(request) = &message
+                        && renews_unread.load(Ordering::SeqCst)
+                    {
+                        let granted = serde_json::to_string(&granted(setting.lease, request)).unwrap();
+                        if sink.send(Message::text(granted)).await.is_err() {
+                            return;
+                        }
                     }
                     if sender.send(message).is_err() {
                         return;
@@ -207,9 +232,16 @@ async fn talk(
     }
 }
 
+fn granted(lease: LeaseConfig, request: &RenewKeysRequest) -> MessageToDrone {
+    let deadlines = Some(lease.deadlines(request.local_time));
+    let keys =
+        request.keys.iter().map(|key| RenewedKey { backend: key.backend.clone(), deadlines, refused: None });
+    MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys: keys.collect() })
+}
+
 impl Fake {
     pub async fn start(lease: LeaseConfig) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let listener = SERVERS.spawn(TcpListener::bind("127.0.0.1:0")).await.unwrap().unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let (sender, conns) = unbounded_channel();
         let setting = Setting {
@@ -228,7 +260,7 @@ impl Fake {
             .route("/pub/health", get(health))
             .route("/ctrl/c/{cluster}/drone-socket", get(socket))
             .with_state(Arc::clone(&shared));
-        tokio::spawn(async move { axum::serve(listener, app).await.unwrap() });
+        SERVERS.spawn(async move { axum::serve(listener, app).await.unwrap() });
         Self { url, shared, conns }
     }
 
@@ -299,6 +331,7 @@ impl Conn {
     fn react(&mut self, message: &MessageFromDrone) {
         match message {
             MessageFromDrone::Heartbeat(heartbeat) => self.latest_heartbeat = heartbeat.local_time,
+            MessageFromDrone::Condition(condition) => self.handshake.condition = Some(condition.clone()),
             MessageFromDrone::RenewKeys(request) if self.renew => self.grant(request),
             MessageFromDrone::BackendEvent(event) if self.acknowledge => {
                 self.send(MessageToDrone::AckEvent { event_id: event.event_id });
@@ -308,13 +341,18 @@ impl Conn {
     }
 
     pub fn grant(&self, request: &RenewKeysRequest) {
-        let deadlines = self.lease.deadlines(request.local_time);
-        let keys = request
-            .keys
-            .iter()
-            .map(|key| RenewedKey { backend: key.backend.clone(), deadlines: Some(deadlines), refused: None })
-            .collect();
-        self.send(MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys }));
+        self.send(granted(self.lease, request));
+    }
+
+    /// Grants renewals also while the test reads nothing. A test that calls a container engine can block for seconds, and the
+    /// drone would leave for another controller. Undone by [`Self::stop_renewing`].
+    pub fn renew_unread(&self) {
+        self.renews_unread.store(self.renew, Ordering::SeqCst);
+    }
+
+    pub fn stop_renewing(&mut self) {
+        self.renew = false;
+        self.renews_unread.store(false, Ordering::SeqCst);
     }
 
     /// Passes over messages until `pick` finds what it looks for.
@@ -327,6 +365,16 @@ impl Conn {
             }
         })
         .await
+    }
+
+    /// Waits until the problem that the drone reports fits. It is empty while there is none.
+    pub async fn problem(&mut self, fits: impl Fn(&str) -> bool) {
+        let reported = async {
+            while !fits(self.handshake.condition.as_ref().unwrap().problem.as_deref().unwrap_or_default()) {
+                self.any().await;
+            }
+        };
+        timeout(3 * PATIENCE, reported).await.expect("another condition");
     }
 
     pub async fn event(&mut self) -> BackendEvent {
@@ -410,7 +458,7 @@ pub struct Drone {
 
 impl Drone {
     pub fn command(controllers: &str, data_dir: &std::path::Path) -> Command {
-        let mut command = Command::new(DRONE);
+        let mut command = Command::new(public_drone());
         command
             .args([
                 "--name",
@@ -564,23 +612,36 @@ pub async fn vanished(backend: &str) {
 pub async fn answer_http(address: SocketAddr) -> tokio::task::JoinHandle<()> {
     let listener = TcpListener::bind(address).await.unwrap();
     let app = axum::Router::new().fallback(|| async { axum::http::StatusCode::NOT_FOUND });
-    tokio::spawn(async move { axum::serve(listener, app).await.unwrap() })
+    SERVERS.spawn(async move { axum::serve(listener, app).await.unwrap() })
+}
+
+/// The journal of a backend that an earlier drone has taken on in another boot.
+pub fn earlier_record(backend: &str, port: u16) -> holdfast_agent::Record {
+    holdfast_agent::Record {
+        boot_id: "earlier".into(),
+        data_id: None,
+        backend: backend.into(),
+        key: KeyConfig::default(),
+        token: 1,
+        address: ([127, 0, 0, 1], port).into(),
+        soft_boot_ms: 1,
+        hard_boot_ms: 2,
+        options: Default::default(),
+        contained: false,
+        is_container: false,
+        guard_log: None,
+        lease: None,
+        live: None,
+    }
 }
 
 /// What a guard is armed with, but for the command and its environment. `dir` holds its control files.
 pub fn arm(dir: &std::path::Path, update: holdfast_guard::Update) -> holdfast_guard::Arm {
     holdfast_guard::Arm {
-        command: Vec::new(),
-        env: std::collections::BTreeMap::new(),
         cwd: dir.to_owned(),
-        user: None,
         log: Some(dir.join("output.log")),
-        containment: holdfast_guard::Containment::OfDrone,
-        hide: None,
-        open_files: None,
-        limits: None,
-        container: None,
         update,
+        ..Default::default()
     }
 }
 
@@ -588,15 +649,9 @@ pub fn is_root() -> bool {
     nix::unistd::geteuid().is_root()
 }
 
-/// Whether the test can start the drone's program as another user.
-pub fn can_run_unprivileged() -> bool {
-    is_root() && readable_by_others(std::path::Path::new(DRONE))
-}
-
-/// Whether any user can run this program.
-pub fn readable_by_others(path: &std::path::Path) -> bool {
-    use std::os::unix::fs::PermissionsExt;
-    path.ancestors().all(|p| std::fs::metadata(p).is_ok_and(|m| m.permissions().mode() & 0o001 != 0))
+/// [`DRONE`], at a path from which any user can start it.
+pub fn public_drone() -> std::path::PathBuf {
+    holdfast_test_support::public_program(DRONE.as_ref())
 }
 
 /// The library that shows a process a wrong clock. `make test` installs it.

@@ -6,6 +6,7 @@
 //! - `SLOW_TERM`: takes a second for that;
 //! - `EXIT_CODE`: ends with it at once;
 //! - `BELOW`: does all this in a child, as `sh -c 'backend; exit $?'` does, and passes no signal on;
+//! - `BUSY_THREADS`: so many threads are busy from its first `GET` on;
 //! - leaves a mark in `/plane-data`, if that is mounted, when it starts.
 
 use std::io::{Read, Write};
@@ -54,6 +55,17 @@ fn main() {
         println!("ends");
         std::process::exit(code.parse().unwrap());
     }
+    static GATE: std::sync::RwLock<()> = std::sync::RwLock::new(());
+    let mut closed = Some(GATE.write());
+    for _ in 0..var("BUSY_THREADS").map_or(0, |count| count.parse().unwrap()) {
+        let work = || {
+            drop(GATE.read());
+            loop {
+                std::hint::spin_loop();
+            }
+        };
+        std::thread::Builder::new().stack_size(64 * 1024).spawn(work).unwrap();
+    }
     let port: u16 = var("PORT").unwrap().parse().unwrap();
     let host = var("LISTEN_ON").unwrap_or("0.0.0.0".to_owned());
     let listener = std::net::TcpListener::bind((host, port)).unwrap();
@@ -68,6 +80,7 @@ fn main() {
         let _ = stream.write_all(head_only.as_bytes());
         if !head {
             let _ = stream.write_all(body.as_bytes());
+            drop(closed.take());
         }
     }
 }

@@ -1,9 +1,9 @@
 //! A container engine of the test's own, which it may stop, kill and start again: the machine's is everybody's.
 
 use super::docker_can_at;
+use crate::common::skip;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
-use std::io::Write;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -31,7 +31,7 @@ impl Engine {
     /// The same with this `daemon.json`.
     pub fn with_config(config: &str) -> Option<Self> {
         if Command::new("dockerd").arg("--version").output().is_err() || !nix::unistd::geteuid().is_root() {
-            let _ = writeln!(std::io::stderr(), "SKIP: no dockerd here, or not root");
+            skip("it needs dockerd and root");
             return None;
         }
         static COUNT: AtomicU32 = AtomicU32::new(0);

@@ -10,7 +10,6 @@ use holdfast_api::{BackendState, BackendStatus, KeyConfig, LeaseConfig};
 use nix::fcntl::{Flock, FlockArg};
 use proxy::Proxy;
 use serde_json::{Value, json};
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -123,7 +122,7 @@ impl Ground {
     pub fn on(engine: &Path) -> Option<Self> {
         static COUNT: AtomicUsize = AtomicUsize::new(0);
         if !docker_can_at(engine, &["version"]) {
-            let _ = writeln!(std::io::stderr(), "SKIP: no container engine answers `docker version`");
+            skip("no container engine responds to `docker version`");
             return None;
         }
         remove_leftovers(engine);
@@ -275,6 +274,7 @@ pub async fn spawn(conn: &mut Conn, backend: &str, executable: Value, key: KeyCo
 
 /// Spawns a container and brings it to `waiting`; returns its address.
 pub async fn waiting(conn: &mut Conn, backend: &str, executable: Value) -> SocketAddr {
+    conn.renew_unread();
     spawn(conn, backend, executable, key("room", "")).await;
     conn.expect(backend, BackendStatus::Loading).await;
     conn.expect(backend, BackendStatus::Starting).await;

@@ -3,7 +3,7 @@
 use super::Spawn;
 use crate::activity::Place;
 use crate::backend_state::{Desired, Lifecycle};
-use holdfast_api::http::{LiveCheck, RunOptions};
+use holdfast_api::http::RunOptions;
 use holdfast_api::{BackendState, LeaseConfig, TerminationKind, TerminationReason};
 use std::net::SocketAddr;
 
@@ -58,7 +58,6 @@ pub(super) struct Backend {
     pub(super) address: Option<SocketAddr>,
     /// Its key's own timeline, if it has one.
     pub(super) lease: Option<LeaseConfig>,
-    pub(super) live: Option<LiveCheck>,
     /// The defaults as long as its record is not known.
     pub(super) options: RunOptions,
     /// Its key, while spawns for the same key have to wait for it.
@@ -92,7 +91,6 @@ impl Backend {
             token: None,
             address: None,
             lease: None,
-            live: None,
             options: RunOptions::default(),
             delays: None,
             desired: None,

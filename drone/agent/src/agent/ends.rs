@@ -45,27 +45,24 @@ impl Agent {
         self.note_end(id, kind, reason, end.kill_at);
     }
 
-    /// Like [`Self::step`], for a backend that has failed its liveness check: it is terminated with its grace period.
-    /// [`TerminationReason`] is released and has no variant for that, so `problem` becomes the message.
-    pub fn not_live(&mut self, id: &str, problem: String, now: i64) -> Vec<Effect> {
-        self.step_with(now, |agent| {
-            let watched =
-                agent.backends.get_mut(id).filter(|backend| matches!(backend.phase, Phase::Watched));
-            if watched.and_then(|backend| backend.lifecycle.as_mut()).is_some_and(|life| life.blame(problem))
-            {
-                let (kind, reason) = (TerminationKind::Soft, TerminationReason::InternalError);
-                let kill_at = agent.grace_until(id, now);
-                agent.end(id, End { kind, reason, kill_at }, now);
-                // Without the note, a drone that adopts it meanwhile would report that a client asked for the end.
-                agent.note_end(id, kind, reason, kill_at);
-            }
-        })
+    /// A backend has failed its liveness check: it is terminated with its grace period. Clients know no
+    /// [`TerminationReason`] for that, so `problem` becomes the message.
+    pub(super) fn not_live(&mut self, id: &str, problem: String, now: i64) {
+        let watched = self.backends.get_mut(id).filter(|backend| matches!(backend.phase, Phase::Watched));
+        if watched.and_then(|backend| backend.lifecycle.as_mut()).is_some_and(|life| life.blame(problem)) {
+            let (kind, reason) = (TerminationKind::Soft, TerminationReason::InternalError);
+            let kill_at = self.grace_until(id, now);
+            self.end(id, End { kind, reason, kill_at }, now);
+            // Without the note, a drone that adopts it meanwhile would report that a client asked for the end.
+            self.note_end(id, kind, reason, kill_at);
+        }
     }
 
-    /// Makes an end durable, unless one is being made durable just now, or there is no directory for it yet.
+    /// Makes an end durable, unless one is being made durable just now, or there is no directory for it yet. Nor while the
+    /// directory is unread: it may hold the note of a harder end.
     fn note_end(&mut self, id: &str, kind: TerminationKind, reason: TerminationReason, kill_at: i64) {
         let Some(backend) = self.backends.get_mut(id) else { return };
-        if backend.noted.writing || matches!(backend.phase, Phase::Preparing { .. }) {
+        if backend.noted.writing || matches!(backend.phase, Phase::Preparing { .. } | Phase::Unread) {
             return;
         }
         backend.noted.writing = true;
@@ -85,17 +82,28 @@ impl Agent {
             return;
         };
         backend.noted.durable = backend.noted.durable.max(Some(kind));
+        self.settle_end_acks(id);
+    }
+
+    /// Acknowledges the ends that are durable, and notes the hardest of the others.
+    pub(super) fn settle_end_acks(&mut self, id: &str) {
+        let Some(backend) = self.backends.get_mut(id) else { return };
+        let (noted, end) = (backend.noted.durable, backend.end);
+        let is_covered =
+            |asked| noted.is_some_and(|noted| asked <= noted || planted(Bug::SoftNoteCoversHardEnd));
         let asked = std::mem::take(&mut backend.end_acks).into_iter();
-        let (durable, rest): (Vec<_>, Vec<_>) =
-            asked.partition(|(_, asked)| *asked <= kind || planted(Bug::SoftNoteCoversHardEnd));
+        let (durable, rest): (Vec<_>, Vec<_>) = asked.partition(|(_, asked)| is_covered(*asked));
         backend.end_acks = rest;
         let harder = backend.end_acks.iter().map(|(_, asked)| *asked).max();
         for (action_id, _) in durable {
             self.acknowledge(action_id);
         }
-        if let Some(harder) = harder {
-            // Asked for meanwhile.
-            self.note_end(id, harder, TerminationReason::External, i64::MAX);
+        match (harder, end) {
+            (Some(TerminationKind::Soft), Some(End { reason, kill_at, .. })) => {
+                self.note_end(id, TerminationKind::Soft, reason, kill_at);
+            }
+            (Some(harder), _) => self.note_end(id, harder, TerminationReason::External, i64::MAX),
+            (None, _) => {}
         }
     }
 

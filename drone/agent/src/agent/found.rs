@@ -3,7 +3,7 @@
 use super::guards::GUARD_PATIENCE_MS;
 use super::{Agent, Backend, Effect, End, Phase, RETRY_MS};
 use crate::backend_state::{Changes, Desired, Left, Lifecycle, Observation};
-use crate::journal::{Fate, Judged, Record, RecordExtras};
+use crate::journal::{Fate, Judged, Record};
 use holdfast_api::lease::EXPIRY_MS_MAX;
 use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_types::guard::{EndNow, Update};
@@ -17,14 +17,6 @@ impl Agent {
         self.add_backend(id, Backend::new(Phase::Unread, true));
         self.alive += 1;
         self.unread += 1;
-    }
-
-    /// Takes the newer fields of a backend's journal. Call it before the [`super::Input::Looked`] of that journal.
-    pub fn found_extras(&mut self, id: &str, extras: RecordExtras) {
-        // A journal may be read again after its guard has ended, and be damaged by then.
-        if let Some(backend) = self.backends.get_mut(id).filter(|backend| backend.token.is_none()) {
-            (backend.lease, backend.live) = (extras.lease, extras.live);
-        }
     }
 
     /// A directory was read.
@@ -61,7 +53,8 @@ impl Agent {
                 }
                 self.delay_spawns(id, &record);
                 self.guard_patience(id, now);
-                self.effects.push(Effect::Connect { backend: id.to_owned(), address });
+                let Record { lease, live, .. } = record;
+                self.effects.push(Effect::Connect { backend: id.to_owned(), address, lease, live });
             }
             Fate::Ended(record, reports) => {
                 self.know(id, &record, now);
@@ -73,7 +66,7 @@ impl Agent {
                 self.ended(id, vec![Observation::Lost], now);
             }
             Fate::Unguarded(record) => {
-                warn!(backend = id, "its guard has died: ending what is left of it");
+                warn!(backend = id, "no guard holds its directory: ending what can be found of it");
                 self.know(id, &record, now);
                 self.delay_spawns(id, &record);
                 self.end_left(id);
@@ -92,6 +85,7 @@ impl Agent {
                 self.let_expire(id, now);
             }
         }
+        self.settle_end_acks(id);
     }
 
     /// Its record is known. An end that is noted or was asked for meanwhile is begun.
@@ -99,6 +93,7 @@ impl Agent {
         let deadlines = self.deadlines_of(record, now);
         let Some(backend) = self.backends.get_mut(id) else { return };
         backend.token = Some(record.token);
+        backend.lease = record.lease;
         backend.options = record.options.clone();
         let lifecycle = backend.lifecycle.get_or_insert_with(|| Lifecycle::new(record.address));
         let states = backend.end.map(|end| lifecycle.end(end.kind, end.reason).states).unwrap_or_default();
@@ -148,6 +143,7 @@ impl Agent {
         );
         if let Some(backend) = self.backends.get_mut(id) {
             backend.token = Some(record.token);
+            backend.lease = record.lease;
         }
         self.let_expire(id, now);
     }
@@ -237,7 +233,9 @@ impl Agent {
             EndNow::Soft { kill_boot_ms } => (TerminationKind::Soft, self.clock.of_boot_ms(kill_boot_ms)),
             EndNow::Hard => (TerminationKind::Hard, deadlines.hard_terminate_at),
         });
-        let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(self.lease_of(id));
+        // The lease of a cluster that the drone is moving to says nothing about this backend.
+        let lease = self.lease_of(id).filter(|_| self.cluster.moving_to.is_none());
+        let (kill_ms, expiry_ms) = Self::kill_and_expiry_ms(lease);
         let Some(backend) = self.backends.get_mut(id) else { return };
         let (Phase::Connecting, Some(lifecycle), Some(token), Some(address)) =
             (&backend.phase, &mut backend.lifecycle, backend.token, backend.address)
@@ -264,7 +262,7 @@ impl Agent {
         let (options, own_lease) = (backend.options.clone(), backend.lease);
         info!(backend = id, token, "adopted");
         self.timers.set(&id.to_owned(), None);
-        self.keeper.acquired_for(id, token, deadlines, own_lease);
+        self.keeper.acquired(id, token, deadlines, own_lease);
         self.effects.push(Effect::Adopt { backend: id.to_owned(), desired, address, options });
         self.guarded(id, deadlines.hard_terminate_at, now);
         // What was noted or asked for, and the guard was not told.
@@ -303,7 +301,7 @@ impl Agent {
                 Left::Unknown => {
                     warn!(
                         backend = id,
-                        "a process of it that has no mark may be left: its key has to expire"
+                        "nothing proves that all its processes have ended: its key has to expire"
                     );
                     self.let_expire(id, now);
                 }

@@ -11,12 +11,6 @@ use tracing::warn;
 pub(super) const GUARD_PATIENCE_MS: i64 = 1_000;
 
 impl Agent {
-    /// Makes this agent wait for [`crate::Observation::holds`] after each renewal. Call it before the first step. Without it,
-    /// the agent assumes that guards get every deadline, since a released runtime acknowledges none.
-    pub fn require_acknowledgements(&mut self) {
-        self.requires_acknowledgements = true;
-    }
-
     /// The guard of a backend has this hard deadline, in drone time.
     pub(super) fn guarded(&mut self, id: &str, until: i64, now: i64) {
         if let Some(backend) = self.backends.get_mut(id) {

@@ -4,8 +4,8 @@ use crate::activity::{Place, Seen};
 use crate::backend_state::{Desired, Left, Observation};
 use crate::journal::{EndNote, Judged};
 use holdfast_api::drone::{ControllerHandshake, MessageFromDrone, MessageToDrone};
-use holdfast_api::http::{Executable, RunOptions};
-use holdfast_api::{Deadlines, KeyConfig, TerminationKind};
+use holdfast_api::http::{Executable, LiveCheck, RunOptions};
+use holdfast_api::{Deadlines, KeyConfig, LeaseConfig, TerminationKind};
 use holdfast_types::guard::Update;
 use std::net::SocketAddr;
 
@@ -79,6 +79,13 @@ pub enum Input {
         backend: String,
         /// What was found out.
         observation: Observation,
+    },
+    /// A backend has failed its liveness check.
+    NotLive {
+        /// The backend.
+        backend: String,
+        /// How it has failed, for people.
+        problem: String,
     },
     /// Connections were looked at: of which backends with which tokens, and what was seen; nothing if the look failed.
     Connections(Vec<(String, u64, Option<Seen>)>),
@@ -172,6 +179,10 @@ pub enum Effect {
         backend: String,
         /// Where it listens.
         address: SocketAddr,
+        /// Its key's own timeline, if it has one.
+        lease: Option<LeaseConfig>,
+        /// Its liveness check, if it has one.
+        live: Option<LiveCheck>,
     },
     /// Watch over a backend whose guard has greeted.
     Adopt {

@@ -26,13 +26,13 @@
 //!    what is noted.
 //! 3. **Started at most once**, in this and in all later processes, and only by a spawn of this incarnation before its
 //!    soft deadline.
-//! 4. **`terminated` only when nothing is left**, as far as its guard, its outcome or a completed hunt says.
+//! 4. **`terminated` only when nothing is left**, as its guard or its outcome says, or a [`crate::Proof`] shows.
 //! 5. **The list is complete.** It names every backend of which anything is on the disk and the end is not acknowledged.
 //! 6. **Only the newest session counts.** Nothing is sent to another one and nothing is done that another one asks for.
 //! 7. **An end is never taken back**, only made harder, and is delivered to the guard each time that it is asked for.
 //! 8. **Everything is bounded**: see `check`.
 //! 9. **No renewal without a guard.** A key is not renewed after the hard deadline that its guard has acknowledged last: see
-//!    [`Agent::require_acknowledgements`].
+//!    [`Observation::Holds`].
 
 mod backend;
 mod ends;
@@ -52,7 +52,7 @@ use crate::activity::{Place, Seen, Tracker};
 use crate::admission::Admission;
 use crate::backend_state::{Changes, Desired, Observation};
 use crate::clock::DroneClock;
-use crate::journal::{Record, RecordExtras};
+use crate::journal::Record;
 use crate::lease::{Duty, LeaseKeeper};
 use crate::outbox::Outbox;
 use crate::tables::{Schedule, Table};
@@ -120,6 +120,8 @@ pub struct Start {
     pub cluster_id: Option<String>,
     /// What has a directory.
     pub found: Vec<String>,
+    /// What has a living guard on this machine, even if its directory is gone or elsewhere.
+    pub guarded: BTreeSet<String>,
     /// For spreading renewals.
     pub seed: u64,
 }
@@ -142,6 +144,8 @@ pub struct Agent {
     /// Per key, the backends of earlier drones whose keys no controller has renewed or refused yet. Spawns for the same
     /// key wait for them.
     delaying: Table<(String, String), BTreeSet<String>>,
+    /// See [`Start::guarded`].
+    guarded_at_start: BTreeSet<String>,
     /// When a backend's phase takes too long.
     timers: Schedule<String>,
     /// The number of backends that are not over.
@@ -152,15 +156,11 @@ pub struct Agent {
     session: Option<u64>,
     /// The newest session that there was.
     newest_session: u64,
-    /// See [`Self::set_resumed`].
-    is_resumed: bool,
     listing: Option<Listing>,
     /// The timeline that the cluster was formed with.
     lease: Option<LeaseConfig>,
-    /// See [`Self::set_max_ttl_ms`].
+    /// The cluster's ceiling for ttls, if it is above the expiry of `lease`.
     max_ttl_ms: Option<u64>,
-    /// See [`Self::require_acknowledgements`].
-    requires_acknowledgements: bool,
     cluster: Cluster,
     stopping: Option<Stopping>,
     left: bool,
@@ -173,30 +173,29 @@ pub struct Agent {
 impl Agent {
     /// An agent that knows nothing but which directories there are, and its first effects.
     pub fn new(start: Start, now: i64) -> (Self, Vec<Effect>) {
-        let Start { clock, incarnation, boot_id, cluster_id, found, seed } = start;
+        let Start { clock, incarnation, boot_id, cluster_id, found, guarded, seed } = start;
         let mut agent = Self {
             clock,
             incarnation,
             boot_id,
             started_at: now,
             jitter: StdRng::seed_from_u64(seed),
-            keeper: LeaseKeeper::new(),
+            keeper: LeaseKeeper::default(),
             admission: Admission::new(now),
-            outbox: Outbox::new(),
+            outbox: Outbox::default(),
             activity: Tracker::default(),
             backends: Table::default(),
             digest: BackendsDigest::default(),
             delaying: Table::default(),
+            guarded_at_start: guarded,
             timers: Schedule::default(),
             alive: 0,
             unread: 0,
             session: None,
             newest_session: 0,
-            is_resumed: false,
             listing: None,
             lease: None,
             max_ttl_ms: None,
-            requires_acknowledgements: false,
             cluster: Cluster {
                 known: cluster_id,
                 keeping: None,
@@ -218,27 +217,11 @@ impl Agent {
 
     /// Takes an input at a moment of drone time. Moments do not go back.
     pub fn step(&mut self, input: Input, now: i64) -> Vec<Effect> {
-        self.step_with(now, |agent| agent.take(input, now))
-    }
-
-    fn step_with(&mut self, now: i64, take: impl FnOnce(&mut Self)) -> Vec<Effect> {
         // Deadlines first: an answer that waited in the queue past its deadline is too late.
         self.due(now);
-        take(self);
+        self.take(input, now);
         self.say(now);
         std::mem::take(&mut self.effects)
-    }
-
-    /// Sets the cluster's ceiling for ttls, if it is above the expiry of the handshake's lease. Call it before each
-    /// [`Input::Connected`].
-    pub fn set_max_ttl_ms(&mut self, max_ttl_ms: Option<u64>) {
-        self.max_ttl_ms = max_ttl_ms;
-    }
-
-    /// What [`Effect::Create`] has to store besides the [`Spawn`]. Only the runtime knows `contained`.
-    pub fn extras(&self, id: &str) -> RecordExtras {
-        let Some(backend) = self.backends.get(id) else { return RecordExtras::default() };
-        RecordExtras { lease: backend.lease, live: backend.live.clone(), contained: false }
     }
 
     fn take(&mut self, input: Input, now: i64) {
@@ -258,6 +241,7 @@ impl Agent {
             Input::GuardEnded { backend } => self.guard_ended(backend),
             Input::LeftEnded { backend, left } => self.left_ended(&backend, left, now),
             Input::Observed { backend, observation } => self.observed(&backend, observation, now),
+            Input::NotLive { backend, problem } => self.not_live(&backend, problem, now),
             Input::Connections(found) => self.connections(found, now),
             Input::ClusterIdKept { durable } => self.cluster_id_kept(durable, now),
             Input::Stop => self.stop(now),
@@ -348,7 +332,9 @@ impl Agent {
         if self.alive == 0 {
             let over_at = *stopping.over_at.get_or_insert(now);
             stopping.leave_at = stopping.leave_at.min(over_at.saturating_add(STOP_REPORT_MS));
-            if self.outbox.is_empty() {
+            // Without that notice the controllers would take the drone for ready until its heartbeats are missed.
+            let awaits_ack = self.session.is_some() && self.say_draining_at.is_some();
+            if self.outbox.is_empty() && !(awaits_ack && now < over_at.saturating_add(DRAINING_AGAIN_MS)) {
                 return true;
             }
         }
@@ -451,18 +437,13 @@ impl Agent {
     }
 
     fn set_desired(&mut self, id: &str, desired: Desired) {
-        if !self.requires_acknowledgements
-            && let Some(backend) = self.backends.get_mut(id)
-        {
-            backend.guarded_until = desired.deadlines.hard_terminate_at;
-        }
         self.effects.push(Effect::SetDesired { backend: id.to_owned(), desired });
     }
 
     /// Something was found out of a backend that is watched.
     fn observed(&mut self, id: &str, observation: Observation, now: i64) {
         let observation = match observation {
-            Observation::Metrics(metrics) if !metrics.is_i64() => {
+            Observation::Metrics(metrics) => {
                 self.send(MessageFromDrone::BackendMetrics(metrics));
                 return;
             }
@@ -480,9 +461,7 @@ impl Agent {
             }
             return;
         }
-        if let Observation::Metrics(holds) = &observation
-            && let Some(hard_boot_ms) = holds.as_i64()
-        {
+        if let Observation::Holds(hard_boot_ms) = observation {
             return self.guarded(id, self.clock.of_boot_ms(hard_boot_ms), now);
         }
         if observation == Observation::MayBeLeft {

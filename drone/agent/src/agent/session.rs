@@ -38,11 +38,6 @@ impl Agent {
         (self.stopping.is_none() && self.takes_actions()).then_some(self.digest)
     }
 
-    /// Sets whether the controller has resumed the next session. Call it before each [`super::Input::Connected`].
-    pub fn set_resumed(&mut self, is_resumed: bool) {
-        self.is_resumed = is_resumed;
-    }
-
     pub(super) fn add_backend(&mut self, id: String, backend: Backend) {
         let digest = self.digest.with(&id);
         if self.backends.insert(id, backend).is_none() {
@@ -61,9 +56,9 @@ impl Agent {
         }
         self.session = Some(session);
         self.newest_session = session;
-        self.listing = (!self.is_resumed).then(Listing::default);
+        self.listing = (!handshake.resumed).then(Listing::default);
         self.outbox.session_lost();
-        if self.is_resumed {
+        if handshake.resumed {
             self.activity.resumed(now);
         } else {
             self.activity.connected(now);
@@ -72,6 +67,7 @@ impl Agent {
             self.say_draining_at = Some(now);
         }
         self.lease = handshake.lease;
+        self.max_ttl_ms = handshake.max_ttl_ms;
         self.guard_patience_of_all(now);
         self.keeper.ask_again(now);
         self.cluster.session = handshake.cluster_id;
@@ -185,8 +181,8 @@ impl Agent {
                 self.activity.acknowledged(activity_id, &again, now);
             }
             MessageToDrone::AckBackends {} => self.page_acknowledged(),
-            // There is nothing to decide: the loop answers it.
-            MessageToDrone::ReadLogs(_) => {}
+            // There is nothing to decide: the loop handles them.
+            MessageToDrone::ReadLogs(_) | MessageToDrone::RoutedPorts(_) => {}
         }
     }
 

@@ -14,9 +14,9 @@ use tracing::{debug, info, warn};
 /// Most backends that are known at once: those that may run, and those whose end is not acknowledged yet. Beyond it spawns
 /// wait.
 pub(super) const KNOWN_MAX: usize = 2 * BACKENDS_MAX;
-/// Time from the first failure to make a spawn durable to the last attempt, in milliseconds. Short failures heal meanwhile.
-/// The controllers count the backend for so long, so that a drone whose disk is full does not seem to be the least busy one.
-const CREATE_MS_MAX: i64 = 10_000;
+/// Time from the first failure to make a spawn durable to the last attempt, in milliseconds. It allows one more attempt: a request
+/// may be waiting, and another drone can serve it once the failure is reported.
+const CREATE_MS_MAX: i64 = RETRY_MS;
 
 /// What a controller asks to start.
 pub(super) struct Request {
@@ -96,20 +96,23 @@ impl Agent {
             }
             Verdict::Ended(reason) => Some((reason, "its end was asked for before it came".to_owned())),
         };
-        let parsed = check_name("backend_id", id).and_then(|()| {
-            Ok((
-                Executable::of_spawn(&executable)?,
-                RunOptions::of(&executable)?,
-                RunOptions::live_of(&executable)?,
-            ))
-        });
+        let parsed = check_name("backend_id", id)
+            .and_then(|()| Ok((Executable::parse(&executable)?, RunOptions::of(&executable)?)));
         let parsed = match (refused, parsed) {
             (None, Ok(parsed)) => Ok(parsed),
             (None, Err(e)) => Err((TerminationReason::InternalError, e.to_string())),
             (Some(refused), _) => Err(refused),
         };
-        let (executable, options, live) = match parsed {
+        let (checked, options) = match parsed {
             Ok(parsed) => parsed,
+            // A report would free the key of a backend that may still run.
+            Err(_) if self.guarded_at_start.contains(id) => {
+                warn!(
+                    backend = id,
+                    "not started and not reported: an earlier drone has started it; its key expires"
+                );
+                return self.acknowledge(action_id);
+            }
             Err((reason, problem)) => {
                 let request_id = RunOptions::request_id_of(&executable);
                 warn!(backend = id, request_id, "not started: {problem}");
@@ -119,7 +122,7 @@ impl Agent {
         };
         let spawn = Box::new(Spawn {
             backend: id.to_owned(),
-            executable,
+            executable: checked,
             key: key.key,
             token: key.token,
             static_token,
@@ -129,7 +132,7 @@ impl Agent {
         let mut backend = Backend::new(Phase::Preparing { spawn: spawn.clone(), give_up_at: None }, true);
         backend.token = Some(spawn.token);
         backend.options = options;
-        (backend.lease, backend.live) = (own_lease, live);
+        backend.lease = own_lease;
         backend.spawn_acks.push(action_id);
         self.add_backend(id.to_owned(), backend);
         self.alive += 1;
@@ -190,7 +193,10 @@ impl Agent {
                 return self.move_on(now);
             }
             Err(CreateFailure::Exists) => {
-                warn!(backend = id, "not started: it was taken on before, since its directory exists");
+                warn!(
+                    backend = id,
+                    "not started: it was taken on before, since its directory or its guard exists"
+                );
                 // As one that is known and over: nothing is reported, since that was or will not be known here.
                 for action_id in std::mem::take(&mut backend.spawn_acks) {
                     self.acknowledge(action_id);
@@ -244,7 +250,7 @@ impl Agent {
             deliveries: 0,
         };
         if let Some(backend) = self.backends.get_mut(id) {
-            self.keeper.acquired_for(id, spawn.token, deadlines, backend.lease);
+            self.keeper.acquired(id, spawn.token, deadlines, backend.lease);
             backend.phase = Phase::Watched;
             backend.desired = Some(desired);
         }

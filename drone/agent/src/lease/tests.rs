@@ -165,8 +165,8 @@ const SENTENCES: &[(&str, &[Do])] = &[
 #[test]
 fn sentences() {
     for (sentence, steps) in SENTENCES {
-        let mut keeper = LeaseKeeper::new();
-        assert!(keeper.acquired("ba", 7, LEASE.deadlines(0)));
+        let mut keeper = LeaseKeeper::default();
+        assert!(keeper.acquired("ba", 7, LEASE.deadlines(0), None));
         for step in *steps {
             match *step {
                 At(now, expected) => {
@@ -193,18 +193,18 @@ fn sentences() {
 
 #[test]
 fn a_second_acquisition_of_a_known_backend_changes_nothing() {
-    let mut keeper = LeaseKeeper::new();
-    assert!(keeper.acquired("ba", 7, LEASE.deadlines(0)));
-    assert!(!keeper.acquired("ba", 8, LEASE.deadlines(99)));
+    let mut keeper = LeaseKeeper::default();
+    assert!(keeper.acquired("ba", 7, LEASE.deadlines(0), None));
+    assert!(!keeper.acquired("ba", 8, LEASE.deadlines(99), None));
     assert_eq!(keeper.deadlines("ba"), Some(LEASE.deadlines(0)));
 }
 
 #[test]
 fn all_keys_are_renewed_together_and_ends_are_never_early() {
-    let mut keeper = LeaseKeeper::new();
-    keeper.acquired("a", 7, LEASE.deadlines(0));
-    keeper.acquired("b", 7, LEASE.deadlines(RENEW_COALESCE_MS));
-    keeper.acquired("c", 7, LEASE.deadlines(29_000));
+    let mut keeper = LeaseKeeper::default();
+    keeper.acquired("a", 7, LEASE.deadlines(0), None);
+    keeper.acquired("b", 7, LEASE.deadlines(RENEW_COALESCE_MS), None);
+    keeper.acquired("c", 7, LEASE.deadlines(29_000), None);
     assert_eq!(letters(&keeper.due(29_999, || 1.0)), "");
     assert_eq!(letters(&keeper.due(30_000, || 1.0)), "rrr");
     for backend in ["a", "b", "c"] {
@@ -222,23 +222,23 @@ fn all_keys_are_renewed_together_and_ends_are_never_early() {
 
 #[test]
 fn neither_a_repetition_nor_keys_that_become_due_in_a_row_begin_a_round() {
-    let mut keeper = LeaseKeeper::new();
-    keeper.acquired("answered", 7, LEASE.deadlines(0));
-    keeper.acquired("unanswered", 7, LEASE.deadlines(0));
+    let mut keeper = LeaseKeeper::default();
+    keeper.acquired("answered", 7, LEASE.deadlines(0), None);
+    keeper.acquired("unanswered", 7, LEASE.deadlines(0), None);
     assert_eq!(letters(&keeper.due(30_000, || 1.0)), "rr");
     keeper.renewed("answered", LEASE.deadlines(30_000), 30_001);
-    keeper.acquired("adopted", 7, LEASE.deadlines(0));
+    keeper.acquired("adopted", 7, LEASE.deadlines(0), None);
     assert_eq!(letters(&keeper.due(30_500, || 1.0)), "r");
     assert_eq!(letters(&keeper.due(32_000, || 1.0)), "r");
     // A round leaves out what waits for its answer.
-    keeper.acquired("later", 7, LEASE.deadlines(0));
+    keeper.acquired("later", 7, LEASE.deadlines(0), None);
     assert_eq!(letters(&keeper.due(32_100, || 1.0)), "rr");
 }
 
 #[test]
 fn deadlines_out_of_order_are_malformed() {
-    let mut keeper = LeaseKeeper::new();
-    keeper.acquired("ba", 7, LEASE.deadlines(0));
+    let mut keeper = LeaseKeeper::default();
+    keeper.acquired("ba", 7, LEASE.deadlines(0), None);
     keeper.due(30_000, || 1.0);
     let wrong = Deadlines { renew_at: 90_000, soft_terminate_at: 80_000, hard_terminate_at: 95_000 };
     assert_eq!(keeper.renewed("ba", wrong, 30_001), Renewal::Malformed);
@@ -275,9 +275,9 @@ proptest! {
     fn no_backend_outlives_its_hard_deadline_and_deadlines_never_go_back(
         steps in prop::collection::vec(step(), 1..120)
     ) {
-        let mut keeper = LeaseKeeper::new();
+        let mut keeper = LeaseKeeper::default();
         let mut now = 0;
-        keeper.acquired("ba", 7, LEASE.deadlines(now));
+        keeper.acquired("ba", 7, LEASE.deadlines(now), None);
         let mut latest = LEASE.deadlines(now);
         let (mut softened, mut killed, mut stopped, mut ending) = (false, false, false, false);
         for step in steps {
@@ -355,11 +355,11 @@ proptest! {
 
 #[test]
 fn a_round_renews_only_the_keys_of_its_timeline() {
-    let (mut keeper, short) = (LeaseKeeper::new(), LeaseConfig::of_ttl(6_000));
-    keeper.acquired("formed", 7, LEASE.deadlines(0));
+    let (mut keeper, short) = (LeaseKeeper::default(), LeaseConfig::of_ttl(6_000));
+    keeper.acquired("formed", 7, LEASE.deadlines(0), None);
     assert_eq!(keeper.room_ms(Some(LEASE)), Some(LEASE.soft_terminate_ms - LEASE.renew_ms));
-    keeper.acquired_for("a", 8, short.deadlines(0), Some(short));
-    keeper.acquired_for("b", 9, short.deadlines(500), Some(short));
+    keeper.acquired("a", 8, short.deadlines(0), Some(short));
+    keeper.acquired("b", 9, short.deadlines(500), Some(short));
     assert_eq!(keeper.room_ms(Some(LEASE)), Some(3_000));
     let renew = |backend: &str, token| Duty::RenewNow { backend: backend.to_owned(), token };
     assert_eq!(keeper.due(1_000, || 1.0), [renew("a", 8), renew("b", 9)]);

@@ -14,6 +14,8 @@ use bollard::models::{
 use bollard::query_parameters::{CreateContainerOptionsBuilder, CreateImageOptionsBuilder};
 use futures::StreamExt;
 use holdfast_api::FieldError;
+use holdfast_guard::machine_tasks_max;
+use holdfast_guard::precedence::BACKEND_OOM_SCORE_ADJ;
 use std::collections::HashMap;
 use std::io;
 use std::path::Path;
@@ -39,6 +41,9 @@ const LOG_SHARES: u64 = 1_024;
 const LOG_BYTES_MIN: u64 = 16 * 1024;
 /// Output that waits for the disk in the engine. What has no room is dropped, and the container continues.
 const LOG_BUFFER: &str = "1m";
+/// A container's CPU weight, a sixteenth of the default. The engine may put containers beside the drone's cgroup, where a few
+/// hundred busy ones would otherwise leave the drone and the guards almost no CPU time.
+const CPU_SHARES: i64 = 64;
 /// The field that asks for a disk limit.
 const DISK_LIMIT: &str = "executable.resource_limits.disk_limit_bytes";
 
@@ -167,6 +172,9 @@ pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerC
     let mut host = HostConfig {
         runtime: config.runtime.clone(),
         log_config: Some(log_config(config.log.as_ref(), output_bytes_max)),
+        cpu_shares: Some(CPU_SHARES),
+        oom_score_adj: Some(BACKEND_OOM_SCORE_ADJ),
+        pids_limit: machine_tasks_max().and_then(|tasks| i64::try_from(tasks).ok()),
         ..HostConfig::default()
     };
     if config.backend_user.is_some() {
@@ -340,6 +348,17 @@ mod tests {
         assert_eq!((host.cpu_quota, host.cpu_period, host.memory), (Some(50_000), None, Some(10_000_000)));
         assert_eq!(host.ulimits.unwrap()[0].soft, Some(7));
         assert_eq!(host.storage_opt.unwrap()["size"], "5");
+
+        // The manual lists exactly the variables that a container can get from us.
+        let mut ours = environment(&BackendSpec { static_token: Some("st".to_owned()), ..spec }, &fields);
+        ours.retain(|variable| variable != "A=b=c");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/backend-variables.md");
+        let page = std::fs::read_to_string(page).unwrap();
+        let rows = page.lines().filter(|row| row.split(" | ").nth(2) == Some("yes"));
+        let mut listed: Vec<&str> = rows.filter_map(|row| row.split('`').nth(1)).collect();
+        listed.sort_unstable();
+        let names: Vec<&str> = ours.iter().filter_map(|variable| variable.split('=').next()).collect();
+        assert_eq!(listed, names, "update tests/tests/reference/backend_variables.rs");
     }
 
     #[test]

@@ -3,6 +3,7 @@
 
 use super::preflight::{self, PreflightError};
 use bollard::errors::Error as EngineError;
+use bollard::models::SystemVersion;
 use bollard::{API_DEFAULT_VERSION, BollardRequest, Docker};
 use std::io;
 use std::path::PathBuf;
@@ -22,6 +23,8 @@ pub(super) const REACH_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Default)]
 struct Access {
     client: Option<Docker>,
+    /// Whether it is Docker, and not another engine with its API. Set together with `client`.
+    is_docker: bool,
     /// Whether its processes can be seen here, or why not. Missing until that was checked.
     visible: Option<Result<(), String>>,
 }
@@ -47,6 +50,11 @@ impl Engine {
     /// The client, once the engine was reached.
     pub(super) async fn reached(&self) -> Docker {
         self.wait_for(|access| access.client.clone()).await
+    }
+
+    /// Whether it is Docker itself, once it was reached.
+    pub(super) async fn is_docker(&self) -> bool {
+        self.wait_for(|access| access.client.as_ref().map(|_| access.is_docker)).await
     }
 
     /// The client, once it is known whether containers may be started: an error if their processes could not be seen.
@@ -76,15 +84,23 @@ impl Engine {
     pub(super) async fn reach(&self) {
         let address = format!("unix://{}", self.socket.display());
         loop {
-            let reached = match Docker::connect_with_unix(&address, ENGINE_MAX.as_secs(), API_DEFAULT_VERSION)
-            {
-                Ok(docker) => docker.with_request_modifier(url_safe_credentials).negotiate_version().await,
-                Err(e) => Err(e),
+            let reached = async {
+                let docker = Docker::connect_with_unix(&address, ENGINE_MAX.as_secs(), API_DEFAULT_VERSION)?;
+                let docker = docker.with_request_modifier(url_safe_credentials).negotiate_version().await?;
+                Ok::<_, EngineError>((other_engine(&docker.version().await?), docker))
             };
-            match reached {
-                Ok(client) => {
+            match reached.await {
+                Ok((other, client)) => {
                     info!(socket = %self.socket.display(), "reached the container engine");
-                    self.access.send_modify(|access| access.client = Some(client));
+                    if let Some(name) = &other {
+                        warn!(
+                            "the container engine is {name}, not Docker: it may ignore limits and isolation, and files \
+                             may not be copied from its containers"
+                        );
+                    }
+                    self.access.send_modify(|access| {
+                        (access.client, access.is_docker) = (Some(client), other.is_none());
+                    });
                     return;
                 }
                 Err(e) => warn!("--docker-socket {}: {e}; trying again", self.socket.display()),
@@ -111,6 +127,15 @@ impl Engine {
         };
         self.access.send_modify(|access| access.visible = Some(visible));
         true
+    }
+}
+
+/// The name of the engine, unless it is Docker, whose first component is called "Engine".
+fn other_engine(version: &SystemVersion) -> Option<String> {
+    match version.components.iter().flatten().next() {
+        Some(first) if first.name == "Engine" => None,
+        Some(first) => Some(format!("{} {}", first.name, first.version)),
+        None => Some("unnamed".to_owned()),
     }
 }
 

@@ -52,15 +52,11 @@ pub(super) struct ContainerFields {
     pub(super) limits: Limits,
     pub(super) mount: MountField,
     pub(super) network: Option<String>,
-    /// The request has a `user`, which means nothing for a container.
-    pub(super) names_user: bool,
 }
 
 impl ContainerFields {
     pub(super) fn check(executable: &DockerExecutable) -> Result<Self, FieldError> {
-        let mut executable = executable.clone();
         Ok(Self {
-            names_user: executable.take_user().is_some(),
             image: image(&executable.image)?,
             pull_policy: pull_policy(executable.pull_policy.as_deref())?,
             credentials: credentials(executable.credentials.as_ref())?,

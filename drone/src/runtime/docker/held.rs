@@ -1,16 +1,18 @@
 //! What the drone knows of a container whose guard it watches.
 
+use super::engine::Engine;
 use super::permit;
 use crate::runtime::guard_process::GuardProcess;
 use crate::runtime::watcher::Held;
 use holdfast_agent::{Observation, Place};
 use holdfast_guard::Report;
-use holdfast_guard::cgroup::Init;
-use std::path::Path;
+use holdfast_guard::container_processes::Init;
+use std::path::{Path, PathBuf};
 use tokio::sync::watch;
 use tracing::warn;
 
 pub(super) struct HeldContainer<'a> {
+    engine: &'a Engine,
     container: &'a str,
     permit: &'a Path,
     is_running: watch::Sender<bool>,
@@ -20,9 +22,24 @@ pub(super) struct HeldContainer<'a> {
 
 impl<'a> HeldContainer<'a> {
     /// Also whether it runs, from now on.
-    pub(super) fn new(container: &'a str, permit: &'a Path) -> (Self, watch::Receiver<bool>) {
+    pub(super) fn new(
+        engine: &'a Engine,
+        container: &'a str,
+        permit: &'a Path,
+    ) -> (Self, watch::Receiver<bool>) {
         let (is_running, runs) = watch::channel(false);
-        (Self { container, permit, is_running, seen: false }, runs)
+        (Self { engine, container, permit, is_running, seen: false }, runs)
+    }
+}
+
+/// Lets `docker cp` work if the engine is Docker. With any other, only the missing mount prevents a second start.
+async fn allow_copying(engine: Engine, permit: PathBuf) {
+    if engine.is_docker().await {
+        tokio::task::spawn_blocking(move || {
+            if let Err(e) = permit::allow_copying(&permit) {
+                warn!(permit = %permit.display(), "docker cp will fail for this container: {e}");
+            }
+        });
     }
 }
 
@@ -31,12 +48,7 @@ impl Held for HeldContainer<'_> {
         match report {
             Report::Started { pid } => {
                 self.is_running.send_replace(true);
-                let permit = self.permit.to_owned();
-                tokio::task::spawn_blocking(move || {
-                    if let Err(e) = permit::allow_copying(&permit) {
-                        warn!(permit = %permit.display(), "docker cp will fail for this container: {e}");
-                    }
-                });
+                tokio::spawn(allow_copying(self.engine.clone(), self.permit.to_owned()));
                 if *pid <= 0 {
                     return None;
                 }

@@ -24,11 +24,12 @@ mod end;
 mod engine;
 mod fields;
 mod held;
+mod image_user;
 mod images;
 mod labels;
 mod network;
 mod output;
-mod permit;
+pub(super) mod permit;
 mod preflight;
 mod prune;
 mod stats;
@@ -37,22 +38,24 @@ pub use labels::Owner;
 
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
+use super::proof::{note_container, prove_end};
 use super::watcher::{GUARD_DIED, Watcher, end_desired, holds, tell};
 use super::{BackendSpec, Runtime, mount};
 use crate::adopt::Link;
 use crate::data_dir::BackendsDir;
 use crate::output_reader::Output;
+use bollard::Docker;
 use create::CreateError;
-use engine::{Engine, REACH_INTERVAL};
+use engine::{ENGINE_MAX, Engine, REACH_INTERVAL};
 use fields::ContainerFields;
-use futures::future::{BoxFuture, FutureExt};
+use futures::future::BoxFuture;
 use held::HeldContainer;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::FieldError;
 use holdfast_api::http::{DockerExecutable, Executable};
-use holdfast_guard::{Arm, ContainerTarget, Containment};
+use holdfast_guard::{Arm, ContainerTarget};
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -67,8 +70,10 @@ const MAKE_MAX: Duration = create::PULL_MAX.saturating_add(Duration::from_secs(6
 /// Where the engine is, and what may be mounted.
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
-    pub(crate) socket: PathBuf,
-    pub(crate) mount_base: Option<PathBuf>,
+    /// The engine's Unix socket.
+    pub socket: PathBuf,
+    /// Backends may have directories mounted that are below this one, and none without it.
+    pub mount_base: Option<PathBuf>,
     /// The engine's runtime, if not its default.
     pub runtime: Option<String>,
     /// The engine's driver for output with its options, if not ours.
@@ -79,21 +84,6 @@ pub struct DockerConfig {
     pub isolate: bool,
     /// The user that all containers run as, as the numbers `UID:GID`: the image decides what a name means.
     pub backend_user: Option<String>,
-}
-
-impl DockerConfig {
-    /// An engine at this Unix socket. Backends may have directories mounted that are below `mount_base`, none without.
-    pub fn new(socket: PathBuf, mount_base: Option<PathBuf>) -> Self {
-        Self {
-            socket,
-            mount_base,
-            runtime: None,
-            log: None,
-            prune_after: None,
-            isolate: false,
-            backend_user: None,
-        }
-    }
 }
 
 /// See the module.
@@ -263,24 +253,26 @@ impl DockerRuntime {
         observations: mpsc::Sender<Observation>,
     ) {
         let watched = self.watch_over(&id);
-        match link.hello.container.clone() {
+        let left = match link.hello.container.clone() {
             Some(target) => {
                 // What it was told before stands; only changes are passed on.
                 let first = *desired.borrow();
                 let container = (target.id.as_str(), target.permit.as_path());
                 self.watch(&id, container, Guard::adopted(link), desired, first, &observations).await;
+                Left::Nothing
             }
             None => {
                 warn!(
                     backend = id,
                     "its guard holds no container: this drone ran processes before; ending it"
                 );
-                self.clone().end_all_left(id).await;
+                let left = self.clone().end_all_left(id).await;
                 tell(&observations, Observation::Lost).await;
+                left
             }
-        }
+        };
         drop(watched);
-        tell(&observations, Observation::Gone).await;
+        tell(&observations, left.into()).await;
     }
 
     /// Watches over a container until nothing of it is left. If its guard dies or is too slow, ends it in the guard's place.
@@ -293,7 +285,7 @@ impl DockerRuntime {
         first: Desired,
         observations: &mpsc::Sender<Observation>,
     ) {
-        let (mut held, is_running) = HeldContainer::new(container, permit);
+        let (mut held, is_running) = HeldContainer::new(&self.engine, container, permit);
         let watcher = Watcher { clock: self.clock, backend, observations };
         let tell_use =
             stats::tell_use(&self.engine, &self.stats_turns, (backend, container), is_running, observations);
@@ -312,12 +304,15 @@ impl DockerRuntime {
     }
 
     /// Ends a backend's guard, and then its containers, for as long as that takes.
-    async fn end_all_left(self, id: String) {
+    async fn end_all_left(self, id: String) -> Left {
         end_left(self.dirs.clone(), id.clone()).await;
-        while let Err(e) = prune::end_backend(&self, &id).await {
-            warn!(backend = id, "its container may be left: {e}; trying again");
-            tokio::time::sleep(REACH_INTERVAL).await;
-        }
+        let by_engine = async {
+            while let Err(e) = prune::end_backend(&self, &id).await {
+                warn!(backend = id, "its container may be left: {e}; trying again");
+                tokio::time::sleep(REACH_INTERVAL).await;
+            }
+        };
+        tokio::join!(prove_end(&self.dirs, &id, true), by_engine).0
     }
 
     /// Makes the backend's directory, with a permit in it.
@@ -344,7 +339,7 @@ impl DockerRuntime {
             fields.isolate()?;
         }
         let (base, user) = (self.config.mount_base.as_deref(), self.config.backend_user.as_deref());
-        if let Some(user) = user.filter(|_| fields.names_user) {
+        if let Some(user) = user.filter(|_| executable.user.is_some()) {
             let problem = format!("must be omitted, because this drone runs with --backend-user {user}");
             return Err(FieldError::new("executable.user", problem).into());
         }
@@ -354,7 +349,31 @@ impl DockerRuntime {
         create::image(&docker, &fields).await?;
         tell(observations, Observation::Starting).await;
         let common = create::common(&self.config, self.dirs.output_bytes_max());
-        create::container(&docker, &self.owner, spec, &fields, mount.as_deref(), dir, common).await.map(Some)
+        let container =
+            create::container(&docker, &self.owner, spec, &fields, mount.as_deref(), dir, common).await?;
+        // The backend may only want to read there, so it starts in any case.
+        if mount.is_some()
+            && user.is_none()
+            && let Err(e) = self.give_mount_to_image_user(&docker, &container, spec, &fields).await
+        {
+            warn!(backend = spec.id, "the user of its image may be unable to write to its mount: {e}");
+        }
+        Ok(Some(container))
+    }
+
+    async fn give_mount_to_image_user(
+        &self,
+        docker: &Docker,
+        container: &str,
+        spec: &BackendSpec,
+        fields: &ContainerFields,
+    ) -> io::Result<()> {
+        let user = tokio::time::timeout(ENGINE_MAX, image_user::numbers(docker, container)).await??;
+        let base = self.config.mount_base.as_deref();
+        mount::directory(base, &fields.mount, &spec.key, user.as_deref())
+            .await
+            .map(drop)
+            .map_err(io::Error::other)
     }
 
     async fn start_guard(
@@ -364,18 +383,13 @@ impl DockerRuntime {
         desired: Desired,
     ) -> io::Result<Guard> {
         let (paths, guard_log) = open_guard_log(&self.dirs, &spec.id).await?;
+        note_container(&self.dirs, &spec.id, &target.id).await?;
         let arm = Arm {
-            command: Vec::new(),
-            env: BTreeMap::new(),
             cwd: paths.dir,
-            user: None,
             log: Some(paths.output_log),
-            containment: Containment::OfDrone,
-            hide: None,
-            open_files: None,
-            limits: None,
             container: Some(target),
             update: desired.update(self.clock),
+            ..Arm::default()
         };
         Guard::start(&self.family, Path::new(OWN_PROGRAM), &spec.id, guard_log, &arm)
     }
@@ -396,12 +410,17 @@ impl Runtime for DockerRuntime {
         true
     }
 
+    fn ping(&self) -> BoxFuture<'static, io::Result<()>> {
+        let engine = self.engine.clone();
+        Box::pin(async move { engine.usable().await?.ping().await.map(drop).map_err(io::Error::other) })
+    }
+
     fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
         output::read(self.engine.clone(), self.owner.container_name(backend), lines, follow)
     }
 
     fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
-        Box::pin(self.clone().end_all_left(id).map(|()| Left::Nothing))
+        Box::pin(self.clone().end_all_left(id))
     }
 
     fn run(

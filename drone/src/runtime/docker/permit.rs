@@ -8,8 +8,11 @@
 //! ```
 //!
 //! The mount stops a start that is already under way: see `holdfast_guard`. But `docker cp` fails while the source of any
-//! mount is missing, so once the guard's only start request has succeeded, the device takes over. The engine looks for
+//! mount is missing, so once the guard's only start request has succeeded, the device takes over. Docker looks for
 //! devices at the beginning of every start, and at no other time.
+//!
+//! Podman resolves devices when it creates a container, so a missing one stops no start. With any engine but Docker,
+//! `permit.mount` therefore stays a dangling link.
 
 use bollard::models::DeviceMapping;
 use std::fs::{self, File};
@@ -24,7 +27,7 @@ const DEVICE: &str = "permit.device";
 const NULL: &str = "/dev/null";
 
 /// The permit in a backend's directory.
-pub(super) fn path(dir: &Path) -> PathBuf {
+pub(in crate::runtime) fn path(dir: &Path) -> PathBuf {
     dir.join(PERMIT)
 }
 
@@ -57,6 +60,15 @@ pub(super) fn allow_copying(permit: &Path) -> io::Result<()> {
     let mount = permit.with_file_name(MOUNT);
     fs::remove_file(&mount)?;
     File::create(mount).map(drop)
+}
+
+/// Undoes [`allow_copying`], which earlier releases did with every engine.
+pub(super) fn forbid_copying(dir: &Path) -> io::Result<()> {
+    match fs::symlink_metadata(mount(dir)) {
+        Ok(source) if source.is_file() => fs::remove_file(mount(dir)),
+        Err(e) if e.kind() != io::ErrorKind::NotFound => Err(e),
+        _ => Ok(()),
+    }
 }
 
 /// From now on no one can start the container. Its permit may have been removed before.

@@ -83,6 +83,17 @@ pub(super) async fn sweep(runtime: &DockerRuntime) -> Result<(), EndError> {
             ..seen
         })
         .collect();
+    if !runtime.engine.is_docker().await {
+        let dirs: Vec<PathBuf> = seen.iter().filter_map(|container| container.dir.clone()).collect();
+        spawn_blocking(move || {
+            for dir in dirs {
+                if let Err(e) = super::permit::forbid_copying(&dir) {
+                    warn!(dir = %dir.display(), "its container can be started again: {e}");
+                }
+            }
+        })
+        .await?;
+    }
     // Made first, not in the stream: the compiler does not see otherwise that they may go between threads.
     let ended_since = runtime.config.prune_after.and_then(|age| SystemTime::now().checked_sub(age));
     let ends: Vec<_> = plan(&seen, ENDED_MAX, ended_since)
@@ -118,7 +129,11 @@ pub(super) async fn end_backend(runtime: &DockerRuntime, backend: &str) -> Resul
     let docker = runtime.engine.reached().await;
     let list = timeout(LIST_MAX, docker.list_containers(Some(options)));
     let list = list.await.map_err(|_| EndError::TooLong)??;
-    for container in see_all(runtime, list).await?.into_iter().filter(|seen| seen.backend == backend) {
+    // On a copy of a data directory, the container may have a guard in the original, and a drone too.
+    let own_dir = runtime.dirs.path().join(backend);
+    let is_left =
+        |seen: &Seen| seen.backend == backend && (!seen.guarded || seen.dir.as_ref() == Some(&own_dir));
+    for container in see_all(runtime, list).await?.into_iter().filter(is_left) {
         let permit = container.dir.as_deref().map(super::permit::path);
         end::end_and_remove(&runtime.engine, &container.id, permit.as_deref()).await?;
     }

@@ -1,10 +1,12 @@
 //! Backends as processes of this machine, each under a guard process.
 
 mod held;
+mod stats;
 
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
 use super::mount::{self, MountField};
+use super::proof::prove_end;
 use super::watcher::{GUARD_DIED, Watcher, end_desired, tell};
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
@@ -12,11 +14,11 @@ use crate::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
 use crate::output_reader::{self, Output};
 use futures::future::BoxFuture;
 use held::HeldProcesses;
-use holdfast_agent::{Content, Desired, DroneClock, Left, Observation, RecordExtras};
+use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use holdfast_api::http::{Executable, ProcessExecutable};
 use holdfast_guard::open_files::OpenFiles;
-use holdfast_guard::{Arm, Confinement, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
-use serde::Serialize;
+use holdfast_guard::{Arm, Containment, ResourceLimits, lift_cpu_limit, remove_groups};
+use stats::Meter;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
@@ -30,13 +32,11 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 /// Names the directory of a backend's `mount` in its environment.
 const ENV_MOUNT_DIR: &str = "HOLDFAST_MOUNT_DIR";
 
-/// The first line to a guard.
-#[derive(Serialize)]
-struct FirstLine {
-    #[serde(flatten)]
-    arm: Arm,
-    #[serde(flatten)]
-    confinement: Confinement,
+/// A backend's [`Arm::mount_base`] and [`Arm::mount`].
+#[derive(Default)]
+struct Mounts {
+    hidden_base: Option<PathBuf>,
+    own: Option<PathBuf>,
 }
 
 /// See the module.
@@ -44,16 +44,23 @@ struct FirstLine {
 pub struct ProcessRuntime {
     clock: DroneClock,
     dirs: BackendsDir,
-    guard_program: PathBuf,
     family: Family,
-    /// The backends' limit, where it is not the drone's.
-    open_files: Option<OpenFiles>,
-    /// What backends are not to see, but for their own directories.
-    hidden: Option<PathBuf>,
-    contains: bool,
-    sibling_cgroups: bool,
-    mount_base: Option<PathBuf>,
-    backend_user: Option<String>,
+    meter: Meter,
+    /// The program that runs as guard. Tests, which run inside a program that is none, name another.
+    pub guard_program: PathBuf,
+    /// The backends' limit of open files, where it is not the drone's.
+    pub(crate) open_files: Option<OpenFiles>,
+    /// The directory that holds those of all backends, if it is hidden from them; each sees its own working directory alone.
+    /// A backend that cannot have this and a PID namespace is then not started.
+    pub hidden: Option<PathBuf>,
+    /// Whether `hidden` is set, and both hiding and a PID namespace were tried with success.
+    pub contains: bool,
+    /// Whether a backend with limits may get a control group beside the drone's.
+    pub(crate) sibling_cgroups: bool,
+    /// Backends get their `mount` below this directory. With a backend user, the rest is hidden as the data directory is.
+    pub(crate) mount_base: Option<PathBuf>,
+    /// Every backend runs as this `USER[:GROUP]`.
+    pub(crate) backend_user: Option<String>,
 }
 
 impl ProcessRuntime {
@@ -64,6 +71,7 @@ impl ProcessRuntime {
             dirs,
             guard_program: PathBuf::from(OWN_PROGRAM),
             family: Family::new()?,
+            meter: Meter::new(),
             open_files: None,
             hidden: None,
             contains: false,
@@ -73,44 +81,6 @@ impl ProcessRuntime {
         })
     }
 
-    /// Gives backends this limit of open files instead of the drone's.
-    pub fn with_open_files(mut self, open_files: OpenFiles) -> Self {
-        self.open_files = Some(open_files);
-        self
-    }
-
-    /// Hides this directory, which holds those of all backends, from them; each sees its own working directory alone.
-    /// A backend that cannot have this and a PID namespace is not started. `is_possible`: both were tried with success.
-    pub fn with_hidden(mut self, data_dir: PathBuf, is_possible: bool) -> Self {
-        self.hidden = Some(data_dir);
-        self.contains = is_possible;
-        self
-    }
-
-    /// Says whether a backend with limits may get a control group beside the drone's.
-    pub fn with_sibling_cgroups(mut self, are_allowed: bool) -> Self {
-        self.sibling_cgroups = are_allowed;
-        self
-    }
-
-    /// Gives backends their `mount` below this directory. With a backend user, the rest is hidden as the data directory is.
-    pub(crate) fn with_mount_base(mut self, base: Option<PathBuf>) -> Self {
-        self.mount_base = base;
-        self
-    }
-
-    /// Runs every backend as this `USER[:GROUP]`.
-    pub(crate) fn with_backend_user(mut self, user: Option<String>) -> Self {
-        self.backend_user = user;
-        self
-    }
-
-    /// Uses another program as guard: for tests, which run inside a program that is none.
-    pub fn with_guard_program(mut self, program: PathBuf) -> Self {
-        self.guard_program = program;
-        self
-    }
-
     /// Name of a backend's control groups. Drones of several clusters may share a machine, so its id is not enough.
     fn group(&self, backend: &str) -> String {
         let place = BuildHasherDefault::<DefaultHasher>::new().hash_one(self.dirs.mark(backend));
@@ -118,11 +88,7 @@ impl ProcessRuntime {
     }
 
     /// Sets the user that the process runs as, creates the directory of its `mount`, and decides what to hide from it.
-    async fn prepare(
-        &self,
-        process: &mut ProcessExecutable,
-        spec: &BackendSpec,
-    ) -> Result<Confinement, String> {
+    async fn prepare(&self, process: &mut ProcessExecutable, spec: &BackendSpec) -> Result<Mounts, String> {
         if let Some(forced) = &self.backend_user
             && let Some(asked) = process.user.replace(forced.clone()).filter(|asked| asked != forced)
         {
@@ -130,9 +96,7 @@ impl ProcessRuntime {
                 "executable.user cannot be {asked:?}: this drone runs every backend as {forced:?} (--backend-user)"
             ));
         }
-        let mut confinement = Confinement::default();
-        confinement.is_user_forced = self.backend_user.is_some();
-        let wanted = mount::field(process.take_mount().as_ref()).map_err(|e| e.to_string())?;
+        let wanted = mount::field(process.mount.as_ref()).map_err(|e| e.to_string())?;
         let Some(given) = &self.mount_base else {
             // Released drones run such a process.
             if wanted != MountField::None {
@@ -141,29 +105,28 @@ impl ProcessRuntime {
                     "executable.mount is ignored, and the backend's files are not kept: this drone has no usable --mount-base"
                 );
             }
-            return Ok(confinement);
+            return Ok(Mounts::default());
         };
-        let hides_base = confinement.is_user_forced && self.hidden.is_some();
+        let hides_base = self.backend_user.is_some() && self.hidden.is_some();
         if wanted == MountField::None && !hides_base {
-            return Ok(confinement);
+            return Ok(Mounts::default());
         }
         let kept_out = self.backend_user.clone().filter(|_| hides_base);
         let base = mount::resolve_base(given, self.dirs.path(), kept_out)
             .await
             .map_err(|e| format!("the drone's --mount-base {}: {e}", given.display()))?;
-        confinement.mount = mount::directory(Some(&base), &wanted, &spec.key, process.user.as_deref())
+        let own = mount::directory(Some(&base), &wanted, &spec.key, process.user.as_deref())
             .await
             .map_err(|e| e.to_string())?;
         let is_in_data_dir = self.hidden.as_ref().is_some_and(|data_dir| base.starts_with(data_dir));
-        confinement.mount_base = (hides_base || is_in_data_dir).then_some(base);
-        Ok(confinement)
+        Ok(Mounts { hidden_base: (hides_base || is_in_data_dir).then_some(base), own })
     }
 
     fn start_guard(
         &self,
         spec: &BackendSpec,
         process: &ProcessExecutable,
-        confinement: Confinement,
+        mounts: Mounts,
         desired: Desired,
         (paths, guard_log): (BackendPaths, File),
     ) -> io::Result<Guard> {
@@ -180,7 +143,7 @@ impl ProcessRuntime {
         env.extend(process.env.clone());
         env.extend(spec.session_env());
         env.insert(ENV_BACKEND_DIR.to_owned(), paths.work.to_string_lossy().into_owned());
-        let mount = &confinement.mount;
+        let mount = &mounts.own;
         env.extend(mount.iter().map(|dir| (ENV_MOUNT_DIR.to_owned(), dir.to_string_lossy().into_owned())));
         let cwd = match (mount, &process.cwd) {
             (Some(mount), Some(cwd)) => mount.join(cwd),
@@ -193,21 +156,25 @@ impl ProcessRuntime {
             env,
             cwd,
             user: process.user.clone(),
+            is_user_forced: self.backend_user.is_some(),
             log: Some(paths.output_log),
             containment: if self.hidden.is_some() { Containment::Namespace } else { Containment::OfDrone },
             hide: self.hidden.clone(),
+            mount_base: mounts.hidden_base,
+            mount: mounts.own,
             open_files: self.open_files,
-            limits: process.resource_limits.map(|limits| ResourceLimits {
+            limits: Some(ResourceLimits {
                 group: self.group(&spec.id),
                 may_be_sibling: self.sibling_cgroups,
-                memory_bytes: limits.memory_limit_bytes,
-                cpu_percent: limits.cpu_percent,
-                processes: limits.processes_max,
+                memory_bytes: process.resource_limits.and_then(|limits| limits.memory_limit_bytes),
+                cpu_percent: process.resource_limits.and_then(|limits| limits.cpu_percent),
+                processes: process.resource_limits.and_then(|limits| limits.processes_max),
             }),
             container: None,
+            job: None,
             update: desired.update(self.clock),
         };
-        Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &FirstLine { arm, confinement })
+        Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)
     }
 
     async fn run_backend(
@@ -232,8 +199,8 @@ impl ProcessRuntime {
         let mut process = process.clone();
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
-            let confinement = self.prepare(&mut process, &spec).await?;
-            Ok((confinement, open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?))
+            let mounts = self.prepare(&mut process, &spec).await?;
+            Ok((mounts, open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?))
         };
         let prepared = tokio::select! {
             prepared = prepared => prepared,
@@ -241,9 +208,8 @@ impl ProcessRuntime {
             () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         };
         let first = *desired.borrow();
-        let start = |(confinement, opened)| {
-            self.start_guard(&spec, &process, confinement, first, opened).map_err(no_guard)
-        };
+        let start =
+            |(mounts, opened)| self.start_guard(&spec, &process, mounts, first, opened).map_err(no_guard);
         let left = match prepared.and_then(start) {
             Ok(guard) => self.watch(&spec.id, guard, desired, first, &observations).await,
             Err(problem) => {
@@ -281,13 +247,19 @@ impl ProcessRuntime {
         let since = guard.known.as_ref().map_or(0, |known| known.started);
         let mut held = HeldProcesses::new(&self.dirs, &self.family, backend, since);
         let watcher = Watcher { clock: self.clock, backend, observations };
-        if watcher.watch(guard, desired, first, &mut held).await.gone {
+        let group = self.group(backend);
+        let tell_use = self.meter.tell_use((backend, &group), guard.process.pid(), observations);
+        let ended = tokio::select! {
+            ended = watcher.watch(guard, desired, first, &mut held) => ended,
+            never = tell_use => match never {},
+        };
+        if ended.gone {
             return Left::Nothing;
         }
         tell(observations, Observation::Failed(GUARD_DIED.to_owned())).await;
-        lift_cpu_limit(&self.group(backend));
+        lift_cpu_limit(&group);
         let left = held.end(is_adopted).await;
-        remove_groups(&self.group(backend));
+        remove_groups(&group);
         left
     }
 }
@@ -313,15 +285,7 @@ impl Runtime for ProcessRuntime {
         Box::pin(async move {
             end_left(dirs.clone(), id.clone()).await;
             remove_groups(&group);
-            // Without a PID namespace, a process that has changed its environment is not found.
-            match tokio::task::spawn_blocking(move || dirs.look(&id).map(|found| found.journal)).await {
-                Ok(Ok(Content::Bytes(journal)))
-                    if RecordExtras::decode(&journal).is_ok_and(|it| it.contained) =>
-                {
-                    Left::Nothing
-                }
-                _ => Left::Unknown,
-            }
+            prove_end(&dirs, &id, false).await
         })
     }
 

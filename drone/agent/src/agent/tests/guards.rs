@@ -19,7 +19,7 @@ fn renew_for(script: &mut Script, ms: i64, is_acknowledged: bool) -> Option<i64>
             let keys = vec![RenewedKey { backend: "ba".into(), deadlines: Some(deadlines), refused: None }];
             script.step(message(1, MessageToDrone::RenewKeysResponse(RenewKeysResponse { keys })));
             if is_acknowledged {
-                script.observe("ba", Observation::holds(deadlines.hard_terminate_at));
+                script.observe("ba", Observation::Holds(deadlines.hard_terminate_at));
             }
             last = Some(script.now - START);
         }
@@ -42,19 +42,11 @@ fn a_key_is_renewed_only_until_the_deadline_that_its_guard_has() {
 }
 
 #[test]
-fn a_released_runtime_that_acknowledges_nothing_keeps_its_keys() {
-    let mut script = running();
-    script.agent.requires_acknowledgements = false;
-    assert_eq!(renew_for(&mut script, 200_000, false), Some(180_000));
-    assert!(!is_killed(&script));
-}
-
-#[test]
 fn an_answer_that_waited_while_the_drone_was_paused_counts() {
     let mut script = running();
     renew_for(&mut script, 30_000, false);
     script.now += 35_000;
-    script.observe("ba", Observation::holds(START + 80_000));
+    script.observe("ba", Observation::Holds(START + 80_000));
     assert_eq!(renew_for(&mut script, 10_000, true), Some(67_000));
     assert!(!is_killed(&script));
 }

@@ -1,14 +1,15 @@
 //! Backends that fail their liveness check.
 
-use super::script::{Script, guarded};
+use super::script::{Script, record};
 use super::*;
+use crate::journal::Fate;
 use holdfast_api::BackendState;
 use holdfast_api::http::LiveCheck;
 
 fn spawn(script: &mut Script, live: &LiveCheck) {
     let mut spawn = spawn_action("k", 7, START, Some("in-2"));
     let Action::Spawn { executable, .. } = &mut spawn else { unreachable!("a spawn") };
-    RunOptions::add_live(executable, live);
+    *executable = RunOptions { live: Some(live.clone()), ..RunOptions::default() }.with(executable.take());
     script.step(action(1, "spawn-ba", "ba", spawn));
 }
 
@@ -20,9 +21,7 @@ fn ready() -> Script {
 }
 
 fn not_live(script: &mut Script) -> &mut Script {
-    script.effects = script.agent.not_live("ba", "it hangs".into(), script.now);
-    script.agent.check();
-    script
+    script.step(Input::NotLive { backend: "ba".into(), problem: "it hangs".into() })
 }
 
 /// The reason and the message of the backend's last report.
@@ -64,12 +63,14 @@ fn probes_that_fail_because_a_backend_is_ending_are_not_the_cause() {
 
 #[test]
 fn the_check_comes_from_the_spawn_or_from_the_journal() {
-    let extras = ready().agent.extras("ba");
-    assert_eq!(extras.live, Some(LiveCheck::new("/up")));
+    let check = LiveCheck::new("/up");
+    let mut first = Script::new(&[]);
+    spawn(&mut first, &check);
+    let live = Some(check);
+    assert!(first.effects.iter().any(|e| matches!(e, Effect::Create(spawn) if spawn.options.live == live)));
     let mut next = Script::new(&["ba"]);
-    next.agent.found_extras("ba", extras.clone());
-    next.looked("ba", guarded("ba"), None).greeted("ba");
-    assert_eq!(next.agent.extras("ba"), extras);
+    next.looked("ba", Fate::Guarded(Record { live: live.clone(), ..record("ba", "k") }), None);
+    assert!(next.effects.iter().any(|e| matches!(e, Effect::Connect { live: its, .. } if *its == live)));
 }
 
 #[test]

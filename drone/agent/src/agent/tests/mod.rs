@@ -27,19 +27,16 @@ pub(super) const LEASE: LeaseConfig =
 /// Drone time at the start of the tests.
 pub(super) const START: i64 = 1_000_000;
 
-/// An agent as the drone makes it.
-pub(super) fn new_agent(start: Start, now: i64) -> (Agent, Vec<Effect>) {
-    let (mut agent, effects) = Agent::new(start, now);
-    agent.require_acknowledgements();
-    (agent, effects)
-}
-
 pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
     ControllerHandshake {
         version: VersionInfo::current(),
         name: "co-1".into(),
         cluster_id: Some(cluster.into()),
         lease: Some(LEASE),
+        max_ttl_ms: None,
+        resumed: false,
+        parts: false,
+        conditions: false,
     }
 }
 

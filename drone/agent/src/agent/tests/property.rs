@@ -25,6 +25,7 @@ enum Op {
     Disconnect,
     Stale { n: u8 },
     Restart { bits: u32, reboot: bool },
+    RestartOnCopy { bits: u32 },
     Damage { n: u8 },
     Stop,
 }
@@ -50,6 +51,7 @@ fn op() -> impl Strategy<Value = Op> {
         1 => Just(Op::Disconnect),
         1 => n.clone().prop_map(|n| Op::Stale { n }),
         3 => (any::<u32>(), prop::bool::weighted(0.1)).prop_map(|(bits, reboot)| Op::Restart { bits, reboot }),
+        1 => any::<u32>().prop_map(|bits| Op::RestartOnCopy { bits }),
         1 => n.prop_map(|n| Op::Damage { n }),
         1 => prop::bool::weighted(0.1).prop_map(|stop| if stop { Op::Stop } else { Op::Connect }),
     ]
@@ -88,6 +90,10 @@ fn apply(world: &mut World, op: Op) {
         Op::Disconnect => world.disconnect(),
         Op::Stale { n } => world.stale(&name(n)),
         Op::Restart { bits, reboot } => world.restart(|at| bits >> (at % 32) & 1 == 1, reboot),
+        Op::RestartOnCopy { bits } => {
+            world.restart(|at| bits >> (at % 32) & 1 == 1, false);
+            world.disk.values_mut().for_each(|dir| dir.log += 1);
+        }
         Op::Damage { n } => {
             if let Some(dir) = world.disk.get_mut(&name(n)) {
                 dir.damaged = true;
@@ -121,4 +127,27 @@ proptest! {
         world.settle();
         prop_assert!(world.guards.is_empty(), "{:?}", world.guards);
     }
+}
+
+#[test]
+fn a_soft_end_before_the_directory_is_read_replaces_no_note_of_a_hard_one() {
+    let mut world = World::new();
+    let ops = [
+        Op::Connect,
+        Op::Spawn { n: 1, key: 0, age_ms: 0, whose: 2 },
+        Op::HappenAll,
+        Op::HappenAll,
+        Op::Stuck { n: 1, stuck: true },
+        Op::Terminate { n: 1, hard: true },
+        Op::HappenAll,
+        Op::Restart { bits: 0, reboot: false },
+        Op::Connect,
+        Op::Terminate { n: 1, hard: false },
+        Op::HappenAll,
+        Op::Terminate { n: 1, hard: true },
+    ];
+    for op in ops {
+        apply(&mut world, op);
+    }
+    assert_eq!(world.disk["ba-1"].note.as_ref().map(|note| note.kind), Some(TerminationKind::Hard));
 }

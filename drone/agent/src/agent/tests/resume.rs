@@ -7,8 +7,8 @@ use super::*;
 fn only_a_session_that_is_not_resumed_gets_a_list() {
     let mut script = Script::new(&[]);
     for (session, is_resumed) in [(2, true), (3, false)] {
-        script.agent.set_resumed(is_resumed);
-        script.step(Input::Connected { session, handshake: handshake("c-1") });
+        let handshake = ControllerHandshake { resumed: is_resumed, ..handshake("c-1") };
+        script.step(Input::Connected { session, handshake });
         let lists = script.messages().any(|message| matches!(message, MessageFromDrone::Backends(_)));
         assert_eq!(lists, !is_resumed);
     }

@@ -20,9 +20,10 @@ impl Script {
             boot_id: "boot-1".into(),
             cluster_id: Some("c-1".into()),
             found: found.iter().map(|id| (*id).to_owned()).collect(),
+            guarded: BTreeSet::new(),
             seed: 1,
         };
-        let (agent, effects) = new_agent(start, START);
+        let (agent, effects) = Agent::new(start, START);
         let mut script = Self { agent, now: START, effects };
         for id in found {
             assert!(script.effects.contains(&Effect::Look { backend: (*id).to_owned() }));
@@ -147,6 +148,11 @@ pub(super) fn record(id: &str, key: &str) -> Record {
         soft_boot_ms: START + 20_000,
         hard_boot_ms: START + 30_000,
         options: Default::default(),
+        contained: false,
+        is_container: false,
+        guard_log: None,
+        lease: None,
+        live: None,
     }
 }
 

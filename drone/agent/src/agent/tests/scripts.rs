@@ -80,13 +80,11 @@ fn a_short_failure_to_make_a_spawn_durable_only_delays_it() {
 #[test]
 fn no_attempt_to_make_a_spawn_durable_is_made_after_its_soft_deadline() {
     let mut script = Script::new(&[]);
-    let spawn = spawn_action("k", 7, START - 38_500, Some("in-2"));
+    let spawn = spawn_action("k", 7, START - 39_500, Some("in-2"));
     script.step(action(1, "spawn-ba", "ba", spawn)).not_created("ba", false);
-    for ms in [1_000, 500] {
-        script.after(ms);
-        assert!(matches!(&script.effects[..], [Effect::Create(_)]), "{:?}", script.effects);
-        script.not_created("ba", false);
-    }
+    script.after(500);
+    assert!(matches!(&script.effects[..], [Effect::Create(_)]), "{:?}", script.effects);
+    script.not_created("ba", false);
     assert_eq!(script.reported(), [BackendStatus::Terminated]);
 }
 
@@ -115,12 +113,10 @@ fn a_refused_spawn_is_not_started_by_a_repetition_with_later_deadlines() {
 fn a_spawn_that_cannot_be_made_durable_is_reported_and_never_started() {
     let mut script = Script::new(&[]);
     script.spawn("ba", "k").not_created("ba", false);
-    for _ in 0..10 {
-        script.does_nothing();
-        script.after(1_000);
-        assert!(matches!(&script.effects[..], [Effect::Create(_)]), "{:?}", script.effects);
-        script.not_created("ba", false);
-    }
+    script.does_nothing();
+    script.after(1_000);
+    assert!(matches!(&script.effects[..], [Effect::Create(_)]), "{:?}", script.effects);
+    script.not_created("ba", false);
     assert_eq!(script.reported(), [BackendStatus::Terminated]);
     // Its report acknowledges it. Something of it may be on the disk all the same, and is removed after that.
     assert_eq!(script.acknowledged(), [""; 0]);
@@ -492,6 +488,18 @@ fn another_cluster_waits_for_the_end_of_the_old_ones_backends() {
 }
 
 #[test]
+fn the_shorter_lease_of_another_cluster_does_not_apply_to_an_adopted_backend() {
+    let mut script = Script::new(&["ba"]);
+    script.looked("ba", guarded("ba"), None);
+    let handshake = ControllerHandshake { lease: Some(LeaseConfig::of_ttl(6_000)), ..handshake("c-2") };
+    script.step(Input::Connected { session: 2, handshake });
+    script.greeted("ba");
+    let wanted = script.wanted("ba").expect("the guard gets it");
+    assert_eq!(wanted.end, Some(Hard));
+    assert!(wanted.expiry_ms >= LEASE.expiry_ms, "{wanted:?}");
+}
+
+#[test]
 fn a_remnant_delays_a_move_to_another_cluster_only_until_its_key_expires() {
     let mut script = Script::new(&["ba"]);
     script.looked("ba", Fate::Unguarded(record("ba", "k")), None);
@@ -522,4 +530,29 @@ fn the_load_counts_backends_and_the_time_until_one_would_end() {
     // It is asked to end, and killed: no renewal helps it.
     script.terminate("ba", Hard);
     assert_eq!(script.agent.load(START + 10_000).lease_left_ms, None);
+}
+
+#[test]
+fn a_spawn_keeps_the_mount_of_a_process_and_the_user_of_a_container() {
+    use holdfast_api::http::Executable;
+    use serde_json::json;
+    for (asked, kept) in [
+        (json!({"command": ["a"], "mount": "a/b", "user": "root"}), (Some(json!("a/b")), None)),
+        (json!({"image": "a", "mount": true, "user": 0}), (None, Some(json!(0)))),
+        (json!({"image": "a", "user": null}), (None, None)),
+    ] {
+        let mut spawn = spawn_action("k", 7, START, Some("in-2"));
+        let Action::Spawn { executable, .. } = &mut spawn else { unreachable!("a spawn") };
+        *executable = asked;
+        let mut script = Script::new(&[]);
+        script.step(action(1, "spawn-ba", "ba", spawn));
+        let created = script.effects.into_iter().find_map(|effect| match effect {
+            Effect::Create(spawn) => match spawn.executable {
+                Executable::Process(process) => Some((process.mount, None)),
+                Executable::Docker(container) => Some((None, container.user)),
+            },
+            _ => None,
+        });
+        assert_eq!(created, Some(kept));
+    }
 }

@@ -21,9 +21,10 @@ impl Drone {
             boot_id: "boot-1".into(),
             cluster_id: Some("c-1".into()),
             found: Vec::new(),
+            guarded: Default::default(),
             seed: 1,
         };
-        let (agent, _) = new_agent(start, START);
+        let (agent, _) = Agent::new(start, START);
         let (events, cost) = (Vec::new(), BTreeMap::new());
         let mut drone = Self { agent, now: START, events, activity_id: 0, cost };
         drone.step("connect", Input::Connected { session: 1, handshake: handshake("c-1") });

@@ -13,6 +13,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 pub(super) struct Dir {
     /// Its record; missing once its end is acknowledged.
     pub(super) record: Option<Record>,
+    /// The inode of its guard's log: as the record names it, and as it is now.
+    pub(super) recorded_log: u64,
+    pub(super) log: u64,
     pub(super) damaged: bool,
     pub(super) note: Option<EndNote>,
     pub(super) outcome: Option<Vec<Report>>,
@@ -35,6 +38,7 @@ pub(super) struct Guard {
 
 /// Something that the agent asked for and that has not happened yet.
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "most are effects")]
 pub(super) enum Io {
     Effect(Effect),
     /// The next observation of a backend; those of one backend come in order.
@@ -88,7 +92,7 @@ pub(super) struct World {
 impl World {
     pub(super) fn new() -> Self {
         let incarnation = "in-1".to_owned();
-        let (agent, _) = new_agent(start(&incarnation, "boot-1", Vec::new()), START);
+        let (agent, _) = Agent::new(start(&incarnation, "boot-1", Vec::new()), START);
         Self {
             now: START,
             disk: BTreeMap::new(),
@@ -128,6 +132,11 @@ impl World {
 
     pub(super) fn runs(&self, backend: &str) -> bool {
         self.guards.contains_key(backend)
+    }
+
+    /// Whether it runs, and its guard holds this directory and not the one that it is a copy of.
+    pub(super) fn is_reachable(&self, backend: &str) -> bool {
+        self.runs(backend) && self.disk.get(backend).is_none_or(|dir| dir.log == dir.recorded_log)
     }
 
     /// A step of the agent, after which everything is checked.
@@ -230,7 +239,7 @@ impl World {
             let matters = dir.record.is_some() && !self.acknowledged.contains(id);
             assert!(!matters || self.named.contains(id), "{id} is on the disk and not listed");
         }
-        for id in self.guards.keys() {
+        for id in self.guards.keys().filter(|id| self.is_reachable(id)) {
             assert!(self.named.contains(id), "{id} runs and is not listed");
         }
     }
@@ -239,7 +248,10 @@ impl World {
         if let Some((id, kind)) = self.terminates.get(&action_id).cloned() {
             let noted =
                 self.disk.get(&id).and_then(|dir| dir.note.as_ref()).is_some_and(|note| note.kind >= kind);
-            assert!(noted || !self.runs(&id), "{id}: its end is acknowledged, not durable, and it runs");
+            assert!(
+                noted || !self.is_reachable(&id),
+                "{id}: its end is acknowledged, not durable, and it runs"
+            );
             if !noted {
                 // Then it must not be started either.
                 self.said.insert(id.clone());
@@ -343,7 +355,7 @@ impl World {
             guard.soft_at = guard.soft_at.max(desired.deadlines.soft_terminate_at);
             guard.hard_at = guard.hard_at.max(desired.deadlines.hard_terminate_at);
         }
-        let holds = Observation::holds(guard.hard_at);
+        let holds = Observation::Holds(guard.hard_at);
         match desired.end {
             Some(TerminationKind::Hard) => {
                 guard.end = Some(EndNow::Hard);
@@ -370,7 +382,7 @@ impl World {
             observations.extend(reports.iter().filter_map(Observation::of));
             guard.reports.extend(reports);
             guard.reports.push(Report::Gone);
-            if let Some(dir) = self.disk.get_mut(backend) {
+            if let Some(dir) = self.disk.get_mut(backend).filter(|dir| dir.log == dir.recorded_log) {
                 dir.outcome = Some(guard.reports);
             }
         } else {
@@ -383,9 +395,7 @@ impl World {
     }
 
     pub(super) fn not_live(&mut self, backend: &str) {
-        let effects = self.agent.not_live(backend, "it hangs".into(), self.now);
-        self.take(effects);
-        self.agent.check();
+        self.step(Input::NotLive { backend: backend.into(), problem: "it hangs".into() });
     }
 
     pub(super) fn exits(&mut self, backend: &str) {
@@ -500,7 +510,9 @@ impl World {
         self.starts += 1;
         self.incarnation = format!("in-{}", self.starts);
         let found = self.disk.keys().cloned().collect();
-        let (agent, effects) = new_agent(start(&self.incarnation, &self.boot_id(), found), self.now);
+        let guarded = self.guards.keys().cloned().collect();
+        let start = Start { guarded, ..start(&self.incarnation, &self.boot_id(), found) };
+        let (agent, effects) = Agent::new(start, self.now);
         self.agent = agent;
         self.take(effects);
         self.agent.check();
@@ -534,6 +546,7 @@ fn start(incarnation: &str, boot_id: &str, found: Vec<String>) -> Start {
         boot_id: boot_id.into(),
         cluster_id: Some("c-1".into()),
         found,
+        guarded: BTreeSet::new(),
         seed: 1,
     }
 }

@@ -1,8 +1,11 @@
 //! What becomes of the things that the agent asks for: see [`super::world`].
 
+use super::script::record;
 use super::world::{Dir, Guard, Io, World};
 use super::*;
+use crate::FileId;
 use crate::journal::Fate;
+use crate::proof::{Evidence, Proof};
 use holdfast_types::guard::Report;
 
 impl World {
@@ -34,14 +37,12 @@ impl World {
                 let n = u16::try_from(self.disk.len()).unwrap();
                 let record = Record {
                     boot_id: self.boot_id(),
-                    data_id: None,
-                    backend: backend.clone(),
                     key: spawn.key.clone(),
                     token: spawn.token,
                     address: address(n),
                     soft_boot_ms: spawn.deadlines.soft_terminate_at,
                     hard_boot_ms: spawn.deadlines.hard_terminate_at,
-                    options: Default::default(),
+                    ..record(&backend, "")
                 };
                 let left = self.now % 2 == 1;
                 if ok || left {
@@ -85,7 +86,7 @@ impl World {
             }
             Effect::Forget { backend } => {
                 if let Some(dir) = self.disk.get_mut(&backend).filter(|_| ok) {
-                    *dir = Dir::default();
+                    *dir = Dir { log: dir.log, ..Dir::default() };
                 }
                 None
             }
@@ -112,7 +113,10 @@ impl World {
             },
             Effect::EndLeft { backend } => {
                 // Without a process that it could not kill.
-                self.guards.remove(&backend);
+                if self.is_reachable(&backend) {
+                    self.guards.remove(&backend);
+                }
+                let left = if self.proof(&backend) == Proof::Missing { Left::Unknown } else { Left::Nothing };
                 if self.disk.get(&backend).is_none_or(|dir| dir.damaged || dir.record.is_none()) {
                     // Nothing is left of it, and whose key it held is not known: it need not be listed any more.
                     self.acknowledged.insert(backend.clone());
@@ -120,7 +124,7 @@ impl World {
                 self.io.retain(
                     |io| !matches!(io, Io::Effect(Effect::Connect { backend: id, .. }) if *id == backend),
                 );
-                Some(Input::LeftEnded { backend, left: Left::Nothing })
+                Some(Input::LeftEnded { backend, left })
             }
             Effect::KeepClusterId(_) => Some(Input::ClusterIdKept { durable: ok }),
             _ => None,
@@ -134,9 +138,16 @@ impl World {
         }
     }
 
+    fn proof(&self, backend: &str) -> Proof {
+        let dir = self.disk.get(backend).cloned().unwrap_or_default();
+        let file = |inode| Some(FileId { device: 1, inode });
+        let record = Record { contained: true, guard_log: file(dir.recorded_log), ..record(backend, "") };
+        Evidence { record: Some(record), guard_log: file(dir.log), ..Evidence::default() }.proof()
+    }
+
     fn judge(&self, backend: &str) -> Judged {
         let dir = self.disk.get(backend).cloned().unwrap_or_default();
-        let guarded = self.guards.contains_key(backend);
+        let guarded = self.is_reachable(backend);
         let fate = match dir.record {
             None if guarded => Fate::Damaged(crate::journal::Damage::Missing),
             None => Fate::Finished,

@@ -1,0 +1,190 @@
+//! The drone's checks of its own machine. The controllers prefer other drones while one of them fails.
+//!
+//! Each check runs in a task of its own, one attempt at a time, so one that hangs delays no other and holds one thread at most.
+//! Every change of the result is an entry in the controllers' log, so the texts contain nothing that varies by itself.
+
+use crate::memory::MemoryPool;
+use crate::runtime::Runtime;
+use crate::session::random_id;
+use holdfast_api::DroneCondition;
+use holdfast_api::backend::message;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::{self, Write};
+use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
+
+/// Time between two attempts of a check.
+const INTERVAL: Duration = Duration::from_secs(4);
+/// Shortest such time, while starts keep failing.
+const INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// An attempt that takes longer has failed.
+const ATTEMPT_MAX: Duration = Duration::from_secs(10);
+/// Equal results in a row that replace a reported problem.
+const RESULTS_TO_REPLACE: u32 = 3;
+/// What is written to test a directory: about as much as the start of a backend needs.
+const WRITTEN_BYTES: usize = 16 * 1024;
+
+/// What is reported of one check. A failure counts at once, but a recovery or another failure only when it lasts.
+#[derive(Debug, Default)]
+struct Damped {
+    reported: Option<String>,
+    last: Option<String>,
+    in_a_row: u32,
+}
+
+impl Damped {
+    fn take(&mut self, problem: Option<String>) {
+        self.in_a_row = if problem == self.last { self.in_a_row.saturating_add(1) } else { 1 };
+        self.last = problem;
+        if self.reported.is_none() || self.in_a_row >= RESULTS_TO_REPLACE {
+            self.reported.clone_from(&self.last);
+        }
+    }
+}
+
+/// Runs the checks and publishes their results. Clones share them.
+#[derive(Debug, Clone)]
+pub struct Checks {
+    condition: watch::Sender<DroneCondition>,
+    /// By what a failure means, such as "cannot write in --data-dir".
+    results: Arc<Mutex<BTreeMap<&'static str, Damped>>>,
+    asked: watch::Sender<()>,
+}
+
+impl Checks {
+    /// `condition` has what does not change while the drone runs.
+    pub fn start(
+        condition: DroneCondition,
+        memory: MemoryPool,
+        data_dir: PathBuf,
+        mount_base: Option<PathBuf>,
+        runtime: Arc<dyn Runtime>,
+    ) -> Self {
+        let (condition, asked) = (watch::Sender::new(condition), watch::Sender::new(()));
+        let checks = Self { condition, results: Arc::default(), asked };
+        // No `mount` leads to such a name, and drones that share a directory have different ones.
+        let name = format!("@.holdfast-check-{}", random_id());
+        let dirs =
+            [("cannot write in --data-dir", Some(data_dir)), ("cannot write in --mount-base", mount_base)];
+        for (failure, dir) in dirs {
+            let Some(file) = dir.map(|dir| dir.join(&name)) else { continue };
+            tokio::spawn(checks.clone().repeat(failure, move || {
+                let file = file.clone();
+                async move { spawn_blocking(move || try_writing(&file)).await? }
+            }));
+        }
+        tokio::spawn(checks.clone().repeat("cannot reach the container engine", move || runtime.ping()));
+        tokio::spawn(checks.clone().watch_memory(memory));
+        checks
+    }
+
+    /// Always the latest results.
+    pub fn condition(&self) -> watch::Receiver<DroneCondition> {
+        self.condition.subscribe()
+    }
+
+    /// Repeats the checks without waiting for their interval, because a start has failed.
+    pub fn hurry(&self) {
+        self.asked.send_replace(());
+    }
+
+    async fn repeat<F: Future<Output = io::Result<()>>>(
+        self,
+        failure: &'static str,
+        attempt: impl Fn() -> F,
+    ) {
+        let mut asked = self.asked.subscribe();
+        loop {
+            let mut running = pin!(attempt());
+            let result = loop {
+                match timeout(ATTEMPT_MAX, &mut running).await {
+                    Ok(result) => break result,
+                    Err(_) => self.record(failure, Some(format!("no response within {ATTEMPT_MAX:?}"))),
+                }
+            };
+            self.record(failure, result.err().map(|e| e.to_string()));
+            sleep(INTERVAL_MIN).await;
+            let _ = timeout(INTERVAL - INTERVAL_MIN, asked.changed()).await;
+        }
+    }
+
+    fn record(&self, failure: &'static str, cause: Option<String>) {
+        let mut results = self.results.lock();
+        results.entry(failure).or_default().take(cause);
+        let failed =
+            results.iter().filter_map(|(what, it)| Some(format!("{what}: {}", it.reported.as_ref()?)));
+        let problem = failed.reduce(|all, next| format!("{all}; {next}")).as_deref().map(message);
+        if problem == self.condition.borrow().problem {
+            return;
+        }
+        match &problem {
+            Some(problem) => warn!("new backends go to other drones if possible: this one {problem}"),
+            None => info!("this drone's checks pass again"),
+        }
+        self.condition.send_modify(|condition| condition.problem = problem);
+    }
+
+    async fn watch_memory(self, memory: MemoryPool) {
+        let mut short = Damped::default();
+        loop {
+            let was_short = short.reported.is_some();
+            short.take(memory.is_short(was_short).then(String::new));
+            let is_short = short.reported.is_some();
+            match (was_short, is_short) {
+                (false, true) => {
+                    warn!("new backends go to other drones if possible: this one is short of memory")
+                }
+                (true, false) => info!("this drone has enough memory again"),
+                _ => {}
+            }
+            if is_short != was_short {
+                self.condition.send_modify(|condition| condition.is_short_of_memory = is_short);
+            }
+            sleep(INTERVAL).await;
+        }
+    }
+}
+
+/// Writes and syncs a file. It follows no link, which a backend might have put there, and leaves nothing behind if it hangs.
+fn try_writing(path: &Path) -> io::Result<()> {
+    // An earlier attempt may have failed to remove it.
+    let _ = fs::remove_file(path);
+    let mut file = File::create_new(path)?;
+    fs::remove_file(path)?;
+    file.write_all(&[0; WRITTEN_BYTES])?;
+    file.sync_all()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_failure_counts_at_once_and_anything_after_it_only_when_it_lasts() {
+        let mut damped = Damped::default();
+        let mut reported = |result: char| {
+            damped.take((result != '.').then(|| result.to_string()));
+            damped.reported.clone().unwrap_or_else(|| ".".to_owned())
+        };
+        let results = "..a.a..ab.bbb...a";
+        assert_eq!(results.chars().map(&mut reported).collect::<String>(), "..aaaaaaaaaabbb.a");
+    }
+
+    #[test]
+    fn an_attempt_leaves_no_file_and_writes_through_no_link() {
+        let dir = tempfile::tempdir().unwrap();
+        let (path, other) = (dir.path().join("check"), dir.path().join("other"));
+        std::os::unix::fs::symlink(&other, &path).unwrap();
+        try_writing(&path).unwrap();
+        assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+        assert_eq!(try_writing(&other.join("check")).unwrap_err().kind(), io::ErrorKind::NotFound);
+    }
+}

@@ -1,0 +1,56 @@
+//! Keeps a spawn that is sent again from starting a backend twice, even if its directory is gone.
+//!
+//! The controllers repeat an unacknowledged spawn to the next drone with the same data id, and the backend's directory normally
+//! shows that it was started. An operator may have moved that directory or rolled it back, but the guard still names the backend
+//! in its command line.
+
+use holdfast_guard::{GUARD_ARGUMENT, processes};
+use std::collections::HashMap;
+use std::io;
+
+/// The guards of this machine that ran before this drone, whichever drone started them.
+#[derive(Debug, Default)]
+pub(crate) struct EarlierGuards {
+    /// Each guard and what it has forked, by the id of its backend.
+    pids: HashMap<String, Vec<i32>>,
+}
+
+impl EarlierGuards {
+    pub(crate) fn find() -> io::Result<Self> {
+        let mut found = Self::default();
+        for pid in processes::pids()? {
+            match guarded_by(pid) {
+                Ok(Some(backend)) => found.pids.entry(backend).or_default().push(pid),
+                Ok(None) => {}
+                // `hidepid` hides the processes of other users.
+                Err(e) if e.kind() == io::ErrorKind::PermissionDenied => {}
+                Err(e) => return Err(e),
+            }
+        }
+        Ok(found)
+    }
+
+    /// The ids of their backends.
+    pub(crate) fn backends(&self) -> impl Iterator<Item = &String> {
+        self.pids.keys()
+    }
+
+    /// Whether one of them still guards a backend with this id. If that cannot be told, it does.
+    pub(crate) fn guard(&self, backend: &str) -> bool {
+        let is_guard = |pid: &i32| guarded_by(*pid).map_or(true, |its| its.as_deref() == Some(backend));
+        self.pids.get(backend).is_some_and(|pids| pids.iter().any(is_guard))
+    }
+}
+
+/// The backend of a drone's guard; `None` for other processes.
+fn guarded_by(pid: i32) -> io::Result<Option<String>> {
+    // Reading the command line of any other process could wait for as long as that process hangs.
+    if !processes::read(pid, "comm")?.is_some_and(|name| name.starts_with(b"holdfast-")) {
+        return Ok(None);
+    }
+    let line = String::from_utf8(processes::read(pid, "cmdline")?.unwrap_or_default()).unwrap_or_default();
+    Ok(match line.split('\0').collect::<Vec<_>>()[..] {
+        ["holdfast-drone", GUARD_ARGUMENT, backend, ""] => Some(backend.to_owned()),
+        _ => None,
+    })
+}

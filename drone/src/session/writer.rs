@@ -1,0 +1,199 @@
+//! What the drone sends in a session, and in which order.
+//!
+//! Renewals and heartbeats are sent at once. Reports, acknowledgements and lists wait for the window, in order. Output and usage
+//! figures are sent only while nothing else waits.
+
+use super::{End, QUEUE_MAX};
+use futures::SinkExt;
+use futures::stream::SplitSink;
+use holdfast_agent::{DroneClock, RenewalWait};
+use holdfast_api::drone::{Heartbeat, LogLines, MessageFromDrone};
+use holdfast_api::{BackendStatus, DroneCondition};
+use holdfast_program::discovery::{Message, Socket, frame, send};
+use holdfast_program::link::{Frame, Lane, Outgoing, SendQueue};
+use parking_lot::Mutex;
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+/// Time between two pings, if nothing else is sent.
+const PING_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest wait for the socket to close when the drone stops.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// Messages that are taken for one flush.
+const FLUSH_MAX: usize = 64;
+
+pub(super) struct Writer<'a> {
+    pub(super) clock: DroneClock,
+    pub(super) renewal_wait: &'a Mutex<RenewalWait>,
+    pub(super) heartbeat_every: Duration,
+    pub(super) messages: mpsc::Receiver<MessageFromDrone>,
+    pub(super) output: mpsc::Receiver<LogLines>,
+    /// The payload of the latest pong.
+    pub(super) pongs: watch::Receiver<Vec<u8>>,
+    pub(super) condition: watch::Receiver<DroneCondition>,
+    /// The controller knows that message.
+    pub(super) sends_condition: bool,
+    pub(super) backlog: Backlog,
+}
+
+impl Writer<'_> {
+    pub(super) async fn run(mut self, mut sink: SplitSink<Socket, Message>, stop: &CancellationToken) -> End {
+        let mut heartbeats = interval(self.heartbeat_every);
+        heartbeats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut pings = interval(PING_INTERVAL);
+        pings.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut taken = Vec::with_capacity(FLUSH_MAX);
+        let backlog = &mut self.backlog;
+        loop {
+            let is_idle = backlog.queue.waiting_bytes() == 0;
+            tokio::select! {
+                count = self.messages.recv_many(&mut taken, FLUSH_MAX) => {
+                    if count == 0 || backlog.queue.waiting(Lane::FIRST).0 > QUEUE_MAX {
+                        return End::Full;
+                    }
+                    if taken.iter().any(|message| matches!(message, MessageFromDrone::RenewKeys(_))) {
+                        self.renewal_wait.lock().requested(self.clock.now_ms());
+                    }
+                    taken.drain(..).for_each(|message| backlog.push(message));
+                }
+                Some(lines) = self.output.recv(), if is_idle => backlog.push(MessageFromDrone::Logs(lines)),
+                () = std::future::ready(()), if is_idle && !backlog.usage.is_empty() => backlog.queue_usage(),
+                Ok(()) = self.pongs.changed() => backlog.queue.pong(&self.pongs.borrow_and_update(), Instant::now()),
+                Ok(()) = self.condition.changed(), if self.sends_condition => {
+                    backlog.push(MessageFromDrone::Condition(self.condition.borrow_and_update().clone()));
+                }
+                _ = heartbeats.tick() => {
+                    backlog.push(MessageFromDrone::Heartbeat(Heartbeat { local_time: self.clock.now_ms() }));
+                }
+                _ = pings.tick() => backlog.queue.ping(),
+                () = stop.cancelled() => {
+                    let rest = backlog.frames(SendQueue::next_regardless);
+                    let _ = timeout(CLOSE_TIMEOUT, async { (send(&mut sink, rest).await, sink.close().await) }).await;
+                    return End::Stopping;
+                }
+            }
+            if let Err(error) = send(&mut sink, backlog.frames(SendQueue::next)).await {
+                return error.into();
+            }
+        }
+    }
+}
+
+/// What is not sent yet.
+#[derive(Debug, Default)]
+pub(super) struct Backlog {
+    urgent: Vec<Message>,
+    queue: SendQueue,
+    /// The latest figures of each backend. On a slow link newer ones replace them.
+    usage: BTreeMap<String, Value>,
+    /// The backend whose figures were sent last, so that each gets its turn.
+    last_usage: String,
+}
+
+impl Backlog {
+    pub(super) fn new(sends_parts: bool) -> Self {
+        Self { queue: SendQueue::new(sends_parts), ..Self::default() }
+    }
+
+    fn push(&mut self, message: MessageFromDrone) {
+        let now = Instant::now();
+        match message {
+            // The agent asks again.
+            MessageFromDrone::RenewKeys(_) if self.queue.is_jammed(now) => {}
+            MessageFromDrone::Heartbeat(_)
+            | MessageFromDrone::RenewKey(_)
+            | MessageFromDrone::RenewKeys(_) => {
+                self.urgent
+                    .extend(frame(&message).inspect(|frame| self.queue.count_urgent(frame.len(), now)));
+            }
+            MessageFromDrone::BackendMetrics(figures) => {
+                self.usage.insert(figures["backend_id"].as_str().unwrap_or_default().to_owned(), figures);
+            }
+            MessageFromDrone::BackendEvent(ref event)
+                if event.state.status() == BackendStatus::Terminated =>
+            {
+                // The controller would keep figures that arrive after this report.
+                self.usage.remove(&event.backend_id);
+                self.enqueue(&message);
+            }
+            _ => self.enqueue(&message),
+        }
+    }
+
+    fn enqueue(&mut self, message: &MessageFromDrone) {
+        match serde_json::to_string(message) {
+            Ok(text) => self.queue.push(Outgoing { text, ..Outgoing::default() }),
+            Err(error) => warn!("a message that is no JSON: {error}"),
+        }
+    }
+
+    /// Queues the figures of the next backend.
+    fn queue_usage(&mut self) {
+        let later = self.usage.range(self.last_usage.clone()..).find(|(id, _)| **id != self.last_usage);
+        let next = later.or(self.usage.first_key_value()).map(|(id, _)| id.clone());
+        if let Some((id, figures)) = next.and_then(|id| self.usage.remove_entry(&id)) {
+            self.last_usage = id;
+            self.enqueue(&MessageFromDrone::BackendMetrics(figures));
+        }
+    }
+
+    /// The urgent frames, and those that `next` takes from the queue.
+    fn frames(&mut self, next: fn(&mut SendQueue, Instant) -> Option<Frame>) -> Vec<Message> {
+        let now = Instant::now();
+        let queued = std::iter::from_fn(|| next(&mut self.queue, now)).map(|frame| match frame {
+            Frame::Text(text) => Message::text(text),
+            Frame::Part(part) => Message::binary(part),
+            Frame::Ping(payload) => Message::Ping(payload.into()),
+        });
+        self.urgent.drain(..).chain(queued).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::drone::{BackendsPage, ListedBackend, RenewKeysRequest};
+    use serde_json::json;
+
+    fn texts(frames: &[Message]) -> Vec<&str> {
+        frames.iter().filter(|frame| frame.is_text()).map(|frame| frame.to_text().unwrap()).collect()
+    }
+
+    #[test]
+    fn a_renewal_passes_a_long_list_and_a_burst_of_acknowledgements() {
+        let mut backlog = Backlog::new(true);
+        let listed = |at| ListedBackend { backend: format!("ba-{at}"), token: Some(7), state: None };
+        let backends = (0..1024).map(listed).collect();
+        backlog.push(MessageFromDrone::Backends(BackendsPage { backends, last: true }));
+        for at in 0..1000 {
+            backlog.push(MessageFromDrone::AckAction { action_id: format!("ak-{at}") });
+        }
+        let ahead: usize = backlog.frames(SendQueue::next).iter().map(Message::len).sum();
+        assert!((1..6 * 1024).contains(&ahead), "{ahead} bytes");
+        backlog.push(MessageFromDrone::RenewKeys(RenewKeysRequest { local_time: 1, keys: Vec::new() }));
+        assert_eq!(texts(&backlog.frames(SendQueue::next)), [r#"{"RenewKeys":{"local_time":1,"keys":[]}}"#]);
+        assert_eq!(texts(&backlog.frames(SendQueue::next_regardless)).len(), 1000);
+    }
+
+    #[test]
+    fn newer_figures_replace_older_ones_and_backends_take_turns() {
+        let mut backlog = Backlog::new(true);
+        let mut sent = Vec::new();
+        for round in 0..4 {
+            for id in ["a", "b", "c"] {
+                backlog.push(MessageFromDrone::BackendMetrics(json!({"backend_id": id, "mem_used": round})));
+            }
+            backlog.queue_usage();
+            for text in texts(&backlog.frames(SendQueue::next)) {
+                let figures = &serde_json::from_str::<Value>(text).unwrap()["BackendMetrics"];
+                sent.push(format!("{}{}", figures["backend_id"].as_str().unwrap(), figures["mem_used"]));
+            }
+        }
+        assert_eq!(sent, ["a0", "b1", "c2", "a3"]);
+    }
+}
