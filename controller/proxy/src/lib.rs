@@ -1,5 +1,7 @@
 //! The Holdfast proxy: leads the URL that a connect returns to the backend behind it.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!   browser ──HTTP/1.1, HTTP/2, WebSocket──▶ listener ──▶ proxy ──forward──▶ backend
 //!                                                           │      tunnel
@@ -17,16 +19,17 @@
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
 
 mod access_log;
-mod answer;
 mod backend;
+mod backend_request;
 mod body;
 mod config;
 mod cookie;
+mod dispatch;
 mod early_hints;
-mod forward;
 mod half_close;
 mod headers;
 mod in_flight;
+mod interim_responses;
 mod key_url;
 mod limits;
 mod listener;
@@ -34,12 +37,11 @@ mod metrics;
 mod page;
 mod prefix;
 mod proxy;
-mod relay;
 mod request;
 mod request_body;
 mod response;
 mod route;
-mod routes;
+mod route_table;
 mod server;
 mod session;
 mod socket;

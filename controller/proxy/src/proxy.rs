@@ -5,7 +5,7 @@ use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics, State};
 use crate::response::Own;
 use crate::route::Route;
-use crate::routes::{Answer, Found, Lookup, Routes};
+use crate::route_table::{Answer, Found, Lookup, Progress, Routes};
 use crate::trusted::Network;
 use crate::tunnel;
 use crate::workers::Workers;
@@ -119,11 +119,19 @@ impl Proxy {
         if usize::try_from(self.metrics.held.get()).is_ok_and(|held| held > self.limits.connections) {
             return Err(Own::Busy);
         }
-        match timeout(hold, answers.wait_for(Option::is_some)).await {
-            Ok(Ok(answer)) => answer.clone().unwrap_or(Err(Own::Starting)),
-            Err(_) if !self.is_connected.load(Ordering::Relaxed) => Err(Own::NoController),
-            // The second cannot happen: `_waiting` holds the sender.
-            Err(_) | Ok(Err(_)) => Err(Own::Starting),
+        // A browser is told at once that there is no drone, since its page keeps trying.
+        let is_over = |progress: &Progress| match progress {
+            Progress::Waits(reason) => *reason == Own::NoDrone && hold <= self.limits.hold_navigation,
+            Progress::Answered(_) => true,
+        };
+        let is_late = timeout(hold, answers.wait_for(is_over)).await.is_err();
+        let progress = answers.borrow().clone();
+        match progress {
+            Progress::Answered(answer) => answer,
+            Progress::Waits(_) if is_late && !self.is_connected.load(Ordering::Relaxed) => {
+                Err(Own::NoController)
+            }
+            Progress::Waits(reason) => Err(reason),
         }
     }
 

@@ -7,7 +7,7 @@
 //!   the backend cannot see another end of the request than the proxy;
 //! - an upgrade to another version of HTTP, in which a client could send requests past the proxy.
 //!
-//! A backend that does not read the body of a request could take it for the next one: see [`crate::forward`].
+//! A backend that does not read the body of a request could take it for the next one: see [`crate::backend_request`].
 
 use crate::headers::{remove_hop_headers, remove_reserved};
 use crate::route::Route;
@@ -257,9 +257,11 @@ mod tests {
             user: Some("ada".into()),
             user_data: None,
             subdomain: subdomain.map(str::to_owned),
+            ttl_ms: None,
+            exact_host: false,
         };
         let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
-        Route::new(info, false, backend)
+        Route::new(info, backend)
     }
 
     fn parts(uri: &str, headers: &[(&'static str, &'static str)]) -> Parts {

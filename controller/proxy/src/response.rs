@@ -18,6 +18,8 @@ const TEXT: HeaderValue = HeaderValue::from_static("text/plain; charset=utf-8");
 /// After how many seconds the page of a starting backend loads itself again, and clients are asked to try again.
 const RETRY_AFTER_S: &str = "1";
 const OPEN_AGAIN: &str = "Go back to where you found it, and open it again.";
+const KEEPS_TRYING: &str = "This page will keep trying.";
+const RELOAD: &str = "Reload the page to try again.";
 
 /// What the proxy answers itself.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -36,6 +38,18 @@ pub(crate) enum Own {
     Suspended,
     #[error("this key's backends fail to start")]
     Failing,
+    #[error("this key's backends exit before they accept a connection; the request was not sent")]
+    Exited,
+    #[error("no drone can take this key at present")]
+    NoDrone,
+    #[error(
+        "no key can be started at present: the cluster was just restored, or its replicas' checksums differ"
+    )]
+    Frozen,
+    #[error("this key's previous backend is still ending, or its drone is silent")]
+    Ending,
+    #[error("this key's last backend has failed, and the next one starts in a moment")]
+    BacksOff,
     #[error("the backend accepts no connection and has not been replaced yet; the request was not sent")]
     NotReplaced,
     #[error("the backend went away before it responded; it may have processed the request")]
@@ -84,6 +98,12 @@ impl From<Option<NoRoute>> for Own {
             Some(NoRoute::Held) => Self::Held,
             Some(NoRoute::Suspended) => Self::Suspended,
             Some(NoRoute::Failing) => Self::Failing,
+            Some(NoRoute::Exited) => Self::Exited,
+            Some(NoRoute::NoDrone) => Self::NoDrone,
+            Some(NoRoute::Frozen) => Self::Frozen,
+            Some(NoRoute::Starting) => Self::Starting,
+            Some(NoRoute::Ending) => Self::Ending,
+            Some(NoRoute::BacksOff) => Self::BacksOff,
             Some(NoRoute::Other) | None => Self::Gone,
         }
     }
@@ -97,6 +117,9 @@ impl Own {
             Self::WrongHost | Self::Foreign => StatusCode::FORBIDDEN,
             Self::Held => StatusCode::CONFLICT,
             Self::Suspended | Self::Failing | Self::NotReplaced => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Exited | Self::NoDrone | Self::Frozen | Self::Ending | Self::BacksOff => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::Unknown => StatusCode::NOT_FOUND,
             Self::Expired | Self::Revoked | Self::Ended | Self::Gone => StatusCode::GONE,
             Self::Starting | Self::Busy | Self::NoController | Self::NotReady => {
@@ -127,15 +150,23 @@ impl Own {
 
     fn page(self, for_key: bool) -> String {
         // The reload is held like the request before it, so it does not spin, and a pause would only prolong a take-over.
-        let was_held = matches!(self, Self::Starting | Self::NotReplaced | Self::NoController);
+        let was_held = matches!(
+            self,
+            Self::Starting | Self::Ending | Self::BacksOff | Self::NotReplaced | Self::NoController
+        );
         let turning = Sign::Turning { reload_after_s: if for_key && was_held { "0" } else { RETRY_AFTER_S } };
         let (title, advice, sign) = match self {
             Self::Starting => {
                 ("Your session is starting", "This page will open automatically in a moment.", turning)
             }
             Self::Busy | Self::NoController | Self::NotReady | Self::NotReplaced => {
-                ("Your session cannot be reached right now", "This page will keep trying.", turning)
+                ("Your session cannot be reached right now", KEEPS_TRYING, turning)
             }
+            Self::NoDrone => ("No machine can take your session right now", KEEPS_TRYING, turning),
+            Self::Frozen => ("No session can start while the service recovers", KEEPS_TRYING, turning),
+            Self::Ending => ("Your previous session is still ending", KEEPS_TRYING, turning),
+            Self::BacksOff => ("Your session has failed and will start again", KEEPS_TRYING, turning),
+            Self::Exited => ("This session ends before it responds", RELOAD, Sign::Problem),
             Self::Unknown => (
                 "There is no session at this address",
                 "The address may be incomplete. Go back, or open the session again from where you started it.",
@@ -149,7 +180,7 @@ impl Own {
             Self::Suspended => {
                 ("This session is suspended", "An operator must allow it to start again.", Sign::Ended)
             }
-            Self::Failing => ("This session fails to start", "Reload the page to try again.", Sign::Problem),
+            Self::Failing => ("This session fails to start", RELOAD, Sign::Problem),
             Self::Interrupted => (
                 "This session was interrupted",
                 "Your request may have been carried out, so it was not sent again. Reload the page to continue.",

@@ -27,7 +27,7 @@ pub(crate) struct Route {
 }
 
 impl Route {
-    pub(crate) fn new(info: RouteInfo, exact_host: bool, backend: Arc<Backend>) -> Self {
+    pub(crate) fn new(info: RouteInfo, backend: Arc<Backend>) -> Self {
         let mut headers = Vec::with_capacity(4);
         if let Some(user) = &info.user {
             headers.push((USERNAME, header_value(user)));
@@ -37,7 +37,13 @@ impl Route {
         }
         headers.push((BACKEND, header_value(&info.backend_id)));
         headers.push((SECRET, header_value(&info.secret_token)));
-        Self { backend, cluster: info.cluster, subdomain: info.subdomain, exact_host, headers }
+        Self {
+            backend,
+            cluster: info.cluster,
+            subdomain: info.subdomain,
+            exact_host: info.exact_host,
+            headers,
+        }
     }
 
     /// Bytes that it takes.
@@ -87,9 +93,11 @@ mod tests {
             user: Some(user.into()),
             user_data: Some(data),
             subdomain: None,
+            ttl_ms: None,
+            exact_host: false,
         };
         let backend = Arc::new(Backend::new("ba-1".into(), info.address));
-        Route::new(info, false, backend).headers
+        Route::new(info, backend).headers
     }
 
     #[test]

@@ -12,13 +12,13 @@
 
 use crate::proxy::Proxy;
 use crate::response::Own;
-use crate::routes::Valid;
+use crate::route_table::Valid;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::VersionInfo;
 use holdfast_api::message;
-use holdfast_api::proxy::{MessageFromProxy, ProxyHandshake, RouteInfoRequest, ToProxy};
+use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfoRequest};
 use holdfast_program::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
 use std::sync::Arc;
 use std::time::Duration;
@@ -87,11 +87,14 @@ impl Session {
         if !self.discovery.is_ready(url).await {
             return Err(End::NotReady);
         }
-        let purpose =
-            Purpose { cluster: &self.cluster, socket: "proxy-socket", message_bytes_max: MESSAGE_BYTES_MAX };
+        let purpose = Purpose {
+            cluster: &self.cluster,
+            socket: "proxy-socket",
+            message_bytes_max: MESSAGE_BYTES_MAX,
+            needs_large_packets: false,
+        };
         let handshake = ProxyHandshake { version: VersionInfo::current(), name: self.name.clone() };
-        let (socket, hello) = self.discovery.open_socket(url, purpose, &handshake).await?;
-        let handshake = hello.handshake;
+        let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
         self.proxy.routes().begin_session(lease_ms, self.proxy.now_ms());
@@ -138,25 +141,30 @@ impl Session {
                 Err(error) => return error,
             };
             match message::read(text.as_str()) {
-                Ok(ToProxy::RouteInfoResponse { token, route_info, reason }) => {
+                Ok(MessageToProxy::RouteInfoResponse { token, route_info, reason }) => {
                     let found = route_info.map(|route| *route).ok_or(Own::from(reason));
                     let now_ms = self.proxy.now_ms();
                     self.proxy.routes().answered(&token, found, now_ms);
                 }
-                Ok(ToProxy::BackendRemoved { backend }) => {
+                Ok(MessageToProxy::BackendRemoved { backend }) => {
                     self.proxy.routes().remove_backend(&backend);
                 }
-                Ok(ToProxy::BackendEnding { backend }) => self.proxy.routes().drain_backend(&backend),
-                Ok(ToProxy::TokenValid { token, user, expires_in_ms }) => {
+                Ok(MessageToProxy::BackendEnding { backend }) => self.proxy.routes().drain_backend(&backend),
+                // A reason that only a newer controller knows leaves the last one in place.
+                Ok(MessageToProxy::KeyWaits { reason: NoRoute::Other, .. }) => {}
+                Ok(MessageToProxy::KeyWaits { token, reason }) => {
+                    self.proxy.routes().set_reason(&token, Own::from(Some(reason)));
+                }
+                Ok(MessageToProxy::TokenValid { token, user, expires_in_ms }) => {
                     self.proxy.routes().validated(&token, Valid { user, expires_in_ms });
                 }
                 // This proxy asks for no certificates.
-                Ok(ToProxy::CertManagerResponse(_)) => {}
+                Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a
                 // token.
                 Err(error) => {
                     warn!("a message that is not understood: {error}");
-                    if let Some(token) = ToProxy::answered_token(text.as_str()) {
+                    if let Some(token) = MessageToProxy::answered_token(text.as_str()) {
                         self.proxy.routes().answered(&token, Err(Own::UnreadableRoute), self.proxy.now_ms());
                     }
                 }

@@ -3,38 +3,33 @@
 use crate::request::{FORWARDED_FOR, FORWARDED_PROTO, Origin};
 use holdfast_api::FieldError;
 use hyper::header::HeaderMap;
+use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
 /// An address, or a range of them in CIDR notation.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Network {
-    address: IpAddr,
-    /// How many bits at the end of an address may differ.
-    host_bits: u32,
-}
+pub(crate) struct Network(IpNet);
 
 impl Network {
     pub(crate) fn parse(text: &str) -> Result<Self, FieldError> {
         let read = || {
+            // `IpNet` alone would refuse a single address, and take `010.0.0.1/8`, which other programs read as octal.
             let mut parts = text.trim().splitn(2, '/');
             let address: IpAddr = parts.next()?.parse().ok()?;
-            let bits: u32 = if address.is_ipv4() { 32 } else { 128 };
-            let prefix_bits = parts.next().map_or(Ok(bits), str::parse).ok()?;
-            Some(Self { address: address.to_canonical(), host_bits: bits.checked_sub(prefix_bits)? })
+            let single = IpNet::from(address);
+            let prefix_bits = parts.next().map_or(Ok(single.prefix_len()), str::parse).ok()?;
+            // Peers' addresses are canonical, so `::ffff:10.0.0.0/104` must become `10.0.0.0/8`.
+            let mapped_bits = single.prefix_len() - IpNet::from(address.to_canonical()).prefix_len();
+            IpNet::new(address.to_canonical(), prefix_bits.saturating_sub(mapped_bits)).ok()
         };
-        read().ok_or_else(|| {
+        read().map(Self).ok_or_else(|| {
             let problem = format!("must list IP addresses or ranges such as 10.0.0.0/8, got {text:?}");
             FieldError::new("trusted-proxies", problem)
         })
     }
 
     fn contains(self, address: IpAddr) -> bool {
-        let different = match (self.address, address) {
-            (IpAddr::V4(one), IpAddr::V4(other)) => u128::from(one.to_bits() ^ other.to_bits()),
-            (IpAddr::V6(one), IpAddr::V6(other)) => one.to_bits() ^ other.to_bits(),
-            _ => return false,
-        };
-        different.checked_shr(self.host_bits).unwrap_or(0) == 0
+        self.0.contains(&address)
     }
 }
 

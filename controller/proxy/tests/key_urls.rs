@@ -6,7 +6,7 @@ use holdfast_proxy::{Limits, Server};
 use hyper::{Request, body::Body, client::conn::http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde_json::json;
-use std::{future::poll_fn, pin::Pin};
+use std::{future::poll_fn, pin::Pin, time::Duration};
 use tokio::io::AsyncWriteExt;
 
 const SAME_ORIGIN: &str = "sec-fetch-site: same-origin\r\n";
@@ -224,6 +224,7 @@ async fn a_key_without_a_route_is_told_why() {
         ("held", 409, "in use by something else"),
         ("suspended", 503, "is suspended"),
         ("failing", 503, "fails to start"),
+        ("exited", 503, "ends before it responds"),
         ("expired", 410, "has expired"),
     ] {
         controller.set_answer(&question(), json!({"route_info": null, "reason": reason}));
@@ -231,4 +232,56 @@ async fn a_key_without_a_route_is_told_why() {
         assert!(page.status == status && page.body.contains(text), "{page:?}");
         assert!(!page.body.contains("refresh") && !page.body.contains("still running"), "{page:?}");
     }
+}
+
+fn set_waiting(controller: &Controller, reason: &str) {
+    controller.set_message(&question(), json!({"KeyWaits": {"token": question(), "reason": reason}}));
+}
+
+#[tokio::test]
+async fn a_request_whose_time_runs_out_is_told_what_it_has_waited_for() {
+    let controller = Controller::start().await;
+    let hold = Duration::from_millis(200);
+    let proxy = start_with(&[&controller], Limits { hold, hold_navigation: hold, ..limits() }, &[]).await;
+    for (reason, text, title) in [
+        ("ending", "its drone is silent", "still ending"),
+        ("backs_off", "last backend has failed", "will start again"),
+        ("no_drone", "no drone can take", "No machine"),
+        ("frozen", "restored", "recovers"),
+        ("starting", "still starting", "is starting"),
+    ] {
+        set_waiting(&controller, reason);
+        until(reason, async || {
+            let (line, page) =
+                tokio::join!(send(&proxy, "GET /", &[BEARER]), send(&proxy, "GET /", &[COOKIE, VISIT]));
+            assert!(line.status == 503 && page.status == 503 && page.body.contains("refresh"), "{page:?}");
+            line.body.contains(text) && page.body.contains(title)
+        })
+        .await;
+    }
+}
+
+#[tokio::test]
+async fn only_a_browser_stops_waiting_while_there_is_no_drone() {
+    let (controller, backend) = (Controller::start().await, echo().await);
+    // Neither timeout ends within the test.
+    let limits = Limits { hold: 12 * PATIENCE, hold_navigation: 6 * PATIENCE, ..limits() };
+    let proxy = start_with(&[&controller], limits, &[]).await;
+    set_waiting(&controller, "no_drone");
+    let request = begin(&proxy, "GET /", &[BEARER]);
+    until("the question", async || controller.questions(&question()) > 0).await;
+    assert!(send(&proxy, "GET /", &[COOKIE, VISIT]).await.body.contains("No machine"));
+    let response = json!({"token": question(), "route_info": route(backend.address)});
+    controller.push_json(json!({"RouteInfoResponse": response}));
+    assert_eq!(request.await.unwrap().status, 200);
+}
+
+#[tokio::test]
+async fn a_request_asks_for_only_a_few_backends_that_exit_at_once() {
+    let controller = Controller::start().await;
+    controller.set_answer(&question(), json!({"route_info": null, "reason": "exited"}));
+    let proxy = start(&controller).await;
+    let answer = send(&proxy, "GET /", &[BEARER]).await;
+    assert!(answer.status == 503 && answer.body.contains("exit before"), "{answer:?}");
+    assert_eq!(controller.questions(&question()), 4);
 }

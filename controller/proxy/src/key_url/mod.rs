@@ -5,6 +5,7 @@
 //! 1. A token is looked up only after [`Access::read`] has accepted where the request comes from.
 //! 2. A backend never gets the token, and cannot set the cookie.
 //! 3. A request is written to at most one connection. Until then it can wait for the key's next backend.
+//! 4. A request gives up after [`BACKENDS_MAX`] backends, since it may have started each of them.
 
 mod access;
 mod responses;
@@ -13,16 +14,17 @@ pub(crate) use access::{Access, navigates};
 
 use crate::access_log::Record;
 use crate::backend::InUse;
+use crate::backend_request::{Delivery, ForwardError, forward};
 use crate::body::Content;
 use crate::cookie;
-use crate::forward::{Delivery, ForwardError, forward};
+use crate::interim_responses::Relay;
 use crate::prefix::hide_other_tokens;
 use crate::proxy::Proxy;
-use crate::relay::Relay;
 use crate::request::{self, Origin};
 use crate::request_body::RequestBody;
 use crate::response::Own;
-use crate::routes::{Found, Valid};
+use crate::route::Route;
+use crate::route_table::{Found, Valid};
 use access::Via;
 use bytes::Bytes;
 use holdfast_api::backoff::{Backoff, jittered};
@@ -34,6 +36,8 @@ use tokio::time::{Instant, timeout};
 
 /// Pauses between attempts to connect to a backend that the controllers still take for ready.
 const BACKOFF: Backoff = Backoff::from_ms(50, 1_000);
+/// Most backends that one request tries to connect to.
+const BACKENDS_MAX: usize = 4;
 
 pub(crate) async fn answer(
     proxy: &Arc<Proxy>,
@@ -48,9 +52,10 @@ pub(crate) async fn answer(
     if let Via::Exchange { replaces } = &access.via {
         return Ok(exchange(proxy, &access, replaces.as_deref(), hold).await?.map(Content::own));
     }
-    let (question, begun) = (access.question(&access.token, true), Instant::now());
-    let left = || hold.saturating_sub(begun.elapsed());
-    let mut route = proxy.route(&question, hold).await?;
+    let (question, until) = (access.question(&access.token, true), Instant::now() + hold);
+    let left = || until.saturating_duration_since(Instant::now());
+    let mut tried = 0;
+    let mut route = next_route(proxy, &question, until, None, &mut tried).await?;
     cookie::hide(&mut parts.headers);
     hide_other_tokens(&mut parts.headers, "");
     let (mut request, relay) = Relay::begin(parts, body, access.target, |parts, body| {
@@ -77,10 +82,31 @@ pub(crate) async fn answer(
         if left().is_zero() {
             return Err(Own::NotReplaced);
         }
-        route = proxy.route(&question, left()).await?;
+        // Once this backend is ending, asking for the route starts one more.
+        if tried + usize::from(backend.ending().is_cancelled()) > BACKENDS_MAX {
+            return Err(Own::Exited);
+        }
+        route = next_route(proxy, &question, until, Some(backend.id.as_str()), &mut tried).await?;
         // The token is the same, so the names of these headers are too.
         for (name, value) in &route.headers {
             request.headers_mut().insert(name, value.clone());
+        }
+    }
+}
+
+/// Waits for the key's backend. `tried` counts each one other than `last`, also those that exit before they can be routed to.
+async fn next_route(
+    proxy: &Proxy,
+    question: &str,
+    until: Instant,
+    last: Option<&str>,
+    tried: &mut usize,
+) -> Result<Arc<Route>, Own> {
+    loop {
+        let routed = proxy.route(question, until.saturating_duration_since(Instant::now())).await;
+        *tried += usize::from(!routed.as_ref().is_ok_and(|route| Some(route.backend.id.as_str()) == last));
+        if !matches!(routed, Err(Own::Exited)) || *tried >= BACKENDS_MAX {
+            return routed;
         }
     }
 }

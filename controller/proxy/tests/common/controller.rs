@@ -173,6 +173,10 @@ async fn serve(app: &App, mut socket: WebSocket) {
         name: "co-1".into(),
         cluster_id: None,
         lease: None,
+        max_ttl_ms: None,
+        resumed: false,
+        parts: false,
+        conditions: false,
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();
     socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.unwrap();

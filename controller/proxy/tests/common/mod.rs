@@ -55,6 +55,8 @@ pub fn route(address: SocketAddr) -> Option<RouteInfo> {
         user: Some("ada".into()),
         user_data: Some(serde_json::json!({"role": "editor"})),
         subdomain: None,
+        ttl_ms: None,
+        exact_host: false,
     })
 }
 

@@ -2,11 +2,11 @@
 
 use crate::access_log::{Record, request_id};
 use crate::backend::{Connection, InUse};
+use crate::backend_request::{Delivery, ForwardError, forward};
 use crate::body::{Content, ResponseBody};
-use crate::forward::{Delivery, ForwardError, forward};
+use crate::interim_responses::Relay;
 use crate::prefix::{self, Prefix};
 use crate::proxy::Proxy;
-use crate::relay::Relay;
 use crate::request::{self, Origin, REQUEST_ID};
 use crate::request_body::RequestBody;
 use crate::response::{self, Own};

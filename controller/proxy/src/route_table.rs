@@ -24,7 +24,7 @@ use crate::backend::Backend;
 use crate::response::Own;
 use crate::route::Route;
 use holdfast_api::key_url::Question;
-use holdfast_api::proxy::{LeasedRoute, ROUTES_AWAITED_MAX};
+use holdfast_api::proxy::{ROUTES_AWAITED_MAX, RouteInfo};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -45,8 +45,16 @@ const ASK_AGAIN_AFTER_MS: u64 = 5_000;
 /// How long a route is used without an answer if the controller does not say how long a lease lives.
 const TRUST_MS_DEFAULT: u64 = 60_000;
 
-/// Tells those who wait for a route: none yet, the route, or the response that they get instead.
-pub(crate) type Answer = watch::Sender<Option<Result<Found, Own>>>;
+/// Informs those who wait for a route.
+pub(crate) type Answer = watch::Sender<Progress>;
+
+#[derive(Debug, Clone)]
+pub(crate) enum Progress {
+    /// No answer yet. A request whose time runs out gets this response.
+    Waits(Own),
+    /// The route, or the response that the requests get instead.
+    Answered(Result<Found, Own>),
+}
 
 /// A controller's answer about a valid token.
 #[derive(Debug, Clone)]
@@ -147,7 +155,8 @@ impl Routes {
         if self.awaited.len() >= ROUTES_AWAITED_MAX || self.awaited_bytes + token.len() > AWAITED_BYTES_MAX {
             return Lookup::TooMany;
         }
-        let (token, answer): (Arc<str>, _) = (Arc::from(token), Arc::new(watch::Sender::new(None)));
+        let (token, answer): (Arc<str>, _) =
+            (Arc::from(token), Arc::new(watch::Sender::new(Progress::Waits(Own::Starting))));
         if asked_ms.is_none() {
             self.to_ask.insert(token.clone());
         }
@@ -185,7 +194,7 @@ impl Routes {
     }
 
     /// Records a controller's answer. One that no request needs any more is ignored.
-    pub(crate) fn answered(&mut self, token: &str, found: Result<LeasedRoute, Own>, now_ms: u64) {
+    pub(crate) fn answered(&mut self, token: &str, found: Result<RouteInfo, Own>, now_ms: u64) {
         let awaited = self.take_awaited(token);
         if awaited.is_none() && !self.known.contains_key(token) {
             return;
@@ -209,25 +218,32 @@ impl Routes {
             self.evict();
         }
         if let Some(answer) = awaited {
-            answer.send_replace(Some(route.map(Found::Route)));
+            answer.send_replace(Progress::Answered(route.map(Found::Route)));
+        }
+    }
+
+    /// Records what the requests for a key URL wait for.
+    pub(crate) fn set_reason(&self, token: &str, reason: Own) {
+        if let Some(awaited) = self.awaited.get(token) {
+            awaited.answer.send_replace(Progress::Waits(reason));
         }
     }
 
     /// Tells those who wait that a token is valid. This is not remembered.
     pub(crate) fn validated(&mut self, token: &str, valid: Valid) {
         if let Some(answer) = self.take_awaited(token) {
-            answer.send_replace(Some(Ok(Found::Valid(valid))));
+            answer.send_replace(Progress::Answered(Ok(Found::Valid(valid))));
         }
     }
 
-    fn route(&mut self, LeasedRoute { info, exact_host, .. }: LeasedRoute) -> Route {
+    fn route(&mut self, info: RouteInfo) -> Route {
         let known = self.backends.get(&info.backend_id).filter(|backend| backend.address == info.address);
         let backend = known.cloned().unwrap_or_else(|| {
             let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
             self.backends.insert(info.backend_id.clone(), backend.clone());
             backend
         });
-        Route::new(info, exact_host, backend)
+        Route::new(info, backend)
     }
 
     /// Forgets a route, so that the next request asks a controller.
@@ -300,7 +316,7 @@ impl Routes {
         let usable: Vec<_> = self.awaited.keys().filter_map(usable).collect();
         for (token, route) in usable {
             if let Some(answer) = self.take_awaited(&token) {
-                answer.send_replace(Some(Ok(Found::Route(route))));
+                answer.send_replace(Progress::Answered(Ok(Found::Route(route))));
             }
         }
     }
@@ -338,10 +354,9 @@ mod tests {
     use super::*;
     use crate::backend::{InUse, Places};
     use crate::limits::Limits;
-    use holdfast_api::proxy::RouteInfo;
 
-    fn info(backend: &str) -> Result<LeasedRoute, Own> {
-        let info = RouteInfo {
+    fn info(backend: &str) -> Result<RouteInfo, Own> {
+        Ok(RouteInfo {
             backend_id: backend.into(),
             address: "127.0.0.1:1".parse().unwrap(),
             secret_token: String::new(),
@@ -349,8 +364,9 @@ mod tests {
             user: None,
             user_data: None,
             subdomain: None,
-        };
-        Ok(LeasedRoute { info, ttl_ms: None, exact_host: false })
+            ttl_ms: None,
+            exact_host: false,
+        })
     }
 
     /// The backend that the token leads to, if it is known.
@@ -378,8 +394,12 @@ mod tests {
     }
 
     fn backend_of(answer: &Answer) -> String {
-        let Some(Ok(Found::Route(route))) = answer.borrow().clone() else { panic!("no route") };
+        let Progress::Answered(Ok(Found::Route(route))) = answer.borrow().clone() else { panic!("no route") };
         route.backend.id.clone()
+    }
+
+    fn is_answered(answer: &Answer) -> bool {
+        matches!(*answer.borrow(), Progress::Answered(_))
     }
 
     fn questions(routes: &mut Routes) -> Vec<String> {
@@ -416,7 +436,7 @@ mod tests {
         let answer = awaited(&mut routes, "t");
         questions(&mut routes);
         routes.answered("t", Err(Own::Revoked), 0);
-        assert_eq!(answer.borrow().clone().unwrap().unwrap_err(), Own::Revoked);
+        assert!(matches!(*answer.borrow(), Progress::Answered(Err(Own::Revoked))));
         let _again = awaited(&mut routes, "t");
         assert_eq!(questions(&mut routes), ["t"]);
     }
@@ -475,7 +495,7 @@ mod tests {
             ["known", "old", "unknown"].map(|token| awaited_at(&mut routes, token, TRUST_MS_DEFAULT));
         routes.end_session(TRUST_MS_DEFAULT);
         assert_eq!(backend_of(&known), "ba-1");
-        assert!(old.borrow().is_none() && unknown.borrow().is_none());
+        assert!(!is_answered(&old) && !is_answered(&unknown));
         assert_eq!(routes.counts(), (2, 2));
     }
 
@@ -519,7 +539,7 @@ mod tests {
     fn with_ttl(ttl_ms: u64) -> Routes {
         let mut routes = with_routes(&[("t", "ba-1")]);
         routes.begin_session(Some(60_000), 0);
-        routes.answered("t", info("ba-1").map(|route| LeasedRoute { ttl_ms: Some(ttl_ms), ..route }), 0);
+        routes.answered("t", info("ba-1").map(|route| RouteInfo { ttl_ms: Some(ttl_ms), ..route }), 0);
         routes
     }
 
@@ -544,7 +564,7 @@ mod tests {
             assert_eq!(used, [(true, 0), (true, 1), (true, 0), (false, repeated)], "ttl {ttl_ms}");
             let held = awaited_at(&mut routes, "t", end_ms);
             routes.end_session(end_ms);
-            assert_eq!(held.borrow().is_some(), ttl_ms > end_ms, "ttl {ttl_ms}");
+            assert_eq!(is_answered(&held), ttl_ms > end_ms, "ttl {ttl_ms}");
         }
     }
 
