@@ -6,8 +6,7 @@
 
 use futures::TryStreamExt;
 use holdfast_client::Client;
-use holdfast_client::api::http::ConnectRequest;
-use holdfast_client::api::{BackendStatus, KeyConfig};
+use holdfast_client::types::{BackendStatus, ConnectRequest, SpawnConfig};
 use serde_json::json;
 use std::error::Error;
 use std::pin::pin;
@@ -22,13 +21,9 @@ async fn main() -> Result<(), Box<dyn Error>> {
 
     // Any live controller is enough: the client finds the leader, and retries through a change of leader.
     let client = Client::new(urls.split(',').map(str::to_owned).collect())?;
-    let request = ConnectRequest {
-        key: Some(KeyConfig { name: key, ..KeyConfig::default() }),
-        // Not used if the key is held.
-        spawn_config: Some(serde_json::from_value(json!({"executable": {"command": command}}))?),
-        ..ConnectRequest::default()
-    };
-    let backend = client.connect(&request).await?.backend_id;
+    // The `spawn_config` is not used if the key is held.
+    let request = ConnectRequest::new(key).with_spawn_config(SpawnConfig::new(json!({"command": command})));
+    let backend = client.connect_to(&request).await?.backend_id;
 
     let mut statuses = pin!(client.status_stream(&backend));
     while let Some(now) = statuses.try_next().await? {
@@ -39,7 +34,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
         }
     }
     // Connecting again is always safe. Now that the backend is ready, the answer holds its address.
-    let address = client.connect(&request).await?.address.ok_or("the backend has ended meanwhile")?;
+    let address = client.connect_to(&request).await?.address.ok_or("the backend has ended meanwhile")?;
     println!("{address}");
     Ok(())
 }

@@ -12,8 +12,7 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Redirect, Response};
 use axum::routing::get;
-use holdfast_client::api::ApiErrorKind;
-use holdfast_client::api::lock::AcquireLock;
+use holdfast_client::types::{AcquireLock, ApiErrorKind};
 use holdfast_client::{Client, ClientError, Lease};
 use std::collections::HashMap;
 use std::error::Error;
@@ -55,7 +54,7 @@ impl Server {
             match Lease::acquire(&self.client, &request).await {
                 Ok(lease) => drop(open.insert(name.to_owned(), Document { lease, text: String::new() })),
                 Err(error) if error.kind() == Some(ApiErrorKind::KeyHeld) => {
-                    let holder = self.client.key(name, NAMESPACE).await?.holder.unwrap_or_default();
+                    let holder = self.client.get_key(name, NAMESPACE).await?.holder.unwrap_or_default();
                     return Ok(Redirect::temporary(&format!("{holder}/{name}")).into_response());
                 }
                 Err(error) => return Err(error),

@@ -5,8 +5,7 @@
 //! cargo run --release -p holdfast-client --example election -- a
 //! ```
 
-use holdfast_client::api::ApiErrorKind;
-use holdfast_client::api::lock::AcquireLock;
+use holdfast_client::types::{AcquireLock, ApiErrorKind};
 use holdfast_client::{Client, ClientError, Lease};
 use std::error::Error;
 use std::time::Duration;

@@ -6,7 +6,7 @@
 //! cargo run --release -p holdfast-client --example fencing
 //! ```
 
-use holdfast_client::api::lock::AcquireLock;
+use holdfast_client::types::AcquireLock;
 use holdfast_client::{Client, Lease};
 use std::collections::HashMap;
 use std::error::Error;

@@ -4,7 +4,7 @@
 //! cargo run --release -p holdfast-client --example lock -- nightly
 //! ```
 
-use holdfast_client::api::lock::AcquireLock;
+use holdfast_client::types::AcquireLock;
 use holdfast_client::{Client, Lease};
 use std::error::Error;
 use std::time::Duration;

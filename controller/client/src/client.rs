@@ -1,8 +1,7 @@
 //! The calls of the API, typed.
 
-use crate::clock::boot_ms;
 use crate::error::ClientError;
-use crate::listing::{BackendFilter, DroneFilter, KeyFilter, query, rows};
+use crate::listing::{BackendQuery, DroneFilter, KeyFilter, query, rows};
 use crate::policy::RequestOptions;
 use crate::targets::normal_url;
 use crate::transport::{Attempts, Body, Call, Reply, Transport, Wait, random_idempotency_key, with_causes};
@@ -10,16 +9,16 @@ use crate::watch::KeyWatch;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
+use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
 use holdfast_api::http::{
-    BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClusterInfo, ClusterState, ClusterView,
-    ConnectOptions, ConnectRequest, ConnectResponse, Connected, DrainRequest, DrainResult, DroneInfo,
-    DronePage, FormatLevel, InitCluster, InitOptions, InitResult, KeyInfo, KeyName, KeyPage, LostRequest,
-    MemberChangeResult, RevokeRequest, SetMember, StatusResponse, TransferLeader,
+    BackendInfo, BackendPage, BackendStatusMessage, Checksum, ClockOffsets, ClusterInfo, ClusterState,
+    ConnectRequest, ConnectResponse, DrainRequest, DrainResult, DroneInfo, DronePage, FormatLevel,
+    InitCluster, InitResult, KeyInfo, KeyName, KeyPage, KeyStatus, LostRequest, MemberChangeResult,
+    RevokeRequest, SetMember, StatusResponse, TransferLeader,
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
 use holdfast_api::lock::{HeldLock, LockLease};
-use holdfast_api::templates::{Extended, Restriction, StartedFrom};
 use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl, TerminationKind};
 use holdfast_tls::ClientTls;
 use reqwest::Method;
@@ -70,20 +69,12 @@ impl Client {
     /// If the request names a key, a repeated attempt finds the key held: it returns the same backend, but `spawned` is false
     /// even if an earlier attempt started it. Without a key a repeated attempt would start a second backend; an
     /// `Idempotency-Key` prevents that and returns the first answer again. One attempt may take `wait_ms` and some seconds more.
-    pub async fn connect(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
-        Ok(self.connect_with(request, &ConnectOptions::default()).await?.backend)
-    }
-
-    /// As [`Self::connect`], with more fields, such as a template or the ttl of a new backend's key.
     ///
-    /// The ttl in the result may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
-    /// own. A controller that is too old to know these fields ignores them, which is a [`ClientError::BadResponse`].
-    pub async fn connect_with(
-        &self,
-        request: &ConnectRequest,
-        options: &ConnectOptions,
-    ) -> Result<Connected, ClientError> {
-        let mut call = self.post(["ctrl", "connect"], &options.body(request).map_err(not_json)?)?;
+    /// The ttl in the response may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
+    /// own. A controller that is too old to know a field of the request ignores it, which is a [`ClientError::BadResponse`].
+    pub async fn connect_to(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
+        // A `Value` sorts the fields, as version 0.3 did. A repetition under one `Idempotency-Key` must have the same bytes.
+        let mut call = self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?;
         if request.key.is_none() && call.idempotency_key.is_none() {
             call.idempotency_key = Some(random_idempotency_key());
         }
@@ -97,7 +88,7 @@ impl Client {
                         && boot_ms().saturating_sub(attempts.last_sent_ms) >= WAIT_SLICE_MS / 2
                         && wait.left_ms() > 0 => {}
                 Err(ClientError::Refused(mut error, status))
-                    if error.kind == ApiErrorKind::KeyUnheldNoSpawnConfig && options.template.is_some() =>
+                    if error.kind == ApiErrorKind::KeyUnheldNoSpawnConfig && request.template.is_some() =>
                 {
                     error.message =
                         "this controller's version does not support template. Upgrade the controllers; \
@@ -108,19 +99,19 @@ impl Client {
                 reply => break reply?,
             }
         };
-        let connected: Connected = reply.json()?;
-        let ignored = if connected.template != options.template {
+        let connected: ConnectResponse = reply.json()?;
+        let ignored = if connected.template != request.template {
             Some("template")
-        } else if options.key_url_ttl_ms.is_some() && connected.key_url.is_none() {
+        } else if request.key_url_ttl_ms.is_some() && connected.key_url.is_none() {
             Some("key_url_ttl_ms")
         } else {
-            options.field_added_to(request).filter(|_| connected.ttl_ms.is_none())
+            request.field_unknown_to_0_2().filter(|_| connected.ttl_ms.is_none())
         };
         if let Some(field) = ignored {
             let detail = format!(
                 "its version does not support {field}, and has connected to the backend {} without it. Upgrade the \
                  controllers, or omit the field",
-                connected.backend.backend_id
+                connected.backend_id
             );
             return Err(ClientError::BadResponse { url: reply.url, detail });
         }
@@ -186,7 +177,7 @@ impl Client {
     }
 
     /// Gets one page of the held keys.
-    pub async fn keys_page(
+    pub async fn list_keys_page(
         &self,
         filter: &KeyFilter,
         cursor: Option<String>,
@@ -196,15 +187,10 @@ impl Client {
     }
 
     /// Streams all held keys, page by page.
-    pub fn keys(&self, filter: KeyFilter) -> impl Stream<Item = Result<KeyInfo, ClientError>> + Send + use<> {
-        self.keys_with_templates(filter).map_ok(|key| key.base)
-    }
-
-    /// As [`Self::keys`], with the template of each key's backend.
-    pub fn keys_with_templates(
+    pub fn list_keys(
         &self,
         filter: KeyFilter,
-    ) -> impl Stream<Item = Result<Extended<KeyInfo, StartedFrom>, ClientError>> + Send + use<> {
+    ) -> impl Stream<Item = Result<KeyInfo, ClientError>> + Send + use<> {
         let fields = vec![("namespace", filter.namespace), ("prefix", filter.prefix)];
         self.listing(&["ctrl", "keys"], "keys", fields, filter.page_rows)
     }
@@ -217,18 +203,15 @@ impl Client {
     }
 
     /// Gets one held key. If it is free, the request is refused as `NotFound`.
-    pub async fn key(&self, name: &str, namespace: &str) -> Result<KeyInfo, ClientError> {
-        Ok(self.key_with_template(name, namespace).await?.base)
-    }
-
-    /// As [`Self::key`], with the template of its backend.
-    pub async fn key_with_template(
-        &self,
-        name: &str,
-        namespace: &str,
-    ) -> Result<Extended<KeyInfo, StartedFrom>, ClientError> {
+    pub async fn get_key(&self, name: &str, namespace: &str) -> Result<KeyInfo, ClientError> {
         let mut call = self.get(["ctrl", "key"]);
         call.query = key_query(name, namespace);
+        self.run(&call).await?.json()
+    }
+
+    /// Gets why a key is not running, and its last backends. The key may be free.
+    pub async fn key_status(&self, name: &str, namespace: &str) -> Result<KeyStatus, ClientError> {
+        let call = Call { query: key_query(name, namespace), ..self.get(["ctrl", "key", "status"]) };
         self.run(&call).await?.json()
     }
 
@@ -263,50 +246,35 @@ impl Client {
     }
 
     /// Gets one page of the backends, including those that have ended recently.
-    pub async fn backends_page(
+    pub async fn list_backends_page(
         &self,
-        filter: &BackendFilter,
+        filter: &BackendQuery,
         cursor: Option<String>,
     ) -> Result<BackendPage, ClientError> {
-        let fields = [("prefix", filter.prefix.clone())];
-        self.list(["ctrl", "backends"], query(fields, filter.page_rows, cursor)).await
+        self.list(["ctrl", "backends"], query(filter.fields(), filter.page_rows, cursor)).await
     }
 
     /// Streams all backends, page by page.
-    pub fn backends(
+    pub fn list_backends<Q: Into<BackendQuery>>(
         &self,
-        filter: BackendFilter,
-    ) -> impl Stream<Item = Result<BackendInfo, ClientError>> + Send + use<> {
-        self.backends_with_templates(filter).map_ok(|backend| backend.base)
-    }
-
-    /// As [`Self::backends`], with the template of each.
-    pub fn backends_with_templates(
-        &self,
-        filter: BackendFilter,
-    ) -> impl Stream<Item = Result<Extended<BackendInfo, StartedFrom>, ClientError>> + Send + use<> {
-        self.listing(&["ctrl", "backends"], "backends", vec![("prefix", filter.prefix)], filter.page_rows)
+        filter: Q,
+    ) -> impl Stream<Item = Result<BackendInfo, ClientError>> + Send + use<Q> {
+        let filter: BackendQuery = filter.into();
+        self.listing(&["ctrl", "backends"], "backends", filter.fields(), filter.page_rows)
     }
 
     /// Gets one backend, if the service knows it.
-    pub async fn backend(&self, id: &str) -> Result<Option<BackendInfo>, ClientError> {
-        Ok(self.backend_with_template(id).await?.map(|backend| backend.base))
-    }
-
-    /// As [`Self::backend`], with its template.
-    pub async fn backend_with_template(
-        &self,
-        id: &str,
-    ) -> Result<Option<Extended<BackendInfo, StartedFrom>>, ClientError> {
+    pub async fn get_backend(&self, id: &str) -> Result<Option<BackendInfo>, ClientError> {
         // The API has no path for one backend. A listing is sorted by id, so the backend is the first row of those whose id
         // begins with it.
-        let filter = BackendFilter { prefix: Some(id.to_owned()), page_rows: Some(1) };
-        let first = std::pin::pin!(self.backends_with_templates(filter)).try_next().await?;
-        Ok(first.filter(|backend| backend.base.id == id))
+        let filter =
+            BackendQuery { prefix: Some(id.to_owned()), page_rows: Some(1), ..BackendQuery::default() };
+        let first = std::pin::pin!(self.list_backends(filter)).try_next().await?;
+        Ok(first.filter(|backend| backend.id == id))
     }
 
     /// Gets one page of the drones.
-    pub async fn drones_page(
+    pub async fn list_drones_page(
         &self,
         filter: &DroneFilter,
         cursor: Option<String>,
@@ -316,7 +284,7 @@ impl Client {
     }
 
     /// Streams all drones, page by page.
-    pub fn drones(
+    pub fn list_drones(
         &self,
         filter: DroneFilter,
     ) -> impl Stream<Item = Result<DroneInfo, ClientError>> + Send + use<> {
@@ -324,33 +292,28 @@ impl Client {
     }
 
     /// Gets the state of the cluster and its members, as the leader sees it.
-    pub async fn cluster_info(&self) -> Result<ClusterInfo, ClientError> {
-        Ok(self.cluster_view().await?.info)
-    }
-
-    /// As [`Client::cluster_info`], but as the controller at `url` sees it, which may be stale. Makes one attempt.
-    pub async fn cluster_info_at(&self, url: &str) -> Result<ClusterInfo, ClientError> {
-        Ok(self.cluster_view_at(url).await?.info)
-    }
-
-    /// As [`Client::cluster_info`], with the round trips from the answering controller to the members.
-    pub async fn cluster_view(&self) -> Result<ClusterView, ClientError> {
+    pub async fn get_cluster(&self) -> Result<ClusterInfo, ClientError> {
         let reply = self.run(&self.get(["ctrl", "cluster"])).await?;
         self.members_of(&reply)
     }
 
-    /// As [`Client::cluster_info_at`], with that controller's round trips and, if it knows no leader, the reason.
-    pub async fn cluster_view_at(&self, url: &str) -> Result<ClusterView, ClientError> {
+    /// As [`Self::get_cluster`], but as the controller at `url` sees it, which may be stale. Makes one attempt.
+    pub async fn get_cluster_at(&self, url: &str) -> Result<ClusterInfo, ClientError> {
         let mut call = self.get(["ctrl", "cluster"]);
         call.query = vec![("consistency", "local".to_owned())];
         self.members_of(&self.transport.once(&call, &normal_url(url)?).await?)
     }
 
+    /// Gets the offsets that convert the cluster times in responses to times of day.
+    pub async fn clock_offsets(&self) -> Result<ClockOffsets, ClientError> {
+        self.run(&self.get(["ctrl", "cluster", "clock"])).await?.json()
+    }
+
     /// Reads an answer whose reader may ask each member next.
-    fn members_of(&self, reply: &Reply) -> Result<ClusterView, ClientError> {
-        let view: ClusterView = reply.json()?;
-        self.transport.follow_members(&reply.url, &view.info);
-        Ok(view)
+    fn members_of(&self, reply: &Reply) -> Result<ClusterInfo, ClientError> {
+        let info: ClusterInfo = reply.json()?;
+        self.transport.follow_members(&reply.url, &info);
+        Ok(info)
     }
 
     /// Streams a backup of the state at one instant, which includes everything acknowledged before. A stream that breaks is not
@@ -388,12 +351,7 @@ impl Client {
     }
 
     /// Asks the waiting controller at `url` to form a cluster. Makes one attempt; it is safe to repeat at the same controller.
-    pub async fn init_at(&self, url: &str, init: &InitCluster) -> Result<InitResult, ClientError> {
-        self.init_with_at(url, &InitOptions::new(init.clone(), None)).await
-    }
-
-    /// As [`Self::init_at`], with more fields, such as the ceiling for ttls.
-    pub async fn init_with_at(&self, url: &str, init: &InitOptions) -> Result<InitResult, ClientError> {
+    pub async fn init_cluster_at(&self, url: &str, init: &InitCluster) -> Result<InitResult, ClientError> {
         let call = self.post(["ctrl", "cluster", "init"], init)?;
         self.transport.once(&call, &normal_url(url)?).await?.json()
     }
@@ -429,26 +387,34 @@ impl Client {
 
     /// Creates an access token. Its secret is in the answer and nowhere else. If an attempt was lost after it had taken effect,
     /// the next one is refused, since the name is in use: revoke that token, and create it again.
-    pub async fn create_access_token(
+    ///
+    /// If the controller ignores `templates`, the token is revoked, its secret is dropped, and the result is a
+    /// [`ClientError::BadResponse`].
+    pub async fn issue_access_token(
         &self,
         request: &CreateAccessToken,
     ) -> Result<CreatedAccessToken, ClientError> {
-        self.run(&self.post(["ctrl", "tokens"], request)?).await?.json()
+        let reply = self.run(&self.post(["ctrl", "tokens"], request)?).await?;
+        let created: CreatedAccessToken = reply.json()?;
+        if created.token.templates == request.templates {
+            return Ok(created);
+        }
+        let fate = match self.revoke_access_token(&request.name).await {
+            Ok(()) => "which is now revoked".to_owned(),
+            Err(error) => format!("which you must revoke, since that failed here ({error})"),
+        };
+        let detail = format!(
+            "its version does not support templates, and has created the unrestricted token {:?}, {fate}. Upgrade the controllers",
+            request.name
+        );
+        Err(ClientError::BadResponse { url: reply.url, detail })
     }
 
     /// Streams all access tokens, in the order of their names.
-    pub fn access_tokens(
+    pub fn list_access_tokens(
         &self,
         page_rows: Option<usize>,
     ) -> impl Stream<Item = Result<AccessTokenInfo, ClientError>> + Send + use<> {
-        self.access_tokens_with_templates(page_rows).map_ok(|token| token.base)
-    }
-
-    /// As [`Self::access_tokens`], with the templates to which each is restricted.
-    pub fn access_tokens_with_templates(
-        &self,
-        page_rows: Option<usize>,
-    ) -> impl Stream<Item = Result<Extended<AccessTokenInfo, Restriction>, ClientError>> + Send + use<> {
         self.listing(&["ctrl", "tokens"], "tokens", Vec::new(), page_rows)
     }
 
@@ -475,13 +441,7 @@ impl Client {
         self.succeeds_at(["ctrl", "ready"], url).await
     }
 
-    /// Whether the controller at `url` is alive. One attempt; an error if it can't be reached.
-    #[deprecated = "use `ready_at`"]
-    pub async fn health_at(&self, url: &str) -> Result<bool, ClientError> {
-        self.succeeds_at(["pub", "health"], url).await
-    }
-
-    async fn succeeds_at(&self, path: [&str; 2], url: &str) -> Result<bool, ClientError> {
+    pub(crate) async fn succeeds_at(&self, path: [&str; 2], url: &str) -> Result<bool, ClientError> {
         match self.transport.once(&self.get(path), &normal_url(url)?).await {
             Ok(_) => Ok(true),
             Err(ClientError::Refused(..) | ClientError::BadResponse { .. }) => Ok(false),
@@ -565,7 +525,7 @@ impl Client {
     }
 }
 
-fn not_json(error: serde_json::Error) -> ClientError {
+pub(crate) fn not_json(error: serde_json::Error) -> ClientError {
     let detail = format!("the request cannot be written as JSON: {error}");
     ClientError::BadResponse { url: "this client".to_owned(), detail }
 }

@@ -6,7 +6,7 @@ use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 ///
 /// ```
 /// use holdfast_client::Client;
-/// use holdfast_client::api::ApiErrorKind;
+/// use holdfast_client::types::ApiErrorKind;
 ///
 /// # use holdfast_program::fake_controller as fake;
 /// # #[tokio::main(flavor = "current_thread")]
@@ -14,7 +14,7 @@ use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 /// # let controller = fake::Fake::start(|_, _| fake::refusal(ApiErrorKind::NotFound)).await;
 /// # let url = controller.url.clone();
 /// let client = Client::new(vec![url])?;
-/// let token = match client.key("nightly", "").await {
+/// let token = match client.get_key("nightly", "").await {
 ///     Ok(key) => Some(key.token),
 ///     Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
 ///     Err(error) => return Err(error.into()),

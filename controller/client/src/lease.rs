@@ -1,7 +1,6 @@
 //! Keys that this program holds itself, without a drone.
 
 use crate::client::Client;
-use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::lock::is_transient;
 use crate::policy::{renewal_overdue_ms, renewal_pause_ms};
@@ -9,6 +8,7 @@ use crate::transport::Call;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_api::ApiErrorKind;
+use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 use std::time::Duration;
 use tokio::sync::watch;
@@ -75,7 +75,7 @@ pub enum LeaseState {
 /// tokens smaller than the largest it has seen.
 ///
 /// ```
-/// use holdfast_client::api::lock::AcquireLock;
+/// use holdfast_client::types::AcquireLock;
 /// use holdfast_client::{Client, Lease};
 ///
 /// # use holdfast_program::fake_controller as fake;

@@ -1,15 +1,15 @@
 //! The client of Holdfast, which keeps at most one running backend per key.
 //!
-//! - [`Client::connect`] leads to the backend of a key, and has a drone start one if there is none.
+//! - [`Client::connect_to`] leads to the backend of a key, and has a drone start one if there is none.
 //! - [`Lease`] holds a key for this program itself, without a drone, and says in time when it is lost.
-//! - The other methods of [`Client`] are one call of the HTTP API each, with the types of [`api`].
+//! - The other methods of [`Client`] are one call of the HTTP API each, with the requests and responses of [`types`].
+//! - [`api`] has the types of version 0.3, for programs that were written with them.
 //!
 //! Any live controller is enough: the client finds the leader, and retries what is safe to retry.
 //!
 //! ```
 //! use holdfast_client::Client;
-//! use holdfast_client::api::KeyConfig;
-//! use holdfast_client::api::http::{ConnectRequest, SpawnConfig};
+//! use holdfast_client::types::{ConnectRequest, SpawnConfig};
 //!
 //! # use holdfast_program::fake_controller as fake;
 //! # #[tokio::main(flavor = "current_thread")]
@@ -17,13 +17,9 @@
 //! # let controller = fake::Fake::start(|_, _| fake::json(fake::CONNECTED)).await;
 //! # let url = controller.url.clone();
 //! let client = Client::new(vec![url])?;
-//! let request = ConnectRequest {
-//!     key: Some(KeyConfig { name: "notes".into(), ..KeyConfig::default() }),
-//!     // Not used if the key is held.
-//!     spawn_config: Some(SpawnConfig { executable: serde_json::json!({"image": "editor"}), ..SpawnConfig::default() }),
-//!     ..ConnectRequest::default()
-//! };
-//! let backend = client.connect(&request).await?;
+//! // The `spawn_config` is not used if the key is held.
+//! let editor = SpawnConfig::new(serde_json::json!({"image": "editor"})).with_max_idle_seconds(600);
+//! let backend = client.connect_to(&ConnectRequest::new("notes").with_spawn_config(editor)).await?;
 //! println!("{} is at {}", backend.backend_id, backend.url);
 //! # assert_eq!(backend.fencing_token, 7);
 //! # Ok(())
@@ -35,7 +31,7 @@
 //! # How it works
 //!
 //! ```text
-//!   connect(), keys(), …            one call of the API, typed by holdfast-api
+//!   connect_to(), list_keys(), …    one call of the API, typed by holdfast-api
 //!        │
 //!        ▼
 //!   transport: attempt ──HTTP──▶ a controller ──▶ answer + x-holdfast-leader
@@ -62,29 +58,31 @@
 #![warn(missing_docs)]
 
 mod client;
-mod clock;
-mod deprecated;
 mod error;
+mod health;
 mod lease;
 mod listing;
 mod lock;
 mod policy;
+mod released;
 mod sse;
 mod stream;
 mod targets;
 mod templates;
 mod transport;
+pub mod types;
 mod watch;
 
 pub use client::{Client, OutputStream, SnapshotStream};
-#[doc(hidden)]
-pub use deprecated::*;
 pub use error::ClientError;
 pub use lease::{Deadlines, Lease, LeaseState, Lost};
-pub use listing::{BackendFilter, DroneFilter, KeyFilter};
+pub use listing::{BackendQuery, DroneFilter, KeyFilter};
 pub use policy::RequestOptions;
+pub use released::api;
+#[doc(hidden)]
+pub use released::deprecated::*;
+pub use released::listings::BackendFilter;
 pub use targets::URLS_MAX;
 pub use watch::KeyWatch;
 
-pub use holdfast_api as api;
 pub use holdfast_tls::{ClientTls, TlsError};

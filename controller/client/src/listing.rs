@@ -15,13 +15,27 @@ pub struct KeyFilter {
     pub page_rows: Option<usize>,
 }
 
-/// Which backends to list.
+/// Which backends to list. Assign to the fields of the default, which lists all.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct BackendFilter {
+#[non_exhaustive]
+pub struct BackendQuery {
     /// Only ids that begin with this.
     pub prefix: Option<String>,
+    /// Only those of the key with this name. Controllers of version 0.3 refuse this filter and the next two.
+    pub key: Option<String>,
+    /// Only this namespace. With `key` it defaults to that of the access token, or else to the empty one.
+    pub namespace: Option<String>,
+    /// Only those that were started from this template.
+    pub template: Option<String>,
     /// Rows of a page; the service's default if absent.
     pub page_rows: Option<usize>,
+}
+
+impl BackendQuery {
+    pub(crate) fn fields(&self) -> Vec<(&'static str, Option<String>)> {
+        let Self { prefix, key, namespace, template, .. } = self.clone();
+        vec![("prefix", prefix), ("key", key), ("namespace", namespace), ("template", template)]
+    }
 }
 
 /// Which drones to list.

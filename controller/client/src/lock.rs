@@ -1,11 +1,11 @@
 //! Acquires a key for this program: through a wait of any length, and without leaving the key held if the caller gives up.
 
 use crate::client::Client;
-use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::policy::RequestOptions;
 use crate::transport::{Attempts, Reply, Wait, random_idempotency_key};
 use holdfast_api::ApiErrorKind;
+use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
 use std::time::Duration;
 use tokio::runtime::Handle;

@@ -117,6 +117,11 @@ impl Plan {
         }
     }
 
+    /// Records that a controller's name is still being resolved. Until then it does not count as unreachable.
+    pub(crate) fn awaits_lookup(&mut self, now_ms: u64) {
+        self.last_contact_ms = now_ms;
+    }
+
     /// Decides what follows an attempt at `url` that ended with `outcome` at `now_ms`, of which `targets` has been told.
     /// `jitter` is a random number in `0.0..1.0`.
     pub(crate) fn decide(

@@ -1,28 +1,75 @@
-//! Templates, kept keys, and access tokens that are restricted to templates. All need format level 2.
+//! Templates, kept keys and key URLs. All need format level 2, and the versions of a template level 3.
 
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::transport::{Call, random_idempotency_key};
 use futures::Stream;
-use holdfast_api::access_tokens::{CreateAccessToken, CreatedAccessToken};
 use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::names::check_name;
-use holdfast_api::templates::{Extended, KeepKey, KeptKeyInfo, Restriction, RevokeKeyTokens, TemplateInfo};
+use holdfast_api::template_versions::{
+    CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TrialInfo, TrialRequest,
+};
+use holdfast_api::templates::{KeepKey, KeptKeyInfo, RevokeKeyTokens, TemplateInfo};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 impl Client {
-    /// Stores a template, or its next version. `spawn_config` may also have a `key_domain`.
+    /// As [`Self::store_template`], without the warnings.
     pub async fn put_template(
         &self,
         name: &str,
         spawn_config: &impl Serialize,
     ) -> Result<TemplateInfo, ClientError> {
+        Ok(self.store_template(name, spawn_config).await?.template)
+    }
+
+    /// Stores a template, or its next version. `spawn_config` may also have a `key_domain`.
+    pub async fn store_template(
+        &self,
+        name: &str,
+        spawn_config: &impl Serialize,
+    ) -> Result<StoredTemplate, ClientError> {
         self.change_once(Call { method: Method::PUT, ..self.post(path(name)?, spawn_config)? }).await
     }
 
-    /// Gets the newest version of a template.
+    /// Checks a template without storing it. An unknown field is refused at any depth.
+    pub async fn check_template(
+        &self,
+        name: &str,
+        spawn_config: &impl Serialize,
+    ) -> Result<CheckedTemplate, ClientError> {
+        self.run(&Call { changes_state: false, ..self.post(below(name, "check")?, spawn_config)? })
+            .await?
+            .json()
+    }
+
+    /// Gets the last ten versions of a template, and its trial.
+    pub async fn template_versions(&self, name: &str) -> Result<TemplateHistory, ClientError> {
+        self.run(&self.get(below(name, "versions")?)).await?.json()
+    }
+
+    /// Stores a version that only one backend at a time gets, until the cluster releases it or finds it broken.
+    pub async fn start_trial(&self, name: &str, request: &TrialRequest) -> Result<TrialInfo, ClientError> {
+        self.change_once(self.post(below(name, "trial")?, request)?).await
+    }
+
+    /// Withdraws the version on trial, and leaves its backend running. Returns whether there was one.
+    pub async fn withdraw_trial(&self, name: &str) -> Result<bool, ClientError> {
+        let call = Call { method: Method::DELETE, ..self.post_without_body(below(name, "trial")?) };
+        Ok(self.change_once::<DrainResult>(call).await?.updated)
+    }
+
+    /// Stores an earlier version again, as a new one. Running backends keep theirs.
+    pub async fn roll_back_template(
+        &self,
+        name: &str,
+        request: &RollbackRequest,
+    ) -> Result<TemplateInfo, ClientError> {
+        self.change_once(self.post(below(name, "rollback")?, request)?).await
+    }
+
+    /// Gets the current version of a template.
     pub async fn template(&self, name: &str) -> Result<TemplateInfo, ClientError> {
         self.run(&self.get(path(name)?)).await?.json()
     }
@@ -52,7 +99,7 @@ impl Client {
     }
 
     /// Streams the keys that are kept or suspended, or only those that are kept with `template`.
-    pub fn kept_keys(
+    pub fn list_kept_keys(
         &self,
         template: Option<String>,
         page_rows: Option<usize>,
@@ -63,30 +110,6 @@ impl Client {
     /// Revokes the key URLs and connection tokens that were issued for a key until now.
     pub async fn revoke_key_tokens(&self, request: &RevokeKeyTokens) -> Result<(), ClientError> {
         self.change_key("revoke", request).await.map(drop)
-    }
-
-    /// As [`Self::create_access_token`], for a token that may be restricted to templates. If the controller ignores the
-    /// restriction, the token is revoked, its secret is dropped, and the result is a [`ClientError::BadResponse`].
-    pub async fn create_access_token_with(
-        &self,
-        request: &CreateAccessToken,
-        restriction: &Restriction,
-    ) -> Result<Extended<CreatedAccessToken, Restriction>, ClientError> {
-        let body = Extended { base: request, more: restriction };
-        let reply = self.run(&self.post(["ctrl", "tokens"], &body)?).await?;
-        let created: Extended<CreatedAccessToken, Restriction> = reply.json()?;
-        if created.more == *restriction {
-            return Ok(created);
-        }
-        let fate = match self.revoke_access_token(&request.name).await {
-            Ok(()) => "which is now revoked".to_owned(),
-            Err(error) => format!("which you must revoke, since that failed here ({error})"),
-        };
-        let detail = format!(
-            "its version does not support templates, and has created the unrestricted token {:?}, {fate}. Upgrade the controllers",
-            request.name
-        );
-        Err(ClientError::BadResponse { url: reply.url, detail })
     }
 
     async fn change_key(&self, verb: &str, body: &impl Serialize) -> Result<bool, ClientError> {
@@ -105,4 +128,9 @@ impl Client {
 fn path(name: &str) -> Result<[&str; 3], ClientError> {
     check_name("template", name)?;
     Ok(["ctrl", "templates", name])
+}
+
+fn below<'a>(name: &'a str, part: &'a str) -> Result<[&'a str; 4], ClientError> {
+    let [ctrl, templates, name] = path(name)?;
+    Ok([ctrl, templates, name, part])
 }

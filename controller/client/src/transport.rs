@@ -1,17 +1,18 @@
 //! Sends requests and reads answers. [`crate::policy`] decides about retries.
 
-use crate::clock::boot_ms;
 use crate::error::ClientError;
 use crate::policy::{AttemptOutcome, Decision, Plan, RequestOptions};
 use crate::targets::{HEALTHY_MS, Targets};
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
+use holdfast_api::boot_clock::boot_ms;
 use holdfast_api::http::{
     CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REQUEST_ID_HEADER,
     WAITED_HEADER,
 };
 use holdfast_api::limits::WAIT_MS_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, ControllerUrl};
+use holdfast_resolver::http::{awaits_first_lookup, look_ahead};
 use holdfast_tls::ClientTls;
 use parking_lot::Mutex;
 use reqwest::header::{CONTENT_TYPE, RETRY_AFTER};
@@ -19,6 +20,7 @@ use reqwest::{Method, RequestBuilder, Response, Url};
 use serde::de::{DeserializeOwned, IgnoredAny};
 use std::collections::HashMap;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::error::Elapsed;
@@ -189,6 +191,8 @@ pub(crate) struct Transport {
     http: reqwest::Client,
     targets: Arc<Mutex<Targets>>,
     epoch: Instant,
+    /// The second since `epoch` from which the names of all controllers are checked again.
+    look_ahead_due_s: AtomicU64,
     /// One call at a time probes a controller. The others wait for what it finds.
     probing: Mutex<HashMap<String, Arc<tokio::sync::Mutex<()>>>>,
     /// Each withdrawal that runs in the background holds a receiver.
@@ -198,12 +202,11 @@ pub(crate) struct Transport {
 impl Transport {
     pub(crate) fn new(urls: &[ControllerUrl], tls: &ClientTls) -> Result<Self, ClientError> {
         let targets = Targets::new(urls)?;
-        let http = reqwest::Client::builder()
+        let http = holdfast_resolver::http::client(CONNECT_TIMEOUT)
             .use_preconfigured_tls(tls.config())
             // A proxy would turn every failed connection into an answer of its own.
             .no_proxy()
             .redirect(reqwest::redirect::Policy::none())
-            .connect_timeout(CONNECT_TIMEOUT)
             .tcp_nodelay(true)
             .tcp_keepalive(KEEPALIVE_IDLE)
             .tcp_keepalive_interval(KEEPALIVE_INTERVAL)
@@ -216,6 +219,7 @@ impl Transport {
             http,
             targets: Arc::new(Mutex::new(targets)),
             epoch: Instant::now(),
+            look_ahead_due_s: AtomicU64::new(0),
             probing: Mutex::default(),
             withdrawals: watch::Sender::new(()),
         })
@@ -261,6 +265,9 @@ impl Transport {
                 () = self.until_replaced(&url) => (Attempt::Lost("it is not responding, or has no leader".to_owned()), None),
             };
             self.record(&url, &attempt, leader.as_deref());
+            if matches!(attempt, Attempt::NotConnected(_)) && awaits_first_lookup(&url) {
+                plan.awaits_lookup(self.now_ms());
+            }
             let decision =
                 plan.decide(&url, attempt.outcome(), &self.targets.lock(), self.now_ms(), rand::random());
             attempts.any_unknown |= plan.maybe_applied;
@@ -366,7 +373,17 @@ impl Transport {
         }
     }
 
+    /// Keeps the addresses of all controllers fresh while the client is in use. It checks at most once a second.
+    fn look_ahead(&self) {
+        let now_s = self.epoch.elapsed().as_secs();
+        if self.look_ahead_due_s.fetch_max(now_s + 1, Ordering::Relaxed) <= now_s {
+            let urls = self.targets.lock().order(self.now_ms());
+            urls.iter().for_each(|url| look_ahead(url));
+        }
+    }
+
     async fn attempt(&self, call: &Call, url: &str) -> (Attempt, Option<String>) {
+        self.look_ahead();
         let request = match self.request(call, url) {
             Ok(request) => request,
             Err(detail) => return (Attempt::Garbled(detail), None),
@@ -377,6 +394,9 @@ impl Transport {
         let exchange = async {
             let response = match self.http.execute(request).await {
                 Ok(response) => response,
+                Err(error) if error.is_connect() && awaits_first_lookup(url) => {
+                    return Attempt::NotConnected("the name server has not responded yet".to_owned());
+                }
                 Err(error) if error.is_connect() => return Attempt::NotConnected(with_causes(&error)),
                 Err(error) => return Attempt::Lost(with_causes(&error)),
             };
@@ -416,8 +436,9 @@ impl Transport {
             let Ok(Some(info)) = answer.await else { return };
             let urls = member_urls(&info);
             let complete = urls.len() == info.members.len();
-            let mut targets = targets.lock();
-            targets.set_members(&url, version, &urls, complete);
+            targets.lock().set_members(&url, version, &urls, complete);
+            let known = targets.lock().order(0);
+            known.iter().for_each(|url| look_ahead(url));
         });
     }
 

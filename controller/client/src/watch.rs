@@ -8,7 +8,7 @@ use holdfast_api::watch::KeyPosition;
 ///
 /// ```
 /// use futures::TryStreamExt;
-/// use holdfast_client::api::watch::{KeyEventKind, KeyPosition};
+/// use holdfast_client::types::{KeyEventKind, KeyPosition};
 /// use holdfast_client::{Client, KeyFilter, KeyWatch};
 ///
 /// # use holdfast_program::fake_controller as fake;
@@ -21,7 +21,7 @@ use holdfast_api::watch::KeyPosition;
 /// # }).await;
 /// # let url = controller.url.clone();
 /// let client = Client::new(vec![url])?;
-/// let page = client.keys_page(&KeyFilter::default(), None).await?;
+/// let page = client.list_keys_page(&KeyFilter::default(), None).await?;
 /// let watch = KeyWatch { from: page.index.map(KeyPosition::end_of), ..KeyWatch::default() };
 /// let mut events = std::pin::pin!(client.watch_keys(watch));
 /// while let Some(event) = events.try_next().await? {

@@ -3,8 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is a failed test")]
 
 use futures::TryStreamExt;
-use holdfast_client::api::http::{ConnectRequest, SpawnConfig};
-use holdfast_client::api::{ApiErrorKind, BackendStatus, KeyConfig, TerminationKind};
+use holdfast_client::types::{ApiErrorKind, BackendStatus, ConnectRequest, SpawnConfig, TerminationKind};
 use holdfast_client::{Client, ClientError, KeyFilter, RequestOptions};
 use holdfast_program::fake_controller::{
     CONNECTED, Fake, closed_url, json, led_by, refusal, retry_after, sse,
@@ -16,12 +15,12 @@ fn client(urls: &[&str]) -> Client {
 }
 
 fn keyed() -> ConnectRequest {
-    ConnectRequest { key: Some(KeyConfig { name: "k".into(), ..Default::default() }), ..Default::default() }
+    ConnectRequest::new("k")
 }
 
 fn keyless() -> ConnectRequest {
     let spawn: SpawnConfig = serde_json::from_str(r#"{"executable":{"command":["true"]}}"#).unwrap();
-    ConnectRequest { spawn_config: Some(spawn), ..Default::default() }
+    ConnectRequest::default().with_spawn_config(spawn)
 }
 
 fn short(deadline_ms: u64) -> RequestOptions {
@@ -35,7 +34,7 @@ async fn after_one_answer_requests_go_to_the_leader() {
     let follower = Fake::start(move |_, _| led_by(json(CONNECTED), &leader_url)).await;
     let client = client(&[&follower.url]);
     for _ in 0..3 {
-        client.connect(&keyed()).await.unwrap();
+        client.connect_to(&keyed()).await.unwrap();
     }
     assert_eq!((follower.asked().len(), leader.asked().len()), (1, 2));
 }
@@ -44,9 +43,9 @@ async fn after_one_answer_requests_go_to_the_leader() {
 async fn an_unreachable_controller_is_skipped() {
     let alive = Fake::start(|_, _| json(CONNECTED)).await;
     let client = client(&[&closed_url().await, &alive.url]);
-    assert_eq!(client.connect(&keyed()).await.unwrap().fencing_token, 7);
+    assert_eq!(client.connect_to(&keyed()).await.unwrap().fencing_token, 7);
     // The second request does not ask it.
-    client.connect(&keyed()).await.unwrap();
+    client.connect_to(&keyed()).await.unwrap();
     assert_eq!(alive.asked().len(), 2);
 }
 
@@ -57,7 +56,7 @@ async fn a_retry_after_a_lost_leader_has_the_same_idempotency_key() {
         let dying = Fake::breaking(bytes).await;
         let alive = Fake::start(|_, _| json(CONNECTED)).await;
         let client = client(&[&dying.url, &alive.url]);
-        client.connect(&keyless()).await.unwrap();
+        client.connect_to(&keyless()).await.unwrap();
         let (first, second) = (dying.asked(), alive.asked());
         assert_eq!((first.len(), second.len()), (1, 1), "{bytes:?}");
         assert!(first[0].idempotency_key.is_some());
@@ -76,7 +75,7 @@ async fn only_a_connect_without_a_key_is_retried_with_an_idempotency_key() {
     };
     // A second connect without a key would start a second backend.
     let controller = answers(CONNECTED).await;
-    client(&[&controller.url]).connect(&keyless()).await.unwrap();
+    client(&[&controller.url]).connect_to(&keyless()).await.unwrap();
     let asked = controller.asked();
     assert_eq!(asked.len(), 3);
     assert!(asked[0].idempotency_key.is_some());
@@ -94,11 +93,11 @@ async fn only_a_connect_without_a_key_is_retried_with_an_idempotency_key() {
 async fn random_idempotency_keys_are_unique_and_a_given_one_is_used() {
     let controller = Fake::start(|_, _| json(CONNECTED)).await;
     let client = client(&[&controller.url]);
-    client.connect(&keyless()).await.unwrap();
-    client.connect(&keyless()).await.unwrap();
-    client.connect(&keyed()).await.unwrap();
+    client.connect_to(&keyless()).await.unwrap();
+    client.connect_to(&keyless()).await.unwrap();
+    client.connect_to(&keyed()).await.unwrap();
     let mine = RequestOptions { idempotency_key: Some("mine".into()), ..RequestOptions::default() };
-    client.with_options(mine).connect(&keyed()).await.unwrap();
+    client.with_options(mine).connect_to(&keyed()).await.unwrap();
     let keys: Vec<_> = controller.asked().into_iter().map(|a| a.idempotency_key).collect();
     assert!(keys[0].is_some() && keys[1].is_some() && keys[0] != keys[1], "{keys:?}");
     assert_eq!(keys[2..], [None, Some("mine".to_owned())]);
@@ -112,7 +111,7 @@ async fn retry_after_is_honoured() {
     })
     .await;
     let begun = Instant::now();
-    client(&[&controller.url]).connect(&keyed()).await.unwrap();
+    client(&[&controller.url]).connect_to(&keyed()).await.unwrap();
     assert!(begun.elapsed() >= Duration::from_secs(1), "{:?}", begun.elapsed());
     assert_eq!(controller.asked().len(), 2);
 }
@@ -128,7 +127,7 @@ async fn refusals_are_returned_without_a_retry() {
         ApiErrorKind::Other,
     ] {
         let controller = Fake::start(move |_, _| refusal(kind)).await;
-        match client(&[&controller.url]).connect(&keyed()).await {
+        match client(&[&controller.url]).connect_to(&keyed()).await {
             Err(ClientError::Refused(error, status)) => {
                 assert_eq!((error.kind, status), (kind, kind.http_status()));
                 assert_eq!(error.message, format!("this is {kind:?}"));
@@ -147,7 +146,7 @@ async fn a_missing_drone_is_waited_for_when_asked() {
     })
     .await;
     let options = RequestOptions { retry_no_drone: true, ..RequestOptions::default() };
-    client(&[&controller.url]).with_options(options).connect(&keyed()).await.unwrap();
+    client(&[&controller.url]).with_options(options).connect_to(&keyed()).await.unwrap();
     assert_eq!(controller.asked().len(), 4);
 }
 
@@ -155,15 +154,15 @@ async fn a_missing_drone_is_waited_for_when_asked() {
 async fn at_the_deadline_the_error_says_what_is_known() {
     // No connection: nothing was done.
     let closed = closed_url().await;
-    let unreachable = client(&[&closed]).with_options(short(100)).connect(&keyed()).await;
+    let unreachable = client(&[&closed]).with_options(short(100)).connect_to(&keyed()).await;
     assert!(matches!(unreachable, Err(ClientError::Unreachable { .. })), "{unreachable:?}");
     // No leader: the refusal of the service.
     let leaderless = Fake::start(|_, _| refusal(ApiErrorKind::NoLeader)).await;
-    let refused = client(&[&leaderless.url]).with_options(short(100)).connect(&keyed()).await;
+    let refused = client(&[&leaderless.url]).with_options(short(100)).connect_to(&keyed()).await;
     assert_eq!(refused.unwrap_err().kind(), Some(ApiErrorKind::NoLeader));
     // Lost after it was sent, and then no connection: it may have taken effect.
     let dying = Fake::breaking("").await;
-    let unknown = client(&[&dying.url, &closed]).with_options(short(100)).connect(&keyed()).await;
+    let unknown = client(&[&dying.url, &closed]).with_options(short(100)).connect_to(&keyed()).await;
     assert!(matches!(unknown, Err(ClientError::OutcomeUnknown { .. })), "{unknown:?}");
     // A read changes nothing, so its outcome is not unknown.
     let read = client(&[&dying.url]).with_options(short(100)).backend_status("ba-1").await;
@@ -173,7 +172,7 @@ async fn at_the_deadline_the_error_says_what_is_known() {
 #[tokio::test]
 async fn an_answer_that_is_not_a_controllers_names_its_url() {
     let web_server = Fake::start(|_, _| json("<html>")).await;
-    match client(&[&web_server.url]).connect(&keyed()).await {
+    match client(&[&web_server.url]).connect_to(&keyed()).await {
         Err(ClientError::BadResponse { url, .. }) => assert_eq!(url, web_server.url),
         other => panic!("{other:?}"),
     }
@@ -202,9 +201,9 @@ async fn listings_have_all_pages_and_names_are_escaped() {
     .await;
     let client = client(&[&controller.url]);
     let filter = KeyFilter { namespace: Some("n".into()), page_rows: Some(2), ..KeyFilter::default() };
-    let names: Vec<_> = client.keys(filter).map_ok(|key| key.name).try_collect().await.unwrap();
+    let names: Vec<_> = client.list_keys(filter).map_ok(|key| key.name).try_collect().await.unwrap();
     assert_eq!(names, ["a", "b", "c"]);
-    assert_eq!(client.key("a/b?ü", "").await.unwrap().name, "a/b?ü");
+    assert_eq!(client.get_key("a/b?ü", "").await.unwrap().name, "a/b?ü");
     assert_eq!(
         controller.lines(),
         [
@@ -263,13 +262,13 @@ async fn an_access_token_follows_the_leader_and_is_never_shown() {
     let leader_url = leader.url.clone();
     let follower = Fake::start(move |_, _| led_by(json(CONNECTED), &leader_url)).await;
     let client = client(&[&follower.url.replace("http://", "http://secret@")]);
-    client.connect(&keyed()).await.unwrap();
-    let refused = client.connect(&keyed()).await.unwrap_err();
+    client.connect_to(&keyed()).await.unwrap();
+    let refused = client.connect_to(&keyed()).await.unwrap_err();
     for controller in [&follower, &leader] {
         assert_eq!(controller.asked()[0].authorization.as_deref(), Some("Bearer secret"));
     }
     drop((leader, follower));
-    let unreachable = client.with_options(short(0)).connect(&keyed()).await.unwrap_err();
+    let unreachable = client.with_options(short(0)).connect_to(&keyed()).await.unwrap_err();
     for shown in
         [format!("{client:?}"), format!("{refused} {refused:?}"), format!("{unreachable} {unreachable:?}")]
     {

@@ -3,9 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 use axum::response::Response;
-use holdfast_client::api::ApiErrorKind;
-use holdfast_client::api::http::{ConnectOptions, ConnectRequest, SpawnConfig};
-use holdfast_client::api::lock::AcquireLock;
+use holdfast_client::types::{AcquireLock, ApiErrorKind, ConnectRequest, SpawnConfig};
 use holdfast_client::{Client, ClientError, Lease, LeaseState, Lost, RequestOptions};
 use holdfast_program::fake_controller::{CONNECTED, Fake, json, led_by, refusal, retry_after};
 use std::sync::Arc;
@@ -199,14 +197,13 @@ async fn a_ttl_that_the_controller_ignores_is_an_error() {
     })
     .await;
     let client = Client::new(vec![controller.url.clone()]).unwrap();
-    let request = ConnectRequest { spawn_config: Some(SpawnConfig::default()), ..ConnectRequest::default() };
-    let options = ConnectOptions::default().with_ttl_ms(Some(90_000));
-    client.connect(&request).await.unwrap();
-    let error = client.connect_with(&request, &options).await.unwrap_err();
+    client.connect_to(&ConnectRequest::default().with_spawn_config(SpawnConfig::default())).await.unwrap();
+    let request = ConnectRequest::default().with_spawn_config(SpawnConfig::default().with_ttl_ms(90_000));
+    let error = client.connect_to(&request).await.unwrap_err();
     assert!(matches!(error, ClientError::BadResponse { .. }), "{error}");
     let expected = "does not support spawn_config.ttl_ms, and has connected to the backend ba-1 without it";
     assert!(error.to_string().contains(expected), "{error}");
-    assert_eq!(client.connect_with(&request, &options).await.unwrap().ttl_ms, Some(60_000));
+    assert_eq!(client.connect_to(&request).await.unwrap().ttl_ms, Some(60_000));
     assert!(controller.asked()[2].body.contains(r#""ttl_ms":90000"#));
 }
 

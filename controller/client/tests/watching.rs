@@ -3,8 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic is a failed test")]
 
 use futures::StreamExt;
-use holdfast_client::api::ApiErrorKind;
-use holdfast_client::api::watch::{KeyEventKind, KeyPosition};
+use holdfast_client::types::{ApiErrorKind, KeyEventKind, KeyPosition};
 use holdfast_client::{Client, ClientError, KeyWatch};
 use holdfast_program::fake_controller::{Fake, refusal, sse};
 use std::pin::pin;

@@ -6,6 +6,7 @@ import { hostname } from "node:os";
 import { Acquisition } from "./acquisition.js";
 import { Controllers } from "./controllers.js";
 import { BackendEnded, BadAnswer, HistoryGone, Refused } from "./errors.js";
+import { Management } from "./management.js";
 import { backoffMs } from "./retries.js";
 import { Parser } from "./sse.js";
 import { Transport, parse, pause } from "./transport.js";
@@ -16,13 +17,15 @@ const DEADLINE_MS_DEFAULT = 30_000;
 /** In the order in which a backend goes through them. */
 const STATUSES = ["scheduled", "loading", "starting", "waiting", "ready", "terminating", "hard-terminating", "terminated"];
 
-export class Client {
+export class Client extends Management {
   #transport;
   #deadlineMs;
 
   constructor(urls, { token, ca, deadlineMs = DEADLINE_MS_DEFAULT } = {}) {
     const given = urls ?? (process.env.HOLDFAST_CONTROLLER || "http://127.0.0.1:7101");
-    this.#transport = new Transport(new Controllers(typeof given === "string" ? given.split(",") : given, token), ca);
+    const transport = new Transport(new Controllers(typeof given === "string" ? given.split(",") : given, token), ca);
+    super(transport, deadlineMs);
+    this.#transport = transport;
     this.#deadlineMs = deadlineMs;
   }
 

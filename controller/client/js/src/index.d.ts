@@ -106,7 +106,53 @@ export class Client {
    * The key is renewed in the background. That needs the event loop: work that blocks it for long loses the key.
    */
   hold<T>(name: string, work: (lease: Lease) => T | Promise<T>, options?: HoldOptions): Promise<T>;
+
+  /** Stores a template, or its next version. Running backends keep theirs. */
+  putTemplate(name: string, spawnConfig: SpawnConfig & { key_domain?: string }, options?: Cancellable): Promise<Template>;
+  /** Returns the current version of a template. */
+  template(name: string, options?: Cancellable): Promise<Template>;
+  /** Yields all templates, in the order of their names. */
+  templates(options?: ListOptions): AsyncGenerator<Template, void>;
+  /** Deletes a template that no kept key names, which ends its key URLs. Its backends keep running. */
+  deleteTemplate(name: string, options?: Cancellable): Promise<void>;
+  /** Returns the stored versions of a template. */
+  templateHistory(name: string, options?: Cancellable): Promise<TemplateHistory>;
+  /** Goes back from the version `from` to the version `to`, by default the newest released one with other content. */
+  rollbackTemplate(name: string, options?: Cancellable & { to?: number; from?: number; cause?: string }): Promise<Template>;
+
+  /** Has the leader start a key from a template whenever it is free. Returns whether anything changed. */
+  keepKey(name: string, template: string, options?: InNamespace & { tag?: string }): Promise<boolean>;
+  /** Undoes `keepKey`, and leaves the key's backend running. Returns whether the key was kept. */
+  unkeepKey(name: string, options?: InNamespace): Promise<boolean>;
+  /** Yields the keys that are kept or suspended, or only those that are kept with `template`. */
+  keptKeys(options?: ListOptions & { template?: string }): AsyncGenerator<KeptKey, void>;
+  /** Returns whether a key is held, why it is not running, and how its last backends ended. */
+  keyStatus(name: string, options?: InNamespace): Promise<KeyStatus>;
+  /** Lets a key's lease expire, which stops its backend, and suspends its starts by the leader and by key URLs. */
+  preventRenewal(name: string, options?: InNamespace): Promise<void>;
+  /** Undoes `preventRenewal`. */
+  allowRenewal(name: string, options?: InNamespace): Promise<void>;
+
+  /** Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all. */
+  revokeKeyTokens(name: string, options?: InNamespace & { user?: string }): Promise<void>;
+  /** Revokes the connection tokens that `user` has for a backend. */
+  revokeBackendTokens(backendId: string, user: string, options?: Cancellable): Promise<void>;
+
+  /** Returns a backend, if the service knows it. */
+  backend(backendId: string, options?: Cancellable): Promise<Backend | undefined>;
+  /** Yields running and recently terminated backends, filtered by id `prefix`, by `key` in `namespace`, and by `template`. */
+  backends(options?: ListOptions & InNamespace & { prefix?: string; key?: string; template?: string }): AsyncGenerator<Backend, void>;
+  /**
+   * Yields the last `tail` lines (100) of a backend's output and, with `follow`, the later ones until it has terminated. Throws
+   * `BadAnswer` if the output breaks off. It is not resumed, since that could repeat or skip lines.
+   */
+  logs(backendId: string, options?: Cancellable & { tail?: number; follow?: boolean }): AsyncGenerator<string, void>;
 }
+
+/** `namespace` is that of the key, by default the empty one. */
+export type InNamespace = Cancellable & { namespace?: string };
+/** A listing fetches `pageRows` rows at a time (100) while it is iterated. */
+export type ListOptions = Cancellable & { pageRows?: number };
 
 /**
  * A key that this program holds.
@@ -216,6 +262,67 @@ export interface KeyEvent {
   holder?: string;
   /** Pass it as `start` to continue after this event. */
   position: string;
+}
+
+/** A stored spawn config. `warnings` is what `putTemplate` found wrong with it, such as a misspelt field. */
+export interface Template {
+  name: string;
+  version: number;
+  spawn_config: SpawnConfig & { key_domain?: string };
+  kept_keys?: number;
+  warnings?: string[];
+}
+
+export interface TemplateVersion extends Pick<Template, "version" | "spawn_config"> {
+  state: "released" | "on_trial" | "withdrawn" | "failed";
+  stored_at_ms?: number;
+  cause?: string;
+  backend?: string;
+}
+
+/** The versions of a template, newest first. New backends get `current`, except the one that runs a `trial`. */
+export interface TemplateHistory {
+  current: number;
+  versions: TemplateVersion[];
+  trial?: { version: number; key?: Key; backend?: string; watch_ms: number };
+}
+
+/** A key that is kept running, or whose starts are suspended. `reason` says why it is not running. */
+export interface KeptKey extends Key {
+  held: boolean;
+  suspended: boolean;
+  quick_ends: number;
+  template?: string;
+  backend?: Pick<Backend, "id" | "cluster" | "drone" | "status" | "template" | "template_version"> & { age_ms: number; ending: boolean };
+  last_backend?: string;
+  starts_in_ms?: number;
+  reason?: string;
+  crashes?: number;
+}
+
+/** A backend that is running or has terminated recently. */
+export interface Backend extends Omit<Status, "time"> {
+  id: string;
+  key: Key;
+  cluster: string;
+  drone: string;
+  fencing_token: number;
+  created_at: number;
+  status_at: number;
+  address?: string | null;
+  template?: string;
+  template_version?: number;
+  signal?: number;
+  metrics?: Record<string, number | string>;
+}
+
+/** A held or free key with its last backends, newest first. `kept` is the template with which it is kept. */
+export interface KeyStatus extends Omit<Key, "tag"> {
+  held: boolean;
+  reason?: string;
+  kept?: string;
+  crashes: number;
+  backends: Backend[];
 }
 
 /** How to start a backend if the key is free. */

@@ -6,6 +6,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { BadAnswer, OutcomeUnknown, Refused, Unreachable } from "./errors.js";
 import { Health } from "./health.js";
+import { lookAhead, lookup } from "./names.js";
 import { Outcome, Retries, Verdict } from "./retries.js";
 import { WAIT_MS_MAX, bootMs } from "./wait.js";
 
@@ -129,6 +130,7 @@ export class Transport {
   async #attempt(call, url, signal) {
     if (call.wait) call.wait.lastSentAtMs = bootMs();
     const { request, head } = this.#send(call, url, signal);
+    this.#controllers.order(performance.now()).forEach(lookAhead);
     const unwatch = this.health.watch(url, () => request.destroy(new Error("it is not responding, or has no leader")));
     try {
       return await this.#read(call, url, await head);
@@ -172,7 +174,7 @@ export class Transport {
       ...(token && { authorization: `Bearer ${token}` }),
     };
     const attemptMs = call.wait ? Math.min(call.wait.leftMs, WAIT_MS_MAX) + AFTER_WAIT_MS : (call.attemptMs ?? ATTEMPT_MS);
-    const options = { method: call.method, headers, signal, ca: this.#ca, agent: false };
+    const options = { method: call.method, headers, signal, ca: this.#ca, agent: false, lookup, autoSelectFamily: true };
     const request = (isEncrypted ? https : http).request(target, options);
     const head = new Promise((resolve) => {
       let failed = Outcome.NOT_CONNECTED;

@@ -22,6 +22,7 @@ export async function fakeController(test, answer, health = "healthy") {
       return;
     }
     const request = {
+      method: incoming.method,
       path,
       query: Object.fromEntries(searchParams),
       headers: incoming.headers,

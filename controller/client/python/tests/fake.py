@@ -59,7 +59,7 @@ class FakeController:
                 self.end_headers()
                 self.wfile.write(sent)
 
-            do_GET = do_POST = _answer
+            do_GET = do_POST = do_PUT = do_DELETE = _answer
 
             def log_message(self, format: str, *args: Any) -> None:
                 pass

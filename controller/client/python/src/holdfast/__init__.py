@@ -18,9 +18,11 @@ from .errors import (
     Refused,
     Unreachable,
 )
+from .records import Backend, KeptKey, KeyStatus, Template, TemplateHistory, TemplateVersion
 from .types import Connection, HeldKey, Key, KeyEvent, KeyList, SpawnConfig, Status
 
 __all__ = [
+    "Backend",
     "BackendEnded",
     "BadAnswer",
     "Cancelled",
@@ -29,9 +31,11 @@ __all__ = [
     "HeldKey",
     "HistoryGone",
     "HoldfastError",
+    "KeptKey",
     "Key",
     "KeyEvent",
     "KeyList",
+    "KeyStatus",
     "Lease",
     "LeaseLost",
     "Lost",
@@ -39,6 +43,9 @@ __all__ = [
     "Refused",
     "SpawnConfig",
     "Status",
+    "Template",
+    "TemplateHistory",
+    "TemplateVersion",
     "Unreachable",
     "aio",
 ]

@@ -18,6 +18,7 @@ from urllib.parse import quote, urlencode, urlsplit
 
 from ._controllers import Controllers
 from ._deadlines import Wait, boot_s
+from ._names import NAMES
 from ._process import disown, reset_after_fork, start_optional
 from ._retries import Again, Outcome, Retries, Verdict
 from .errors import BadAnswer, Cancelled, HoldfastError, OutcomeUnknown, Refused, Unreachable
@@ -156,6 +157,8 @@ class Answer:
 
     def __init__(self, url: str, response: http.client.HTTPResponse, line: _Line, body: bytes) -> None:
         self.status = response.status
+        #: Why `chunks` ended before the body did.
+        self.broken_by: str | None = None
         self._url = url
         self._response = response
         self._line = line
@@ -171,8 +174,10 @@ class Answer:
             while chunk := self._response.read1(64 * 1024):
                 self._line.heard_at_s = time.monotonic()
                 yield chunk
-        except (OSError, http.client.HTTPException):
-            pass  # The caller connects again.
+            if self._response.length:
+                raise http.client.IncompleteRead(b"", self._response.length)
+        except (OSError, http.client.HTTPException) as error:
+            self.broken_by = f"{type(error).__name__}: {error}"
 
     def close(self) -> None:
         """Ends the connection."""
@@ -279,9 +284,10 @@ class Transport:
         line, response, is_streaming = _Line(), None, False
         limit_s = call.attempt_s if call.wait is None else min(call.wait.left_s(), WAIT_S_MAX) + ANSWER_S
         outcome = Outcome.NOT_CONNECTED
+        self._look_ahead()
         try:
             start_optional(threading.Thread(target=self._supervise, args=(url, line), name="holdfast probe"))
-            connection = self._connect(url, CONNECT_TIMEOUT_S, line, cancel)
+            connection = self._connect(url, CONNECT_TIMEOUT_S, call.attempt_s, line, cancel)
             raw: socket.socket = connection.sock
             try:
                 raw.settimeout(limit_s)
@@ -313,14 +319,29 @@ class Transport:
             return Answer(url, response, line, body)
         raise _refusal(response, body, url)
 
-    def _connect(self, url: str, timeout_s: float, *cancels: Cancellation) -> http.client.HTTPConnection:
-        """Returns a connection that each of `cancels` can end, already during the handshake: a frozen process accepts TCP."""
+    def _look_ahead(self) -> None:
+        with self._lock:
+            urls = self._controllers.order(time.monotonic())
+        for url in urls:
+            NAMES.look_ahead(urlsplit(url).hostname or "")
+
+    def _connect(self, url: str, timeout_s: float, lookup_s: float, *cancels: Cancellation) -> http.client.HTTPConnection:
+        """Returns a connection that each of `cancels` can end, already during the handshake: a frozen process accepts TCP.
+
+        `lookup_s` limits the wait for the first addresses of a name.
+        """
+
+        def check() -> None:
+            for cancel in cancels:
+                cancel.check()
+
         parts = urlsplit(url)
         host, is_tls = parts.hostname or "", parts.scheme == "https"
         connection = http.client.HTTPConnection(host, parts.port or (443 if is_tls else 80), timeout=timeout_s)
         connection.default_port = 443 if is_tls else 80
         try:
-            connection.connect()
+            connection.sock = NAMES.connect(host, connection.port, timeout_s, lookup_s, check)
+            connection.sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
             for name, value in KEEPALIVE:
                 if hasattr(socket, name):
@@ -371,7 +392,7 @@ class Transport:
             return True
         line = _Line()
         try:
-            with closing(self._connect(url, PROBE_S, line)) as connection:
+            with closing(self._connect(url, PROBE_S, PROBE_S, line)) as connection:
                 connection.request("GET", f"{urlsplit(url).path}/pub/health", headers={"connection": "close"})
                 with connection.getresponse() as response:
                     if LEADER_HEADER not in response.headers:

@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 
 from . import client as threaded
 from ._acquire import WITHDRAW_S
+from ._aio_management import AsyncManagement
 from ._deadlines import Lost
 from ._lease import RELEASE_S_MAX
 from ._lease import Lease as ThreadedLease
@@ -105,7 +106,7 @@ class Lease:
         self._lease.check()
 
 
-class Client:
+class Client(AsyncManagement):
     """As `holdfast.Client`, whose arguments it has, for asyncio."""
 
     def __init__(
@@ -225,3 +226,7 @@ class Client:
         cancel = Cancellation()
         client = self._client.cancelled_by(cancel)
         return await _in_thread(lambda: work(client), cancel)
+
+    def _stream(self, items: Callable[[threaded.Client], Iterator[T]]) -> AsyncIterator[T]:
+        cancel = Cancellation()
+        return _iterate(items(self._client.cancelled_by(cancel)), cancel)

@@ -15,6 +15,7 @@ from ._acquire import acquire
 from ._controllers import Controllers
 from ._deadlines import Wait
 from ._lease import Lease
+from ._management import Management
 from ._retries import backoff_s
 from ._transport import WAIT_S_MAX, Answer, Attempts, Call, Cancellation, Transport, converted
 from ._waiting import run_waiting
@@ -25,7 +26,7 @@ from .types import STATUSES, Connection, HeldKey, KeyEvent, KeyList, SpawnConfig
 DEADLINE_S_DEFAULT = 30.0
 
 
-class Client:
+class Client(Management):
     """A client of a Holdfast cluster. Threads may share it, a forked child may use it, and it can be pickled.
 
     It asks the leader, which it finds by any controller, and continues with another one when that fails. `urls` are like

@@ -1,4 +1,4 @@
-//! Names that commit 8c4fa31 exported.
+//! Names that version 0.1 exported.
 
 use crate::{ClientError, client, policy, targets, transport};
 use std::time::Duration;
@@ -6,7 +6,7 @@ use std::time::Duration;
 /// The former name of [`crate::api`].
 #[deprecated = "use `holdfast_client::api`"]
 pub mod wire {
-    pub use holdfast_api::*;
+    pub use crate::api::*;
 
     /// The errors of the API.
     pub mod error {
@@ -21,7 +21,7 @@ pub mod wire {
 
     /// The bodies of requests and responses.
     pub mod http {
-        pub use holdfast_api::http::*;
+        pub use crate::api::http::*;
 
         /// The former name of [`SetMember`].
         #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]

@@ -1,0 +1,202 @@
+/** The methods of `Client` for templates, kept keys, revocations, backends and their output: see `index.d.ts`. */
+
+import { randomUUID } from "node:crypto";
+
+import { BadAnswer, Refused } from "./errors.js";
+import { parse } from "./transport.js";
+
+/** Longest line of output that is read, in UTF-16 units. A drone's lines are far shorter. */
+const LINE_LENGTH_MAX = 16 * 1024 * 1024;
+const TEMPLATE_FIELDS = { name: "string", version: "number" };
+
+/** @typedef {import("./index.js").Client} Client */
+/** @typedef {AbortSignal | undefined} Signal */
+
+export class Management {
+  #transport;
+  #deadlineMs;
+
+  /** @param {import("./transport.js").Transport} transport @param {number} deadlineMs */
+  constructor(transport, deadlineMs) {
+    this.#transport = transport;
+    this.#deadlineMs = deadlineMs;
+  }
+
+  /** @type {Client["putTemplate"]} */
+  async putTemplate(name, spawnConfig, options = {}) {
+    return this.#json(once("PUT", templatePath(name), spawnConfig), TEMPLATE_FIELDS, options.signal);
+  }
+
+  /** @type {Client["template"]} */
+  async template(name, options = {}) {
+    return this.#json({ path: templatePath(name) }, TEMPLATE_FIELDS, options.signal);
+  }
+
+  /** @type {Client["templates"]} */
+  templates(options = {}) {
+    return this.#rows(["ctrl", "templates"], "templates", { limit: options.pageRows }, options.signal);
+  }
+
+  /** @type {Client["deleteTemplate"]} */
+  async deleteTemplate(name, options = {}) {
+    await this.#run(once("DELETE", templatePath(name)), options.signal);
+  }
+
+  /** @type {Client["templateHistory"]} */
+  async templateHistory(name, options = {}) {
+    return this.#json({ path: [...templatePath(name), "versions"] }, { current: "number", versions: "object" }, options.signal);
+  }
+
+  /** @type {Client["rollbackTemplate"]} */
+  async rollbackTemplate(name, options = {}) {
+    const { to, from, cause, signal } = options;
+    return this.#json(once("POST", [...templatePath(name), "rollback"], { to, from, cause }), TEMPLATE_FIELDS, signal);
+  }
+
+  /** @type {Client["keepKey"]} */
+  keepKey(name, template, options = {}) {
+    return this.#changeKey("keep", { name, namespace: options.namespace, tag: options.tag, template }, options.signal);
+  }
+
+  /** @type {Client["unkeepKey"]} */
+  unkeepKey(name, options = {}) {
+    return this.#changeKey("unkeep", { name, namespace: options.namespace }, options.signal);
+  }
+
+  /** @type {Client["keptKeys"]} */
+  keptKeys(options = {}) {
+    return this.#rows(["ctrl", "keys", "kept"], "keys", { template: options.template, limit: options.pageRows }, options.signal);
+  }
+
+  /** @type {Client["keyStatus"]} */
+  keyStatus(name, options = {}) {
+    const query = given({ name, namespace: options.namespace });
+    return this.#json({ path: ["ctrl", "key", "status"], query }, { held: "boolean" }, options.signal);
+  }
+
+  /** @type {Client["preventRenewal"]} */
+  async preventRenewal(name, options = {}) {
+    const body = { name, namespace: options.namespace };
+    await this.#run({ method: "POST", path: ["ctrl", "key", "prevent-renewal"], body }, options.signal);
+  }
+
+  /** @type {Client["allowRenewal"]} */
+  async allowRenewal(name, options = {}) {
+    const body = { name, namespace: options.namespace };
+    await this.#run({ method: "POST", path: ["ctrl", "key", "allow-renewal"], body }, options.signal);
+  }
+
+  /** @type {Client["revokeKeyTokens"]} */
+  async revokeKeyTokens(name, options = {}) {
+    await this.#changeKey("revoke", { name, namespace: options.namespace, user: options.user }, options.signal);
+  }
+
+  /** @type {Client["revokeBackendTokens"]} */
+  async revokeBackendTokens(backendId, user, options = {}) {
+    await this.#run({ method: "POST", path: ["ctrl", "b", "revoke"], body: { backend_id: backendId, user } }, options.signal);
+  }
+
+  /** @type {Client["backend"]} */
+  async backend(backendId, options = {}) {
+    // The listing is sorted by id, so an id comes before all others that begin with it.
+    const { value: first } = await this.backends({ prefix: backendId, pageRows: 1, signal: options.signal }).next();
+    return first && first.id === backendId ? first : undefined;
+  }
+
+  /** @type {Client["backends"]} */
+  async *backends(options = {}) {
+    const { prefix, key, namespace = "", template, pageRows, signal } = options;
+    const filters = { prefix, template, limit: pageRows, ...(key != null && { key, namespace }) };
+    for await (const row of this.#rows(["ctrl", "backends"], "backends", filters, signal)) {
+      // Older controllers ignore these filters.
+      const hasKey = key == null || (row.key.name === key && (row.key.namespace ?? "") === namespace);
+      if (hasKey && (template == null || row.template === template)) yield row;
+    }
+  }
+
+  /** @type {Client["logs"]} */
+  async *logs(backendId, options = {}) {
+    const { tail = 100, follow = false, signal } = options;
+    const path = ["ctrl", "b", checked("backendId", backendId), "logs"];
+    // With this type, the controller sends the byte 0xff while the backend is quiet, which keeps the connection open.
+    const headers = { accept: "application/vnd.holdfast.output" };
+    const { url, response } = await this.#run({ path, query: { tail, follow }, headers, isStream: true }, signal);
+    const decoder = new TextDecoder("utf-8", { ignoreBOM: true });
+    let rest = "";
+    try {
+      for (const chunks = response[Symbol.asyncIterator](); ; ) {
+        const unwatch = this.#transport.health.watch(url, () => response.destroy(new Error(`${url} is not responding`)));
+        /** @type {IteratorResult<Uint8Array>} */
+        const next = await chunks.next().finally(unwatch);
+        if (next.done) break;
+        const lines = (rest + decoder.decode(next.value.filter((byte) => byte !== 0xff), { stream: true })).split("\n");
+        rest = lines.pop() ?? "";
+        for (const line of lines) yield line;
+        if (rest.length > LINE_LENGTH_MAX) throw new Error(`a line is longer than ${LINE_LENGTH_MAX} characters`);
+      }
+      if (rest) throw new Error("its last line is incomplete");
+    } catch (error) {
+      signal?.throwIfAborted();
+      throw new BadAnswer(`the output of ${backendId} broke off: ${/** @type {Error} */ (error).message}`);
+    } finally {
+      response.destroy();
+    }
+    signal?.throwIfAborted();
+  }
+
+  /** @param {object} call @param {Signal} signal @returns {Promise<any>} */
+  #run(call, signal) {
+    return this.#transport.run({ method: "GET", ...call }, this.#deadlineMs, signal);
+  }
+
+  /** @param {object} call @param {Record<string, string>} fields @param {Signal} signal */
+  async #json(call, fields, signal) {
+    return parse(await this.#run(call, signal), fields, "a controller");
+  }
+
+  /** @param {string} verb @param {object} body @param {Signal} signal */
+  async #changeKey(verb, body, signal) {
+    return (await this.#json(once("POST", ["ctrl", "key", verb], body), { updated: "boolean" }, signal)).updated;
+  }
+
+  /** @param {string[]} path @param {string} field @param {object} filters @param {Signal} signal */
+  async *#rows(path, field, filters, signal) {
+    for (const query = given(filters); ; ) {
+      const page = await this.#json({ path, query }, { [field]: "object" }, signal);
+      const cursor = page.next_cursor;
+      if (cursor && cursor === query.cursor) throw new BadAnswer("the next page of the listing is the same page again");
+      yield* page[field];
+      if (!cursor) return;
+      query.cursor = cursor;
+    }
+  }
+}
+
+/**
+ * Without an `Idempotency-Key`, a retry would store or roll back a second version, or report that nothing changed.
+ *
+ * @param {string} method @param {string[]} path @param {object} [body]
+ */
+function once(method, path, body) {
+  return { method, path, body, headers: { "idempotency-key": randomUUID() } };
+}
+
+/** @param {object} fields */
+function given(fields) {
+  return Object.fromEntries(Object.entries(fields).filter(([, value]) => value != null));
+}
+
+/** @param {string} name */
+function templatePath(name) {
+  return ["ctrl", "templates", checked("template", name)];
+}
+
+/**
+ * Escaping is not enough for a name in a path: an empty one, or `..`, would select another route.
+ *
+ * @param {string} field @param {string} name
+ */
+function checked(field, name) {
+  if (typeof name === "string" && /^[a-z0-9-]+$/.test(name)) return name;
+  throw new Refused(400, "InvalidRequest", `${field} must consist of a-z, 0-9 and '-', got ${JSON.stringify(name)}`);
+}

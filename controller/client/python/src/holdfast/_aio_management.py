@@ -1,0 +1,50 @@
+"""The methods of `Management` for asyncio, with the same signatures and documentation."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
+from functools import wraps
+from typing import Any, Concatenate, ParamSpec, TypeVar
+
+from ._management import Management
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+
+def _awaited(method: Callable[Concatenate[Management, P], T]) -> Callable[Concatenate[Any, P], Coroutine[Any, Any, T]]:
+    @wraps(method)
+    async def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        return await self._call(lambda client: method(client, *args, **kwargs))
+
+    return call
+
+
+def _iterated(method: Callable[Concatenate[Management, P], Iterator[T]]) -> Callable[Concatenate[Any, P], AsyncIterator[T]]:
+    @wraps(method)
+    def call(self: Any, /, *args: P.args, **kwargs: P.kwargs) -> Any:
+        return self._stream(lambda client: method(client, *args, **kwargs))
+
+    return call
+
+
+class AsyncManagement:
+    """A base class of `aio.Client`, whose `_call` and `_stream` run each method in a thread."""
+
+    put_template = _awaited(Management.put_template)
+    template = _awaited(Management.template)
+    templates = _iterated(Management.templates)
+    delete_template = _awaited(Management.delete_template)
+    template_history = _awaited(Management.template_history)
+    rollback_template = _awaited(Management.rollback_template)
+    keep_key = _awaited(Management.keep_key)
+    unkeep_key = _awaited(Management.unkeep_key)
+    kept_keys = _iterated(Management.kept_keys)
+    key_status = _awaited(Management.key_status)
+    prevent_renewal = _awaited(Management.prevent_renewal)
+    allow_renewal = _awaited(Management.allow_renewal)
+    revoke_key_tokens = _awaited(Management.revoke_key_tokens)
+    revoke_backend_tokens = _awaited(Management.revoke_backend_tokens)
+    backend = _awaited(Management.backend)
+    backends = _iterated(Management.backends)
+    logs = _iterated(Management.logs)

@@ -1,0 +1,154 @@
+"""The methods of `Client` for templates, kept keys, revocations, backends and their output."""
+
+from __future__ import annotations
+
+import re
+import uuid
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing
+from typing import Any, TypeVar
+
+from ._transport import ANSWER_BYTES_MAX, Answer, Call, Cancellation
+from .errors import BadAnswer, Refused
+from .records import Backend, KeptKey, KeyStatus, Template, TemplateHistory
+
+T = TypeVar("T")
+
+
+class Management:
+    """A base class of `Client`, which sends the requests. Listings fetch `page_rows` rows at a time while they are iterated."""
+
+    _cancel: Cancellation
+
+    def put_template(self, name: str, spawn_config: Mapping[str, Any]) -> Template:
+        """Stores a template, or its next version. Running backends keep theirs. `spawn_config` may also have a `key_domain`."""
+        return self._change_once("PUT", _template_path(name), spawn_config).read(Template.of)
+
+    def template(self, name: str) -> Template:
+        """Returns the current version of a template."""
+        return self._run(Call("GET", _template_path(name))).read(Template.of)
+
+    def templates(self, *, page_rows: int | None = None) -> Iterator[Template]:
+        """Yields all templates, in the order of their names."""
+        return self._rows(("ctrl", "templates"), "templates", Template.of, limit=page_rows)
+
+    def delete_template(self, name: str) -> None:
+        """Deletes a template that no kept key names, which ends its key URLs. Its backends keep running."""
+        self._change_once("DELETE", _template_path(name), None)
+
+    def template_history(self, name: str) -> TemplateHistory:
+        """Returns the stored versions of a template."""
+        return self._run(Call("GET", (*_template_path(name), "versions"))).read(TemplateHistory.of)
+
+    def rollback_template(
+        self, name: str, *, to_version: int | None = None, from_version: int | None = None, cause: str | None = None
+    ) -> Template:
+        """Goes back from `from_version` to `to_version`, by default the newest released version with other content."""
+        body = _given({"to": to_version, "from": from_version, "cause": cause})
+        return self._change_once("POST", (*_template_path(name), "rollback"), body).read(Template.of)
+
+    def keep_key(self, name: str, template: str, *, namespace: str = "", tag: str = "") -> bool:
+        """Has the leader start a key from a template whenever it is free. Returns whether anything changed."""
+        return self._change_key("keep", name=name, namespace=namespace, tag=tag, template=template)
+
+    def unkeep_key(self, name: str, *, namespace: str = "") -> bool:
+        """Undoes `keep_key`, and leaves the key's backend running. Returns whether the key was kept."""
+        return self._change_key("unkeep", name=name, namespace=namespace)
+
+    def kept_keys(self, *, template: str | None = None, page_rows: int | None = None) -> Iterator[KeptKey]:
+        """Yields the keys that are kept or suspended, or only those that are kept with `template`."""
+        return self._rows(("ctrl", "keys", "kept"), "keys", KeptKey.of, template=template, limit=page_rows)
+
+    def key_status(self, name: str, *, namespace: str = "") -> KeyStatus:
+        """Returns whether a key is held, why it is not running, and how its last backends ended."""
+        return self._run(Call("GET", ("ctrl", "key", "status"), {"name": name, "namespace": namespace})).read(KeyStatus.of)
+
+    def prevent_renewal(self, name: str, *, namespace: str = "") -> None:
+        """Lets a key's lease expire, which stops its backend, and suspends its starts by the leader and by key URLs."""
+        self._run(Call("POST", ("ctrl", "key", "prevent-renewal"), body={"name": name, "namespace": namespace}))
+
+    def allow_renewal(self, name: str, *, namespace: str = "") -> None:
+        """Undoes `prevent_renewal`."""
+        self._run(Call("POST", ("ctrl", "key", "allow-renewal"), body={"name": name, "namespace": namespace}))
+
+    def revoke_key_tokens(self, name: str, *, namespace: str = "", user: str | None = None) -> None:
+        """Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all."""
+        self._change_key("revoke", name=name, namespace=namespace, user=user)
+
+    def revoke_backend_tokens(self, backend_id: str, user: str) -> None:
+        """Revokes the connection tokens that `user` has for a backend."""
+        self._run(Call("POST", ("ctrl", "b", "revoke"), body={"backend_id": backend_id, "user": user}))
+
+    def backend(self, backend_id: str) -> Backend | None:
+        """Returns a backend, or None if the service does not know it."""
+        # The listing is sorted by id, so an id comes before all others that begin with it.
+        first = next(self.backends(prefix=backend_id, page_rows=1), None)
+        return first if first and first.id == backend_id else None
+
+    def backends(
+        self, *, prefix: str = "", key: str | None = None, namespace: str = "", template: str | None = None,
+        page_rows: int | None = None,
+    ) -> Iterator[Backend]:
+        """Yields running and recently terminated backends, filtered by id `prefix`, by `key` in `namespace`, and by `template`."""
+        filters = {"prefix": prefix, "template": template} | ({} if key is None else {"key": key, "namespace": namespace})
+        for row in self._rows(("ctrl", "backends"), "backends", Backend.of, limit=page_rows, **filters):
+            # Older controllers ignore these filters.
+            if (key is None or (row.key.name, row.key.namespace) == (key, namespace)) and template in (None, row.template):
+                yield row
+
+    def logs(self, backend_id: str, *, tail: int = 100, follow: bool = False) -> Iterator[str]:
+        """Yields the last `tail` lines of a backend's output and, with `follow`, the later ones until it has terminated.
+
+        Raises `BadAnswer` if the output breaks off. It is not resumed, since that could repeat or skip lines.
+        """
+        path = ("ctrl", "b", _checked("backend_id", backend_id), "logs")
+        query = {"tail": str(tail), "follow": "true" if follow else "false"}
+        # With this type, the controller sends the byte 0xff while the backend is quiet, which keeps the connection open.
+        call = Call("GET", path, query, headers={"accept": "application/vnd.holdfast.output"}, stream=True)
+        rest = b""
+        with closing(self._run(call)) as answer:
+            for chunk in answer.chunks():
+                *lines, rest = (rest + chunk.replace(b"\xff", b"")).split(b"\n")
+                yield from (line.decode(errors="replace") for line in lines)
+                if len(rest) > ANSWER_BYTES_MAX:
+                    raise BadAnswer(f"a line of the output of {backend_id} is longer than {ANSWER_BYTES_MAX} bytes")
+        self._cancel.check()
+        if answer.broken_by or rest:
+            raise BadAnswer(f"the output of {backend_id} broke off: {answer.broken_by or 'its last line is incomplete'}")
+
+    def _run(self, call: Call) -> Answer:
+        raise NotImplementedError
+
+    def _change_once(self, method: str, path: tuple[str, ...], body: Mapping[str, Any] | None) -> Answer:
+        """Without an `Idempotency-Key`, a retry would store or roll back a second version, or report that nothing changed."""
+        return self._run(Call(method, path, body=body, headers={"idempotency-key": uuid.uuid4().hex}))
+
+    def _change_key(self, verb: str, **body: str | None) -> bool:
+        return self._change_once("POST", ("ctrl", "key", verb), _given(body)).read(lambda done: bool(done["updated"]))
+
+    def _rows(self, path: tuple[str, ...], field: str, convert: Callable[[Any], T], **filters: str | int | None) -> Iterator[T]:
+        query = _given(filters)
+        while True:
+            answer = self._run(Call("GET", path, query))
+            rows, cursor = answer.read(lambda page: ([convert(row) for row in page[field]], page.get("next_cursor")))
+            if cursor and cursor == query.get("cursor"):
+                raise BadAnswer("the next page of the listing is the same page again")
+            yield from rows
+            if not cursor:
+                return
+            query["cursor"] = cursor
+
+
+def _given(fields: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in fields.items() if value is not None}
+
+
+def _template_path(name: str) -> tuple[str, ...]:
+    return "ctrl", "templates", _checked("template", name)
+
+
+def _checked(field: str, name: str) -> str:
+    """Escaping is not enough for a name in a path: an empty one, or `..`, would select another route."""
+    if not re.fullmatch("[a-z0-9-]+", name):
+        raise Refused(400, "InvalidRequest", f"{field} must consist of a-z, 0-9 and '-', got {name!r}")
+    return name

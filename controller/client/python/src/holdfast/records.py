@@ -1,0 +1,107 @@
+"""Templates, kept keys and backends as the service reports them. The HTTP reference describes each field."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Literal, Self
+
+from .types import BackendStatus, Key, _Json
+
+
+@dataclass(frozen=True)
+class Template(_Json):
+    """A stored spawn config. `warnings` is what `put_template` found wrong with it, such as a misspelt field."""
+
+    name: str
+    version: int
+    spawn_config: dict[str, Any]
+    kept_keys: int | None = None
+    warnings: list[str] = field(default_factory=list)
+
+
+@dataclass(frozen=True)
+class TemplateVersion(_Json):
+    """One stored version of a template."""
+
+    version: int
+    state: Literal["released", "on_trial", "withdrawn", "failed"]
+    spawn_config: dict[str, Any]
+    stored_at_ms: int | None = None
+    cause: str | None = None
+    backend: str | None = None
+
+
+@dataclass(frozen=True)
+class TemplateHistory(_Json):
+    """The versions of a template, newest first. New backends get `current`, except the one that runs a `trial`."""
+
+    current: int
+    versions: list[TemplateVersion]
+    trial: dict[str, Any] | None = None
+
+    @classmethod
+    def of(cls, json: Mapping[str, Any]) -> Self:
+        return super().of({**json, "versions": [TemplateVersion.of(row) for row in json["versions"]]})
+
+
+@dataclass(frozen=True)
+class KeptKey(_Json):
+    """A key that is kept running, or whose starts are suspended. `reason` says why it is not running."""
+
+    name: str
+    held: bool
+    suspended: bool
+    quick_ends: int
+    namespace: str = ""
+    tag: str = ""
+    template: str | None = None
+    backend: dict[str, Any] | None = None
+    last_backend: str | None = None
+    starts_in_ms: int | None = None
+    reason: str | None = None
+    crashes: int = 0
+
+
+@dataclass(frozen=True)
+class Backend(_Json):
+    """A backend that is running or has terminated recently."""
+
+    id: str
+    key: Key
+    cluster: str
+    drone: str
+    fencing_token: int
+    status: BackendStatus
+    created_at: int
+    status_at: int
+    address: str | None = None
+    template: str | None = None
+    template_version: int | None = None
+    termination_reason: str | None = None
+    termination_kind: Literal["soft", "hard"] | None = None
+    exit_code: int | None = None
+    signal: int | None = None
+    message: str | None = None
+    metrics: dict[str, Any] | None = None
+
+    @classmethod
+    def of(cls, json: Mapping[str, Any]) -> Self:
+        return super().of({**json, "key": Key.of(json["key"])})
+
+
+@dataclass(frozen=True)
+class KeyStatus(_Json):
+    """A held or free key with its last backends, newest first. `kept` is the template with which it is kept."""
+
+    name: str
+    held: bool
+    backends: list[Backend]
+    namespace: str = ""
+    reason: str | None = None
+    kept: str | None = None
+    crashes: int = 0
+
+    @classmethod
+    def of(cls, json: Mapping[str, Any]) -> Self:
+        return super().of({**json, "backends": [Backend.of(row) for row in json["backends"]]})

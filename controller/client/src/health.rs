@@ -1,0 +1,14 @@
+//! The verdict on the cluster's health.
+
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::targets::normal_url;
+use holdfast_api::health::Health;
+
+impl Client {
+    /// Asks the controller at `url` whether the cluster is healthy, which needs no leader. Makes one attempt. Controllers of
+    /// version 0.3 refuse it as `NotFound`.
+    pub async fn verdict_at(&self, url: &str) -> Result<Health, ClientError> {
+        self.transport.once(&self.get(["ctrl", "health"]), &normal_url(url)?).await?.json()
+    }
+}

@@ -1,0 +1,27 @@
+//! The requests and responses of [`crate::Client`].
+//!
+//! A type that is `#[non_exhaustive]` can gain fields in any version. Make such a request with `new` and its `with_…` methods, or
+//! assign to its fields.
+
+pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
+pub use holdfast_api::health::{Finding, Health};
+pub use holdfast_api::http::{
+    BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, Checksum, ChecksumAgreement, ClockOffset,
+    ClockOffsets, ClusterInfo, ClusterState, ConnectRequest, ConnectResponse, DrainRequest, DrainResult,
+    DroneInfo, DronePage, DroneState, InitCluster, InitResult, KeyInfo, KeyPage, KeyStatus, LiveCheck,
+    LostRequest, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName,
+    NodeState, ReadyCheck, RoundTrip, SetMember, SpawnConfig, StatusResponse,
+};
+pub use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+pub use holdfast_api::template_versions::{
+    CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TemplateVersionInfo,
+    TemplateVersionState, TrialInfo, TrialRequest,
+};
+pub use holdfast_api::templates::{
+    KeepKey, KeptBackend, KeptKeyInfo, RevokeKeyTokens, StartedFrom, TemplateInfo,
+};
+pub use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
+pub use holdfast_api::{
+    AccessGrant, AccessRole, AccessToken, ApiError, ApiErrorKind, BackendStatus, ControllerUrl, FieldError,
+    KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
+};
