@@ -8,11 +8,11 @@ use crate::spawn_args::SpawnArgs;
 use crate::templates::TemplatesCommand;
 use crate::tokens::TokensCommand;
 use clap::{Args, Parser, Subcommand};
-use holdfast_client::api::address::check_host_port;
-use holdfast_client::api::http::{KEY_URL_TTL_MS, TOKEN_TTL_MS, check_auth_numbers};
-use holdfast_client::api::names::check_cluster;
-use holdfast_client::api::watch::KeyPosition;
-use holdfast_client::api::{ControllerUrl, FieldError, LeaseConfig, request_id};
+use holdfast_api::address::check_host_port;
+use holdfast_api::http::{KEY_URL_TTL_MS, TOKEN_TTL_MS, check_auth_numbers};
+use holdfast_api::names::check_cluster;
+use holdfast_api::watch::KeyPosition;
+use holdfast_api::{ControllerUrl, FieldError, LeaseConfig, request_id};
 use holdfast_logging::{Filter, Format};
 use holdfast_program::settings::{ControllerAccess, checked, duration_ms, number};
 use serde_json::{Map, Value};
@@ -154,7 +154,7 @@ pub(crate) struct DevArgs {
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: Option<PathBuf>,
     /// Lease durations of a new cluster; by default these. If given without renew, that is 30s
-    #[arg(long, value_name = LeaseConfig::default().to_string())]
+    #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
     pub(crate) lease: Option<LeaseConfig>,
     /// Longest --ttl of a key in a new cluster; by default the lease's expiry
     #[arg(long = "max-ttl", value_name = "DURATION", value_parser = duration_ms("max-ttl", ANY_MS))]
@@ -249,13 +249,27 @@ Example:
         #[arg(long)]
         renewals: bool,
     },
-    /// Show one held key
+    /// Show a key: its holder or why it is not running, and how its last backends ended
+    #[command(after_help = "The exit code is 1 if the key is free. With --json only a held key is printed.")]
     Show(KeyArgs),
+    /// Print the output of a key's last backend
+    Logs {
+        #[command(flatten)]
+        key: KeyArgs,
+        /// Number of lines to print from the end of the existing output
+        #[arg(long, value_name = "LINES", default_value_t = LOG_LINES_DEFAULT)]
+        tail: usize,
+        /// Keep printing new output, also that of the key's later backends, until Ctrl-C
+        #[arg(long, short)]
+        follow: bool,
+    },
     /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
     /// starts it again
     PreventRenewal(KeyArgs),
     /// Undo prevent-renewal: renew the key if it has not expired, and let keep and key URLs start it
     AllowRenewal(KeyArgs),
+    /// Terminate the backend of a template's key, start the next one, and wait until that is ready
+    Restart(crate::restart::RestartArgs),
     /// Free a key that has expired
     Revoke(KeyArgs),
     /// Revoke the key URLs and connection tokens that were issued for a key; open connections continue
@@ -300,8 +314,17 @@ pub(crate) struct KeyArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum BackendsCommand {
-    /// List the backends, including recently terminated ones
+    /// List the backends, including recently terminated ones, newest first
     List {
+        /// Only those of this key
+        #[arg(long, value_name = "NAME")]
+        key: Option<String>,
+        /// Only this namespace
+        #[arg(long)]
+        namespace: Option<String>,
+        /// Only those that were started from this template
+        #[arg(long, value_name = "NAME")]
+        template: Option<String>,
         /// Only ids with this prefix
         #[arg(long)]
         prefix: Option<String>,
@@ -409,6 +432,9 @@ pub(crate) struct DrainArgs {
 pub(crate) enum ClusterCommand {
     /// Show whether the cluster is healthy, and what to do if it is not
     Status {
+        /// Exit with 1 unless the cluster is healthy.
+        #[arg(long, conflicts_with = "watch")]
+        check: bool,
         /// Refresh every two seconds until Ctrl-C
         #[arg(long)]
         watch: bool,
@@ -435,7 +461,7 @@ Example:
         )]
         members: Vec<String>,
         /// Lease durations of keys without a --ttl; by default these. If given without renew, that is 30s
-        #[arg(long, value_name = LeaseConfig::default().to_string())]
+        #[arg(long, value_name = LeaseConfig::default().to_string(), value_parser = holdfast_program::settings::lease)]
         lease: Option<LeaseConfig>,
         /// Longest --ttl of a key; by default the lease's expiry. It never changes, and a restored cluster acquires no key for
         /// this long

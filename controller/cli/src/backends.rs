@@ -1,17 +1,16 @@
 //! `holdfast backends`.
 
 use crate::args::BackendsCommand;
+use crate::clock::Clock;
 use crate::error::CliError;
-use crate::format::{clean, duration, key, signal, started_from, time, word};
+use crate::format::{clean, duration, named, signal, started_from, word};
 use crate::output::{Column, Out, fields};
 use crate::{listing, logs};
-use holdfast_client::api::TerminationKind;
-use holdfast_client::api::http::{BackendInfo, BackendMetrics};
-use holdfast_client::api::templates::{Extended, StartedFrom};
-use holdfast_client::{BackendFilter, Client};
+use futures::stream;
+use holdfast_api::TerminationKind;
+use holdfast_api::http::{BackendInfo, BackendMetrics};
+use holdfast_client::{BackendQuery, Client};
 use serde_json::json;
-
-type BackendRow = Extended<BackendInfo, StartedFrom>;
 
 const COLUMNS: [Column; 8] = [
     Column::Left("ID"),
@@ -26,19 +25,21 @@ const COLUMNS: [Column; 8] = [
 
 pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) -> Result<(), CliError> {
     match command {
-        BackendsCommand::List { prefix, limit } => {
-            let filter = BackendFilter { prefix, page_rows: listing::page_rows(limit.rows) };
-            let backends = listing::collect(client.backends_with_templates(filter), limit.rows, out).await?;
+        BackendsCommand::List { key, namespace, template, prefix, limit } => {
+            let mut query = BackendQuery::default();
+            (query.key, query.namespace, query.template, query.prefix) = (key, namespace, template, prefix);
+            let all = listing::newest_backends(client, query).await?;
+            let backends = listing::collect(stream::iter(all.into_iter().map(Ok)), limit.rows, out).await?;
             // Ages are counted in cluster time, which a listing does not tell.
             let now = match backends.is_empty() || out.json {
                 true => None,
-                false => client.cluster_info().await.ok().map(|info| info.cluster_time),
+                false => client.get_cluster().await.ok().map(|info| info.cluster_time),
             };
             listing::print(&backends, out, "no backends", &COLUMNS, |backend| row(backend, now))
         }
         BackendsCommand::Show { id } => {
             let info = find(client, &id).await?;
-            out.result(&info, &shown(&info))
+            out.result(&info, &shown(&info, &Clock::read(client, out).await.unwrap_or_default()))
         }
         BackendsCommand::Logs(args) => logs::run(client, args, out).await,
         BackendsCommand::Terminate { id, hard } => {
@@ -50,37 +51,37 @@ pub(crate) async fn run(client: &Client, command: BackendsCommand, out: &Out) ->
     }
 }
 
-async fn find(client: &Client, id: &str) -> Result<BackendRow, CliError> {
-    client.backend_with_template(id).await?.ok_or_else(|| {
+async fn find(client: &Client, id: &str) -> Result<BackendInfo, CliError> {
+    client.get_backend(id).await?.ok_or_else(|| {
         CliError::Failed(format!("there is no backend {}; `holdfast backends list` shows them", clean(id)))
     })
 }
 
-fn row(Extended { base: backend, more }: &BackendRow, now: Option<u64>) -> Vec<String> {
+fn row(backend: &BackendInfo, now: Option<u64>) -> Vec<String> {
     vec![
         backend.id.clone(),
-        key(&backend.key.namespace, &backend.key.name),
+        named(&backend.key),
         backend.drone.clone(),
         backend.status.to_string(),
         backend.address.map(|address| address.to_string()).unwrap_or_default(),
         backend.fencing_token.to_string(),
         now.map_or_else(|| "-".to_owned(), |now| duration(now.saturating_sub(backend.created_at))),
-        started_from(more),
+        started_from(backend.template.as_deref(), backend.template_version),
     ]
 }
 
-fn shown(Extended { base: backend, more }: &BackendRow) -> String {
+fn shown(backend: &BackendInfo, clock: &Clock) -> String {
     fields(&[
         ("id", backend.id.clone()),
-        ("key", key(&backend.key.namespace, &backend.key.name)),
+        ("key", named(&backend.key)),
         ("tag", clean(&backend.key.tag)),
-        ("template", started_from(more)),
+        ("template", started_from(backend.template.as_deref(), backend.template_version)),
         ("cluster", clean(&backend.cluster)),
         ("drone", backend.drone.clone()),
-        ("status", format!("{} since {}", backend.status, time(backend.status_at))),
+        ("status", format!("{} since {}", backend.status, clock.time(backend.status_at))),
         ("address", backend.address.map(|address| address.to_string()).unwrap_or_default()),
         ("fencing token", backend.fencing_token.to_string()),
-        ("created", time(backend.created_at)),
+        ("created", clock.time(backend.created_at)),
         (
             "ended by",
             backend.termination_kind.map(|kind| format!("{} termination", word(&kind))).unwrap_or_default(),

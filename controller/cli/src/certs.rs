@@ -3,8 +3,8 @@
 use crate::error::CliError;
 use crate::output::Out;
 use clap::Args;
-use holdfast_client::api::FieldError;
-use holdfast_client::api::address::check_host_port;
+use holdfast_api::FieldError;
+use holdfast_api::address::check_host_port;
 use holdfast_tls::authority::{Authority, Issued};
 use serde_json::json;
 use std::fs::{DirBuilder, OpenOptions};

@@ -1,14 +1,13 @@
 //! `holdfast cluster`.
 
 use crate::args::ClusterCommand;
-use crate::cluster_status::{self, TWO_VOTERS, leader_of};
+use crate::cluster_status::{self, leader_of};
 use crate::error::CliError;
 use crate::output::{Column, Out, table};
 use crate::progress;
-use holdfast_client::api::http::{
-    Checksum, ClusterInfo, DrainResult, InitCluster, InitOptions, MemberChangeResult, SetMember,
-};
-use holdfast_client::api::{ApiErrorKind, ControllerUrl};
+use holdfast_api::health::TWO_VOTERS;
+use holdfast_api::http::{Checksum, ClusterInfo, DrainResult, InitCluster, MemberChangeResult, SetMember};
+use holdfast_api::{ApiErrorKind, ControllerUrl};
 use holdfast_client::{Client, ClientError};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,11 +24,13 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     match command {
-        ClusterCommand::Status { watch } => cluster_status::run(client, urls, watch, out).await,
+        ClusterCommand::Status { watch, check } => cluster_status::run(client, urls, watch, check, out).await,
         ClusterCommand::Ready => ready(client, urls, out).await,
         ClusterCommand::Members => cluster_status::members(client, urls, out).await,
         ClusterCommand::Init { members, lease, max_ttl_ms } => {
-            init(client, urls, &InitOptions::new(InitCluster { members, lease }, max_ttl_ms), out).await
+            let mut request = InitCluster::new(members);
+            (request.lease, request.max_ttl_ms) = (lease, max_ttl_ms);
+            init(client, urls, &request, out).await
         }
         ClusterCommand::Add { id, peer_addr, wait, wait_timeout_ms } => {
             add(client, SetMember { id, peer_addr }, wait.then_some(wait_timeout_ms), out).await
@@ -48,7 +49,7 @@ pub(crate) async fn run(
             accept_checksum(client, Checksum { index, value }, out).await
         }
         ClusterCommand::FormatLevel { level: None } => {
-            let info = client.cluster_info().await?;
+            let info = client.get_cluster().await?;
             out.result(&info, &format_levels(&info))
         }
         ClusterCommand::FormatLevel { level: Some(level) } => {
@@ -81,12 +82,12 @@ fn format_levels(info: &ClusterInfo) -> String {
 async fn init(
     client: &Client,
     urls: &[ControllerUrl],
-    init: &InitOptions,
+    init: &InitCluster,
     out: &Out,
 ) -> Result<(), CliError> {
     let mut unreachable = None;
     for url in urls {
-        match client.init_with_at(url.as_str(), init).await {
+        match client.init_cluster_at(url.as_str(), init).await {
             Ok(formed) => {
                 let members: Vec<String> = formed
                     .members
@@ -105,8 +106,8 @@ async fn init(
                     )
                 };
                 if init.max_ttl_ms.is_some()
-                    && let Ok(view) = client.cluster_view_at(url.as_str()).await
-                    && view.info.lease.is_some()
+                    && let Ok(view) = client.get_cluster_at(url.as_str()).await
+                    && view.lease.is_some()
                     && view.max_ttl_ms != init.max_ttl_ms
                 {
                     return Err(CliError::Failed(format!(
@@ -182,7 +183,7 @@ async fn add(client: &Client, change: SetMember, wait_ms: Option<u64>, out: &Out
 async fn wait_for_vote(client: &Client, change: &SetMember, id: u64, until: Instant) -> Result<(), CliError> {
     let bar = progress::entries(&format!("member {id} is catching up"));
     loop {
-        let info = client.cluster_info().await?;
+        let info = client.get_cluster().await?;
         let member = info.members.iter().find(|member| member.id == id);
         let votes = match member.map(|member| member.role.as_str()) {
             // It can lead before its promotion has ended. A repeated request tells.
@@ -220,7 +221,7 @@ async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Resu
 }
 
 async fn transfer_leader(client: &Client, to: Option<u64>, out: &Out) -> Result<(), CliError> {
-    let info = client.cluster_info().await?;
+    let info = client.get_cluster().await?;
     let Some(url) = leader_of(&info).and_then(|leader| leader.url.clone()) else {
         return Err(CliError::Failed("no leader is known; try again in a few seconds".to_owned()));
     };

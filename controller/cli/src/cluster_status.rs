@@ -1,14 +1,16 @@
 //! `holdfast cluster status`: one screen that says first whether the cluster is healthy and, if it is not, what to do.
+//!
+//! The verdict is the controllers'. This program only adds what it alone can see from here.
 
 use crate::error::CliError;
-use crate::format::{clean, count, duration, time, yes_no};
-use crate::mount_bases;
+use crate::format::{clean, count, time, yes_no};
 use crate::output::{Column, Out, fields, table};
 use futures::future::join_all;
-use holdfast_client::api::ControllerUrl;
-use holdfast_client::api::http::{ChecksumAgreement, ClusterInfo, ClusterView, DroneInfo, MemberInfo};
-use holdfast_client::api::limits::LIST_LIMIT_MAX;
-use holdfast_client::{Client, DroneFilter, RequestOptions};
+use holdfast_api::health::{Finding, Health};
+use holdfast_api::http::{ChecksumAgreement, ClusterInfo, DroneInfo, MemberInfo};
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_api::{ApiErrorKind, ControllerUrl};
+use holdfast_client::{Client, ClientError, DroneFilter, RequestOptions};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::IsTerminal;
@@ -18,23 +20,13 @@ use std::time::Duration;
 const LEADER_MS_MAX: u64 = 3_000;
 /// How long one controller may take to answer how far it is, in milliseconds.
 const MEMBER_MS_MAX: u64 = 1_000;
-/// How long members may take to reach one that has just started. A missing link is a problem only if it lasts longer.
-const FIRST_CONTACT: Duration = Duration::from_secs(1);
 /// Time between two looks of `--watch`.
 const WATCH_EVERY: Duration = Duration::from_secs(2);
-/// A follower that lacks more log entries than this is worth a remark.
-const LAG_MAX: u64 = 10_000;
-/// Silent drones that are named.
-const DRONES_NAMED_MAX: usize = 5;
 /// Clears a terminal.
 const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 
-/// Said of a cluster of two voters.
-pub(crate) const TWO_VOTERS: &str = "a cluster of two voters tolerates no failure: it stops if either of them does. Add a third \
-                                     with `holdfast cluster add HOST:PORT`";
-
 /// What each member that has answered sees itself, by member id.
-type Views = BTreeMap<u64, ClusterView>;
+type Views = BTreeMap<u64, ClusterInfo>;
 
 const COLUMNS: [Column; 8] = [
     Column::Right("ID"),
@@ -51,7 +43,7 @@ const COLUMNS: [Column; 8] = [
 #[derive(Debug, Serialize)]
 struct Status {
     #[serde(flatten)]
-    view: ClusterView,
+    view: ClusterInfo,
     /// Whether a controller leads, so that keys can be acquired and renewed.
     serving: bool,
     /// Whether there is nothing to do.
@@ -71,11 +63,18 @@ pub(crate) async fn run(
     client: &Client,
     urls: &[ControllerUrl],
     watch: bool,
+    check: bool,
     out: &Out,
 ) -> Result<(), CliError> {
     if !watch {
         let status = look(client, urls).await?;
-        return out.result(&status, &shown(&status));
+        out.result(&status, &shown(&status))?;
+        return match status.problems.len() as u64 {
+            found @ 1.. if check => {
+                Err(CliError::Failed(format!("the cluster has {}", count(found, "problem"))))
+            }
+            _ => Ok(()),
+        };
     }
     if out.json {
         return Err(CliError::Usage(
@@ -100,38 +99,85 @@ pub(crate) async fn members(client: &Client, urls: &[ControllerUrl], out: &Out) 
     if let Some(url) = source {
         out.note(&format!("there is no leader; this is the last state that {url} knew"));
     }
-    let views = ask_members(client, urls, &mut view).await;
-    out.result(&view.info.members, &member_table(&view, &views))
+    let (views, _) = ask_members(client, urls, &mut view).await;
+    out.result(&view.members, &member_table(&view, &views))
 }
 
 async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
     let (mut view, source) = view(client, urls).await?;
-    let mut views = ask_members(client, urls, &mut view).await;
-    if source.is_none() && views.keys().any(|id| !not_reached_from(&views, *id).is_empty()) {
-        tokio::time::sleep(FIRST_CONTACT).await;
-        views = ask_members(client, urls, &mut view).await;
-    }
-    let drones = match source {
-        Some(_) => None,
-        None => first_drones(client).await,
+    let (views, answering) = ask_members(client, urls, &mut view).await;
+    let url = source.clone().or(answering).or_else(|| urls.first().map(ToString::to_string));
+    let (mut problems, mut notes) = match client.verdict_at(&url.unwrap_or_default()).await {
+        Ok(Health { problems, notes, .. }) => (problems, notes),
+        Err(error) => without_verdict(&view, &error),
     };
-    let problems = problems(&view, &views, source.as_deref(), drones.as_deref().unwrap_or_default());
-    let notes = (voters(&view.info).count() == 2).then(|| TWO_VOTERS.to_owned()).into_iter().collect();
-    Ok(Status {
-        serving: source.is_none(),
-        healthy: problems.is_empty(),
-        view,
-        problems,
-        notes,
-        views,
-        drones,
-    })
+    if let Some(url) = &source {
+        notes.push(Finding::new("stale", format!("below is the last state that {url} knew")));
+        if !problems.iter().any(is_no_leader) {
+            problems.insert(
+                0,
+                Finding::new("no_leader", "there is no leader, so no key can be acquired or renewed"),
+            );
+        }
+    }
+    let serving = !problems.iter().any(is_no_leader);
+    let mut problems: Vec<String> = problems.iter().map(Finding::to_string).collect();
+    add_seen_from_here(&mut problems, &view, &views);
+    let notes = notes.iter().map(Finding::to_string).collect();
+    let drones = if serving { first_drones(client).await } else { None };
+    Ok(Status { serving, healthy: problems.is_empty(), view, problems, notes, views, drones })
+}
+
+fn is_no_leader(problem: &Finding) -> bool {
+    problem.kind == "no_leader"
+}
+
+/// Problems and notes if the controller gives no verdict, as one of version 0.3 does during an upgrade.
+fn without_verdict(view: &ClusterInfo, error: &ClientError) -> (Vec<Finding>, Vec<Finding>) {
+    let compared = &view.checksum_agreement;
+    let mut problems = Vec::from_iter(
+        view.no_leader
+            .as_ref()
+            .map(|why| Finding::new("no_leader", format!("there is no leader: {}", why.detail))),
+    );
+    if agreement(compared).starts_with("DIFFER") || !compared.differing.is_empty() {
+        problems
+            .push(Finding::new("states_differ", format!("the replicas DIFFER at index {}", compared.index)));
+    }
+    if error.kind() == Some(ApiErrorKind::NotFound) {
+        let note = "this controller is older than version 0.4, so drones and kept keys are not checked";
+        return (problems, vec![Finding::new("controllers_only", note)]);
+    }
+    problems.push(Finding::new("no_verdict", format!("the controller has not checked the cluster: {error}")));
+    (problems, Vec::new())
+}
+
+/// Adds the members that do not respond here, and the reports of those that the judging controller could not ask.
+fn add_seen_from_here(problems: &mut Vec<String>, view: &ClusterInfo, views: &Views) {
+    for member @ MemberInfo { id, .. } in &view.members {
+        let is_said = |start: String| problems.iter().any(|problem| problem.starts_with(&start));
+        if let Some(problem) =
+            itself(views, *id).and_then(|own| own.problem.as_ref()).or(member.problem.as_ref())
+        {
+            if !is_said(format!("member {id}: {problem}")) {
+                problems.push(format!("member {id}: {problem}"));
+            }
+        } else if !views.contains_key(id)
+            && !is_said(format!("member {id} does not"))
+            && !is_said(format!("member {id}:"))
+        {
+            let at = member.url.as_ref().unwrap_or(&member.peer_addr);
+            problems.push(format!(
+                "member {id} does not respond at {at}: check that it is running, its --advertise-url, and the network from here"
+            ));
+        }
+    }
 }
 
 /// The first page of the drones; `None` if they cannot be listed.
-pub(crate) async fn first_drones(client: &Client) -> Option<Vec<DroneInfo>> {
+async fn first_drones(client: &Client) -> Option<Vec<DroneInfo>> {
     let filter = DroneFilter { cluster: None, page_rows: Some(LIST_LIMIT_MAX) };
-    brief(client).drones_page(&filter, None).await.ok().map(|page| page.drones)
+    brief(client).list_drones_page(&filter, None).await.ok().map(|page| page.drones)
 }
 
 fn brief(client: &Client) -> Client {
@@ -144,14 +190,14 @@ fn brief(client: &Client) -> Client {
 }
 
 /// The leader's view. Without a leader, the view of the first controller that answers, which may be old, and its URL.
-async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterView, Option<String>), CliError> {
-    let error = match brief(client).cluster_view().await {
+async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, Option<String>), CliError> {
+    let error = match brief(client).get_cluster().await {
         Ok(view) => return Ok((view, None)),
         Err(error) => error,
     };
     let one = client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
     for url in urls {
-        if let Ok(view) = one.cluster_view_at(url.as_str()).await {
+        if let Ok(view) = one.get_cluster_at(url.as_str()).await {
             return Ok((view, Some(url.to_string())));
         }
     }
@@ -159,42 +205,49 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterView, O
 }
 
 /// Asks each member for its own view, and fills in what only the member itself knows. Round trips become those of the leader.
-async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterView) -> Views {
+/// Also returns the URL at which the controller that gave `view` has responded.
+async fn ask_members(
+    client: &Client,
+    urls: &[ControllerUrl],
+    view: &mut ClusterInfo,
+) -> (Views, Option<String>) {
     let client =
         client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
-    let info = &mut view.info;
     let mut asked: BTreeSet<(String, Option<u64>)> =
-        info.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
+        view.members.iter().filter_map(|member| Some((member.url.clone()?, Some(member.id)))).collect();
     // A controller knows the URLs only of the members that it has reached since it started, and a URL may have changed.
     let is_listed =
-        |url: &&ControllerUrl| info.members.iter().any(|member| member.url.as_deref() == Some(url.as_str()));
+        |url: &&ControllerUrl| view.members.iter().any(|member| member.url.as_deref() == Some(url.as_str()));
     asked.extend(urls.iter().filter(|url| !is_listed(url)).map(|url| (url.as_str().to_owned(), None)));
     let answers = join_all(asked.iter().map(async |(url, id)| {
-        let own = client.cluster_view_at(url).await.ok()?;
-        Some((own.answered_by.or(*id)?, own))
+        let own = client.get_cluster_at(url).await.ok()?;
+        Some((own.answered_by.or(*id)?, own, url.clone()))
     }));
     // A removed controller, or one of another cluster, may still answer.
-    let is_member = |(id, own): &(u64, ClusterView)| {
-        may_be_one_cluster(&own.info, info) && info.members.iter().any(|member| member.id == *id)
+    let is_member = |(id, own, _): &(u64, ClusterInfo, String)| {
+        may_be_one_cluster(own, view) && view.members.iter().any(|member| member.id == *id)
     };
-    let views: Views = answers.await.into_iter().flatten().filter(is_member).collect();
-    for member in &mut info.members {
+    let answers: Vec<_> = answers.await.into_iter().flatten().filter(is_member).collect();
+    let answering =
+        answers.iter().find(|(id, ..)| Some(*id) == view.answered_by).map(|(.., url)| url.clone());
+    let views: Views = answers.into_iter().map(|(id, own, _)| (id, own)).collect();
+    for member in &mut view.members {
         if let Some(own) = itself(&views, member.id) {
             member.applied = member.applied.or(own.applied);
             member.url = member.url.take().or_else(|| own.url.clone());
         }
     }
     // Only now: a follower does not know how far the leader is.
-    let leader_applied = leader_of(info).and_then(|leader| leader.applied);
-    for member in &mut info.members {
+    let leader_applied = leader_of(view).and_then(|leader| leader.applied);
+    for member in &mut view.members {
         if member.lag.is_none() {
             member.lag = leader_applied.zip(member.applied).map(|(leader, own)| leader.saturating_sub(own));
         }
     }
-    if let Some(leader) = info.leader.and_then(|id| views.get(&id)).filter(|_| view.no_leader.is_none()) {
+    if let Some(leader) = view.leader.and_then(|id| views.get(&id)).filter(|_| view.no_leader.is_none()) {
         (view.answered_by, view.round_trips) = (leader.answered_by, leader.round_trips.clone());
     }
-    views
+    (views, answering)
 }
 
 /// A replica that has just joined knows no cluster id yet, nor does one that was killed just after the init.
@@ -206,199 +259,44 @@ pub(crate) fn leader_of(info: &ClusterInfo) -> Option<&MemberInfo> {
     info.members.iter().find(|member| Some(member.id) == info.leader)
 }
 
-fn voters(info: &ClusterInfo) -> impl Iterator<Item = u64> {
-    info.members.iter().filter(|member| member.role != "learner").map(|member| member.id)
-}
-
 /// What a member says of itself.
 fn itself(views: &Views, id: u64) -> Option<&MemberInfo> {
-    views.get(&id)?.info.members.iter().find(|member| member.id == id)
+    views.get(&id)?.members.iter().find(|member| member.id == id)
 }
 
-/// The one problem that a member reports of itself: its recorded peer address does not lead to it.
-fn address_problem(views: &Views, id: u64) -> Option<&String> {
-    itself(views, id)?.problem.as_ref()
-}
-
-fn round_trip_ms(from: &ClusterView, to: u64) -> Option<f64> {
+fn round_trip_ms(from: &ClusterInfo, to: u64) -> Option<f64> {
     from.round_trips.iter().find(|trip| trip.member == to).map(|trip| trip.ms)
-}
-
-/// Whether a member answers this program or another member.
-fn is_running(views: &Views, id: u64) -> bool {
-    views.contains_key(&id) || views.values().any(|from| round_trip_ms(from, id).is_some())
-}
-
-/// The members that measure round trips and have none to member `id`. Each of them has at least the one to itself.
-fn not_reached_from(views: &Views, id: u64) -> Vec<u64> {
-    let misses = |from: &ClusterView| !from.round_trips.is_empty() && round_trip_ms(from, id).is_none();
-    views.iter().filter(|(_, from)| misses(from)).map(|(from, _)| *from).collect()
-}
-
-/// `member 2`, or `members 2, 3`.
-fn named(ids: &[u64]) -> String {
-    let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
-    format!("member{} {list}", if ids.len() == 1 { "" } else { "s" })
-}
-
-/// Why no controller leads, and what to do. `view` is that of the controller at `url`.
-fn without_leader(view: &ClusterView, views: &Views, url: &str) -> Vec<String> {
-    let running: Vec<u64> = voters(&view.info).filter(|id| is_running(views, *id)).collect();
-    let moved: Vec<u64> =
-        running.iter().copied().filter(|id| address_problem(views, *id).is_some()).collect();
-    let voters = voters(&view.info).count();
-    let (answering, needed) = (running.len(), voters / 2 + 1);
-    let next = match view.no_leader.as_ref().map(|why| why.cause.as_str()) {
-        _ if !moved.is_empty() && answering - moved.len() < needed => format!(
-            "the peer address of {} has changed. Make the recorded addresses work again, then use `holdfast cluster move`: see \
-             \"All addresses have changed\" in the manual",
-            named(&moved)
-        ),
-        _ if answering < needed => {
-            "start the others; if their disks are lost, restore a backup (`holdfast snapshot restore`)"
-                .to_owned()
-        }
-        Some("no_majority") => {
-            "they are running, but cannot reach each other. Check the network between their peer addresses"
-                .to_owned()
-        }
-        Some("slow_majority") => {
-            "they respond to each other too slowly. Check their network and their load".to_owned()
-        }
-        _ => "an election may be in progress: check again in a few seconds, then read the controllers' logs"
-            .to_owned(),
-    };
-    let summary = format!(
-        "there is no leader, so no key can be acquired or renewed, and no member can be added, moved or removed. {answering} \
-         of {voters} voters respond, {needed} are needed: {next}. Below is the last state that {url} knew"
-    );
-    let reasons = views.values().filter_map(|own| Some(own.no_leader.as_ref()?.detail.clone()));
-    [summary].into_iter().chain(reasons).collect()
-}
-
-/// What is wrong with a member, if anything. Only a cluster that `is_serving` can replace one.
-fn member_problem(member: &MemberInfo, views: &Views, is_serving: bool) -> Option<String> {
-    let (id, peer_addr) = (member.id, &member.peer_addr);
-    let at = member.url.as_ref().unwrap_or(peer_addr);
-    if let Some(problem) = address_problem(views, id) {
-        let next =
-            if is_serving { format!(": use `holdfast cluster move {id} HOST:PORT`") } else { String::new() };
-        return Some(format!("member {id}: {problem}{next}"));
-    }
-    if let Some(problem) = &member.problem {
-        return Some(format!("member {id}: {problem}"));
-    }
-    if !views.contains_key(&id) {
-        let next = match (is_running(views, id), is_serving) {
-            (true, _) => {
-                "it responds to other members, so check its --advertise-url and the network from here"
-                    .to_owned()
-            }
-            (false, false) => "start it".to_owned(),
-            (false, true) => format!(
-                "start it, or replace it with `holdfast cluster remove {id}` and `holdfast cluster add HOST:PORT`"
-            ),
-        };
-        return Some(format!("member {id} does not respond at {at}: {next}"));
-    }
-    let cut_off = not_reached_from(views, id);
-    if !cut_off.is_empty() {
-        return Some(format!(
-            "member {id} is running, but is unreachable at {peer_addr} from {}: check that address and the network",
-            named(&cut_off)
-        ));
-    }
-    let lag = member.lag.filter(|lag| *lag >= LAG_MAX)?;
-    Some(format!("member {id} is {lag} log entries behind: if this number does not fall, check its disk"))
-}
-
-/// What is wrong, and what to do about it; the worst first. `stale_from` is the controller whose old view `view` is, if no one
-/// leads.
-fn problems(
-    view: &ClusterView,
-    views: &Views,
-    stale_from: Option<&str>,
-    drones: &[DroneInfo],
-) -> Vec<String> {
-    let mut problems = stale_from.map(|url| without_leader(view, views, url)).unwrap_or_default();
-    problems.extend(disagreement(&view.info.checksum_agreement));
-    problems.extend(
-        view.info.members.iter().filter_map(|member| member_problem(member, views, stale_from.is_none())),
-    );
-    let silent =
-        |drone: &&DroneInfo| !drone.ready && !drone.draining && !drone.lost && drone.backend_count > 0;
-    for drone in drones.iter().filter(silent).take(DRONES_NAMED_MAX) {
-        let heard = drone
-            .last_heartbeat_age_ms
-            .map_or("never heard from".to_owned(), |ms| format!("last heard from {} ago", duration(ms)));
-        problems.push(format!(
-            "drone {} has {} and was {heard}: its keys are free when they expire. If its machine is dead, \
-             `holdfast drones lost {}` frees them now",
-            drone.name,
-            count(drone.backend_count, "backend"),
-            drone.name,
-        ));
-    }
-    problems.extend(mount_bases::problems(drones));
-    problems
-}
-
-/// What to do if the controllers' states differ.
-fn disagreement(of: &ChecksumAgreement) -> Option<String> {
-    let index = of.index;
-    let values = || {
-        let each = of.values.iter().map(|of| format!("member {} has {}", of.member, of.value));
-        each.collect::<Vec<_>>().join(", ")
-    };
-    match of.state.as_str() {
-        "split" => Some(format!(
-            "the replicas DIFFER at index {index}, no key can be acquired: {}; decide with `holdfast cluster accept-checksum {index} CHECKSUM`",
-            values()
-        )),
-        "undecided" => {
-            Some(format!("the replicas DIFFER at index {index}, waiting for a majority: {}", values()))
-        }
-        "minority" => Some(format!("WRONG STATE here at index {index}: this controller is stopping")),
-        _ if of.differing.is_empty() => None,
-        _ => {
-            let ids = of.differing.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
-            Some(format!(
-                "WRONG STATE on member {ids}: remove it, empty its data directory, and add it again"
-            ))
-        }
-    }
 }
 
 fn shown(status: &Status) -> String {
     let Status { view, problems, notes, views, drones, .. } = status;
-    let info = &view.info;
     let verdict = match (status.serving, status.healthy) {
         (false, _) => "NOT SERVING",
         (true, false) => "NOT HEALTHY",
         (true, true) => "healthy",
     };
     let problems: String = problems.iter().map(|problem| format!("\n- {}", clean(problem))).collect();
-    let notes: String = notes.iter().map(|note| format!("\nnote: {note}")).collect();
-    let measured_by = view.answered_by.filter(|_| info.members.len() > 1);
+    let notes: String = notes.iter().map(|note| format!("\nnote: {}", clean(note))).collect();
+    let measured_by = view.answered_by.filter(|_| view.members.len() > 1);
     let head = fields(&[
-        ("cluster", info.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
+        ("cluster", view.cluster_id.clone().unwrap_or_else(|| "not formed yet".to_owned())),
         (
             "leader",
             match (
-                info.leader.filter(|_| view.no_leader.is_none()),
-                leader_of(info).and_then(|leader| leader.url.as_deref()),
+                view.leader.filter(|_| view.no_leader.is_none()),
+                leader_of(view).and_then(|leader| leader.url.as_deref()),
             ) {
                 (Some(id), Some(url)) => format!("{id} at {url}"),
                 (Some(id), None) => id.to_string(),
                 (None, _) => "none".to_owned(),
             },
         ),
-        ("term", info.term.to_string()),
-        ("cluster time", time(info.cluster_time)),
-        ("lease", info.lease.map(|lease| lease.to_string()).unwrap_or_default()),
+        ("term", view.term.to_string()),
+        ("cluster time", time(view.cluster_time)),
+        ("lease", view.lease.map(|lease| lease.to_string()).unwrap_or_default()),
         ("max ttl", view.max_ttl_ms.map(crate::format::duration).unwrap_or_default()),
-        ("checksum", format!("{} at index {}", info.checksum.value, info.checksum.index)),
-        ("replicas", agreement(&info.checksum_agreement)),
+        ("checksum", format!("{} at index {}", view.checksum.value, view.checksum.index)),
+        ("replicas", agreement(&view.checksum_agreement)),
         ("drones", drones.as_deref().map(drone_counts).unwrap_or_default()),
         ("round trips", measured_by.map(|id| format!("from member {id}")).unwrap_or_default()),
     ]);
@@ -422,10 +320,9 @@ fn drone_counts(drones: &[DroneInfo]) -> String {
     format!("{ready} of {}{more} ready, {backends}{more} backends", drones.len())
 }
 
-fn member_table(view: &ClusterView, views: &Views) -> String {
+fn member_table(view: &ClusterInfo, views: &Views) -> String {
     let number = |n: Option<u64>| n.map_or_else(|| "-".to_owned(), |n| n.to_string());
     let rows: Vec<Vec<String>> = view
-        .info
         .members
         .iter()
         .map(|member| {
@@ -451,7 +348,7 @@ fn member_table(view: &ClusterView, views: &Views) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_client::api::http::{NoLeaderReason, RoundTrip};
+    use holdfast_api::http::RoundTrip;
     use serde_json::json;
 
     fn cluster(roles: &[&str]) -> ClusterInfo {
@@ -473,31 +370,15 @@ mod tests {
 
     /// The views of the members that answer. None of them measures round trips.
     fn views(info: &ClusterInfo, answers: &[bool]) -> Views {
-        (1..).zip(answers).filter(|(_, answers)| **answers).map(|(id, _)| (id, info.clone().into())).collect()
-    }
-
-    fn said(info: &ClusterInfo, answers: &[bool], stale_from: Option<&str>) -> String {
-        problems(&info.clone().into(), &views(info, answers), stale_from, &[]).join("\n")
-    }
-
-    /// The views of members 1, 2, … that each reach these members, 70 ms away.
-    fn measured(info: &ClusterInfo, reached: &[&[u64]]) -> Views {
-        let view = |(id, reached): (u64, &&[u64])| {
-            let mut view = ClusterView::from(info.clone());
-            view.answered_by = Some(id);
-            view.round_trips = reached.iter().map(|member| RoundTrip { member: *member, ms: 70.0 }).collect();
-            (id, view)
-        };
-        (1..).zip(reached).map(view).collect()
+        (1..).zip(answers).filter(|(_, answers)| **answers).map(|(id, _)| (id, info.clone())).collect()
     }
 
     #[test]
     fn a_cluster_is_healthy_if_there_is_nothing_to_do() {
         let info = cluster(&["leader", "follower", "learner"]);
-        assert_eq!(said(&info, &[true; 3], None), "");
         let status = Status {
             views: views(&info, &[true; 3]),
-            view: info.into(),
+            view: info,
             serving: true,
             healthy: true,
             problems: Vec::new(),
@@ -509,74 +390,18 @@ mod tests {
     }
 
     #[test]
-    fn a_broken_link_is_named_and_a_running_member_is_not_replaced() {
+    fn a_member_that_does_not_respond_here_is_named_once() {
         let info = cluster(&["leader", "follower", "follower"]);
-        let views = measured(&info, &[&[1, 2, 3], &[2, 3]]);
-        let found = problems(&views[&1], &views, None, &[]);
-        assert!(
-            found[0].starts_with("member 1 is running, but is unreachable at p:1 from member 2:"),
-            "{found:?}"
-        );
-        assert!(
-            found[1].starts_with("member 3 does not respond at http://c3: it responds to other"),
-            "{found:?}"
-        );
-        assert_eq!(found.len(), 2);
-        assert!(member_table(&views[&2], &views).ends_with("no        70.0ms"));
+        let mut problems = vec!["member 2 does not respond to the leader".to_owned()];
+        add_seen_from_here(&mut problems, &info, &views(&info, &[true, false, false]));
+        assert_eq!(problems.len(), 2, "{problems:?}");
+        assert!(problems[1].starts_with("member 3 does not respond at http://c3: check"), "{problems:?}");
     }
 
     #[test]
-    fn each_cause_of_a_missing_leader_has_its_own_advice() {
-        let info = cluster(&["unknown"; 3]);
-        for (cause, advice) in [
-            ("no_majority", "cannot reach each other"),
-            ("slow_majority", "too slowly"),
-            ("electing", "an election"),
-        ] {
-            let mut views = measured(&info, &[&[1], &[2]]);
-            let why = NoLeaderReason { cause: cause.to_owned(), detail: "the detail".to_owned() };
-            views.get_mut(&1).unwrap().no_leader = Some(why);
-            let found = problems(&views[&1], &views, Some("http://c1"), &[]);
-            assert!(found[0].contains(advice), "{found:?}");
-            assert_eq!(found[1], "the detail");
-            assert!(!found.concat().contains("cluster remove"), "{found:?}");
-        }
-    }
-
-    #[test]
-    fn each_problem_names_the_next_step() {
-        let mut info = cluster(&["leader", "follower", "follower"]);
-        let silent = said(&info, &[true, true, false], None);
-        assert!(silent.contains("member 3 does not respond at http://c3: start it, or"), "{silent}");
-        info.members[1].lag = Some(LAG_MAX);
-        assert!(said(&info, &[true; 3], None).contains("member 2 is 10000 log entries behind"));
-        info.checksum_agreement.differing = vec![2];
-        assert!(said(&info, &[true; 3], None).starts_with("WRONG STATE on member 2: remove it"));
-    }
-
-    #[test]
-    fn without_a_leader_it_says_whether_enough_voters_answer() {
-        let info = cluster(&["unknown", "unknown", "unknown", "learner"]);
-        let few = said(&info, &[true, false, false, true], Some("http://c1"));
-        assert!(few.contains("1 of 3 voters respond, 2 are needed: start the others"), "{few}");
-        let enough = said(&info, &[true, true, false, true], Some("http://c1"));
-        assert!(
-            enough.contains("2 of 3 voters respond, 2 are needed: an election may be in progress"),
-            "{enough}"
-        );
-    }
-
-    #[test]
-    fn a_silent_drone_with_backends_is_a_problem() {
-        let drone = |backends: u64, ready: bool| -> DroneInfo {
-            serde_json::from_value(json!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": ready,
-                "draining": false, "backend_count": backends, "last_heartbeat_age_ms": 40_000, "version": "1"}))
-            .unwrap()
-        };
-        let info = cluster(&["leader"]);
-        let found = |drone| problems(&info.clone().into(), &views(&info, &[true]), None, &[drone]);
-        assert!(found(drone(0, false)).is_empty() && found(drone(3, true)).is_empty());
-        let silent = found(drone(3, false)).concat();
-        assert!(silent.starts_with("drone dr-a has 3 backends and was last heard from 40s ago"), "{silent}");
+    fn the_table_shows_the_round_trip_to_a_member_that_does_not_respond_here() {
+        let mut info = cluster(&["leader", "follower"]);
+        (info.answered_by, info.round_trips) = (Some(1), vec![RoundTrip { member: 2, ms: 70.0 }]);
+        assert!(member_table(&info, &views(&info, &[true, false])).ends_with("no        70.0ms"));
     }
 }

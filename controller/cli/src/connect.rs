@@ -1,14 +1,14 @@
 //! `holdfast connect`.
 
 use crate::args::ConnectArgs;
+use crate::clock::Clock;
 use crate::error::CliError;
-use crate::format::{clean, duration, exit, key, time, word, yes_no};
+use crate::format::{clean, duration, exit, named, word, yes_no};
 use crate::output::{Out, fields};
 use futures::{Stream, TryStreamExt};
-use holdfast_client::api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse, Connected};
-use holdfast_client::api::{BackendStatus, KeyConfig};
+use holdfast_api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse};
+use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
-use std::net::SocketAddr;
 use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -17,43 +17,35 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
     let request = request(&args)?;
     let client = client
         .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
-    let options = args
-        .spawn
-        .options()
-        .with_token_ttl_ms(args.token_ttl_ms)
-        .with_template(args.template)
-        .with_key_url_ttl_ms(args.key_url_ttl_ms);
-    let mut response = client.connect_with(&request, &options).await?;
-    if let Some((asked_ms, ttl_ms)) =
-        options.ttl_ms().zip(response.ttl_ms).filter(|(asked, got)| asked != got)
-    {
-        let why =
-            if response.backend.spawned { "the cluster's longest" } else { "the one it was acquired with" };
+    let mut response = client.connect_to(&request).await?;
+    let asked_ms = request.spawn_config.and_then(|config| config.ttl_ms);
+    if let Some((asked_ms, ttl_ms)) = asked_ms.zip(response.ttl_ms).filter(|(asked, got)| asked != got) {
+        let why = if response.spawned { "the cluster's longest" } else { "the one it was acquired with" };
         out.note(&format!("the key's ttl is {}, {why}, and not {}", duration(ttl_ms), duration(asked_ms)));
     }
-    if !args.wait {
-        return out.result(&response, &shown(&response, response.backend.address));
-    }
+    let clock = match response.key_url_expires_at {
+        Some(_) => Clock::read(&client, out).await.unwrap_or_default(),
+        None => Clock::default(),
+    };
     if !out.json {
-        out.text(&shown(&response, None))?;
+        out.text(&shown(&response, &clock))?;
     }
-    let end = wait(&client, &mut response.backend, Duration::from_millis(args.wait_timeout_ms), out).await;
-    match (&end, response.backend.address) {
-        // Also if the backend did not get ready.
-        _ if out.json => out.json(&response)?,
-        (Ok(()), Some(address)) => out.text(&address_line(address))?,
-        _ => {}
-    }
+    let end = match args.wait {
+        true => wait(&client, &mut response, Duration::from_millis(args.wait_timeout_ms), out).await,
+        false => Ok(()),
+    };
+    // Also if the backend did not get ready.
+    out.result(&response, &status_lines(&response))?;
     end
 }
 
 fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
     let spawn_config = args.spawn.config(&args.pool)?;
-    let named = !args.namespace.is_empty() || !args.tag.is_empty();
+    let needs_name = !args.namespace.is_empty() || !args.tag.is_empty();
     let key = match &args.key {
         Some(name) => Some(name.clone()),
         // The service chooses a name only for a key without namespace and tag.
-        None if named => Some(format!("lk-{:032x}", rand::random::<u128>())),
+        None if needs_name => Some(format!("lk-{:032x}", rand::random::<u128>())),
         None => None,
     };
     if args.key_url_ttl_ms.is_some() && args.template.is_none() {
@@ -70,40 +62,41 @@ fn request(args: &ConnectArgs) -> Result<ConnectRequest, CliError> {
             return Err(CliError::Usage("--pool needs an --image or -- COMMAND to start".to_owned()));
         }
     }
-    Ok(ConnectRequest {
-        key: key.map(|name| KeyConfig { name, namespace: args.namespace.clone(), tag: args.tag.clone() }),
-        spawn_config,
-        user: args.user.clone(),
-        auth: args.auth.clone().unwrap_or_default(),
-        wait_ms: args.wait_for_key_ms,
-    })
+    let mut request = ConnectRequest::default().with_auth(args.auth.clone().unwrap_or_default());
+    request.key =
+        key.map(|name| KeyConfig { name, namespace: args.namespace.clone(), tag: args.tag.clone() });
+    request.spawn_config = spawn_config;
+    request.user.clone_from(&args.user);
+    request.template.clone_from(&args.template);
+    request.wait_ms = args.wait_for_key_ms;
+    request.token_ttl_ms = args.token_ttl_ms;
+    request.key_url_ttl_ms = args.key_url_ttl_ms;
+    Ok(request)
 }
 
-fn shown(connected: &Connected, address: Option<SocketAddr>) -> String {
-    let response = &connected.backend;
+fn shown(response: &ConnectResponse, clock: &Clock) -> String {
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
     fields(&[
         ("backend", response.backend_id.clone()),
         ("spawned", yes_no(response.spawned)),
-        ("status", response.status.to_string()),
-        ("key", key(&response.key.namespace, &response.key.name)),
+        ("key", named(&response.key)),
         ("tag", clean(&response.key.tag)),
-        ("template", text(&connected.template)),
+        ("template", text(&response.template)),
         ("fencing token", response.fencing_token.to_string()),
         ("token", response.token.clone()),
         ("secret token", text(&response.secret_token)),
         ("url", clean(&response.url)),
-        ("key url", text(&connected.key_url)),
-        ("key url until", connected.key_url_expires_at.map(time).unwrap_or_default()),
+        ("key url", text(&response.key_url)),
+        ("key url until", response.key_url_expires_at.map(|at| clock.time(at)).unwrap_or_default()),
         ("status url", clean(&response.status_url)),
         ("drone", text(&response.drone)),
-        ("address", address.map(|address| address.to_string()).unwrap_or_default()),
     ])
 }
 
-/// Aligned with the fields that were printed before.
-fn address_line(address: SocketAddr) -> String {
-    format!("{:13}  {address}", "address")
+/// What `--wait` changes, aligned with the fields that were printed before.
+fn status_lines(response: &ConnectResponse) -> String {
+    let address = response.address.map(|address| format!("\n{:13}  {address}", "address"));
+    format!("{:13}  {}{}", "status", response.status, address.unwrap_or_default())
 }
 
 /// Waits until the backend is ready, and updates its status and address in `response`.
@@ -121,7 +114,7 @@ async fn wait(
     match timeout(limit, follow(client, stream, response, out)).await {
         Ok(end) => end,
         Err(_) => Err(CliError::Failed(format!(
-            "{} is not ready after {}; it is {}. Wait longer with --wait-timeout",
+            "{0} is not ready after {1}; it is {2}. Wait longer with --wait-timeout, or see `holdfast backends logs {0}`",
             response.backend_id,
             duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX)),
             response.status
@@ -144,14 +137,14 @@ async fn follow(
         match message.status {
             BackendStatus::Terminated => {
                 return Err(CliError::Failed(format!(
-                    "{} terminated before it was ready: {}",
+                    "{0} terminated before it was ready: {1}; see `holdfast backends logs {0}`",
                     response.backend_id,
                     described(&message)
                 )));
             }
             // The stream does not tell the address. If the backend is ending by now it has none, and the stream continues.
             BackendStatus::Ready => {
-                if let Some(info) = client.backend(&response.backend_id).await?
+                if let Some(info) = client.get_backend(&response.backend_id).await?
                     && let Some(address) = info.address
                 {
                     response.address = Some(address);
@@ -193,7 +186,7 @@ mod tests {
     use crate::args::{Cli, Command};
     use crate::spawn_args::seconds;
     use clap::Parser;
-    use holdfast_client::api::{TerminationKind, TerminationReason};
+    use holdfast_api::{TerminationKind, TerminationReason};
     use serde_json::json;
 
     fn arguments(argv: &[&str]) -> Result<ConnectArgs, CliError> {
@@ -216,7 +209,7 @@ mod tests {
         std::fs::write(&auth, "me:s:? \n").unwrap();
         let spawn = |flags: String| {
             let args = arguments(&flags.split_whitespace().collect::<Vec<_>>()).unwrap();
-            args.spawn.options().body(&request(&args).unwrap()).unwrap()["spawn_config"].take()
+            json!(request(&args).unwrap().spawn_config)
         };
         let process = spawn(format!(
             "--env A=1 --env-file {} --label gpu=a --grace 5s --ready /up --ready-timeout 1m --live /ok --live-every 2s \

@@ -1,25 +1,22 @@
 //! `holdfast doctor`: what would go wrong with controllers, drones or clients on this machine, before it does.
 
-use crate::cluster_status::first_drones;
 use crate::error::CliError;
 use crate::format::count;
-use crate::mount_bases;
 use crate::output::{Column, Out, table};
 use crate::programs::beside_this;
 use clap::Args;
 use futures::future::join_all;
-use holdfast_client::api::Build;
-use holdfast_client::api::ControllerUrl;
-use holdfast_client::api::http::ClusterInfo;
-use holdfast_client::api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
+use holdfast_api::Build;
+use holdfast_api::ControllerUrl;
+use holdfast_api::boot_clock::since_boot;
+use holdfast_api::http::ClusterInfo;
+use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_client::{Client, ClientError, RequestOptions};
-use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 /// How long one controller may take to answer.
@@ -97,12 +94,13 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
     });
     let asked = join_all(urls.iter().map(async |url| {
         let begun = Instant::now();
-        (url, brief.cluster_info_at(url.as_str()).await, begun.elapsed())
+        (url, brief.get_cluster_at(url.as_str()).await, begun.elapsed())
     }))
     .await;
     let mut findings: Vec<Finding> =
         asked.iter().map(|(url, answer, took)| controller(url.as_str(), answer, *took)).collect();
-    let Some(info) = asked.iter().find_map(|(_, answer, _)| answer.as_ref().ok()) else {
+    let Some((url, info)) = asked.iter().find_map(|(url, answer, _)| Some((url, answer.as_ref().ok()?)))
+    else {
         for finding in &mut findings {
             finding.grade = Grade::Fail;
         }
@@ -111,8 +109,9 @@ async fn cluster(client: &Client, urls: &[ControllerUrl]) -> Vec<Finding> {
     findings.push(versions(info, Build::current().version));
     findings.extend(peers(info).await);
     findings.extend(clock(client).await);
-    let unshared = mount_bases::problems(&first_drones(client).await.unwrap_or_default());
-    findings.extend(unshared.into_iter().map(|says| finding("mount base", Grade::Warn, says)));
+    let problems = client.verdict_at(url.as_str()).await.map(|health| health.problems).unwrap_or_default();
+    let unshared = problems.iter().filter(|problem| problem.kind == "separate_mount_bases");
+    findings.extend(unshared.map(|problem| finding("mount base", Grade::Warn, problem.to_string())));
     findings
 }
 
@@ -149,7 +148,7 @@ fn versions(info: &ClusterInfo, own: &str) -> Finding {
 /// Whether a controller on this machine could talk to the others.
 async fn peers(info: &ClusterInfo) -> Vec<Finding> {
     let tried = join_all(info.members.iter().map(async |member| {
-        let connected = timeout(ANSWER_MAX, TcpStream::connect(&member.peer_addr)).await;
+        let connected = timeout(ANSWER_MAX, holdfast_resolver::connect(&member.peer_addr)).await;
         let problem = match connected {
             Ok(Ok(_)) => return None,
             Ok(Err(error)) => error.to_string(),
@@ -164,16 +163,12 @@ async fn peers(info: &ClusterInfo) -> Vec<Finding> {
     tried.await.into_iter().flatten().collect()
 }
 
-fn boot_clock() -> Option<Duration> {
-    clock_gettime(ClockId::CLOCK_BOOTTIME).ok().map(Duration::from)
-}
-
 /// How fast this machine's clock runs, compared with that of the leader.
 async fn clock(client: &Client) -> Option<Finding> {
     let look = async || {
-        let before = boot_clock()?;
-        let cluster_ms = client.cluster_info().await.ok()?.cluster_time;
-        let after = boot_clock()?;
+        let before = since_boot();
+        let cluster_ms = client.get_cluster().await.ok()?.cluster_time;
+        let after = since_boot();
         Some((cluster_ms, (before + after) / 2, after - before))
     };
     let (from_ms, from, took) = look().await?;

@@ -6,9 +6,9 @@ use crate::format::{clean, count, duration};
 use crate::listing;
 use crate::output::{Column, Out};
 use futures::TryStreamExt;
-use holdfast_client::api::http::{DrainRequest, DrainResult, DroneInfo, LostRequest};
-use holdfast_client::api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
-use holdfast_client::api::limits::LIST_LIMIT_MAX;
+use holdfast_api::http::{DrainRequest, DrainResult, DroneInfo, LostRequest};
+use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
+use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_client::{Client, DroneFilter};
 use std::io::IsTerminal;
 use std::time::{Duration, Instant};
@@ -19,22 +19,24 @@ const POLL: Duration = Duration::from_millis(500);
 /// A drone that was heard of within this time is alive, in milliseconds. Drones send a heartbeat every 1.5 s.
 const SILENT_MS: u64 = 5_000;
 
-const COLUMNS: [Column; 8] = [
+const COLUMNS: [Column; 10] = [
     Column::Left("NAME"),
     Column::Left("CLUSTER"),
     Column::Maybe("POOL"),
     Column::Left("STATE"),
     Column::Right("BACKENDS"),
+    Column::Maybe("MEMORY"),
     Column::Right("HEARD"),
     Column::Maybe("CLOCK"),
     Column::Left("VERSION"),
+    Column::Maybe("REMARKS"),
 ];
 
 pub(crate) async fn run(client: &Client, command: DronesCommand, out: &Out) -> Result<(), CliError> {
     match command {
         DronesCommand::List { cluster, limit } => {
             let filter = DroneFilter { cluster, page_rows: listing::page_rows(limit.rows) };
-            let drones = listing::collect(client.drones(filter), limit.rows, out).await?;
+            let drones = listing::collect(client.list_drones(filter), limit.rows, out).await?;
             listing::print(&drones, out, "no drones", &COLUMNS, row)
         }
         DronesCommand::Drain(args) => drain(client, args, out).await,
@@ -62,8 +64,8 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     let drone = find(client, &name, cluster).await?;
     note_kept_keys(client, &drone.cluster, &name, "as soon as it is declared lost", out).await;
     if !yes {
-        let cluster = client.cluster_view().await?;
-        let ceiling_ms = cluster.max_ttl_ms.unwrap_or(cluster.info.lease.unwrap_or_default().expiry_ms);
+        let cluster = client.get_cluster().await?;
+        let ceiling_ms = cluster.max_ttl_ms.unwrap_or(cluster.lease.unwrap_or_default().expiry_ms);
         confirm(&risk(&drone, ceiling_ms), out)?;
     }
     let request = LostRequest { incarnation: Some(drone.incarnation), undo };
@@ -80,7 +82,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
 
 /// Says what happens to a drone's kept keys. Older controllers have no such listing, and its failure must not stop the command.
 async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
-    let counted = client.kept_keys(None, Some(LIST_LIMIT_MAX)).try_fold(0, |sum, kept| {
+    let counted = client.list_kept_keys(None, Some(LIST_LIMIT_MAX)).try_fold(0, |sum, kept| {
         let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);
         std::future::ready(Ok(sum + u64::from(is_here && !kept.suspended)))
     });
@@ -187,7 +189,7 @@ async fn cluster_of(client: &Client, name: &str, given: Option<String>) -> Resul
 async fn find(client: &Client, name: &str, cluster: Option<String>) -> Result<DroneInfo, CliError> {
     let filter = DroneFilter { cluster, page_rows: Some(LIST_LIMIT_MAX) };
     let of_name = |drone: &DroneInfo| std::future::ready(drone.name == name);
-    let found: Vec<DroneInfo> = client.drones(filter).try_filter(of_name).try_collect().await?;
+    let found: Vec<DroneInfo> = client.list_drones(filter).try_filter(of_name).try_collect().await?;
     let clusters: Vec<&str> = found.iter().map(|drone| drone.cluster.as_str()).collect();
     if clusters.len() > 1 {
         let clusters = clusters.join(", ");
@@ -198,14 +200,24 @@ async fn find(client: &Client, name: &str, cluster: Option<String>) -> Result<Dr
     found.into_iter().next().ok_or_else(|| unknown(name))
 }
 
-fn state(drone: &DroneInfo) -> &'static str {
-    match (drone.draining, drone.ready) {
+fn state(drone: &DroneInfo) -> &str {
+    match (&drone.state, drone.ready) {
         _ if drone.lost => "lost",
         _ if drone.stopping => "stopping",
-        (true, _) => "draining",
-        (false, true) => "ready",
-        (false, false) => "not ready",
+        _ if drone.draining => "draining",
+        (Some(state), _) => state,
+        // A controller of version 0.3 does not say more.
+        (None, true) => "ready",
+        (None, false) => "not ready",
     }
+}
+
+/// Why the drone gets fewer backends than others.
+fn remarks(drone: &DroneInfo) -> String {
+    let short = drone.short_of_memory.then(|| "short of memory".to_owned());
+    let demoted =
+        (!drone.demotions.is_empty()).then(|| format!("demoted for {}", drone.demotions.join(", ")));
+    [drone.problem.clone(), short, demoted].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// How fast the drone's clock runs; empty if the lease allows for it.
@@ -226,8 +238,30 @@ fn row(drone: &DroneInfo) -> Vec<String> {
         drone.pool.clone(),
         state(drone).to_owned(),
         drone.backend_count.to_string(),
+        drone
+            .memory_bytes
+            .map(|all| format!("{} of {} MiB", drone.declared_memory_bytes >> 20, all >> 20))
+            .unwrap_or_default(),
         drone.last_heartbeat_age_ms.map_or_else(|| "never".to_owned(), |ms| format!("{} ago", duration(ms))),
         clock(drone),
         drone.version.clone(),
+        remarks(drone),
     ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn a_row_says_why_a_drone_is_avoided() {
+        let drone = json!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": false, "draining": false,
+            "backend_count": 1, "version": "1", "state": "failing", "problem": "its disk is full", "short_of_memory": true,
+            "demotions": ["template db"], "memory_bytes": 1 << 30, "declared_memory_bytes": 1 << 28});
+        let row = row(&serde_json::from_value(drone).unwrap());
+        assert_eq!(row.len(), COLUMNS.len());
+        assert_eq!(row[3..6], ["failing", "1", "256 of 1024 MiB"]);
+        assert_eq!(row[9], "its disk is full; short of memory; demoted for template db");
+    }
 }

@@ -1,7 +1,7 @@
 //! Why a command has failed, and its exit code.
 
+use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_client::ClientError;
-use holdfast_client::api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_logging::clean;
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
@@ -97,9 +97,7 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::KeyNotExpired => "`holdfast keys prevent-renewal` lets it expire.",
         ApiErrorKind::Unauthorized => "Provide an access token with --token-file or HOLDFAST_TOKEN.",
         ApiErrorKind::BackendIdUsed => "Choose another --id, or leave it out.",
-        ApiErrorKind::BackendFailing => {
-            "`holdfast backends list` and `holdfast backends logs` show what went wrong."
-        }
+        ApiErrorKind::BackendFailing => "`holdfast keys show` and `holdfast keys logs` show what went wrong.",
         ApiErrorKind::ChangeUnsafe if error.message.contains("kept") => "`holdfast keys kept` lists them.",
         ApiErrorKind::ChangeInProgress | ApiErrorKind::ChangeUnsafe => {
             "`holdfast cluster status` shows the members."

@@ -1,6 +1,7 @@
 //! Times and texts for people.
 
-use holdfast_client::api::templates::StartedFrom;
+use holdfast_api::KeyConfig;
+use holdfast_api::http::BackendInfo;
 use nix::sys::signal::Signal;
 use serde::Serialize;
 
@@ -28,7 +29,7 @@ pub(crate) fn time_left(ms: i64) -> String {
     }
 }
 
-/// A time in UTC, `2026-11-24T22:56:22Z`. `ms` is milliseconds since 1970.
+/// A time in UTC, `2026-11-24T22:56:22Z`. `ms` is milliseconds since 1970; print a cluster time with `Clock::time`.
 pub(crate) fn time(ms: u64) -> String {
     let seconds = ms / 1_000;
     let Ok(at) = time::UtcDateTime::from_unix_timestamp(seconds.cast_signed()) else {
@@ -51,10 +52,13 @@ pub(crate) fn key(namespace: &str, name: &str) -> String {
     }
 }
 
+pub(crate) fn named(config: &KeyConfig) -> String {
+    key(&config.namespace, &config.name)
+}
+
 /// `TEMPLATE@VERSION`, or nothing for a backend without a template.
-pub(crate) fn started_from(from: &StartedFrom) -> String {
-    let both = from.template.as_ref().zip(from.template_version);
-    both.map(|(name, version)| format!("{name}@{version}")).unwrap_or_default()
+pub(crate) fn started_from(template: Option<&str>, version: Option<u64>) -> String {
+    template.zip(version).map(|(name, version)| format!("{name}@{version}")).unwrap_or_default()
 }
 
 /// `yes` or `no`.
@@ -80,6 +84,18 @@ pub(crate) fn shell_word(word: &str) -> String {
 /// How a process has ended, if it was seen.
 pub(crate) fn exit(code: Option<i32>, by: Option<i32>) -> Option<String> {
     by.map(|by| format!("ended by {}", signal(by))).or_else(|| code.map(|code| format!("exit code {code}")))
+}
+
+/// A backend's status, with what is known of why it has ended.
+pub(crate) fn outcome(backend: &BackendInfo) -> String {
+    let reason = backend.termination_reason.map(|reason| word(&reason));
+    let causes = [reason, exit(backend.exit_code, backend.signal), backend.message.clone()];
+    causes.into_iter().flatten().fold(backend.status.to_string(), |text, cause| format!("{text}, {cause}"))
+}
+
+/// Which backend has ended, and how.
+pub(crate) fn cause(ended: &BackendInfo) -> String {
+    format!("{} {}", ended.id, clean(&outcome(ended)))
 }
 
 /// The name of a signal; real-time ones have none.

@@ -1,31 +1,39 @@
 //! How kept keys are shown.
 
-use crate::format::{duration, started_from};
+use crate::format::{clean, duration, started_from};
 use crate::output::Column;
-use holdfast_client::api::templates::KeptKeyInfo;
+use holdfast_api::templates::KeptKeyInfo;
 
-pub(crate) const COLUMNS: [Column; 9] = [
+pub(crate) const COLUMNS: [Column; 10] = [
     Column::Maybe("NAMESPACE"),
     Column::Left("NAME"),
     Column::Maybe("TAG"),
     Column::Left("TEMPLATE"),
-    Column::Left("STATE"),
     Column::Maybe("BACKEND"),
     Column::Maybe("RUNS"),
     Column::Maybe("DRONE"),
     Column::Maybe("LAST BACKEND"),
+    Column::Maybe("CRASHES"),
+    Column::Left("STATE"),
 ];
 
 pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<String> {
-    let holder = kept.backend.as_ref().map(|of| (of.id.clone(), started_from(&of.from), of.drone.clone()));
+    let holder = kept.backend.as_ref().map(|of| {
+        (of.id.clone(), started_from(of.from.template.as_deref(), of.from.template_version), of.drone.clone())
+    });
     let (backend, runs, drone) = holder.unwrap_or_default();
     let (key, template) = (kept.key.clone(), kept.template.clone().unwrap_or_default());
     let last = kept.last_backend.clone().unwrap_or_default();
-    vec![key.namespace, key.name, key.tag, template, state(kept), backend, runs, drone, last]
+    let crashes = if kept.crashes == 0 { String::new() } else { kept.crashes.to_string() };
+    vec![key.namespace, key.name, key.tag, template, backend, runs, drone, last, crashes, state(kept)]
 }
 
 /// Completes "the key is".
 pub(crate) fn state(kept: &KeptKeyInfo) -> String {
+    if let Some(reason) = kept.reason.as_deref().filter(|_| !kept.suspended) {
+        return clean(reason);
+    }
+    // Controllers of version 0.3 give no reason.
     match (&kept.backend, kept.starts_in_ms) {
         _ if kept.suspended => "suspended".to_owned(),
         (Some(backend), _) if backend.ending => "terminating".to_owned(),

@@ -1,17 +1,20 @@
 //! `holdfast keys`.
 
 use crate::args::{KeyArgs, KeysCommand};
+use crate::clock::Clock;
 use crate::error::CliError;
-use crate::format::{clean, duration, key, started_from, time, time_left, yes_no};
-use crate::output::{Column, Out, fields};
-use crate::{kept, listing};
+use crate::format::{clean, duration, key, outcome, started_from, time_left, yes_no};
+use crate::output::{Column, Out, fields, table};
+use crate::{kept, listing, logs};
 use futures::StreamExt;
-use holdfast_client::api::http::KeyInfo;
-use holdfast_client::api::templates::{KeepKey, RevokeKeyTokens, StartedFrom};
-use holdfast_client::api::watch::KeyEvent;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::http::{BackendInfo, KeyInfo, KeyStatus};
+use holdfast_api::templates::{KeepKey, RevokeKeyTokens};
+use holdfast_api::watch::KeyEvent;
 use holdfast_client::{Client, KeyFilter, KeyWatch};
 use serde_json::json;
 use std::pin::pin;
+use std::time::{Duration, Instant};
 
 const COLUMNS: [Column; 10] = [
     Column::Maybe("NAMESPACE"),
@@ -26,20 +29,29 @@ const COLUMNS: [Column; 10] = [
     Column::Maybe("TEMPLATE"),
 ];
 
+const BACKEND_COLUMNS: [Column; 5] = [
+    Column::Left("BACKEND"),
+    Column::Left("DRONE"),
+    Column::Maybe("TEMPLATE"),
+    Column::Left("SINCE"),
+    Column::Left("STATUS"),
+];
+
+/// How long a watch uses the clock's offsets. An outage during the watch adds one.
+const CLOCK_VALID: Duration = Duration::from_secs(1);
+
 pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Result<(), CliError> {
     match command {
         KeysCommand::List { namespace, prefix, limit } => {
             let filter = KeyFilter { namespace, prefix, page_rows: listing::page_rows(limit.rows) };
-            let keys = listing::collect(client.keys_with_templates(filter), limit.rows, out).await?;
-            listing::print(&keys, out, "no keys held", &COLUMNS, |key| row(&key.base, &key.more))
+            let keys = listing::collect(client.list_keys(filter), limit.rows, out).await?;
+            listing::print(&keys, out, "no keys held", &COLUMNS, row)
         }
         KeysCommand::Watch { namespace, prefix, from, renewals } => {
             watch(client, KeyWatch { namespace, prefix, from, renewals }, out).await
         }
-        KeysCommand::Show(KeyArgs { name, namespace }) => {
-            let info = client.key_with_template(&name, &namespace).await?;
-            out.result(&info, &shown(&info.base, &info.more))
-        }
+        KeysCommand::Show(key) => show(client, &key, out).await,
+        KeysCommand::Logs { key, tail, follow } => logs::of_key(client, &key, tail, follow, out).await,
         KeysCommand::PreventRenewal(KeyArgs { name, namespace }) => {
             client.prevent_renewal(&name, &namespace).await?;
             done(
@@ -53,6 +65,7 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             client.allow_renewal(&name, &namespace).await?;
             done(out, &name, &namespace, "may be renewed")
         }
+        KeysCommand::Restart(args) => crate::restart::run(client, args, out).await,
         KeysCommand::Revoke(KeyArgs { name, namespace }) => {
             client.revoke_key(&name, &namespace).await?;
             done(out, &name, &namespace, "is free")
@@ -73,27 +86,71 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
                 format!("{} is kept: it starts from {template} whenever it is free", key(&namespace, &name));
             let request = KeepKey { name, namespace, tag, template };
             client.keep_key(&request).await?;
+            if client.template(&request.template).await.is_ok_and(|it| it.spawn_config["ready"].is_null()) {
+                out.note(
+                    r#"a backend that serves no HTTP is terminated, unless its template has "ready": "none""#,
+                );
+            }
             out.result(&request, &text)
         }
         KeysCommand::Unkeep(KeyArgs { name, namespace }) => {
             let was_kept = client.unkeep_key(&name, &namespace).await?;
-            let text =
-                if was_kept { "is no longer kept; its backend is left running" } else { "was not kept" };
+            let text = if was_kept {
+                "is no longer kept; a backend that it has is left running"
+            } else {
+                "was not kept"
+            };
             done(out, &name, &namespace, text)
         }
         KeysCommand::Kept { template, limit } => {
-            let keys = client.kept_keys(template, listing::page_rows(limit.rows));
+            let keys = client.list_kept_keys(template, listing::page_rows(limit.rows));
             let keys = listing::collect(keys, limit.rows, out).await?;
             listing::print(&keys, out, "no kept keys", &kept::COLUMNS, kept::row)
         }
     }
 }
 
+/// Scripts tell a free key by the exit code, and with `--json` by the empty output, so that stays an error.
+async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out) -> Result<(), CliError> {
+    let held = match client.get_key(name, namespace).await {
+        Ok(info) if out.json => return out.json(&info),
+        Err(error) if out.json || error.kind() != Some(ApiErrorKind::NotFound) => return Err(error.into()),
+        held => held,
+    };
+    // Controllers of version 0.3 lack the route.
+    let status = client.key_status(name, namespace).await.ok();
+    let clock = Clock::read(client, out).await.unwrap_or_default();
+    let mut lines = match &held {
+        Ok(info) => holder_fields(info, &clock),
+        Err(_) => vec![("name", name.clone()), ("namespace", namespace.clone())],
+    };
+    lines.extend(status.iter().flat_map(status_fields));
+    out.text(&fields(&lines))?;
+    if let Some(status) = status.filter(|status| !status.backends.is_empty()) {
+        let rows: Vec<_> = status.backends.iter().map(|backend| backend_row(backend, &clock)).collect();
+        out.text(&format!("\n{}", table(&BACKEND_COLUMNS, &rows)))?;
+    }
+    held.map(drop).map_err(CliError::from)
+}
+
+fn status_fields(status: &KeyStatus) -> [(&'static str, String); 3] {
+    [
+        ("state", status.reason.as_deref().unwrap_or("running").to_owned()),
+        ("kept with", status.kept.clone().unwrap_or_default()),
+        ("crashes", if status.crashes == 0 { String::new() } else { format!("{} in a row", status.crashes) }),
+    ]
+}
+
+fn backend_row(backend: &BackendInfo, clock: &Clock) -> Vec<String> {
+    let from = started_from(backend.template.as_deref(), backend.template_version);
+    vec![backend.id.clone(), backend.drone.clone(), from, clock.time(backend.status_at), outcome(backend)]
+}
+
 fn done(out: &Out, name: &str, namespace: &str, what: &str) -> Result<(), CliError> {
     out.result(&json!({ "name": name, "namespace": namespace }), &format!("{} {what}", key(namespace, name)))
 }
 
-fn row(info: &KeyInfo, from: &StartedFrom) -> Vec<String> {
+fn row(info: &KeyInfo) -> Vec<String> {
     vec![
         info.namespace.clone(),
         info.name.clone(),
@@ -104,7 +161,7 @@ fn row(info: &KeyInfo, from: &StartedFrom) -> Vec<String> {
         yes_no(info.allow_renew),
         time_left(info.expires_in_ms),
         info.ttl_ms.map(duration).unwrap_or_default(),
-        started_from(from),
+        started_from(info.template.as_deref(), info.template_version),
     ]
 }
 
@@ -115,7 +172,7 @@ fn holder(info: &KeyInfo) -> String {
 
 async fn watch(client: &Client, what: KeyWatch, out: &Out) -> Result<(), CliError> {
     let mut events = pin!(client.watch_keys(what));
-    let mut last = None;
+    let (mut last, mut clock, mut clock_read) = (None, Clock::default(), None::<Instant>);
     while let Some(event) = events.next().await {
         let event = event.inspect_err(|_| {
             if let Some(last) = last {
@@ -125,34 +182,39 @@ async fn watch(client: &Client, what: KeyWatch, out: &Out) -> Result<(), CliErro
         if out.json {
             out.json_line(&event)?
         } else {
-            out.text(&line(&event))?
+            if clock_read.is_none_or(|at| at.elapsed() > CLOCK_VALID) {
+                clock = Clock::read(client, out).await.unwrap_or(clock);
+                clock_read = Some(Instant::now());
+            }
+            out.text(&line(&event, &clock))?
         }
         last = event.id.or(last);
     }
     Ok(())
 }
 
-fn line(event: &KeyEvent) -> String {
+fn line(event: &KeyEvent, clock: &Clock) -> String {
     let holder = event.backend.as_ref().or(event.holder.as_ref());
     let by = holder.map_or_else(String::new, |holder| format!(" by {}", clean(holder)));
-    let until = event.expires_at.map_or_else(String::new, |at| format!(" until {}", time(at)));
+    let until = event.expires_at.map_or_else(String::new, |at| format!(" until {}", clock.time(at)));
     let (key, kind) = (key(&event.namespace, &event.name), event.kind.as_str());
-    format!("{}  {kind:8}  {key}{by}{until}  token {}", time(event.time), event.token)
+    format!("{}  {kind:8}  {key}{by}{until}  token {}", clock.time(event.time), event.token)
 }
 
-fn shown(info: &KeyInfo, from: &StartedFrom) -> String {
-    let held_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms).saturating_sub(info.acquired_at);
-    fields(&[
+fn holder_fields(info: &KeyInfo, clock: &Clock) -> Vec<(&'static str, String)> {
+    let now_ms = info.expires_at.saturating_add_signed(-info.expires_in_ms);
+    let held_ms = clock.0.time_of_day(now_ms).saturating_sub(clock.0.time_of_day(info.acquired_at));
+    vec![
         ("name", info.name.clone()),
         ("namespace", info.namespace.clone()),
         ("tag", info.tag.clone()),
         ("backend", info.backend.clone()),
-        ("template", started_from(from)),
+        ("template", started_from(info.template.as_deref(), info.template_version)),
         ("program", info.holder.clone().unwrap_or_default()),
         ("drone", info.drone.clone()),
         ("fencing token", info.token.to_string()),
         ("renews", yes_no(info.allow_renew)),
-        ("acquired", format!("{} ({} ago)", time(info.acquired_at), duration(held_ms))),
+        ("acquired", format!("{} ({} ago)", clock.time(info.acquired_at), duration(held_ms))),
         (
             "expires",
             match info.expires_in_ms {
@@ -161,16 +223,19 @@ fn shown(info: &KeyInfo, from: &StartedFrom) -> String {
             },
         ),
         ("ttl", info.ttl_ms.map(duration).unwrap_or_default()),
-    ])
+    ]
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    fn shown(info: &KeyInfo) -> String {
+        fields(&holder_fields(info, &Clock::default()))
+    }
+
     #[test]
     fn a_held_key_is_shown_with_its_times() {
-        let from = StartedFrom::default();
         let mut info = KeyInfo {
             name: "room".into(),
             namespace: String::new(),
@@ -184,18 +249,20 @@ mod tests {
             expires_at: 61_000,
             expires_in_ms: 42_000,
             ttl_ms: None,
+            template: None,
+            template_version: None,
         };
         assert_eq!(
-            shown(&info, &from),
+            shown(&info),
             "name           room\ntag            t\nbackend        ba-1\ndrone          dr-a\nfencing token  7\n\
              renews         no\nacquired       1970-01-01T00:00:01Z (18s ago)\nexpires        in 42s"
         );
         info.expires_in_ms = -1;
-        assert!(shown(&info, &from).ends_with("expired"));
+        assert!(shown(&info).ends_with("expired"));
         info.ttl_ms = Some(600_000);
-        assert!(shown(&info, &from).ends_with("expired\nttl            10m"));
+        assert!(shown(&info).ends_with("expired\nttl            10m"));
         assert_eq!(
-            crate::output::table(&COLUMNS, &[row(&info, &from)]),
+            crate::output::table(&COLUMNS, &[row(&info)]),
             "NAME  TAG  BACKEND  DRONE  TOKEN  RENEWS  EXPIRES IN  TTL\n\
              room  t    ba-1     dr-a       7  no         expired  10m"
         );

@@ -4,9 +4,11 @@ use crate::error::CliError;
 use crate::output::{Column, Out, table};
 use clap::Args;
 use futures::{Stream, StreamExt, TryStreamExt};
-use holdfast_client::ClientError;
-use holdfast_client::api::limits::LIST_LIMIT_MAX;
+use holdfast_api::http::BackendInfo;
+use holdfast_api::limits::LIST_LIMIT_MAX;
+use holdfast_client::{BackendQuery, Client, ClientError};
 use serde::Serialize;
+use std::cmp::Reverse;
 
 /// Rows that a listing shows unless `--limit` says otherwise.
 const ROWS_DEFAULT: usize = 1_000;
@@ -35,6 +37,17 @@ pub(crate) async fn collect<T>(
         out.note(&format!("only the first {limit} are shown; raise --limit to see more"));
     }
     Ok(rows)
+}
+
+/// Returns the backends newest first. It reads all pages, because the controllers sort them by id.
+pub(crate) async fn newest_backends(
+    client: &Client,
+    mut query: BackendQuery,
+) -> Result<Vec<BackendInfo>, ClientError> {
+    query.page_rows = Some(LIST_LIMIT_MAX);
+    let mut backends: Vec<BackendInfo> = client.list_backends(query).try_collect().await?;
+    backends.sort_by_key(|backend| Reverse(backend.fencing_token));
+    Ok(backends)
 }
 
 /// Prints rows as JSON or as a table. `none` is printed instead of an empty table.

@@ -1,5 +1,7 @@
 //! `holdfast`, the command line.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!   argv, HOLDFAST_*, TOML ──args──▶ command ──holdfast-client──▶ controllers
 //!                                      │  │
@@ -20,9 +22,11 @@
 mod args;
 mod backends;
 mod certs;
+mod clock;
 mod cluster;
 mod cluster_status;
 mod connect;
+mod deploy;
 mod dev;
 mod doctor;
 #[cfg(test)]
@@ -31,20 +35,22 @@ mod drones;
 mod env_file;
 mod error;
 mod format;
+mod history;
 mod kept;
 mod keys;
 mod listing;
 mod lock;
 mod logs;
-mod mount_bases;
 mod output;
 mod programs;
 mod progress;
+mod restart;
 mod retention;
 mod roll;
 mod run;
 mod snapshot;
 mod spawn_args;
+mod template_file;
 mod templates;
 mod tokens;
 

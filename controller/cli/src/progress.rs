@@ -19,6 +19,11 @@ pub(crate) fn entries(doing: &str) -> ProgressBar {
     start(doing, 1, "{msg} {bar:30} entry {human_pos} of {human_len}, {elapsed}")
 }
 
+/// For keys, one after another.
+pub(crate) fn keys(doing: &str, total: u64) -> ProgressBar {
+    start(doing, total, "{msg} {bar:30} {human_pos} of {human_len} keys, {eta} left")
+}
+
 /// For work that does not report how far it is.
 pub(crate) fn spinner(doing: &str) -> ProgressBar {
     start(doing, 0, "{msg} {spinner} {elapsed}")

@@ -3,12 +3,12 @@
 use crate::env_file;
 use crate::error::CliError;
 use clap::{ArgGroup, Args};
-use holdfast_client::api::FieldError;
-use holdfast_client::api::http::{ConnectOptions, LiveCheck, ReadyCheck, SpawnConfig};
-use holdfast_client::api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
-use holdfast_client::api::limits::BODY_BYTES_MAX;
-use holdfast_client::api::names::{check_cluster, check_name, check_subdomain};
-use holdfast_client::api::written::read_text;
+use holdfast_api::FieldError;
+use holdfast_api::http::{LiveCheck, ReadyCheck, SpawnConfig};
+use holdfast_api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
+use holdfast_api::limits::BODY_BYTES_MAX;
+use holdfast_api::names::{check_cluster, check_name, check_subdomain};
+use holdfast_api::written::read_text;
 use holdfast_program::settings::{checked, duration_ms, size_bytes};
 use serde_json::{Map, Value, json};
 use std::fs::File;
@@ -48,7 +48,8 @@ struct How {
     /// File of NAME=VALUE lines for the backend's environment; nothing in it is expanded. May be repeated
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
-    /// Give the backend a directory that outlives it: the key's own, or PATH below the drone's --mount-base
+    /// Give the backend a directory that outlives it: the key's own, or PATH below the drone's --mount-base. Any value is a
+    /// PATH, even "true", and keys with the same PATH share it
     #[arg(long, value_name = "PATH", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     mount: Option<String>,
     /// Terminate the backend after this long without a connection
@@ -153,30 +154,26 @@ impl SpawnArgs {
         executable["env"] = how.environment()?.into();
         executable["mount"] =
             how.mount.as_ref().map(|path| if path.is_empty() { json!(true) } else { json!(path) }).into();
-        Ok(Some(SpawnConfig {
-            id: how.id.clone(),
-            cluster: how.cluster.clone(),
-            pool: pool.to_owned(),
-            executable: given(executable),
-            lifetime_limit_seconds: how.lifetime_seconds,
-            max_idle_seconds: how.max_idle_seconds,
-            use_static_token: how.static_token,
-            subdomain: how.subdomain.clone(),
-            labels: how.label.iter().cloned().collect(),
-            grace_seconds: how.grace_seconds.map(i32::unsigned_abs),
-            ready_timeout_seconds: how.ready_timeout_seconds.map(i32::unsigned_abs),
-            ready: how.ready.clone(),
-        }))
-    }
-
-    pub(crate) fn options(&self) -> ConnectOptions {
-        let live = self.how.live.clone().map(|path| {
+        let mut config = SpawnConfig::new(given(executable))
+            .with_pool(pool)
+            .with_static_token(how.static_token)
+            .with_labels(how.label.iter().cloned().collect());
+        config.id.clone_from(&how.id);
+        config.cluster.clone_from(&how.cluster);
+        config.subdomain.clone_from(&how.subdomain);
+        config.ready.clone_from(&how.ready);
+        config.lifetime_limit_seconds = how.lifetime_seconds;
+        config.max_idle_seconds = how.max_idle_seconds;
+        config.grace_seconds = how.grace_seconds.map(i32::unsigned_abs);
+        config.ready_timeout_seconds = how.ready_timeout_seconds.map(i32::unsigned_abs);
+        config.ttl_ms = how.ttl_ms;
+        config.live = how.live.as_deref().map(|path| {
             let mut live = LiveCheck::new(path);
-            live.every_seconds = self.how.live_every_seconds.map(i32::unsigned_abs);
-            live.failures = self.how.live_failures;
+            live.every_seconds = how.live_every_seconds.map(i32::unsigned_abs);
+            live.failures = how.live_failures;
             live
         });
-        ConnectOptions::default().with_ttl_ms(self.how.ttl_ms).with_live(live)
+        Ok(Some(config))
     }
 }
 

@@ -1,18 +1,18 @@
 //! `holdfast templates`.
 
+use crate::deploy::{self, DeployArgs, RollbackArgs};
 use crate::error::CliError;
 use crate::format::count;
+use crate::history;
 use crate::listing::{self, Limit};
 use crate::output::{Column, Out};
 use crate::roll::{self, RollArgs};
+use crate::template_file::{read, warn};
 use clap::Subcommand;
+use holdfast_api::templates::TemplateInfo;
 use holdfast_client::Client;
-use holdfast_client::api::limits::BODY_BYTES_MAX;
-use holdfast_client::api::templates::TemplateInfo;
-use holdfast_client::api::written::read_text;
-use serde_json::{Map, Value, json};
-use std::fs::File;
-use std::path::{Path, PathBuf};
+use serde_json::json;
+use std::path::PathBuf;
 
 const COLUMNS: [Column; 5] = [
     Column::Left("NAME"),
@@ -33,12 +33,30 @@ pub(crate) enum TemplatesCommand {
         /// JSON file with a spawn_config, which may also have a key_domain; - for standard input
         file: PathBuf,
     },
+    /// Try a new version on one key, then restart every running backend with it; goes back if it fails
+    Deploy(DeployArgs),
+    /// List the last ten versions of a template
+    History {
+        /// Name of the template
+        name: String,
+    },
+    /// Show the fields in which two versions differ
+    Diff {
+        /// Name of the template
+        name: String,
+        /// The old version; by default the last released one before TO
+        from: Option<u64>,
+        /// The new version; by default the current one
+        to: Option<u64>,
+    },
+    /// Store an earlier version again, and restart the backends that run anything else
+    Rollback(RollbackArgs),
     /// List the templates
     List {
         #[command(flatten)]
         limit: Limit,
     },
-    /// Print a template in the form that put reads; only administrators see the values of env and credentials
+    /// Print a template in the form that put reads; only administrators see the values of env, credentials and unknown fields
     Show {
         /// Name of the template
         name: String,
@@ -48,21 +66,26 @@ pub(crate) enum TemplatesCommand {
         /// Name of the template
         name: String,
     },
-    /// Restart the kept keys that run older versions, one by one; stops if the newest version fails
+    /// Restart the kept keys that run older versions, one by one; goes back if the newest version fails
     Roll(RollArgs),
 }
 
 pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -> Result<(), CliError> {
     match command {
         TemplatesCommand::Put { name, file } => {
-            let stored = client.put_template(&name, &read(&file)?).await?;
-            let mut text = format!("{name} is stored as version {}", stored.version);
-            if let Some(kept @ 1..) = stored.kept_keys {
+            let stored = client.store_template(&name, &read(&file)?).await?;
+            warn(&stored.warnings, out);
+            let mut text = format!("{name} is stored as version {}", stored.template.version);
+            if let Some(kept @ 1..) = stored.template.kept_keys {
                 text +=
                     &format!("; `holdfast templates roll {name}` restarts its {}", count(kept, "kept key"));
             }
             out.result(&stored, &text)
         }
+        TemplatesCommand::Deploy(args) => deploy::run(client, args, out).await,
+        TemplatesCommand::History { name } => history::list(client, &name, out).await,
+        TemplatesCommand::Diff { name, from, to } => history::diff(client, &name, from, to, out).await,
+        TemplatesCommand::Rollback(args) => deploy::roll_back(client, args, out).await,
         TemplatesCommand::List { limit } => {
             let templates = client.templates(listing::page_rows(limit.rows));
             let templates = listing::collect(templates, limit.rows, out).await?;
@@ -82,17 +105,6 @@ pub(crate) async fn run(client: &Client, command: TemplatesCommand, out: &Out) -
         }
         TemplatesCommand::Roll(args) => roll::run(client, args, out).await,
     }
-}
-
-fn read(path: &Path) -> Result<Map<String, Value>, CliError> {
-    let bytes_max = BODY_BYTES_MAX as u64;
-    let (source, text) = match path.to_str() {
-        Some("-") => ("standard input".into(), read_text(std::io::stdin(), bytes_max)),
-        _ => (path.to_string_lossy(), File::open(path).and_then(|file| read_text(file, bytes_max))),
-    };
-    let text = text.map_err(|error| CliError::Usage(format!("{source}: {error}")))?;
-    serde_json::from_str(&text)
-        .map_err(|error| CliError::Usage(format!("{source} is not a JSON object: {error}")))
 }
 
 fn row(template: &TemplateInfo) -> Vec<String> {

@@ -1,14 +1,14 @@
 //! `holdfast tokens`.
 
+use crate::clock::Clock;
 use crate::error::CliError;
-use crate::format::{clean, duration, time};
+use crate::format::{clean, duration};
 use crate::listing::{self, Limit};
 use crate::output::{Column, Out};
 use clap::{Args, Subcommand};
+use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken};
+use holdfast_api::{AccessGrant, AccessRole};
 use holdfast_client::Client;
-use holdfast_client::api::access_tokens::{AccessTokenInfo, CreateAccessToken};
-use holdfast_client::api::templates::{Extended, Restriction};
-use holdfast_client::api::{AccessGrant, AccessRole};
 use holdfast_program::settings::duration_ms;
 use serde_json::json;
 
@@ -73,18 +73,23 @@ pub(crate) struct CreateArgs {
 pub(crate) async fn run(client: &Client, command: TokensCommand, out: &Out) -> Result<(), CliError> {
     match command {
         TokensCommand::Create(CreateArgs { name, role, drone, namespace, templates, expires_in_ms }) => {
-            let request = CreateAccessToken { name, role, drone, namespace, expires_in_ms };
+            let mut request = CreateAccessToken::new(name, role);
+            request.drone = drone;
+            request.namespace = namespace;
+            request.templates = templates;
+            request.expires_in_ms = expires_in_ms;
             request.check()?;
-            let created = client.create_access_token_with(&request, &Restriction { templates }).await?;
+            let created = client.issue_access_token(&request).await?;
             if !out.json {
                 out.note("keep this secret; it is not shown again:");
             }
-            out.result(&created, &created.base.secret)
+            out.result(&created, &created.secret)
         }
         TokensCommand::List { limit } => {
-            let tokens = client.access_tokens_with_templates(listing::page_rows(limit.rows));
+            let tokens = client.list_access_tokens(listing::page_rows(limit.rows));
             let tokens = listing::collect(tokens, limit.rows, out).await?;
-            listing::print(&tokens, out, "no access tokens", &COLUMNS, row)
+            let clock = Clock::read(client, out).await.unwrap_or_default();
+            listing::print(&tokens, out, "no access tokens", &COLUMNS, |token| row(token, &clock))
         }
         TokensCommand::Revoke { name } => {
             client.revoke_access_token(&name).await?;
@@ -93,14 +98,14 @@ pub(crate) async fn run(client: &Client, command: TokensCommand, out: &Out) -> R
     }
 }
 
-fn row(Extended { base: token, more }: &Extended<AccessTokenInfo, Restriction>) -> Vec<String> {
+fn row(token: &AccessTokenInfo, clock: &Clock) -> Vec<String> {
     let AccessGrant { role, drone, namespace } = &token.grant;
     vec![
         clean(&token.name),
         role.as_str().to_owned(),
         drone.as_ref().or(namespace.as_ref()).map_or_else(String::new, |only| clean(only)),
-        more.templates.as_deref().unwrap_or_default().join(","),
-        time(token.created_at),
+        token.templates.as_deref().unwrap_or_default().join(","),
+        clock.time(token.created_at),
         token.expires_in_ms.map_or_else(|| "never".to_owned(), duration),
     ]
 }

@@ -1,6 +1,6 @@
 //! The binary against a controller that answers as the test says: exit codes, what is on stdout and what is not.
 
-use holdfast_client::api::ApiErrorKind;
+use holdfast_api::ApiErrorKind;
 use holdfast_program::fake_controller::{CONNECTED, Fake, closed_url, json, refusal, sse};
 use serde_json::{Value, json as value};
 use std::process::{Output, Stdio};
@@ -287,7 +287,8 @@ async fn connect_waits_until_ready_and_prints_the_address() {
     let controller = one_backend(&["scheduled", "starting", "ready"]).await;
     let text = run(&controller.url, &["connect", "--key", "k", "--wait", "--", "server"]).await;
     assert!(text.status.success(), "{text:?}");
-    assert!(stdout(&text).ends_with("\naddress        127.0.0.1:4000\n"), "{text:?}");
+    assert!(stdout(&text).ends_with("\nstatus         ready\naddress        127.0.0.1:4000\n"), "{text:?}");
+    assert!(!stdout(&text).contains("scheduled"), "{text:?}");
     let states: Vec<_> = stderr(&text).lines().filter_map(|l| l.split_whitespace().last()).collect();
     assert_eq!(states, ["scheduled", "starting", "ready"]);
     let output = run(&controller.url, &["connect", "--key", "k", "--wait", "--json", "--", "server"]).await;
@@ -318,7 +319,11 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
     })
     .await;
     let (member_url, gone_url) = (member.url.clone(), closed_url().await);
-    let leader = Fake::start(move |_, _| {
+    // As a controller of version 0.3, it gives no verdict.
+    let leader = Fake::start(move |_, asked| {
+        if asked.line == "GET /ctrl/health" {
+            return refusal(ApiErrorKind::NotFound);
+        }
         json(&format!(
             r#"{{"cluster_id":"cl-1","leader":1,"term":2,"cluster_time":1000,"checksum":{{"index":8,"value":"00000000000000ff"}},"checksum_agreement":{{"state":"split","index":8,"values":[{{"member":1,"value":"00000000000000ff"}},{{"member":2,"value":"00000000000000fe"}}]}},
             "lease":{{"renew_ms":30000,"soft_terminate_ms":40000,"hard_terminate_ms":50000,"expiry_ms":60000}},
@@ -337,8 +342,10 @@ async fn cluster_status_asks_each_controller_how_far_it_is() {
     let text = run(&leader.url, &["cluster", "status"]).await;
     assert!(stdout(&text).contains("lease         renew=30s,soft=40s,hard=50s,expiry=60s"), "{text:?}");
     assert!(stdout(&text).contains("checksum      00000000000000ff at index 8"), "{text:?}");
-    let differ = "NOT HEALTHY\n- the replicas DIFFER at index 8, no key can be acquired: member 1 has 00000000000000ff, member 2 \
-                  has 00000000000000fe; decide with `holdfast cluster accept-checksum 8 CHECKSUM`\n";
+    let checked = run(&leader.url, &["cluster", "status", "--check"]).await;
+    assert_eq!([&output, &text, &checked].map(|run| run.status.code()), [Some(0), Some(0), Some(1)]);
+    assert!(stdout(&text).contains("\nnote: this controller is older than version 0.4"), "{text:?}");
+    let differ = "NOT HEALTHY\n- the replicas DIFFER at index 8\n";
     assert!(stdout(&text).starts_with(differ), "{text:?}");
     assert!(stdout(&text).lines().last().unwrap().ends_with("-    -  no"), "{text:?}");
 }
@@ -440,7 +447,10 @@ async fn cluster_add_waits_until_the_new_member_votes() {
 
 #[tokio::test]
 async fn cluster_status_says_what_to_do_about_a_member() {
-    let leader = Fake::start(|_, _| {
+    let leader = Fake::start(|_, asked| {
+        if asked.line == "GET /ctrl/health" {
+            return refusal(ApiErrorKind::NotFound);
+        }
         json(
             r#"{"cluster_id":"cl-1","leader":1,"term":2,"cluster_time":1000,"checksum":{"index":8,"value":"ff"},"checksum_agreement":{"state":"agrees","index":8},
             "lease":null,"members":[{"id":2,"url":null,"peer_addr":"p:2","identity":"0a","role":"follower",
@@ -455,14 +465,11 @@ async fn cluster_status_says_what_to_do_about_a_member() {
 }
 
 #[tokio::test]
-async fn status_and_doctor_report_a_pool_without_a_shared_mount_base() {
-    let leader = Fake::start(|_, asked| {
-        let drone = |name: &str, id: &str| {
-            value!({"id": 1, "name": name, "cluster": "c", "pool": "gpu", "ready": true, "draining": false,
-                "backend_count": 0, "version": "1", "labels": {"holdfast.mount-base": id}})
-        };
-        let body = if asked.line.starts_with("GET /ctrl/drones") {
-            value!({"drones": [drone("dr-a", "1"), drone("dr-b", "2")]})
+async fn status_and_doctor_show_the_controllers_verdict() {
+    let problem = "the drones of pool gpu in c are not known to share one --mount-base";
+    let leader = Fake::start(move |_, asked| {
+        let body = if asked.line == "GET /ctrl/health" {
+            value!({"healthy": false, "problems": [{"kind": "separate_mount_bases", "message": problem}], "notes": []})
         } else {
             value!({"cluster_id": "cl-1", "leader": 1, "term": 2, "cluster_time": 1000, "lease": null, "members": [],
                 "checksum": {"index": 8, "value": "ff"}, "checksum_agreement": {"state": "agrees", "index": 8}})
@@ -470,7 +477,6 @@ async fn status_and_doctor_report_a_pool_without_a_shared_mount_base() {
         json(&body.to_string())
     })
     .await;
-    let problem = "the drones of pool gpu in c are not known to share one --mount-base";
     let status = run(&leader.url, &["cluster", "status"]).await;
     assert!(stdout(&status).starts_with(&format!("NOT HEALTHY\n- {problem}")), "{status:?}");
     let doctor = run(&leader.url, &["doctor"]).await;
@@ -605,5 +611,15 @@ async fn a_useless_stderr_changes_neither_result_nor_exit_code() {
                 finished(command.env("HOLDFAST_LOG", "trace").stdout(Stdio::null()).stderr(stderr)).await;
             assert_eq!(output.status.code(), Some(code), "{args:?} {output:?}");
         }
+    }
+}
+
+#[tokio::test]
+async fn a_lease_without_renew_warns_of_the_shorter_outage() {
+    for (lease, warns) in [("soft=40s", true), ("renew=30s,soft=40s", false)] {
+        // The missing --members ends the command after its flags are read.
+        let output = run("http://127.0.0.1:1", &["cluster", "init", "--lease", lease]).await;
+        assert_fails(&output, 2, "--members");
+        assert_eq!(stderr(&output).contains("survive an outage of only 10s"), warns, "{output:?}");
     }
 }

@@ -1,7 +1,7 @@
 //! Templates and kept keys, against a controller that responds as the test says.
 
 use crate::commands::{assert_fails, command, run, stderr, stdout};
-use holdfast_client::api::ApiErrorKind;
+use holdfast_api::ApiErrorKind;
 use holdfast_program::fake_controller::{CONNECTED, Fake, json, refusal};
 use serde_json::{Value, json as value};
 use std::process::Output;
@@ -83,7 +83,11 @@ async fn each_change_reaches_its_route() {
         ("templates delete t", "DELETE /ctrl/templates/t", Value::Null),
     ] {
         assert!(holdfast(&controller, line).await.status.success(), "{line}");
-        assert_eq!(last_request(&controller), (route.to_owned(), body));
+        let change = controller.asked().into_iter().rfind(|asked| !asked.line.starts_with("GET")).unwrap();
+        assert_eq!(
+            (change.line.as_str(), serde_json::from_str::<Value>(&change.body).unwrap_or_default()),
+            (route, body)
+        );
     }
 }
 
@@ -176,7 +180,7 @@ async fn drain_and_lost_count_the_kept_keys_if_the_controller_knows_any() {
     }
 }
 
-/// Three keys run version 1 of 2. `restart` gets the newest version and the key whose backend is terminated. Every seventh
+/// At format level 2, three keys run version 1 of 2. `restart` gets the newest version and the key whose backend is terminated. Every seventh
 /// request finds no leader.
 async fn rolling(restart: fn(&mut u64, &mut Value)) -> Fake {
     let state = Mutex::new((2, ["a", "b", "paused"].map(|name| kept(name, 1))));
@@ -187,6 +191,7 @@ async fn rolling(restart: fn(&mut u64, &mut Value)) -> Fake {
         let (version, keys) = &mut *state.lock().unwrap();
         let body = match asked.line.split(['/', '?']).collect::<Vec<_>>()[2..] {
             ["templates", "t"] => template(*version),
+            ["templates", "t", "versions"] => return refusal(ApiErrorKind::ChangeUnsafe),
             ["keys", "kept", _] => value!({"keys": keys}),
             ["b", id, "soft-terminate"] => {
                 restart(version, keys.iter_mut().find(|key| key["name"] == id).unwrap());
@@ -234,8 +239,11 @@ async fn a_roll_stops_after_one_key_that_crashes_or_hangs_also_when_it_is_run_ag
 async fn a_roll_notices_the_crash_of_a_backend_that_it_saw_ready() {
     let controller = Fake::start(|number, _| {
         let (mut key, mut record, mut body) = (kept("a", 2), crashed(), template(2));
-        // The first poll reads the keys, the template and one backend.
-        if number < 3 {
+        if number == 0 {
+            return refusal(ApiErrorKind::ChangeUnsafe);
+        }
+        // After the request for the versions, the first poll reads the keys, the template and one backend.
+        if number < 4 {
             (key["backend"]["id"], record["status"]) = (value!("ba-1"), value!("ready"));
         } else {
             key["last_backend"] = value!("ba-1");

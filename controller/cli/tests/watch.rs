@@ -1,8 +1,8 @@
 //! `holdfast keys watch`.
 
 use crate::commands::{run, stderr, stdout};
-use holdfast_client::api::ApiErrorKind;
-use holdfast_program::fake_controller::{Fake, refusal, sse};
+use holdfast_api::ApiErrorKind;
+use holdfast_program::fake_controller::{Fake, json, refusal, sse};
 use serde_json::Value;
 
 const EVENTS: &str = r#"event: acquired
@@ -18,9 +18,16 @@ data: {"kind":"expired","id":"9.1","name":"a","namespace":"","token":7,"time":62
 
 "#;
 
-/// A controller that sends these events, and then says that the next ones are gone.
+/// A controller that sends these events, and then says that the next ones are gone. Its clock falls a minute behind before the last.
 async fn controller() -> Fake {
-    Fake::start(|number, _| if number == 0 { sse(EVENTS) } else { refusal(ApiErrorKind::Gone) }).await
+    Fake::start(|number, asked| match number {
+        0 => sse(EVENTS),
+        _ if asked.line.ends_with("/clock") => {
+            json(r#"{"offsets":[{"from":0,"offset_ms":0},{"from":3000,"offset_ms":60000}]}"#)
+        }
+        _ => refusal(ApiErrorKind::Gone),
+    })
+    .await
 }
 
 #[tokio::test]
@@ -31,11 +38,11 @@ async fn a_watch_prints_a_line_for_each_event() {
     assert_eq!(
         stdout(&watched),
         "1970-01-01T00:00:01Z  acquired  n/a\\u{202e}b by ba-1  token 8\n\
-         1970-01-01T00:00:02Z  renewed   a until 1970-01-01T00:01:02Z  token 7\n\
-         1970-01-01T00:01:02Z  expired   a  token 7\n"
+         1970-01-01T00:00:02Z  renewed   a until 1970-01-01T00:02:02Z  token 7\n\
+         1970-01-01T00:02:02Z  expired   a  token 7\n"
     );
     assert_eq!(
-        controller.lines(),
+        controller.lines().into_iter().filter(|line| !line.ends_with("/clock")).collect::<Vec<_>>(),
         ["7", "9.1"]
             .map(|from| format!("GET /ctrl/keys/watch?namespace=n&prefix=a&from={from}&renewals=true"))
     );

@@ -18,7 +18,7 @@ use crate::programs::beside_this;
 use children::{Patience, Running, any_alive, described, next_end, start, stop};
 use futures::TryStreamExt;
 use futures::future::join_all;
-use holdfast_client::api::ApiErrorKind;
+use holdfast_api::ApiErrorKind;
 use holdfast_client::{Client, ClientError, DroneFilter, RequestOptions};
 use nix::sys::signal::Signal;
 use plan::Plan;
@@ -234,7 +234,7 @@ async fn formed(client: &Client, plan: &Plan) {
     let Some(first) = plan.controllers.first() else { return };
     let init = plan.init();
     loop {
-        match client.init_with_at(&first.url, &init).await {
+        match client.init_cluster_at(&first.url, &init).await {
             Ok(_) => return,
             Err(ClientError::Refused(refusal, _)) if refusal.kind == ApiErrorKind::AlreadyInitialised => {
                 return;
@@ -265,7 +265,7 @@ async fn proxy_ready(plan: &Plan) {
 async fn drones_ready(client: &Client, plan: &Plan) {
     loop {
         let filter = DroneFilter { cluster: Some(plan.cluster.clone()), page_rows: None };
-        let known: Vec<_> = client.drones(filter).try_collect().await.unwrap_or_default();
+        let known: Vec<_> = client.list_drones(filter).try_collect().await.unwrap_or_default();
         let is_ready = |name: &str| {
             known.iter().any(|drone| drone.name == name && drone.cluster == plan.cluster && drone.ready)
         };

@@ -2,8 +2,8 @@
 
 use crate::args::DevArgs;
 use crate::error::CliError;
-use holdfast_client::api::LeaseConfig;
-use holdfast_client::api::http::{InitCluster, InitOptions};
+use holdfast_api::LeaseConfig;
+use holdfast_api::http::InitCluster;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 
@@ -130,9 +130,11 @@ impl Plan {
     }
 
     /// The request that forms the cluster.
-    pub(crate) fn init(&self) -> InitOptions {
+    pub(crate) fn init(&self) -> InitCluster {
         let members = self.controllers.iter().map(|controller| controller.peer_listen.to_string()).collect();
-        InitOptions::new(InitCluster { members, lease: self.lease }, self.max_ttl_ms)
+        let mut init = InitCluster::new(members);
+        (init.lease, init.max_ttl_ms) = (self.lease, self.max_ttl_ms);
+        init
     }
 
     /// The controllers' URLs.
@@ -163,7 +165,7 @@ mod tests {
              --advertise-url http://127.0.0.1:7101 --default-cluster localhost:7100 \
              --default-key-domain keys.localhost:7100 --auth none"
         );
-        assert_eq!(plan.init().cluster.members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
+        assert_eq!(plan.init().members, ["127.0.0.1:7201", "127.0.0.1:7202", "127.0.0.1:7203"]);
         assert_eq!(
             plan.drones[1].process.args.join(" "),
             "--name dr-b --controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
@@ -182,7 +184,7 @@ mod tests {
     fn the_lease_is_part_of_the_request() {
         let lease = "renew=1s,soft=2s,hard=3s,expiry=4s".parse().unwrap();
         let plan = Plan::new(&DevArgs { lease: Some(lease), ..args(7100) }, Path::new("/d")).unwrap();
-        assert_eq!(plan.init().cluster.lease, Some(lease));
+        assert_eq!(plan.init().lease, Some(lease));
     }
 
     #[test]

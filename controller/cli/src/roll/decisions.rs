@@ -1,9 +1,9 @@
 //! What `roll` does next. No IO in here.
 
-use holdfast_client::api::BackendStatus;
-use holdfast_client::api::TerminationReason::{External, KeyExpired, Lost, Swept};
-use holdfast_client::api::http::BackendInfo;
-use holdfast_client::api::templates::{Extended, KeptBackend, KeptKeyInfo, StartedFrom};
+use crate::restart::decisions::ended_itself;
+use holdfast_api::BackendStatus;
+use holdfast_api::http::BackendInfo;
+use holdfast_api::templates::{KeptBackend, KeptKeyInfo};
 use std::collections::HashMap;
 
 /// A key has recovered from a failure once its next backend has been ready this long, or for `--settle` if that is longer.
@@ -16,7 +16,7 @@ pub(super) struct Observed {
     pub(super) version: u64,
     pub(super) keys: Vec<KeptKeyInfo>,
     /// The [needed](Self::needed_records) backends; `None` for one that the cluster has forgotten.
-    pub(super) records: HashMap<String, Option<Extended<BackendInfo, StartedFrom>>>,
+    pub(super) records: HashMap<String, Option<BackendInfo>>,
 }
 
 #[derive(Debug)]
@@ -61,6 +61,12 @@ impl Observed {
         next.map_or(Step::Done, |(kept, backend)| Step::Restart(kept, backend))
     }
 
+    /// How many keys have been ready on the newest version for `settle_ms`.
+    pub(super) fn settled(&self, settle_ms: u64) -> usize {
+        let works = |kept: &&KeptKeyInfo| ready(kept).is_some() && self.failure(kept).is_none();
+        self.rolled().filter(works).filter(|kept| self.ready_ms(kept) >= settle_ms).count()
+    }
+
     /// The backends whose records say what the listing does not: why one has ended, and since when one is ready.
     /// Each comes with the status that its record must have reached.
     pub(super) fn needed_records(&self) -> Vec<(String, BackendStatus)> {
@@ -82,16 +88,13 @@ impl Observed {
 
     fn ready_ms(&self, kept: &KeptKeyInfo) -> u64 {
         let Some(backend) = ready(kept) else { return 0 };
-        let Some(Some(Extended { base, .. })) = self.records.get(&backend.id) else { return 0 };
-        backend.age_ms.saturating_sub(base.status_at.saturating_sub(base.created_at))
+        let Some(Some(record)) = self.records.get(&backend.id) else { return 0 };
+        backend.age_ms.saturating_sub(record.status_at.saturating_sub(record.created_at))
     }
 
-    /// An end by an operator, a lost machine or a lifetime limit says nothing about the version.
     fn failure(&self, kept: &KeptKeyInfo) -> Option<&BackendInfo> {
-        let Extended { base, more } = self.records.get(kept.last_backend.as_ref()?)?.as_ref()?;
-        let ended_itself = base.status == BackendStatus::Terminated
-            && !matches!(base.termination_reason, Some(External | KeyExpired | Lost | Swept));
-        (ended_itself && more.template_version == Some(self.version)).then_some(base)
+        let record = self.records.get(kept.last_backend.as_ref()?)?.as_ref()?;
+        (ended_itself(record) && record.template_version == Some(self.version)).then_some(record)
     }
 }
 

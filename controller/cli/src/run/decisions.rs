@@ -1,7 +1,7 @@
 //! What `holdfast run` does about its command: decided from the lease, the guard's reports, signals and the time. No IO and no
 //! clock in here. All times are in milliseconds of `CLOCK_BOOTTIME`.
 
-use holdfast_client::api::lease::KILL_MS_MAX;
+use holdfast_api::lease::KILL_MS_MAX;
 use holdfast_client::{Deadlines, LeaseState, Lost};
 use holdfast_guard::{EndNow, Report, Update};
 use nix::libc::{SIGINT, SIGTERM};

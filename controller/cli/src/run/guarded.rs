@@ -2,7 +2,7 @@
 
 use super::decisions::Event;
 use holdfast_guard::hunt::Hunt;
-use holdfast_guard::{Arm, ControlGroup, GUARD_ARGUMENT, Job, Report, Update, line, processes};
+use holdfast_guard::{Arm, ControlGroup, GUARD_ARGUMENT, Report, Update, line, precedence, processes};
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal, kill};
@@ -10,6 +10,7 @@ use nix::unistd::{Pid, getpgid};
 use std::collections::HashSet;
 use std::io;
 use std::os::fd::{BorrowedFd, FromRawFd, OwnedFd, RawFd};
+use std::os::unix::process::ExitStatusExt;
 use std::process::{ExitStatus, Stdio};
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Interest, Lines};
@@ -37,7 +38,7 @@ pub(super) struct Guarded {
 
 fn own_children() -> io::Result<Vec<processes::Process>> {
     let own = Pid::this().as_raw();
-    Ok(processes::all()?.into_iter().filter(|process| process.parent == own).collect())
+    Ok(processes::lineage()?.into_iter().filter(|process| process.parent == own).collect())
 }
 
 /// Another descriptor for a stream, which the guard will inherit.
@@ -60,17 +61,19 @@ async fn tell(mut input: ChildStdin, arm: Vec<u8>, mut updates: watch::Receiver<
 impl Guarded {
     /// Starts a guard, which starts the command with the standard streams of this program. `name` is shown in the list of
     /// processes.
-    pub(super) fn start(name: &str, arm: &Arm, job: &Job) -> io::Result<Self> {
+    pub(super) fn start(name: &str, arm: &Arm) -> io::Result<Self> {
         let earlier = own_children()?.into_iter().map(|process| process.pid).collect();
         // What a dead guard leaves becomes a child of this process, which ends it.
         prctl::set_child_subreaper(true)?;
-        let arm_line = [line(arm)?, line(job)?].concat();
+        let arm_line = line(arm)?;
         let mut command = Command::new(OWN_PROGRAM);
         command.arg0("holdfast").args([GUARD_ARGUMENT, name]).stdin(Stdio::piped()).stdout(Stdio::piped());
         // The guard is in this process group until it has started the command, and must survive signals to it.
         // SAFETY: only a system call between fork and exec.
         unsafe { command.pre_exec(|| Ok(SigSet::all().thread_block()?)) };
         let mut guard = command.spawn()?;
+        // This thread renews the key. The guard is forked, so the command does not inherit it.
+        precedence::outweigh_command(Pid::this());
         let (Some(input), Some(output)) = (guard.stdin.take(), guard.stdout.take()) else {
             return Err(io::Error::other("the guard has no pipes"));
         };
@@ -118,7 +121,7 @@ impl Guarded {
     /// Sends a signal to the command and to what it has started in its process group, as a terminal does.
     pub(super) fn forward(&self, main: i32, signal: Signal) {
         let group_of = |pid| getpgid(Some(Pid::from_raw(pid))).ok();
-        let (group, all) = (group_of(main), processes::all().unwrap_or_default());
+        let (group, all) = (group_of(main), processes::lineage().unwrap_or_default());
         let below = self.guard.id().map(|guard| processes::descendants(&all, guard.cast_signed()));
         let others = below.into_iter().flatten().map(|process| process.pid);
         for pid in [main].into_iter().chain(others.filter(|pid| *pid != main && group_of(*pid) == group)) {
@@ -145,12 +148,18 @@ impl Guarded {
         main
     }
 
+    /// How the guard has ended, unless that was a normal exit or SIGKILL, which this process and the deadline's timer send.
+    pub(super) fn crash(&mut self) -> Option<ExitStatus> {
+        let status = self.guard.try_wait().ok()??;
+        (!status.success() && status.signal() != Some(Signal::SIGKILL as i32)).then_some(status)
+    }
+
     /// Kills what there is, and reaps what has ended. Answers whether anything was left.
     fn look(&self, main: &mut Option<ExitStatus>) -> io::Result<bool> {
         let is_group_gone = self.group.as_ref().map_or(Ok(true), ControlGroup::kill)?;
         let left: Vec<_> =
             own_children()?.into_iter().filter(|child| !self.earlier.contains(&child.pid)).collect();
-        let all = processes::all()?;
+        let all = processes::lineage()?;
         for child in &left {
             for process in processes::descendants(&all, child.pid).iter().chain([child]) {
                 let _ = kill(Pid::from_raw(process.pid), Signal::SIGKILL);

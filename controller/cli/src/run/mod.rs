@@ -18,14 +18,15 @@ use crate::output::Out;
 use clap::{Args, ValueEnum};
 use decisions::{Decisions, Event, Step, code_of, is_stop};
 use guarded::{Guarded, inheritable};
-use holdfast_client::api::ApiErrorKind;
-use holdfast_client::api::lock::AcquireLock;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::lock::AcquireLock;
 use holdfast_client::{Client, ClientError, Lease, Lost};
 use holdfast_guard::{Arm, Containment, Job, Method, Update, boot_ms};
 use holdfast_program::settings::duration_ms;
 use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use signals::{Signals, die_of};
+use std::ffi::OsString;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::process::ExitStatusExt;
@@ -95,7 +96,7 @@ pub(crate) struct RunArgs {
     unguarded: bool,
     /// Command to run while the key is held
     #[arg(last = true, required = true, value_name = "COMMAND")]
-    command: Vec<String>,
+    command: Vec<OsString>,
 }
 
 /// The values of `--containment`, in the order in which they are tried.
@@ -126,14 +127,12 @@ impl RunArgs {
         wanted.filter_map(method).collect()
     }
 
-    fn start_guard(&self, arm: &Arm, witness: Option<i32>) -> io::Result<Guarded> {
+    fn start_guard(&self, arm: Arm, witness: Option<i32>) -> io::Result<Guarded> {
         let passed = [inheritable(io::stdin().as_fd())?, inheritable(io::stdout().as_fd())?];
         let streams = passed.each_ref().map(AsRawFd::as_raw_fd);
-        Guarded::start(
-            &self.name,
-            arm,
-            &Job { methods: self.methods(), grace_ms: self.grace_ms, streams, witness },
-        )
+        let (command, methods) = (self.command.clone(), self.methods());
+        let job = Some(Job { command, methods, grace_ms: self.grace_ms, streams, witness });
+        Guarded::start(&self.name, &Arm { job, ..arm })
     }
 
     fn arm(&self, token: u64, decisions: &Decisions) -> Arm {
@@ -142,17 +141,12 @@ impl RunArgs {
             ("SESSION_BACKEND_FENCING_TOKEN", token.to_string()),
         ];
         Arm {
-            command: self.command.clone(),
+            command: self.command.iter().take(1).map(|name| name.to_string_lossy().into_owned()).collect(),
             env: env.map(|(name, value)| (name.to_owned(), value)).into(),
             cwd: PathBuf::from("."),
-            user: None,
-            log: None,
             containment: if self.unguarded { Containment::Wanted } else { Containment::Required },
-            hide: None,
-            open_files: None,
-            limits: None,
-            container: None,
             update: Update { kill_ms: Some(decisions.kill_ms(boot_ms())), ..decisions.first() },
+            ..Arm::default()
         }
     }
 }
@@ -269,7 +263,7 @@ async fn hold(
     let mut is_renewed = true;
     let mut witness = Witness::start();
     let mut guarded = args
-        .start_guard(&args.arm(lease.token(), decisions), witness.pid())
+        .start_guard(args.arm(lease.token(), decisions), witness.pid())
         .map_err(|error| CliError::io("starting the guard of the command", error))?;
     while !decisions.gone {
         let step = match decisions.due(boot_ms()) {
@@ -325,6 +319,15 @@ async fn hold(
     let Ok(main) = timeout(patience, guarded.end_left()).await else {
         return Ok(Left::Unkillable);
     };
+    if let Some(status) = guarded.crash() {
+        let is_filtered = status.signal() == Some(Signal::SIGSYS as i32);
+        let hint = if is_filtered { "; a seccomp filter forbids a system call that it needs" } else { "" };
+        let problem = format!("the guard of the command has failed ({status}){hint}");
+        if decisions.main.is_none() {
+            return Err(CliError::Failed(problem));
+        }
+        holdfast_logging::line(&format!("holdfast: {problem}, so the command was ended"));
+    }
     let code = match main.map(|status| (status.code(), status.signal())) {
         Some((Some(code), _)) => u8::try_from(code).unwrap_or(u8::MAX),
         Some((_, Some(signal))) => code_of(signal),

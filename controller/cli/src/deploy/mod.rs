@@ -1,0 +1,160 @@
+//! `holdfast templates deploy` and `rollback`.
+//!
+//! The cluster judges a trial, and what is left to restart follows from the versions that backends run. So both commands can be
+//! interrupted, and `deploy` continues where either has stopped.
+
+mod trial;
+
+use crate::error::CliError;
+use crate::format::named;
+use crate::output::Out;
+use crate::restart::decisions::TemplateKey;
+use crate::restart::{Restarter, StartTimeout};
+use crate::template_file::{read, warn};
+use holdfast_api::template_versions::{RollbackRequest, TemplateVersionState, watch_ms};
+use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_client::Client;
+use serde_json::json;
+use std::path::PathBuf;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct DeployArgs {
+    /// Name of the template
+    name: String,
+    /// JSON file with a spawn_config, which may also have a key_domain; - for standard input
+    file: PathBuf,
+    /// Try and restart even if the file is unchanged, as after a new image under the same tag
+    #[arg(long)]
+    force: bool,
+    /// Start this key for the trial if no other is running; by default the next start tries the version
+    #[arg(long, value_name = "KEY")]
+    try_key: Option<String>,
+    /// Namespace of --try-key
+    #[arg(long, default_value = "", hide_default_value = true, requires = "try_key")]
+    namespace: String,
+    #[command(flatten)]
+    timeout: StartTimeout,
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct RollbackArgs {
+    /// Name of the template
+    name: String,
+    /// The version to go back to; by default the newest released one with other content
+    #[arg(long, value_name = "VERSION")]
+    to: Option<u64>,
+    /// Go back to that version even if it has failed or was never released
+    #[arg(long, requires = "to")]
+    force: bool,
+    #[command(flatten)]
+    timeout: StartTimeout,
+}
+
+pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<(), CliError> {
+    let DeployArgs { name, file, force, try_key, namespace, timeout } = args;
+    let checked = client.check_template(&name, &read(&file)?).await?;
+    warn(&checked.warnings, out);
+    let config = checked.spawn_config;
+    let report = |version: u64, state: &str, text: &str| {
+        let result = json!({ "name": name, "version": version, "state": state });
+        out.result(&result, &format!("version {version} of {name} is {text}"))
+    };
+    let history = match client.template_versions(&name).await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
+            return report(client.put_template(&name, &config).await?.version, "stored", "stored");
+        }
+        history => history?,
+    };
+    // The default timeout covers only the defaults of these.
+    let own_ms =
+        ["grace_seconds", "ready_timeout_seconds"].map(|field| config[field].as_u64().unwrap_or(0) * 1000);
+    let restarter = Restarter::new(client, &name, timeout.timeout_ms.max(own_ms.iter().sum()), out);
+    let pending = history.trial.clone().filter(|trial| *history.spawn_config(trial.version) == config);
+    if pending.is_none() && !force && *history.spawn_config(history.current) == config {
+        if history.trial.is_some() && client.withdraw_trial(&name).await? {
+            out.note("the trial of another version is withdrawn");
+        }
+        return spread(&restarter, Change::Unchanged).await;
+    }
+    let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
+    match trial::run(&restarter, &history, config, pending, try_key).await? {
+        trial::Tried::Released => spread(&restarter, Change::Released { previous: history.current }).await,
+        trial::Tried::Later(version) => {
+            let text =
+                "on trial: no key is ready to try it, so the next start does. --try-key starts a key now";
+            report(version, "on_trial", text)
+        }
+    }
+}
+
+pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) -> Result<(), CliError> {
+    let history = client.template_versions(&args.name).await?;
+    if let Some(target) = args.to.and_then(|to| history.get(to))
+        && target.state != TemplateVersionState::Released
+        && !args.force
+    {
+        return Err(CliError::Failed(format!(
+            "version {} has failed or was never released: see `holdfast templates history`, and add --force to use it",
+            target.version
+        )));
+    }
+    // With a cause, a second rollback does not return to the version that this one leaves.
+    let mut request =
+        RollbackRequest::default().with_from(history.current).with_cause("an operator rolled it back");
+    request.to = args.to;
+    client.roll_back_template(&args.name, &request).await?;
+    spread(&Restarter::new(client, &args.name, args.timeout.timeout_ms, out), Change::RolledBack).await
+}
+
+/// How the current version came to be so.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Change {
+    Unchanged,
+    Released { previous: u64 },
+    RolledBack,
+}
+
+/// Restarts the running backends that do not run the current version.
+async fn spread(restarter: &Restarter<'_>, change: Change) -> Result<(), CliError> {
+    let Restarter { client, name, out, .. } = restarter;
+    let history = client.template_versions(name).await?;
+    let (version, config) = (history.current, history.spawn_config(history.current));
+    // `proven` is the least number of keys that count as working with it.
+    let (state, previous, proven) = match change {
+        Change::Unchanged => ("unchanged", None, 0),
+        Change::Released { previous } => ("released", Some(previous), 1),
+        Change::RolledBack => ("restored", None, 1),
+    };
+    // After a trial the same content counts as outdated too, which is what `--force` is for.
+    let is_outdated = |key: &TemplateKey| {
+        key.version().is_some_and(|runs| {
+            runs != version && (previous.is_some() || history.spawn_config(runs) != config)
+        })
+    };
+    let (outdated, others): (Vec<_>, Vec<_>) =
+        restarter.keys(&history, Some(version)).await?.into_iter().partition(is_outdated);
+    let working = others.iter().filter(|key| key.is_ready()).count().max(proven);
+    let is_rollback = change == Change::RolledBack;
+    let watch_ms = if is_rollback { 0 } else { watch_ms(config) };
+    let mut rollout = restarter.restart_all(outdated, working, watch_ms).await?;
+    // Keys that were failing before are not blamed on a version, but a rollback is meant to mend some of them.
+    let none_works = rollout.restarted > 0 && rollout.failing.len() as u64 >= rollout.restarted;
+    let has_failed = rollout.blamed > 0 || (is_rollback && none_works);
+    let now = restarter.keys(&history, Some(version)).await?;
+    for key in others.iter().filter(|key| key.is_down()) {
+        if now.iter().any(|it| it.key == key.key && it.is_down()) {
+            rollout.failing.push(format!("{} was failing before, and is not ready yet", named(&key.key)));
+        }
+    }
+    let text = format!("version {version} of {name} is {state}; {}", rollout.summary());
+    match &rollout.broken_by {
+        Some(_) if is_rollback => Err(CliError::Failed(text)),
+        Some(setback) => Err(restarter.go_back(version, previous, setback).await),
+        None if has_failed => Err(CliError::Failed(text)),
+        None => {
+            let result = json!({ "name": name, "version": version, "state": state, "restarted": rollout.restarted,
+                "failing": rollout.failing });
+            out.result(&result, &text)
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Has one key try a new version. The cluster gives the verdict; this only restarts the key, and checks whether it is to blame.
+
+use crate::error::CliError;
+use crate::format::{cause, clean, duration, named};
+use crate::progress;
+use crate::restart::decisions::TemplateKey;
+use crate::restart::{RETRY, Restarted, Restarter};
+use holdfast_api::template_versions::{
+    TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo, TrialRequest, watch_ms,
+};
+use holdfast_api::{KeyConfig, TerminationKind};
+use serde_json::Value;
+use std::time::Instant;
+
+/// Most keys that try one version.
+const KEYS_MAX: usize = 3;
+
+pub(super) enum Tried {
+    Released,
+    /// This version waits for the next start.
+    Later(u64),
+}
+
+/// `pending` is a trial of the same content, which an earlier run has left.
+pub(super) async fn run(
+    restarter: &Restarter<'_>,
+    history: &TemplateHistory,
+    config: Value,
+    mut pending: Option<TrialInfo>,
+    try_key: Option<KeyConfig>,
+) -> Result<Tried, CliError> {
+    let Restarter { client, name, out, .. } = restarter;
+    let known = restarter.keys(history, None).await?;
+    let chosen = pending.as_ref().and_then(|trial| {
+        let trying = known.iter().find(|key| key.version() == Some(trial.version));
+        trial.key.as_ref().or(trying.map(|key| &key.key)).cloned()
+    });
+    // An earlier trial is continued only if it has a key, which then goes first.
+    let is_attached = chosen.is_some();
+    let keys = candidates(&known, chosen, try_key);
+    let request = TrialRequest::new(config);
+    if keys.is_empty() {
+        return Ok(Tried::Later(match pending {
+            Some(trial) => trial.version,
+            None => client.start_trial(name, &request).await?.version,
+        }));
+    }
+    for key in keys {
+        let trial = match pending.take().filter(|_| is_attached) {
+            Some(trial) => trial,
+            None => client.start_trial(name, &request.clone().with_key(key.key.clone())).await?,
+        };
+        let (version, named, watch) = (trial.version, named(&key.key), duration(trial.watch_ms));
+        out.note(&format!(
+            "trying version {version} of {name} on {named}, which must stay ready for {watch}; the trial outlasts this command"
+        ));
+        let Some(verdict) = verdict(restarter, &key.key, &trial).await? else {
+            out.note(&format!(
+                "{named} has not run it: no drone has room for it, or that key fails with both versions"
+            ));
+            continue;
+        };
+        if verdict.state == TemplateVersionState::Released {
+            return Ok(Tried::Released);
+        }
+        let Some(id) = verdict.backend else {
+            return Err(CliError::Failed(format!(
+                "version {version} of {name} was withdrawn or replaced by someone else"
+            )));
+        };
+        let (why, output) = (clean(&verdict.cause.unwrap_or_default()), restarter.output(&id).await);
+        out.note(&format!("{named} fails with version {version}: {why}{output}"));
+        let old = history.current;
+        out.note(&format!("checking that {named} works with version {old}"));
+        let token = client.get_backend(&id).await?.map_or(key.token, |failed| failed.fencing_token);
+        let key = TemplateKey { running: None, token, ..key };
+        let end = match restarter.restart(&key, watch_ms(history.spawn_config(old))).await? {
+            Restarted::Works(_) => {
+                format!("{named} is back on version {old}, and no other key got the new one")
+            }
+            Restarted::TimedOut(why) => format!("Version {old} is still current, but {why}"),
+            Restarted::Fails(ended) => {
+                out.note(&format!(
+                    "{named} fails with version {old} too, so the new one is not to blame: {}",
+                    cause(&ended)
+                ));
+                continue;
+            }
+        };
+        return Err(CliError::Failed(format!(
+            "version {version} of {name} has failed its trial: {why}\n{end}"
+        )));
+    }
+    Err(CliError::Failed(format!(
+        "no key could try the new version of {name}, so version {} is still current. --try-key names another key.",
+        history.current
+    )))
+}
+
+/// The keys to try, in order: the one that is `chosen` already, ready ones that were not failing, `try_key`, other ready ones,
+/// kept ones that are down. Kept keys go first, because a backend that exits with 0 fails only for them.
+fn candidates(
+    known: &[TemplateKey],
+    chosen: Option<KeyConfig>,
+    try_key: Option<KeyConfig>,
+) -> Vec<TemplateKey> {
+    let is_same = |a: &KeyConfig, b: &KeyConfig| a.namespace == b.namespace && a.name == b.name;
+    let find = |key: KeyConfig| {
+        let found = known.iter().find(|it| is_same(&it.key, &key)).cloned();
+        found.unwrap_or_else(|| TemplateKey { key, ..TemplateKey::default() })
+    };
+    let mut useful: Vec<_> = known.iter().filter(|key| key.is_ready() || key.is_kept).cloned().collect();
+    useful.sort_by_key(|key| (!key.is_ready(), !key.is_kept));
+    let (healthy, others): (Vec<_>, Vec<_>) =
+        useful.into_iter().partition(|key| key.is_ready() && !key.was_failing);
+    let mut keys = Vec::<TemplateKey>::new();
+    for key in chosen.map(find).into_iter().chain(healthy).chain(try_key.map(find)).chain(others) {
+        if keys.len() < KEYS_MAX && !keys.iter().any(|it| is_same(&it.key, &key.key)) {
+            keys.push(key);
+        }
+    }
+    keys
+}
+
+/// Restarts the key, and starts it after each failure, until the trial is over. `None` if the key did not get the version, which
+/// is then withdrawn.
+async fn verdict(
+    restarter: &Restarter<'_>,
+    key: &KeyConfig,
+    trial: &TrialInfo,
+) -> Result<Option<TemplateVersionInfo>, CliError> {
+    let Restarter { client, name, .. } = restarter;
+    let (version, limit_ms, began) = (trial.version, restarter.limit_ms(trial.watch_ms), Instant::now());
+    let _spinner = progress::spinner("trying");
+    let mut terminated = None;
+    loop {
+        let history = client.template_versions(name).await?;
+        let Some(pending) = history.trial.as_ref().filter(|pending| pending.version == version) else {
+            return Ok(history.get(version).cloned());
+        };
+        let holder = match &pending.backend {
+            Some(id) => Ok(id.clone()),
+            None => restarter.connect(key).await?,
+        };
+        let state = match holder {
+            Ok(id) => {
+                let backend = client.get_backend(&id).await?;
+                if backend.as_ref().is_some_and(|backend| backend.template_version != Some(version)) {
+                    // The first holder with another version makes room. A second one shows that the key was passed over.
+                    if terminated.is_none() {
+                        client.terminate(&id, TerminationKind::Soft).await?;
+                        terminated = Some(id);
+                    } else if terminated != Some(id) && client.withdraw_trial(name).await? {
+                        return Ok(None);
+                    }
+                }
+                backend.map(|it| format!("{} is {} on {}", it.id, it.status, it.drone)).unwrap_or_default()
+            }
+            Err(refusal) => refusal.why,
+        };
+        if began.elapsed().as_millis() > u128::from(limit_ms) && client.withdraw_trial(name).await? {
+            let (key, waited) = (named(key), duration(limit_ms));
+            return Err(CliError::Failed(format!(
+                "version {version} of {name} is withdrawn, because {key} has not passed after {waited}: {state}\n\
+                 `holdfast keys restart` puts that key back on the current version."
+            )));
+        }
+        tokio::time::sleep(RETRY).await;
+    }
+}

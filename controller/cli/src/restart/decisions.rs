@@ -1,0 +1,117 @@
+//! Whether a failure is the fault of a key or of a version. No IO in here.
+
+use holdfast_api::TerminationReason::{External, KeyExpired, Lost, Swept};
+use holdfast_api::http::BackendInfo;
+use holdfast_api::{BackendStatus, KeyConfig};
+use std::collections::BTreeMap;
+
+/// A key whose last backend failed counts as failing until its next one has been ready for this long.
+const HEALTHY_MS: u64 = 60_000;
+/// Most keys that may newly fail with a version before it counts as broken, however many others work.
+const FAILED_KEYS_MAX: usize = 2;
+
+/// A key that a template's backend holds, or has held.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct TemplateKey {
+    pub(crate) key: KeyConfig,
+    pub(crate) is_kept: bool,
+    /// Its backend, unless that is terminating or has terminated.
+    pub(crate) running: Option<BackendInfo>,
+    /// The fencing token of its newest backend.
+    pub(crate) token: u64,
+    /// Its failures say nothing about a new version.
+    pub(crate) was_failing: bool,
+}
+
+impl TemplateKey {
+    pub(crate) fn is_ready(&self) -> bool {
+        self.running.as_ref().is_some_and(|backend| backend.status == BackendStatus::Ready)
+    }
+
+    /// It is meant to run, and has not recovered from a failure.
+    pub(crate) fn is_down(&self) -> bool {
+        self.is_kept && self.was_failing && !self.is_ready()
+    }
+
+    pub(crate) fn version(&self) -> Option<u64> {
+        self.running.as_ref()?.template_version
+    }
+
+    /// A kept key is meant to run, while any other may be a job that exits with 0.
+    pub(crate) fn has_failed(&self, backend: &BackendInfo) -> bool {
+        ended_itself(backend)
+            && (self.is_kept || backend.termination_reason.is_some() || backend.exit_code != Some(0))
+    }
+}
+
+/// An end by an operator, a lost machine or a time limit says nothing about the version.
+pub(crate) fn ended_itself(backend: &BackendInfo) -> bool {
+    backend.status == BackendStatus::Terminated
+        && !matches!(backend.termination_reason, Some(External | KeyExpired | Lost | Swept))
+}
+
+/// Whether a version is broken, by the numbers of healthy keys that have failed twice with it, and that work with it.
+pub(crate) fn is_broken(failed: usize, working: usize) -> bool {
+    failed > working.min(FAILED_KEYS_MAX)
+}
+
+/// The keys of these backends. A failure with one of the `suspect` versions is not held against its key.
+pub(super) fn keys_of(
+    mut backends: Vec<BackendInfo>,
+    is_kept: impl Fn(&KeyConfig) -> bool,
+    suspect: &[u64],
+    now_ms: u64,
+) -> Vec<TemplateKey> {
+    backends.sort_by_key(|backend| backend.fencing_token);
+    let mut keys = BTreeMap::<_, TemplateKey>::new();
+    for backend in backends {
+        let key = keys.entry((backend.key.namespace.clone(), backend.key.name.clone())).or_default();
+        (key.key, key.is_kept, key.token) =
+            (backend.key.clone(), is_kept(&backend.key), backend.fencing_token);
+        let is_suspect = backend.template_version.is_some_and(|version| suspect.contains(&version));
+        match backend.status {
+            BackendStatus::Terminated if !is_suspect => key.was_failing = key.has_failed(&backend),
+            BackendStatus::Ready => key.was_failing &= now_ms.saturating_sub(backend.status_at) < HEALTHY_MS,
+            _ => {}
+        }
+        key.running = (backend.status <= BackendStatus::Ready).then_some(backend);
+    }
+    keys.into_values().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::{from_value, json};
+
+    /// Each backend is a version, and its status or how it ended; the oldest first. Version 2 is suspect.
+    fn was_failing(is_kept: bool, now_ms: u64, backends: &[(u64, &str)]) -> bool {
+        let backends = backends.iter().enumerate().rev().map(|(token, (version, end))| {
+            let mut record = json!({"id": "ba", "key": {"name": "k"}, "cluster": "c", "drone": "d", "status": "terminated",
+                "fencing_token": token, "created_at": 0, "status_at": 0, "template_version": version});
+            match *end {
+                "ready" | "waiting" => record["status"] = json!(end),
+                "0" | "1" => record["exit_code"] = json!(end.parse::<i32>().unwrap()),
+                reason => record["termination_reason"] = json!(reason),
+            }
+            from_value(record).unwrap()
+        });
+        keys_of(backends.collect(), |_| is_kept, &[2], now_ms)[0].was_failing
+    }
+
+    #[test]
+    fn a_key_is_failing_from_its_own_failure_until_it_has_been_ready_for_a_while() {
+        assert!(was_failing(true, HEALTHY_MS, &[(1, "startuptimeout"), (1, "waiting")]));
+        assert!(was_failing(true, HEALTHY_MS - 1, &[(1, "1"), (1, "ready")]));
+        assert!(!was_failing(true, HEALTHY_MS, &[(1, "1"), (1, "ready")]));
+        assert!(was_failing(true, 0, &[(1, "1"), (2, "1")]));
+        assert!(!was_failing(true, 0, &[(1, "1"), (1, "external"), (2, "1")]));
+        assert!(was_failing(true, 0, &[(1, "0")]) && !was_failing(false, 0, &[(1, "0")]));
+    }
+
+    #[test]
+    fn a_version_is_broken_if_more_keys_fail_than_work_or_three_do() {
+        assert!(is_broken(1, 0) && is_broken(2, 1) && is_broken(3, 1000));
+        assert!(!is_broken(0, 0) && !is_broken(1, 1) && !is_broken(2, 1000));
+    }
+}
