@@ -13,14 +13,16 @@ use crate::limits::client_limits::ClientLimit;
 use crate::limits::open_requests::OpenRequests;
 use crate::limits::turns::Turns;
 use crate::proposals::Proposals;
+use crate::reporting::health_cache::HealthCache;
 use crate::reporting::leader_changes::SeenLeaders;
 use crate::reporting::metrics::Metrics;
-use crate::settings::config::Settings;
+use crate::settings::config::{Access, Settings};
 use crate::wakeups::Wakeups;
 use holdfast_api::ApiErrorKind;
 use holdfast_core::command::{Command, Idempotency};
 use holdfast_core::records::ClusterRecord;
 use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
+use holdfast_resolver::http::look_ahead;
 use reqwest::redirect::Policy;
 use std::ops::Deref;
 use std::sync::{Arc, OnceLock};
@@ -41,6 +43,10 @@ const LOG_READERS_MAX: usize = 4;
 const RENEWAL_WATCHES_MAX: usize = 32;
 /// How long a linearizable read may take before it is answered with `NoLeader`.
 const READ_DEADLINE: Duration = Duration::from_secs(5);
+/// Time for TCP connects to all addresses of another controller together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+/// Time between two checks for URLs whose names are due for a lookup.
+const LOOK_AHEAD_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Shared by all requests and sessions. Cloning it is cheap.
 #[derive(Clone)]
@@ -61,6 +67,7 @@ pub struct Shared {
     pub proxies: ConnectedProxies,
     pub usage: BackendUsage,
     pub leaders: SeenLeaders,
+    pub fleet_health: HealthCache,
     /// Asks other controllers.
     pub http: reqwest::Client,
     /// Cancelled when this controller stops: streams, waiting requests and sessions end.
@@ -104,12 +111,21 @@ pub enum Consistency {
 }
 
 fn http_client(settings: &Settings) -> reqwest::Client {
-    let mut client = reqwest::Client::builder().redirect(Policy::none()).no_proxy();
+    let mut client = holdfast_resolver::http::client(CONNECT_TIMEOUT).redirect(Policy::none()).no_proxy();
     if let Some(tls) = &settings.controllers_tls {
         client = client.use_preconfigured_tls(tls.config());
     }
     // It fails only for settings that this one does not have.
     client.build().unwrap_or_default()
+}
+
+/// Keeps the addresses fresh of what this controller sends requests to: the other members, and the service of `--forward-auth`.
+async fn keep_names_resolved(store: Store, forward_auth: Option<String>) {
+    loop {
+        let others = store.status().members.into_iter().filter(|member| member.id != store.id());
+        others.filter_map(|member| member.url).chain(forward_auth.clone()).for_each(|url| look_ahead(&url));
+        tokio::time::sleep(LOOK_AHEAD_INTERVAL).await;
+    }
 }
 
 impl App {
@@ -140,6 +156,12 @@ impl App {
         let key_feed = KeyFeed::new(store.clone());
         let (feeding, until) = (key_feed.clone().run(wakeups.clone()), stopping.clone());
         tasks.spawn(async move { until.run_until_cancelled(feeding).await });
+        let forward_auth = match &settings.access {
+            Access::Forward(url) => Some(url.to_string()),
+            Access::Open | Access::Tokens { .. } => None,
+        };
+        let (resolving, until) = (keep_names_resolved(store.clone(), forward_auth), stopping.clone());
+        tasks.spawn(async move { until.run_until_cancelled(resolving).await });
         Self(Arc::new(Shared {
             http: http_client(&settings),
             connects: ClientLimit::new(per_client, ("connects in progress", "--connects-per-client")),
@@ -163,6 +185,7 @@ impl App {
             proxies,
             usage: BackendUsage::default(),
             leaders,
+            fleet_health: HealthCache::default(),
             stopping,
             tasks,
             open: OpenRequests::default(),

@@ -12,29 +12,27 @@
 //! the proposal or from a linearizable read.
 
 mod idle;
+mod placement;
 mod template;
 mod visitor;
 
 use crate::app::{App, Consistency};
-use crate::drones::schedule::DroneList;
+use crate::drones::schedule::TimedView;
+use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use crate::secrets::ids;
-use crate::secrets::token;
-use crate::starts;
 use crate::wakeups::{Subscription, Topic};
-use holdfast_api::http::{
-    self, ConnectOptions, ConnectRequest, ConnectResponse, LiveCheck, RunOptions, SpawnConfig,
-};
+use holdfast_api::http::{ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
-use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig, Labels};
+use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
 use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TENANTS};
-use holdfast_core::command::{Acquire, Command, Idempotency, Spawn, Starter};
+use holdfast_core::command::{Idempotency, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
-use holdfast_core::view::{Prospect, View};
-use holdfast_raft_store::{ReadPoint, StateHandle};
+use holdfast_core::view::Prospect;
+use holdfast_raft_store::ReadPoint;
+use placement::Placement;
 use serde_json::Value;
-use std::sync::Arc;
 use std::time::Duration;
 use template::PlannedTemplate;
 use tokio::time::Instant;
@@ -62,7 +60,7 @@ struct Plan {
     is_confined: bool,
     spawn: Option<PlannedSpawn>,
     template: Option<PlannedTemplate>,
-    /// The ttl of a new backend's key, unless it gets the cluster's timeline.
+    /// The ttl that `spawn` gives a new backend's key, unless that is the cluster's timeline.
     own_ttl_ms: Option<u64>,
     visitor: Visitor,
     wait: Duration,
@@ -79,7 +77,6 @@ pub struct PlannedSpawn {
 impl PlannedSpawn {
     pub fn new(
         config: SpawnConfig,
-        live: Option<&LiveCheck>,
         default_cluster: Option<&str>,
         request_id: Option<&str>,
     ) -> Result<Self, Failure> {
@@ -91,10 +88,7 @@ impl PlannedSpawn {
                 )
             })?;
         let run = RunOptions { request_id: request_id.map(str::to_owned), ..config.run_options() };
-        let mut executable = run.with(config.executable.clone());
-        if let Some(live) = live {
-            RunOptions::add_live(&mut executable, live);
-        }
+        let executable = run.with(config.executable.clone());
         Ok(Self { config, cluster, executable_json: executable_json(&executable)? })
     }
 }
@@ -102,24 +96,20 @@ impl PlannedSpawn {
 impl Plan {
     fn new(
         request: ConnectRequest,
-        options: &ConnectOptions,
         default_cluster: Option<&str>,
         request_id: Option<&str>,
     ) -> Result<Self, Failure> {
         request.check()?;
-        options.check()?;
         let wait = Duration::from_millis(request.capped_wait_ms());
-        let visitor = Visitor { user: request.user, auth: request.auth, token_ttl_ms: options.token_ttl_ms };
+        let visitor = Visitor { user: request.user, auth: request.auth, token_ttl_ms: request.token_ttl_ms };
         visitor.check()?;
-        if options.template.is_some() && request.spawn_config.is_some() {
+        if request.template.is_some() && request.spawn_config.is_some() {
             return Err(Failure::invalid("template", "cannot be given together with spawn_config"));
         }
         if request.spawn_config.as_ref().is_some_and(|config| config.use_static_token) {
             visitor.check_static()?;
         }
-        let spawn = request
-            .spawn_config
-            .map(|config| PlannedSpawn::new(config, options.live(), default_cluster, request_id));
+        let spawn = request.spawn_config.map(|config| PlannedSpawn::new(config, default_cluster, request_id));
         let key_is_generated = request.key.is_none();
         Ok(Self {
             key: request.key.unwrap_or_else(|| KeyConfig { name: ids::key_name(), ..KeyConfig::default() }),
@@ -137,88 +127,25 @@ impl Plan {
         Topic::Key { namespace: self.key.namespace.clone(), name: self.key.name.clone() }
     }
 
-    /// Cluster, pool and labels of the drone for a new backend. `None` if the connect starts nothing.
-    fn placement(&self) -> Option<(&str, &str, &Labels)> {
-        match (&self.template, &self.spawn) {
-            (Some(PlannedTemplate { template, .. }), _) => {
-                Some((&template.cluster, &template.pool, &template.labels))
-            }
-            (_, Some(spawn)) => Some((&spawn.cluster, &spawn.config.pool, &spawn.config.labels)),
-            (None, None) => None,
-        }
-    }
-
-    /// Drones to propose: see [`crate::drones::schedule::SuitableDrones::pick_present`].
-    fn pick(&self, app: &App, drones: &DroneList, own_term: Option<u64>) -> Vec<i32> {
-        self.placement().map_or_else(Vec::new, |(cluster, pool, labels)| {
-            let presence = (app.store.local().now_ms, |drone_id| app.closed_sessions.contains(drone_id));
-            drones.having(labels, self.own_ttl_ms).pick_present(
-                cluster,
-                pool,
-                own_term,
-                presence,
-                &mut rand::rng(),
-            )
-        })
-    }
-
-    fn expects_drone(&self, drones: &DroneList) -> bool {
-        self.placement().is_some_and(|(cluster, pool, labels)| {
-            drones.having(labels, self.own_ttl_ms).expects(cluster, pool)
-        })
-    }
-
     fn starter(&self) -> Starter {
         Starter::Connect { is_generated: self.key_is_generated }
     }
 
-    /// Reads the newest version of the template that the request names, if any.
+    /// Reads the current version of the template that the request names.
     async fn read_template(
         &mut self,
         app: &App,
-        options: &ConnectOptions,
+        name: String,
+        key_url_ttl_ms: Option<u64>,
         issuer: Option<&str>,
     ) -> Result<(), Failure> {
-        let Some(name) = options.template.clone() else { return Ok(()) };
         app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
         let found = app.read(Consistency::Linearizable).await?.view.template(&name)?;
-        let template = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?.template;
-        self.own_ttl_ms = app.cluster().await?.own_ttl_ms(template.ttl_ms);
-        let (key_url_ttl_ms, issuer) = (options.key_url_ttl_ms, issuer.map(str::to_owned));
+        let record = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
+        let issuer = issuer.map(str::to_owned);
         self.template
-            .insert(PlannedTemplate { name, template, key_url_ttl_ms, issuer })
+            .insert(PlannedTemplate { name, record, key_url_ttl_ms, issuer })
             .check(&self.key, &self.visitor)
-    }
-
-    /// The command, with fresh random parts.
-    fn acquire(&self, candidates: Vec<i32>) -> Command {
-        if let Some(template) = &self.template {
-            return starts::command(self.key.clone(), template.name.clone(), self.starter(), candidates);
-        }
-        let spawn = self.spawn.as_ref().map(|spawn| {
-            let backend_id = spawn.config.id.clone().unwrap_or_else(ids::backend_id);
-            let seconds = |s: Option<i32>| s.and_then(|s| u32::try_from(s).ok());
-            Spawn {
-                id_supplied: spawn.config.id.is_some(),
-                cluster: spawn.cluster.clone(),
-                pool: spawn.config.pool.clone(),
-                labels: spawn.config.labels.clone(),
-                candidates,
-                executable_json: spawn.executable_json.clone(),
-                lifetime_limit_seconds: seconds(spawn.config.lifetime_limit_seconds),
-                max_idle_seconds: seconds(spawn.config.max_idle_seconds),
-                static_token: spawn.config.use_static_token.then(|| token::new_static(&backend_id)),
-                secret_token: ids::secret(),
-                subdomain: spawn.config.subdomain.clone(),
-                backend_id,
-            }
-        });
-        let acquire = Box::new(Acquire { key: self.key.clone(), is_generated: self.key_is_generated, spawn });
-        match self.own_ttl_ms {
-            ttl_ms if self.is_confined => Command::AcquireConfined { acquire, ttl_ms },
-            Some(ttl_ms) => Command::AcquireFor { acquire, ttl_ms },
-            None => Command::Acquire(acquire),
-        }
     }
 }
 
@@ -248,6 +175,15 @@ fn is_deeper(value: &Value, levels: usize) -> bool {
     }
 }
 
+/// The moment of a decision. Tokens are issued as of it, so a later revocation voids them.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct AsOf {
+    /// Cluster time, in milliseconds.
+    pub now_ms: u64,
+    /// The log index that the decision is based on.
+    pub index: u64,
+}
+
 /// Where a connect stands after it has read the key or proposed to acquire it.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Step {
@@ -256,25 +192,20 @@ pub enum Step {
         spawned: bool,
         /// The key's ttl, unless it has the cluster's timeline.
         own_ttl_ms: Option<u64>,
-        /// Cluster time of the decision, in milliseconds.
-        now_ms: u64,
-        /// Log index that the decision is based on.
-        index: u64,
+        as_of: AsOf,
         replayed: bool,
     },
     /// The key's backend is ending. The key may be free soon.
     Leaving(Box<Holder>),
 }
 
-/// What the outcome of a proposal or of a read means for a connect. `at` is cluster time and log index.
-pub fn step(outcome: Outcome, at: (u64, u64), replayed: bool) -> Result<Step, Failure> {
-    let (now_ms, index) = at;
+/// What the outcome of a proposal or of a read means for a connect.
+pub fn step(outcome: Outcome, as_of: AsOf, replayed: bool) -> Result<Step, Failure> {
     let done = |holder, spawned, own_ttl_ms| Step::Done {
         holder: Box::new(holder),
         spawned,
         own_ttl_ms,
-        now_ms,
-        index,
+        as_of,
         replayed,
     };
     match outcome {
@@ -297,79 +228,96 @@ fn look(plan: &Plan, point: &ReadPoint) -> Result<Option<Step>, Failure> {
             }
         }
     };
-    found.map(|outcome| step(outcome, (point.now_ms, point.applied), false)).transpose()
+    found.map(|outcome| step(outcome, AsOf { now_ms: point.now_ms, index: point.applied }, false)).transpose()
 }
 
 #[derive(Debug)]
 pub struct Connected {
-    pub body: http::Connected,
+    pub body: ConnectResponse,
     /// Whether this is the recorded answer of an earlier request.
     pub replayed: bool,
 }
 
-/// `confined_to` is the only namespace that the caller may use, if there is one. A generated key is made in it. `issuer` is the
-/// digest of its access token.
+/// What a connect needs to know about its caller.
+pub struct Requester<'a> {
+    /// The only namespace that it may use, if there is one. A generated key is made in it.
+    pub confined_to: Option<&'a str>,
+    /// The digest of its access token.
+    pub issuer: Option<&'a str>,
+}
+
+/// A backend that is going away, and the subscriptions that tell when its key may be free.
+struct LeavingBackend {
+    id: String,
+    key_changes: Subscription,
+    state_changes: Subscription,
+}
+
 pub async fn connect(
     app: &App,
-    (request, options): (ConnectRequest, ConnectOptions),
-    (confined_to, issuer): (Option<&str>, Option<&str>),
+    request: ConnectRequest,
+    Requester { confined_to, issuer }: Requester<'_>,
     idempotency: Option<Idempotency>,
     request_id: Option<&str>,
 ) -> Result<Connected, Failure> {
-    let mut plan = Plan::new(request, &options, app.settings.default_cluster.as_deref(), request_id)?;
+    let (template_name, key_url_ttl_ms) = (request.template.clone(), request.key_url_ttl_ms);
+    let mut plan = Plan::new(request, app.settings.default_cluster.as_deref(), request_id)?;
     if plan.key_is_generated {
         confined_to.unwrap_or_default().clone_into(&mut plan.key.namespace);
     }
     plan.is_confined =
         confined_to.is_some() && app.store.local().view.format_level()? >= FORMAT_LEVEL_TENANTS;
-    if options.token_ttl_ms.is_some_and(|ttl_ms| ttl_ms > CONNECTION_TOKEN_VALID_MS) {
+    if plan.visitor.token_ttl_ms.is_some_and(|ttl_ms| ttl_ms > CONNECTION_TOKEN_VALID_MS) {
         // Below that level a revocation is forgotten before such a token expires.
         app.require_level(FORMAT_LEVEL_TENANTS).await?;
     }
-    if options.ttl_ms().is_some() {
+    if let Some(ttl_ms) = plan.spawn.as_ref().and_then(|spawn| spawn.config.ttl_ms) {
         app.require_level(FORMAT_LEVEL_OWN_LEASES).await?;
-        plan.own_ttl_ms = app.cluster().await?.own_ttl_ms(options.ttl_ms());
+        plan.own_ttl_ms = app.cluster().await?.own_ttl_ms(Some(ttl_ms));
     }
     let deadline = Instant::now() + plan.wait;
     if !plan.key_is_generated {
         idle::restart(app, &plan.key).await?;
     }
-    let mut waiting_for: Option<(String, [Subscription; 2])> = None;
+    let mut waiting_for: Option<LeavingBackend> = None;
     loop {
-        plan.read_template(app, &options, issuer).await?;
+        if let Some(name) = template_name.clone() {
+            plan.read_template(app, name, key_url_ttl_ms, issuer).await?;
+        }
         match round(app, &plan, idempotency.as_ref(), deadline).await? {
-            Step::Done { holder, spawned, own_ttl_ms, now_ms, index, replayed } => {
+            Step::Done { holder, spawned, own_ttl_ms, as_of, replayed } => {
                 let cluster = app.cluster().await?;
-                let issued =
-                    plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, (now_ms, index))?;
-                let at = (now_ms, index.max(holder.token));
-                let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued);
+                let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
+                let url_as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
+                let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
+                let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
                 if let Some(template) = plan.template {
-                    let secret = body.backend.secret_token.clone().unwrap_or_default();
+                    let secret = body.secret_token.clone().unwrap_or_default();
                     // A replay has the key that was generated for the first attempt.
                     let url = template.key_url(
                         &cluster.token_secret,
-                        &body.backend.key,
+                        &body.key,
                         &plan.visitor,
                         secret,
-                        at,
+                        url_as_of,
                     )?;
                     (body.key_url, body.key_url_expires_at) = url.unzip();
                     body.template = Some(template.name);
                 }
-                body.ttl_ms = Some(own_ttl_ms.unwrap_or(cluster.lease.expiry_ms));
                 return Ok(Connected { body, replayed });
             }
             Step::Leaving(holder) => match &mut waiting_for {
-                Some((id, subscriptions)) if *id == holder.backend_id => {
-                    wait(app, subscriptions, deadline, &holder).await?;
+                Some(leaving) if leaving.id == holder.backend_id => {
+                    wait(app, leaving, deadline, &holder).await?;
                 }
                 // The subscriptions must begin before the read that finds the key held, so there is one more round. A
                 // drone can also turn out to have a backend that seemed lost.
                 _ => {
-                    let backend = Topic::Backend(holder.backend_id.clone());
-                    let subscriptions = [app.wakeups.subscribe(plan.topic()), app.wakeups.subscribe(backend)];
-                    waiting_for = Some((holder.backend_id, subscriptions));
+                    waiting_for = Some(LeavingBackend {
+                        key_changes: app.wakeups.subscribe(plan.topic()),
+                        state_changes: app.wakeups.subscribe(Topic::Backend(holder.backend_id.clone())),
+                        id: holder.backend_id,
+                    });
                 }
             },
         }
@@ -379,14 +327,14 @@ pub async fn connect(
 /// Waits until the key may have been freed.
 async fn wait(
     app: &App,
-    [key, backend]: &mut [Subscription; 2],
+    leaving: &mut LeavingBackend,
     deadline: Instant,
     holder: &Holder,
 ) -> Result<(), Failure> {
     let _place = app.open.waiting_connects.take()?;
     tokio::select! {
-        () = key.changed() => Ok(()),
-        () = backend.changed() => Ok(()),
+        () = leaving.key_changes.changed() => Ok(()),
+        () = leaving.state_changes.changed() => Ok(()),
         () = tokio::time::sleep_until(deadline) => Err(still_held(holder)),
         failure = app.interrupted() => Err(failure),
     }
@@ -449,12 +397,13 @@ async fn propose(
     idempotency: Option<&Idempotency>,
     deadline: Instant,
 ) -> Result<Step, Failure> {
-    let known = app.drones.get(|| local_state(app)).await?;
-    let mut candidates = plan.pick(app, &known, None);
+    let known = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let mut placed = plan.place(app, &known, None)?;
     let mut refusals = 0_u32;
     let mut id_tries = 0;
+    let mut is_refused = false;
     loop {
-        if candidates.is_empty() && plan.placement().is_some() {
+        if placed.is_err() || is_refused {
             // This replica may lag behind, so read the present state before giving up.
             let point = app.read(Consistency::Linearizable).await?;
             if idempotency.is_none()
@@ -463,24 +412,25 @@ async fn propose(
                 return Ok(step);
             }
             let own_term = (refusals > 0).then_some(point.term);
-            let present = app.drones.newer_than(Instant::now(), (point.view, point.now_ms)).await?;
-            candidates = plan.pick(app, &present, own_term);
+            let present = app.drones.newer_than(Instant::now(), TimedView::of(point)).await?;
+            placed = plan.place(app, &present, own_term)?;
             // After a quick change of leader `apply` also takes drones that were heard of before it. Only a second refusal shows
             // that it does not.
-            if candidates.is_empty() && refusals == 1 {
-                candidates = plan.pick(app, &present, None);
+            if placed.is_err() && refusals == 1 {
+                placed = plan.place(app, &present, None)?;
             }
             // Without a drone, a proposal could only find the recorded answer of an earlier request.
-            if candidates.is_empty() && (idempotency.is_none() || refusals > 0) {
-                candidates = wait_for_drone(app, plan, present, own_term, deadline).await?;
+            if let Some(shortage) = placed.as_ref().err().filter(|_| idempotency.is_none() || refusals > 0) {
+                placed = Ok(wait_for_drone(app, plan, *shortage, own_term, deadline).await?);
             }
         }
-        let answer = app.propose(plan.acquire(candidates.clone()), idempotency.cloned()).await?;
+        let command = plan.acquire(placed.clone().unwrap_or_default());
+        let answer = app.propose(command, idempotency.cloned()).await?;
+        is_refused = answer.outcome == Outcome::Refused(Refusal::NoDrone);
         match answer.outcome {
             // The drones have just begun new sessions, or their heartbeats are of before a long time without a leader.
-            Outcome::Refused(Refusal::NoDrone) if refusals == 0 || Instant::now() < deadline => {
+            _ if is_refused && (refusals == 0 || Instant::now() < deadline) => {
                 refusals = refusals.saturating_add(1);
-                candidates.clear();
             }
             Outcome::Refused(Refusal::BackendIdUsed(_))
                 if id_tries < ID_TRIES_MAX
@@ -493,7 +443,7 @@ async fn propose(
                     Some(idempotency) => first_index(app, plan, idempotency).await?,
                     None => answer.index,
                 };
-                return step(outcome, (answer.cluster_time_ms, index), answer.replayed);
+                return step(outcome, AsOf { now_ms: answer.cluster_time_ms, index }, answer.replayed);
             }
         }
     }
@@ -503,7 +453,8 @@ async fn propose(
 async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
     let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
     let view = app.read(Consistency::Linearizable).await.map_err(unknown)?.view;
-    let (_, record) = view.recorded(&plan.acquire(Vec::new()), idempotency, view.format_level()?)?;
+    let (_, record) =
+        view.recorded(&plan.acquire(Placement::default()), idempotency, view.format_level()?)?;
     Ok(record.map_or(0, |record| record.index))
 }
 
@@ -511,36 +462,36 @@ async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Resul
 async fn wait_for_drone(
     app: &App,
     plan: &Plan,
-    mut drones: Arc<DroneList>,
+    mut shortage: Shortage,
     own_term: Option<u64>,
     deadline: Instant,
-) -> Result<Vec<i32>, Failure> {
+) -> Result<Placement, Failure> {
     let _place = app.open.waiting_connects.take()?;
     let mut interrupted = std::pin::pin!(app.interrupted());
-    while plan.expects_drone(&drones) && Instant::now() < deadline {
+    while shortage == Shortage::Connecting && Instant::now() < deadline {
         // All that wait share one reading of this replica's state, ten times a second.
-        drones = tokio::select! {
+        let drones = tokio::select! {
             biased;
             failure = &mut interrupted => return Err(failure),
-            newer = app.drones.newer_than(Instant::now(), local_state(app)) => newer?,
+            newer = app.drones.newer_than(Instant::now(), TimedView::of(app.store.local())) => newer?,
         };
-        let candidates = plan.pick(app, &drones, own_term);
-        if !candidates.is_empty() {
-            return Ok(candidates);
+        match plan.place(app, &drones, own_term)? {
+            Ok(placement) => return Ok(placement),
+            Err(newer) => shortage = newer,
         }
     }
-    Err(Refusal::NoDrone.into())
+    Err(Failure::new(ApiErrorKind::NoDroneAvailable, format!("{}: {shortage}", Refusal::NoDrone)))
 }
 
-/// This replica's state and its cluster time in milliseconds.
-fn local_state(app: &App) -> (View<StateHandle>, u64) {
-    let local = app.store.local();
-    (local.view, local.now_ms)
-}
-
-fn respond(advertise_url: &str, holder: Holder, spawned: bool, issued: Issued) -> http::Connected {
+fn respond(
+    advertise_url: &str,
+    holder: Holder,
+    spawned: bool,
+    issued: Issued,
+    ttl_ms: u64,
+) -> ConnectResponse {
     let Issued { token, secret: secret_token, expires_at_ms } = issued;
-    let mut body = http::Connected::from(ConnectResponse {
+    ConnectResponse {
         spawned,
         status: holder.state.status(),
         url: url(&holder.cluster, holder.subdomain.as_deref(), &token),
@@ -556,9 +507,12 @@ fn respond(advertise_url: &str, holder: Holder, spawned: bool, issued: Issued) -
             _ => None,
         },
         backend_id: holder.backend_id,
-    });
-    body.token_expires_at_ms = expires_at_ms;
-    body
+        ttl_ms: Some(ttl_ms),
+        token_expires_at_ms: expires_at_ms,
+        template: None,
+        key_url: None,
+        key_url_expires_at: None,
+    }
 }
 
 /// The URL at which a proxy serves a backend: `https` if the cluster has no port or port 443.

@@ -135,6 +135,7 @@ impl From<Refusal> for Failure {
             Refusal::SubdomainTaken(_) | Refusal::UrlExpired | Refusal::UrlRevoked => ApiErrorKind::Forbidden,
             Refusal::NoSuchKey
             | Refusal::NoSuchTemplate(_)
+            | Refusal::NoSuchVersion(_)
             | Refusal::NotKept
             | Refusal::NoSuchBackend(_)
             | Refusal::NoSuchDrone(_)
@@ -149,6 +150,7 @@ impl From<Refusal> for Failure {
             Refusal::AccessTokenExists(_) => ApiErrorKind::InvalidRequest,
             Refusal::LastAdmin
             | Refusal::TemplateInUse(_)
+            | Refusal::VersionChanged(_)
             | Refusal::Checksum(_)
             | Refusal::FormatLevel(_)
             | Refusal::LevelTooLow

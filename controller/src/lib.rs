@@ -1,5 +1,7 @@
 //! A controller of Holdfast: the HTTP API and the drones' sessions around one replica.
 //!
+//! This crate is an unpublished part of the programs, and its items may change.
+//!
 //! ```text
 //!   clients ──HTTP──▶ http ─────┬─▶ connect, schedule ──▶ proposals ═══▶ leader ═══▶ every replica's apply
 //!                               └─▶ reads ◀── linearizable or local state ◀─────────────────────┤
@@ -13,7 +15,8 @@
 //! answer are forwarded to it over HTTP (`http/passed_on.rs`). No type of openraft or RocksDB appears here.
 //!
 //! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
-//! request shares; `socket`, `starts`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks that imports form no circle.
+//! request shares; `websocket`, `starts`, `key_status`, `health`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks
+//! that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
 //!
@@ -31,8 +34,10 @@ mod connected_proxies;
 mod cut_off;
 mod drones;
 mod error;
+mod health;
 mod http;
 mod key_feed;
+mod key_status;
 mod lifecycle;
 mod limits;
 mod proposals;
@@ -42,17 +47,19 @@ mod secrets;
 mod server;
 mod session;
 mod settings;
-mod socket;
 mod starts;
 #[cfg(test)]
 mod test_records;
+mod wall_clock;
+mod websocket;
 /// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
 #[doc(hidden)]
 pub mod simulated {
-    pub use crate::connect::{Step, step};
-    pub use crate::drones::schedule::DroneList;
+    pub use crate::connect::{AsOf, Step, step};
+    pub use crate::drones::name_owner::is_owned_elsewhere;
+    pub use crate::drones::schedule::{DroneList, DronePresence};
     pub use crate::session::decisions::*;
-    pub use crate::starts::{DueStart, ROUND, candidates, due_starts};
+    pub use crate::starts::{PlacedStart, Placer, ROUND, are_frozen, due_starts, passed_trials};
 }
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
 #[doc(hidden)]
@@ -67,8 +74,8 @@ pub use settings::config;
 #[doc(hidden)]
 pub mod fuzzed {
     pub use crate::http::args::parse_object;
-    pub use crate::secrets::token::{read as read_token, seal_position, unseal_position};
+    pub use crate::secrets::connection_token::{read as read_token, seal_position, unseal_position};
     pub use crate::session::frames::{Frame, read as read_frame};
     pub use crate::session::registration::check as check_drone_handshake;
-    pub use crate::socket::handshake::read as read_handshake;
+    pub use crate::websocket::handshake::read as read_handshake;
 }

@@ -4,16 +4,19 @@
 //! stale replica does no harm.
 
 use crate::app::App;
-use crate::drones::schedule::DroneList;
+use crate::drones::reserved::declared_memory;
+use crate::drones::schedule::{DroneList, DronePresence, TimedView};
+use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use crate::reporting::metrics::HolderKind;
 use crate::secrets::ids;
 use futures::future::join_all;
 use holdfast_api::{BackendStatus, KeyConfig};
+use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::{Command, Start, Starter};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::Outcome;
-use holdfast_core::records::{KeyRecord, Template};
+use holdfast_core::records::{KeyRecord, Template, TemplateRecord, Workload};
 use holdfast_core::view::View;
 use holdfast_raft_store::Answer;
 use rand::Rng;
@@ -32,18 +35,31 @@ const STARTS_PER_DRONE_MAX: usize = 16;
 /// A start is in flight until its program runs, but no longer than this, so that slow image pulls block no other template.
 const IN_FLIGHT_MS_MAX: u64 = 3_000;
 
-/// A kept key that the leader starts now.
+/// A start from a template, with the drones to propose for it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct DueStart {
+pub struct PlacedStart {
     pub key: KeyConfig,
     pub template: String,
     pub candidates: Vec<i32>,
+    pub memory_bytes: u64,
+    pub trial_version: Option<u64>,
+    /// Why there are no candidates.
+    pub shortage: Option<Shortage>,
 }
 
-/// The command, with fresh random parts.
-pub fn command(key: KeyConfig, template: String, by: Starter, candidates: Vec<i32>) -> Command {
-    let (backend_id, secret_token) = (ids::backend_id(), ids::secret());
-    Command::Start(Box::new(Start { key, template, by, backend_id, secret_token, candidates }))
+impl PlacedStart {
+    /// The command, with these random parts.
+    pub fn with_ids(self, by: Starter, backend_id: String, secret_token: String) -> Command {
+        let Self { key, template, candidates, memory_bytes, trial_version, .. } = self;
+        let start =
+            Start { key, template, by, backend_id, secret_token, candidates, memory_bytes, trial_version };
+        Command::Start(Box::new(start))
+    }
+
+    /// The command, with fresh random parts.
+    pub fn command(self, by: Starter) -> Command {
+        self.with_ids(by, ids::backend_id(), ids::secret())
+    }
 }
 
 /// Proposes a start that no connect waits for.
@@ -55,26 +71,64 @@ pub async fn propose(app: &App, command: Command) -> Result<Answer, Failure> {
     Ok(answer)
 }
 
-/// Drones to propose for a template; none while no key can be acquired. `presence` is the cluster time, and which drones have
-/// closed their sockets.
-pub fn candidates<R: ReadState>(
-    view: &View<R>,
-    drones: &DroneList,
-    template: &Template,
-    presence: (u64, impl Fn(i32) -> bool),
-    rng: &mut impl Rng,
-) -> Result<Vec<i32>, StateError> {
-    if view.quarantine_left_ms(presence.0)?.is_some() || view.checksums()?.split.is_some() {
-        return Ok(Vec::new());
+/// Whether no key can be acquired at present: after a restore, or while the replicas' checksums differ.
+pub fn are_frozen<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<bool, StateError> {
+    Ok(view.quarantine_left_ms(now_ms)?.is_some() || view.checksums()?.split.is_some())
+}
+
+/// What starts are placed by.
+pub struct Placer<'a, R: ReadState, F> {
+    pub view: &'a View<R>,
+    pub drones: &'a DroneList,
+    pub presence: &'a DronePresence<F>,
+    /// If given, only drones whose last heartbeat was recorded in this term are chosen.
+    pub own_term: Option<u64>,
+}
+
+impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
+    /// Chooses the version and the drones for a start of a free key. A version on trial that no drone can take keeps no key down.
+    pub fn place(
+        &self,
+        key: &KeyConfig,
+        name: &str,
+        current: &TemplateRecord,
+        rng: &mut impl Rng,
+    ) -> Result<PlacedStart, StateError> {
+        if let Some((version, template)) = self.view.trial_for(key, name)? {
+            let placed = self.place_version(key, name, version, &template, rng)?;
+            if placed.shortage.is_none() {
+                return Ok(PlacedStart { trial_version: Some(version), ..placed });
+            }
+        }
+        self.place_version(key, name, current.version, &current.template, rng)
     }
-    let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(template.ttl_ms));
-    Ok(drones.having(&template.labels, own_ttl_ms).pick_present(
-        &template.cluster,
-        &template.pool,
-        None,
-        presence,
-        rng,
-    ))
+
+    fn place_version(
+        &self,
+        key: &KeyConfig,
+        name: &str,
+        version: u64,
+        template: &Template,
+        rng: &mut impl Rng,
+    ) -> Result<PlacedStart, StateError> {
+        let Self { view, drones, presence, own_term } = self;
+        let Template { cluster, pool, labels, executable_json, ttl_ms, .. } = template;
+        let knows_memory = view.format_level()? >= FORMAT_LEVEL_PLACEMENT;
+        let memory_bytes = if knows_memory { declared_memory(executable_json) } else { 0 };
+        let need = view.need(key, Workload::Template(name.to_owned()), Some(version), memory_bytes)?;
+        let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
+        let is_kept = view.key_rules(&key.namespace, &key.name)?.keep.is_some();
+        let suitable = drones.having(labels, own_ttl_ms).needing(&need, is_kept);
+        let candidates = suitable.pick_present(cluster, pool, *own_term, presence, rng);
+        Ok(PlacedStart {
+            key: key.clone(),
+            template: name.to_owned(),
+            shortage: candidates.is_empty().then(|| suitable.shortage(cluster, pool)),
+            candidates,
+            memory_bytes,
+            trial_version: None,
+        })
+    }
 }
 
 /// The number of starts in flight at each drone. Only their keys are left in `started`.
@@ -102,37 +156,49 @@ fn in_flight<R: ReadState>(
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
-    (now_ms, has_closed): (u64, impl Fn(i32) -> bool),
+    presence: &DronePresence<impl Fn(i32) -> bool>,
     started: &mut Vec<KeyConfig>,
     rng: &mut impl Rng,
-) -> Result<Vec<DueStart>, StateError> {
+) -> Result<Vec<PlacedStart>, StateError> {
+    let now_ms = presence.now_ms;
     let (mut starts, mut load) = (Vec::new(), in_flight(view, now_ms, started)?);
-    let mut templates = view.awaited_templates()?;
+    let mut templates = if are_frozen(view, now_ms)? { Vec::new() } else { view.awaited_templates()? };
+    let placer = Placer { view, drones, presence, own_term: None };
     templates.shuffle(rng);
     for template in templates {
         let Some(record) = view.template(&template)? else { continue };
-        let mut pick = || candidates(view, drones, &record.template, (now_ms, &has_closed), rng);
-        if pick()?.is_empty() {
-            continue;
-        }
         for key in view.due_keys(&template, record.version, now_ms, STARTS_PER_ROUND_MAX - starts.len())? {
-            let mut candidates = pick()?;
-            candidates.retain(|drone| {
+            let mut placed = placer.place(&key, &template, &record, rng)?;
+            // The template's other keys need the same, unless one of them is to try a version that needs something else.
+            if placed.shortage.is_some() && view.trial(&template)?.is_none() {
+                break;
+            }
+            placed.candidates.retain(|drone| {
                 let load = load.entry(*drone).or_default();
                 *load += 1;
                 *load <= STARTS_PER_DRONE_MAX
             });
-            if candidates.is_empty() {
-                continue;
+            if !placed.candidates.is_empty() {
+                started.push(key);
+                starts.push(placed);
             }
-            started.push(key.clone());
-            starts.push(DueStart { key, template: template.clone(), candidates });
         }
     }
     Ok(starts)
 }
 
-/// Starts kept keys while this controller leads.
+/// The commands that release the versions whose trials have passed.
+pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, StateError> {
+    let mut passed = Vec::new();
+    for (name, trial) in view.trials()? {
+        if view.has_passed(&trial)? {
+            passed.push(Command::EndTrial { name, version: trial.version, releases: true });
+        }
+    }
+    Ok(passed)
+}
+
+/// Starts kept keys, and ends trials, while this controller leads.
 pub async fn keep_keys(app: App) {
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -152,27 +218,19 @@ pub async fn keep_keys(app: App) {
 
 async fn round(app: &App, mut started: Vec<KeyConfig>) -> Result<Vec<KeyConfig>, StateError> {
     let local = app.store.local();
+    // What is not released now is found again in the next round.
+    join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
     if local.view.template_counts()?.due_starts == 0 {
         return Ok(started);
     }
-    let drones = app.drones.get(|| (app.store.local().view, local.now_ms)).await?;
+    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
     let closed = app.closed_sessions.clone();
     let due = tokio::task::spawn_blocking(move || {
-        due_starts(
-            &local.view,
-            &drones,
-            (local.now_ms, |id| closed.contains(id)),
-            &mut started,
-            &mut rand::rng(),
-        )
-        .map(|due| (due, started))
+        let presence = DronePresence { now_ms: local.now_ms, has_closed: |id| closed.contains(id) };
+        due_starts(&local.view, &drones, &presence, &mut started, &mut rand::rng()).map(|due| (due, started))
     });
     let (due, started) = due.await.map_err(|error| StateError::Read(error.to_string()))??;
     // A key that is not started stays due.
-    join_all(
-        due.into_iter()
-            .map(|due| propose(app, command(due.key, due.template, Starter::Leader, due.candidates))),
-    )
-    .await;
+    join_all(due.into_iter().map(|due| propose(app, due.command(Starter::Leader)))).await;
     Ok(started)
 }

@@ -131,10 +131,11 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
         let (query, body) = match path.as_str() {
             _ if roles.len() == AccessRole::ALL.len() => continue,
             "/ctrl/backends" => continue,
+            "/ctrl/templates/{name}/versions" => continue,
             "/ctrl/templates" | "/ctrl/templates/{name}" if method == Method::GET => continue,
             "/ctrl/connect" => ("", connect("other")),
             "/ctrl/keys" | "/ctrl/keys/watch" => ("?namespace=other", Value::Null),
-            "/ctrl/key" => ("?name=k&namespace=other", Value::Null),
+            "/ctrl/key" | "/ctrl/key/status" => ("?name=k&namespace=other", Value::Null),
             "/ctrl/key/withdraw" => ("", json!({"name": "k", "namespace": "other", "claim": "c"})),
             _ => ("", lock.clone()),
         };

@@ -1,6 +1,6 @@
 //! What users learn of their backends: why they failed, what they write, what they use.
 
-use crate::common::{Drone, Server, process};
+use crate::common::{Drone, Server, process, wait_until};
 use reqwest::StatusCode;
 use serde_json::{Value, json};
 
@@ -46,6 +46,59 @@ async fn a_failed_backend_says_why_and_its_key_backs_off() {
     assert!(refused["message"].as_str().unwrap().contains("signal 9 ended it"), "{refused}");
     // Other keys are not concerned.
     start(&server, &mut drone, "other").await;
+
+    let (_, status) = server.get("/ctrl/key/status?name=k").await;
+    assert_eq!((&status["held"], &status["crashes"]), (&json!(false), &json!(2)), "{status}");
+    let [last, first] = status["backends"].as_array().unwrap().as_slice() else { panic!("{status}") };
+    assert_eq!((&last["signal"], &first["message"]), (&json!(9), &json!(message)));
+    let command = format!("`holdfast backends logs {}`", last["id"].as_str().unwrap());
+    assert!(refused["message"].as_str().unwrap().contains(&command), "{refused}");
+    for (query, count) in
+        [("key=k", 2), ("key=other", 1), ("key=k&namespace=n", 0), ("template=t", 0), ("namespace=", 3)]
+    {
+        let (_, page) = server.get(&format!("/ctrl/backends?{query}")).await;
+        assert_eq!(page["backends"].as_array().unwrap().len(), count, "{query}");
+    }
+    let (_, page) = server.get("/ctrl/backends?key=k&limit=1").await;
+    let cursor = page["next_cursor"].as_str().unwrap();
+    let (_, rest) = server.get(&format!("/ctrl/backends?key=k&limit=1&cursor={cursor}")).await;
+    assert!(
+        rest["next_cursor"].is_null() && rest["backends"][0]["id"] != page["backends"][0]["id"],
+        "{rest}"
+    );
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_key_that_is_not_running_has_its_reason_in_its_status_and_in_the_kept_keys() {
+    let server = Server::start().await;
+    let reason = async |name: &str| {
+        let (_, status) = server.get(&format!("/ctrl/key/status?name={name}")).await;
+        status["reason"].as_str().unwrap().to_owned()
+    };
+    assert!(reason("k").await.starts_with("free: it is not kept"));
+    assert_eq!(server.request("PUT", "/ctrl/templates/t", &[], Some(&process())).await.0, StatusCode::OK);
+    assert_eq!(server.post("/ctrl/key/keep", &json!({"name": "k", "template": "t"})).await.0, StatusCode::OK);
+    let no_drone = "waiting for a drone: no drone of its cluster and pool is connected";
+    assert_eq!(reason("k").await, no_drone);
+    assert_eq!(server.get("/ctrl/keys/kept").await.1["keys"][0]["reason"], no_drone);
+    server.post("/ctrl/key/prevent-renewal", &json!({"name": "k"})).await;
+    assert!(reason("k").await.starts_with("suspended"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_outage_adds_an_offset_to_the_clock_and_leaves_the_earlier_ones() {
+    let outage = std::time::Duration::from_secs(2);
+    let last_ms = |server: &Server| server.store.local().view.wall_clock().unwrap().offsets.last().unwrap().1;
+    let server = Server::start().await;
+    let before_ms = last_ms(&server);
+    let server = server.restart(|_| std::thread::sleep(outage)).await;
+    wait_until("a new offset", || last_ms(&server) > before_ms + 1_000).await;
+    let (_, clock) = server.get("/ctrl/cluster/clock").await;
+    let offsets = clock["offsets"].as_array().unwrap();
+    assert_eq!(offsets[0], json!({"from": 0, "offset_ms": 0}));
+    assert!(offsets.last().unwrap()["offset_ms"].as_i64().unwrap() > 1_000, "{clock}");
     server.stop().await;
 }
 

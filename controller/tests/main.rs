@@ -21,6 +21,7 @@ mod lost;
 mod process;
 mod proxies;
 mod registration;
+mod reuse;
 mod single;
 mod sockets;
 mod templates;

@@ -219,3 +219,31 @@ async fn hundreds_of_due_actions_reach_a_drone_that_reads_them() {
     );
     server.stop().await;
 }
+
+#[tokio::test]
+async fn the_record_of_a_drone_follows_its_condition_and_a_problem_is_bounded() {
+    let server = Server::start().await;
+    let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "dr-a",
+        "condition": {"memory_bytes": 5, "ip": "10.0.0.5"}});
+    let mut drone =
+        Client::open(&server, &format!("/ctrl/c/{CLUSTER}/drone-socket?pool="), Some(handshake)).await;
+    assert_eq!(drone.read().await["conditions"], true);
+    let recorded = || {
+        let (_, record) = server.store.local().view.drone_by_name(CLUSTER, "dr-a").unwrap().unwrap();
+        json!(record.standing().condition)
+    };
+    assert_eq!(recorded(), json!({"memory_bytes": 5, "ip": "10.0.0.5"}));
+    for change in 0..100 {
+        drone.send(&json!({"Condition": {"problem": format!("problem {change}")}})).await;
+    }
+    let deadline = std::time::Instant::now() + Duration::from_secs(60);
+    while recorded() != json!({"problem": "problem 99"}) {
+        assert!(std::time::Instant::now() < deadline, "{}", recorded());
+        // A silent drone would lose its session.
+        drone.send(&json!({"Heartbeat": {"local_time": 5}})).await;
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    drone.send(&json!({"Condition": {"problem": "x".repeat(513)}})).await;
+    assert_eq!(drone.closed().await, 4400);
+    server.stop().await;
+}

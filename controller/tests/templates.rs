@@ -152,6 +152,60 @@ async fn only_administrators_see_a_templates_secrets() {
 }
 
 #[tokio::test]
+async fn an_ignored_field_is_warned_of_hidden_and_never_tried() {
+    let site = Site::start().await;
+    let mut body = template();
+    body["executable"]["environment"] = json!({"KEY": "hunter2"});
+    let stored = site.ok(ADMIN, "PUT /ctrl/templates/app", body.clone()).await;
+    assert!(stored["warnings"][0].as_str().unwrap().ends_with("executable.env"), "{stored}");
+    assert_eq!(site.ok(ADMIN, "PUT /ctrl/templates/other", template()).await.get("warnings"), None);
+    let reader = create(&site.server, json!({"name": "reader", "role": "read"})).await;
+    for line in ["GET /ctrl/templates", "GET /ctrl/templates/app/versions"] {
+        assert!(!site.ok(&reader, line, Value::Null).await.to_string().contains("hunter2"), "{line}");
+    }
+    let mut nowhere = template();
+    nowhere["pool"] = json!("none");
+    for (route, body, named) in [
+        ("check", body.clone(), "executable.environment"),
+        ("trial", json!({"spawn_config": body}), "executable.environment"),
+        ("trial", json!({"spawn_config": nowhere}), "no connected drone"),
+    ] {
+        let (status, refused) = site.ask(ADMIN, &format!("POST /ctrl/templates/app/{route}"), body).await;
+        assert!(status == 400 && refused["message"].as_str().unwrap().contains(named), "{refused}");
+    }
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn a_rollback_skips_failed_and_withdrawn_versions_and_a_tenant_sees_no_key_or_cause() {
+    const ROLLBACK: &str = "POST /ctrl/templates/app/rollback";
+    const VERSIONS: &str = "GET /ctrl/templates/app/versions";
+    let site = Site::start().await;
+    let version = |seconds: u32| {
+        let mut body = template();
+        body["grace_seconds"] = json!(seconds);
+        body
+    };
+    let broken = site.ok(ADMIN, "PUT /ctrl/templates/app", version(1)).await["version"].take();
+    assert_eq!(site.ask(ADMIN, ROLLBACK, json!({"from": 1})).await.0, 409);
+    let back = site.ok(ADMIN, ROLLBACK, json!({"from": broken, "cause": "payroll fails"})).await;
+    assert_eq!(back["spawn_config"], template());
+    let trial = json!({"spawn_config": version(2), "key": {"name": "payroll"}});
+    assert_eq!(site.ok(ADMIN, "POST /ctrl/templates/app/trial", trial).await["watch_ms"], 10_000);
+    let tenant = create(&site.server, json!({"name": "own", "role": "connect", "namespace": "own"})).await;
+    for (token, seen) in [(ADMIN, 2), (&tenant, 0)] {
+        assert_eq!(site.ok(token, VERSIONS, Value::Null).await.to_string().matches("payroll").count(), seen);
+    }
+    assert_eq!(site.ok(ADMIN, "DELETE /ctrl/templates/app/trial", Value::Null).await["updated"], true);
+    let history = site.ok(ADMIN, VERSIONS, Value::Null).await;
+    let states = history["versions"].as_array().unwrap().iter().map(|it| it["state"].as_str().unwrap());
+    assert_eq!(Vec::from_iter(states), ["withdrawn", "released", "failed", "released"]);
+    assert_eq!(history["current"], back["version"]);
+    assert_eq!(site.ask(ADMIN, ROLLBACK, Value::Null).await.0, 404);
+    site.server.stop().await;
+}
+
+#[tokio::test]
 async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_route() {
     let site = Site::start().await;
     for (role, templates) in [("admin", json!(["app"])), ("connect", json!([])), ("connect", json!("app"))] {
@@ -170,7 +224,7 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
             let (query, body) = match path {
                 _ if roles.len() == AccessRole::ALL.len() => continue,
                 "/ctrl/backends" | "/ctrl/keys" | "/ctrl/templates" => continue,
-                "/ctrl/key" => (format!("?name={name}"), Value::Null),
+                "/ctrl/key" | "/ctrl/key/status" => (format!("?name={name}"), Value::Null),
                 "/ctrl/connect" => (String::new(), connect.clone()),
                 _ if method == Method::GET => (String::new(), Value::Null),
                 _ => (String::new(), json!({"name": "free", "holder": "h", "token": 1, "template": "app"})),
@@ -230,18 +284,46 @@ async fn a_key_url_starts_its_free_key_and_waits_through_an_end() {
     site.ok(ADMIN, &format!("POST /ctrl/b/{first}/soft-terminate"), Value::Null).await;
     assert_eq!(site.proxy.next("BackendEnding").await["backend"], first);
     site.question(&url).await;
+    assert_eq!(site.proxy.next("KeyWaits").await["reason"], "ending");
     site.exit().await;
+    assert_eq!(site.proxy.next("KeyWaits").await["reason"], "starting");
     let second = site.ready().await;
     assert_eq!(site.proxy.next("RouteInfoResponse").await["route_info"]["backend_id"], second);
 
-    // A program that never gets ready is started once for a request.
+    // The proxy decides whether a request runs a job once more.
     site.exit().await;
     site.question(&url).await;
     site.exit().await;
+    assert_eq!(site.proxy.next("RouteInfoResponse").await["reason"], "exited");
+
+    // With one drone, a program that never gets ready is started once for a request.
+    site.question(&url).await;
+    site.report(json!({"status": "terminated", "last_status": "waiting", "exit_code": 0})).await;
     assert_eq!(site.proxy.next("RouteInfoResponse").await["reason"], "failing");
     site.ok(ADMIN, "POST /ctrl/key/prevent-renewal", json!({"name": "k"})).await;
     assert_eq!(site.reason(&url).await, "suspended");
     assert_eq!(site.holder(), None);
+    site.server.stop().await;
+}
+
+#[tokio::test]
+async fn a_proxy_of_version_0_3_keeps_waiting_for_a_drone_and_gets_no_new_reason() {
+    let mut site = Site::start().await;
+    let handshake = json!({"version": {"version": "0.1.0", "git_hash": "x"}, "name": "px-old"});
+    let path = format!("/ctrl/c/{CLUSTER}/proxy-socket");
+    let mut old = Client::open_with_token(&site.server, &path, ADMIN, Some(handshake)).await.unwrap();
+    let (url, _) = site.connect(ADMIN, None).await;
+    site.exit().await;
+    let mut nowhere = template();
+    nowhere["pool"] = json!("none");
+    site.ok(ADMIN, "PUT /ctrl/templates/app", nowhere).await;
+    let ask = json!({"RouteInfoRequest": {"token": url}});
+    old.send(&ask).await;
+    assert_eq!(site.reason(&url).await, "no_drone");
+    site.ok(ADMIN, "PUT /ctrl/templates/app", template()).await;
+    old.send(&ask).await;
+    let backend = site.ready().await;
+    assert_eq!(old.next("RouteInfoResponse").await["route_info"]["backend_id"], backend);
     site.server.stop().await;
 }
 

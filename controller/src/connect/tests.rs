@@ -1,4 +1,5 @@
 use super::*;
+use crate::secrets::connection_token;
 use holdfast_api::Deadlines;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::limits::{
@@ -24,19 +25,18 @@ fn holder(tag: &str, state: BackendState) -> Holder {
 }
 
 fn planned(request: Value, default_cluster: Option<&str>) -> Result<Plan, Failure> {
-    Plan::new(serde_json::from_value(request).unwrap(), &ConnectOptions::default(), default_cluster, None)
+    Plan::new(serde_json::from_value(request).unwrap(), default_cluster, None)
 }
 
 #[test]
 fn a_held_key_is_found_waited_for_or_refused() {
-    let at = (5, 9);
+    let at = AsOf { now_ms: 5, index: 9 };
     let ready = holder("t", BackendState::Ready { address: "127.0.0.1:1".parse().unwrap() });
     let done = |spawned| Step::Done {
         holder: Box::new(ready.clone()),
         spawned,
         own_ttl_ms: None,
-        now_ms: 5,
-        index: 9,
+        as_of: at,
         replayed: false,
     };
     assert_eq!(step(Outcome::Found(ready.clone()), at, false), Ok(done(false)));
@@ -147,7 +147,7 @@ fn urls_are_https_unless_the_cluster_has_another_port() {
 fn only_a_ready_backend_has_an_address_in_the_answer() {
     let address = "127.0.0.1:80".parse().unwrap();
     let issued = || Issued { token: "t".into(), secret: None, expires_at_ms: None };
-    let answer = |state| respond("http://c1", holder("", state), false, issued()).backend;
+    let answer = |state| respond("http://c1", holder("", state), false, issued(), 60_000);
     let waiting = answer(BackendState::Waiting { address });
     assert_eq!((waiting.address, waiting.status), (None, BackendStatus::Waiting));
     let ready = answer(BackendState::Ready { address });
@@ -161,17 +161,20 @@ fn each_connect_gets_a_token_and_a_secret_of_its_own_unless_it_is_static() {
     let plan = planned(json!({"key": {"name": "k"}, "user": "ann"}), None).unwrap();
     let found = holder("", BackendState::Loading);
     let issue = |plan: &Plan, holder: &Holder| {
-        let issued = plan.visitor.issue_token(&[1; 32], holder, false, (5, 19)).unwrap();
+        let issued =
+            plan.visitor.issue_token(&[1; 32], holder, false, AsOf { now_ms: 5, index: 19 }).unwrap();
         (issued.token, issued.secret)
     };
     let ((one, secret), (other, other_secret)) = (issue(&plan, &found), issue(&plan, &found));
     assert!(one != other && secret != other_secret);
-    let Some(token::Token::Issued(payload)) = token::read(&[1; 32], &one) else { panic!("{one}") };
+    let Some(connection_token::Token::Issued(payload)) = connection_token::read(&[1; 32], &one) else {
+        panic!("{one}")
+    };
     assert_eq!((payload.backend_id.as_str(), payload.user.as_deref()), ("ba-1", Some("ann")));
     assert_eq!((Some(payload.secret), payload.issued_index), (secret, 19));
     let newer = Holder { token: 20, ..found.clone() };
-    let read = token::read(&[1; 32], &issue(&plan, &newer).0);
-    assert!(matches!(read, Some(token::Token::Issued(payload)) if payload.issued_index == 20));
+    let read = connection_token::read(&[1; 32], &issue(&plan, &newer).0);
+    assert!(matches!(read, Some(connection_token::Token::Issued(payload)) if payload.issued_index == 20));
     assert_eq!(payload.expires_at_ms, 5 + 60 * 60 * 1000);
     let fixed = Holder { static_token: Some("s.fixed".into()), ..found };
     assert_eq!(issue(&planned(json!({}), None).unwrap(), &fixed), ("s.fixed".to_owned(), None));

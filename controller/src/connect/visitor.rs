@@ -1,8 +1,8 @@
 //! Whom a connect is for, and the token that says so. A backend learns exactly what the connect said, or the connect is refused.
 
-use super::is_deeper;
+use super::{AsOf, is_deeper};
 use crate::error::Failure;
-use crate::secrets::{ids, token};
+use crate::secrets::{connection_token, ids};
 use holdfast_api::ApiErrorKind;
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::Holder;
@@ -35,7 +35,7 @@ impl Visitor {
         if self.auth.values().any(|value| is_deeper(value, AUTH_DEPTH_MAX - 1)) {
             return Err(Failure::invalid("auth", format!("has more than {AUTH_DEPTH_MAX} levels")));
         }
-        self.check_auth_bytes(token::AUTH_BYTES_MAX)
+        self.check_auth_bytes(connection_token::AUTH_BYTES_MAX)
     }
 
     pub(super) fn check_auth_bytes(&self, bytes_max: usize) -> Result<(), Failure> {
@@ -64,19 +64,19 @@ impl Visitor {
             .map_or(Ok(()), |(field, _)| Err(Failure::invalid(field, problem)))
     }
 
-    /// `at` is the cluster time and the log index as of which `holder` holds the key.
+    /// `holder` holds the key at `as_of`.
     pub(super) fn issue_token(
         &self,
         key: &[u8; 32],
         holder: &Holder,
         spawned: bool,
-        (now_ms, index): (u64, u64),
+        AsOf { now_ms, index }: AsOf,
     ) -> Result<Issued, Failure> {
         if let Some(token) = &holder.static_token {
             self.check_static()?;
             return Ok(Issued { token: token.clone(), secret: None, expires_at_ms: None });
         }
-        let payload = token::Payload {
+        let payload = connection_token::Payload {
             backend_id: holder.backend_id.clone(),
             user: self.user.clone(),
             auth: self.auth.clone(),
@@ -86,7 +86,7 @@ impl Visitor {
             // A read can see entries beyond its index, and a token that is older than its backend leads nowhere.
             issued_index: index.max(holder.token),
         };
-        let token = token::issue(key, &payload)
+        let token = connection_token::issue(key, &payload)
             .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
         Ok(Issued { token, secret: Some(payload.secret), expires_at_ms: Some(payload.expires_at_ms) })
     }

@@ -4,4 +4,8 @@ pub mod backend_usage;
 pub mod closed_sessions;
 pub mod drone_clocks;
 pub mod live_sessions;
+pub mod name_owner;
+pub mod reserved;
+pub mod routed_ports;
 pub mod schedule;
+pub mod shortage;

@@ -1,19 +1,22 @@
-//! Chooses drones for a new backend, at random among those that may take one. The choice is only a proposal: `apply`
+//! Chooses drones for a new backend, at random among those with the best [`Rank`]. The choice is only a proposal: `apply`
 //! checks the candidates again at its own cluster time and takes the one with the fewest backends.
 
-use holdfast_api::{Labels, Offer};
+mod cache;
+
+pub use cache::{DroneCache, TimedView};
+
+use super::reserved::{Reserved, declared_memory};
+use super::shortage::Shortage;
+use holdfast_api::Labels;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
 use holdfast_core::records::DroneRecord;
-use holdfast_core::view::{Demand, View, is_eligible};
-use parking_lot::RwLock;
+use holdfast_core::view::{Demand, Need, Rank, View, is_eligible};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, OwnedMutexGuard};
-use tokio::time::Instant;
 
 /// How long a list of drones is used before it is read again. Far below the age of a heartbeat at which a
 /// silent drone gets no more backends.
@@ -24,26 +27,35 @@ const LIST_VALID_PER_DRONE: Duration = Duration::from_millis(1);
 const LIST_VALID_MAX: Duration = Duration::from_secs(2);
 /// Drones that a pick draws at random. It walks the list only if too few of them are good.
 const SAMPLE_DRONES: usize = 16;
+/// Most kept keys of one template for which room is set aside, which bounds the reading of a list.
+const RESERVED_PER_TEMPLATE_MAX: usize = 4096;
 
-/// The drones that could take a backend at some moment, or may soon, by (cluster, pool).
+/// The drones that were heard of lately, by (cluster, pool).
 #[derive(Debug, Clone, Default)]
 pub struct DroneList {
     pools: HashMap<(String, String), Pool>,
     /// What a key with the cluster's timeline demands; `None` before the cluster is formed.
     demand: Option<Demand>,
+    /// Cluster time at which it was read.
+    now_ms: u64,
 }
 
 #[derive(Debug, Clone, Default)]
 struct Pool {
+    /// Those that could take a backend, or may soon.
     drones: Vec<Arc<ListedDrone>>,
     /// The same drones, by name and value of each of their labels.
     by_label: HashMap<(String, String), Vec<Arc<ListedDrone>>>,
+    /// Those that are full, draining or stopping.
+    closed: Vec<DroneRecord>,
+    /// By drone.
+    reserved: HashMap<i32, Reserved>,
 }
 
 #[derive(Debug)]
 struct ListedDrone {
-    offer: Offer,
-    own_leases: bool,
+    id: i32,
+    record: DroneRecord,
     /// Missing if it may only soon take a backend.
     fit: Option<Fit>,
 }
@@ -54,11 +66,20 @@ pub struct SuitableDrones<'a> {
     list: &'a DroneList,
     labels: &'a Labels,
     own_ttl_ms: Option<u64>,
+    need: Option<&'a Need>,
+    is_kept: bool,
+}
+
+/// Tells which drones are away at the moment of a pick, which is later than their list was read.
+pub struct DronePresence<F> {
+    /// Cluster time, by which a drone counts as silent.
+    pub now_ms: u64,
+    /// Whether the drone with this id has closed its socket.
+    pub has_closed: F,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Fit {
-    drone_id: i32,
     /// Term in which its last heartbeat was recorded.
     heartbeat_term: u64,
     /// Its age when the list was read.
@@ -69,23 +90,27 @@ struct Fit {
 }
 
 impl DroneList {
-    /// Adds a drone if it is eligible at `now_ms` (cluster time), or may be soon.
-    fn add(&mut self, drone_id: i32, drone: DroneRecord, now_ms: u64, demand: &Demand) {
-        let fit = is_eligible(&drone, now_ms, demand, None).map(|heartbeat| Fit {
-            drone_id,
+    /// Adds a drone unless it is silent at `now_ms` (cluster time).
+    fn add(&mut self, id: i32, record: DroneRecord, now_ms: u64, demand: &Demand) {
+        let fit = is_eligible(&record, now_ms, demand, None).map(|heartbeat| Fit {
             heartbeat_term: heartbeat.term,
             heartbeat_age_ms: now_ms.saturating_sub(heartbeat.at_ms),
             silent_at_ms: heartbeat.at_ms.saturating_add(2 * demand.heartbeat_ms()),
         });
-        if fit.is_some() || may_soon(&drone, now_ms, demand) {
-            let DroneRecord { cluster, pool, offer, own_leases, .. } = drone;
-            let pool = self.pools.entry((cluster, pool)).or_default();
-            let drone = Arc::new(ListedDrone { offer, own_leases, fit });
-            for label in drone.offer.labels.clone() {
-                pool.by_label.entry(label).or_default().push(Arc::clone(&drone));
-            }
-            pool.drones.push(drone);
+        if fit.is_none() && demand.is_silent(&record, now_ms) {
+            return;
         }
+        let pool = self.pools.entry((record.cluster.clone(), record.pool.clone())).or_default();
+        if record.draining || record.stopping || !record.offer.has_room(record.backend_count) {
+            return pool.closed.push(record);
+        }
+        // Without a fit it is connecting: its list of backends or its first heartbeat is still missing. After a change of leader
+        // that can be so for all drones at once.
+        let drone = Arc::new(ListedDrone { id, record, fit });
+        for label in drone.record.offer.labels.clone() {
+            pool.by_label.entry(label).or_default().push(Arc::clone(&drone));
+        }
+        pool.drones.push(drone);
     }
 
     /// How long it is used while its drones take backends. A refusal has a newer one read.
@@ -97,168 +122,137 @@ impl DroneList {
 
     /// The drones that have all of these labels, and can take a key with this ttl of its own.
     pub fn having<'a>(&'a self, labels: &'a Labels, own_ttl_ms: Option<u64>) -> SuitableDrones<'a> {
-        SuitableDrones { list: self, labels, own_ttl_ms }
+        SuitableDrones { list: self, labels, own_ttl_ms, need: None, is_kept: false }
     }
 
     /// Reads only the drones that were heard of lately, so dead drones cost nothing. None is eligible before the
     /// cluster is formed.
     pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
-        let mut list = Self { demand: view.demand()?, ..Self::default() };
+        let mut list = Self { demand: view.demand()?, now_ms, ..Self::default() };
         if let Some(demand) = list.demand {
             let since_ms = now_ms.saturating_sub(demand.any_heartbeat_age_ms_max());
             view.each_drone_heard(since_ms, |id, drone| list.add(id, drone, now_ms, &demand))?;
+            list.reserve_for_kept_keys(view)?;
         }
         Ok(list)
     }
+
+    /// Sets aside the room that free kept keys need, also while they back off, so that visitors do not take it.
+    fn reserve_for_kept_keys<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
+        let is_limited = |drone: &Arc<ListedDrone>| Reserved::is_limited(&drone.record);
+        if !self.pools.values().flat_map(|pool| &pool.drones).any(is_limited) {
+            return Ok(());
+        }
+        for name in view.awaited_templates()? {
+            let Some(template) = view.template(&name)?.map(|record| record.template) else { continue };
+            let bytes = declared_memory(&template.executable_json);
+            let Some(pool) = self.pools.get_mut(&(template.cluster, template.pool)) else { continue };
+            let drones = pool.drones.iter().filter(|drone| drone.record.offer.has(&template.labels));
+            // The keys would not go to a drone that has a problem.
+            let drones = drones.filter(|drone| drone.record.standing().condition.problem.is_none());
+            if !drones.clone().all(is_limited) {
+                continue;
+            }
+            let mut waiting = view.awaited_keys(&name, RESERVED_PER_TEMPLATE_MAX)?;
+            for drone in drones {
+                waiting -= pool.reserved.entry(drone.id).or_default().add(&drone.record, bytes, waiting);
+            }
+        }
+        Ok(())
+    }
 }
 
-impl SuitableDrones<'_> {
+impl<'a> SuitableDrones<'a> {
+    /// Ranks them for one start. Unless its key is kept, it leaves room for the kept keys that wait.
+    #[must_use]
+    pub fn needing(self, need: &'a Need, is_kept: bool) -> Self {
+        Self { need: Some(need), is_kept, ..self }
+    }
+
+    fn pool(&self, cluster: &str, pool: &str) -> Option<&'a Pool> {
+        self.list.pools.get(&(cluster.to_owned(), pool.to_owned()))
+    }
+
     /// The shortest list that has all of them in this cluster and pool.
-    fn among(&self, cluster: &str, pool: &str) -> &[Arc<ListedDrone>] {
-        let Some(pool) = self.list.pools.get(&(cluster.to_owned(), pool.to_owned())) else { return &[] };
+    fn among(&self, cluster: &str, pool: &str) -> &'a [Arc<ListedDrone>] {
+        let Some(pool) = self.pool(cluster, pool) else { return &[] };
         let with = |(name, value): (&String, &String)| {
             pool.by_label.get(&(name.clone(), value.clone())).map_or(&[][..], Vec::as_slice)
         };
         self.labels.iter().map(with).min_by_key(|drones| drones.len()).unwrap_or(&pool.drones)
     }
 
-    fn suits(&self, drone: &ListedDrone) -> bool {
-        drone.offer.has(self.labels) && (drone.own_leases || self.own_ttl_ms.is_none())
+    /// The rank of a drone of `pool`, or why it does not suit.
+    fn rank(&self, pool: &Pool, ListedDrone { id, record, .. }: &ListedDrone) -> Result<Rank, Shortage> {
+        if !record.offer.has(self.labels) {
+            return Err(Shortage::Labels);
+        }
+        if self.own_ttl_ms.is_some() && !record.own_leases {
+            return Err(Shortage::OwnLeases);
+        }
+        let rank = self.need.map_or(Some(Rank::default()), |need| need.rank(*id, record, self.list.now_ms));
+        let rank = rank.ok_or(Shortage::Memory)?;
+        let bytes = self.need.map_or(0, |need| need.start.memory_bytes);
+        match pool.reserved.get(id) {
+            Some(reserved) if !self.is_kept && !reserved.leaves_room(record, bytes) => {
+                Err(Shortage::Reserved)
+            }
+            _ => Ok(rank),
+        }
     }
 
-    /// Picks up to [`CANDIDATES_MAX`] different drones of a cluster and pool. With `own_term` it picks only those whose last
-    /// heartbeat was recorded since that term began: after a long time without a leader `apply` accepts no others.
+    /// Picks up to [`CANDIDATES_MAX`] different drones of a cluster and pool, of the best rank that any has. With `own_term` it
+    /// picks only those whose last heartbeat was recorded since that term began: after a long time without a leader `apply`
+    /// accepts no others.
     pub fn pick(&self, cluster: &str, pool: &str, own_term: Option<u64>, rng: &mut impl Rng) -> Vec<i32> {
-        self.pick_present(cluster, pool, own_term, (0, |_| false), rng)
+        self.pick_present(cluster, pool, own_term, &DronePresence { now_ms: 0, has_closed: |_| false }, rng)
     }
 
-    /// The same, but drones that are silent at `now_ms` (cluster time) or have closed their sockets are picked only if there
-    /// are no others: they may be back in a moment.
+    /// The same, but drones that are silent or have closed their sockets are picked only if there are no others: they
+    /// may be back in a moment.
     pub fn pick_present(
         &self,
         cluster: &str,
         pool: &str,
         own_term: Option<u64>,
-        (now_ms, has_closed): (u64, impl Fn(i32) -> bool),
+        presence: &DronePresence<impl Fn(i32) -> bool>,
         rng: &mut impl Rng,
     ) -> Vec<i32> {
+        let all = self.among(cluster, pool);
+        let Some(pool) = self.pool(cluster, pool) else { return Vec::new() };
         let demand = self.list.demand.map(|demand| demand.with_own_ttl(self.own_ttl_ms));
         let age_ms_max = demand.map_or(u64::MAX, |demand| demand.any_heartbeat_age_ms_max());
-        let usable = |drone: &Arc<ListedDrone>| {
+        // Whether it is away, and its rank.
+        let ordered = |drone: &Arc<ListedDrone>| {
             let is_of_term = |fit: &Fit| own_term.is_none_or(|term| fit.heartbeat_term >= term);
-            drone.fit.filter(|fit| self.suits(drone) && fit.heartbeat_age_ms <= age_ms_max && is_of_term(fit))
+            let fit = drone.fit.filter(|fit| fit.heartbeat_age_ms <= age_ms_max && is_of_term(fit))?;
+            let rank = self.rank(pool, drone).ok()?;
+            let is_away = presence.now_ms > fit.silent_at_ms || (presence.has_closed)(drone.id);
+            Some(((is_away, rank), drone.id))
         };
-        let is_present = |drone: &Fit| now_ms <= drone.silent_at_ms && !has_closed(drone.drone_id);
-        let all = self.among(cluster, pool);
-        let sample = all.choose_multiple(rng, SAMPLE_DRONES);
-        let mut picked: Vec<Fit> =
-            sample.filter_map(usable).filter(is_present).take(CANDIDATES_MAX).collect();
-        if picked.len() < CANDIDATES_MAX {
-            let (present, away): (Vec<_>, Vec<_>) = all.iter().filter_map(usable).partition(is_present);
-            let from = if present.is_empty() { away } else { present };
-            picked = from.choose_multiple(rng, CANDIDATES_MAX).copied().collect();
+        let sample = all.choose_multiple(rng, SAMPLE_DRONES).filter_map(ordered);
+        let ideal = sample.filter(|(order, _)| *order == (false, Rank::default()));
+        let picked: Vec<i32> = ideal.map(|(_, id)| id).take(CANDIDATES_MAX).collect();
+        if picked.len() == CANDIDATES_MAX {
+            return picked;
         }
-        picked.iter().map(|drone| drone.drone_id).collect()
+        let mut usable: Vec<_> = all.iter().filter_map(ordered).collect();
+        let best = usable.iter().map(|(order, _)| *order).min();
+        usable.retain(|(order, _)| Some(*order) == best);
+        usable.choose_multiple(rng, CANDIDATES_MAX).map(|(_, id)| *id).collect()
     }
 
-    /// Whether it is worth waiting for a drone of that cluster and pool if none can be picked.
-    pub fn expects(&self, cluster: &str, pool: &str) -> bool {
-        self.among(cluster, pool).iter().any(|drone| self.suits(drone))
-    }
-}
-
-/// Whether a drone that can take no backend now may do so in a moment. It was heard of lately, and is connecting: its list of
-/// backends or its first heartbeat is still missing. After a change of leader that can be so for all drones at once.
-fn may_soon(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
-    let heard_lately = now_ms.saturating_sub(drone.heard_at_ms()) <= demand.heartbeat_age_ms_max(drone);
-    heard_lately && !drone.draining && !drone.stopping && drone.offer.has_room(drone.backend_count)
-}
-
-#[derive(Debug, Clone)]
-struct Known {
-    /// When the read began.
-    at: Instant,
-    valid_for: Duration,
-    list: Arc<DroneList>,
-}
-
-/// The last list that was read. It is read on demand, at most once in each [`LIST_VALID`], and not on the threads that
-/// serve requests.
-#[derive(Debug, Default)]
-pub struct DroneCache {
-    known: RwLock<Option<Known>>,
-    /// Held while a new list is read. Requests use the older one meanwhile.
-    reading: Arc<Mutex<()>>,
-}
-
-impl DroneCache {
-    fn known(&self) -> Option<Known> {
-        self.known.read().clone()
-    }
-
-    /// A list that is [still valid](DroneList::valid_for), or an older one while another request reads a new one. `state`
-    /// returns a state and its cluster time in milliseconds.
-    ///
-    /// A long list is read ahead in the last quarter of that time. Otherwise one connect would wait for each read, which takes
-    /// milliseconds with a thousand drones.
-    pub async fn get<R: ReadState + Send + 'static>(
-        self: &Arc<Self>,
-        state: impl FnOnce() -> (View<R>, u64),
-    ) -> Result<Arc<DroneList>, StateError> {
-        let valid = |known: &Known| known.at.elapsed() <= known.valid_for;
-        let reading = match self.known() {
-            Some(known) if known.at.elapsed() <= (known.valid_for * 3 / 4).max(LIST_VALID) => {
-                return Ok(known.list);
-            }
-            Some(known) => match self.reading.clone().try_lock_owned() {
-                Ok(reading) if valid(&known) => {
-                    let (cache, state) = (self.clone(), state());
-                    // After an error the list expires, and the request that reads then gets the error.
-                    tokio::spawn(async move { cache.read(&reading, state).await });
-                    return Ok(known.list);
-                }
-                Ok(reading) => reading,
-                Err(_) => return Ok(known.list),
-            },
-            None => self.reading.clone().lock_owned().await,
-        };
-        match self.known() {
-            // Another request has just read it.
-            Some(known) if valid(&known) => Ok(known.list),
-            _ => self.read(&reading, state()).await,
-        }
-    }
-
-    /// A list that was read after `asked`: by another request, or from `state` (with its cluster time in milliseconds).
-    /// It waits until a list may be read again, so that requests for which there is no drone don't read one each.
-    pub async fn newer_than<R: ReadState + Send + 'static>(
-        &self,
-        asked: Instant,
-        state: (View<R>, u64),
-    ) -> Result<Arc<DroneList>, StateError> {
-        let reading = self.reading.clone().lock_owned().await;
-        let known = self.known();
-        if let Some(known) = &known {
-            if known.at >= asked {
-                return Ok(Arc::clone(&known.list));
-            }
-            tokio::time::sleep_until(known.at + LIST_VALID).await;
-        }
-        self.read(&reading, state).await
-    }
-
-    async fn read<R: ReadState + Send + 'static>(
-        &self,
-        _reading: &OwnedMutexGuard<()>,
-        (view, now_ms): (View<R>, u64),
-    ) -> Result<Arc<DroneList>, StateError> {
-        let at = Instant::now();
-        let read = tokio::task::spawn_blocking(move || DroneList::read(&view, now_ms));
-        let list =
-            read.await.unwrap_or_else(|error| Err(StateError::Read(format!("the drones: {error}"))))?;
-        let list = Arc::new(list);
-        *self.known.write() = Some(Known { at, valid_for: list.valid_for(), list: Arc::clone(&list) });
-        Ok(list)
+    /// Why no drone of that cluster and pool can be picked: the reason of the one that comes closest.
+    pub fn shortage(&self, cluster: &str, pool: &str) -> Shortage {
+        let Some(pool) = self.pool(cluster, pool) else { return Shortage::NoDrone };
+        let open =
+            pool.drones.iter().map(|drone| self.rank(pool, drone).err().unwrap_or(Shortage::Connecting));
+        let closed = pool.closed.iter().map(|drone| match drone {
+            _ if !drone.offer.has(self.labels) => Shortage::Labels,
+            _ if drone.draining || drone.stopping => Shortage::Draining,
+            _ => Shortage::Full,
+        });
+        open.chain(closed).max().unwrap_or(Shortage::NoDrone)
     }
 }
 
@@ -266,17 +260,24 @@ impl DroneCache {
 mod tests {
     use super::*;
     use crate::test_records::{self, heartbeat};
-    use futures::FutureExt;
+    use holdfast_api::{DroneCondition, KeyConfig, Offer};
     use holdfast_core::codec::encode;
-    use holdfast_core::kv::{MemState, Row, Table, Writes, keys};
+    use holdfast_core::kv::{MemState, Table, Writes, keys};
+    use holdfast_core::records::{Demotion, Template, TemplateRecord, Workload};
     use std::collections::BTreeSet;
     use std::sync::atomic::{AtomicU32, Ordering};
 
     static NO_LABELS: Labels = Labels::new();
 
     impl DroneList {
-        fn any(&self) -> SuitableDrones<'_> {
+        pub(super) fn any(&self) -> SuitableDrones<'_> {
             self.having(&NO_LABELS, None)
+        }
+    }
+
+    impl SuitableDrones<'_> {
+        fn expects(&self, cluster: &str, pool: &str) -> bool {
+            self.shortage(cluster, pool) == Shortage::Connecting
         }
     }
 
@@ -290,7 +291,7 @@ mod tests {
     }
 
     /// A formed cluster with the drones 1 to `count`, all fit at 100 ms.
-    fn state(count: i32) -> MemState {
+    pub(super) fn state(count: i32) -> MemState {
         let cluster = test_records::cluster();
         let mut writes = Writes::new();
         writes.insert((Table::Meta, keys::CLUSTER.to_vec()), Some(encode(&cluster)));
@@ -301,29 +302,6 @@ mod tests {
         let mut state = MemState::default();
         state.commit(writes);
         state
-    }
-
-    /// Counts the lists that are read from it.
-    #[derive(Clone)]
-    struct Counted(Arc<(MemState, AtomicU32)>);
-
-    impl ReadState for Counted {
-        fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-            if table == Table::Meta && key == keys::CLUSTER {
-                self.0.1.fetch_add(1, Ordering::SeqCst);
-            }
-            self.0.0.get(table, key)
-        }
-
-        fn scan(
-            &self,
-            table: Table,
-            start: &[u8],
-            end: Option<&[u8]>,
-            limit: usize,
-        ) -> Result<Vec<Row>, StateError> {
-            self.0.0.scan(table, start, end, limit)
-        }
     }
 
     /// 25,000 drones died, long ago or a moment ago; the last one lives.
@@ -364,27 +342,6 @@ mod tests {
         list
     }
 
-    #[tokio::test]
-    async fn many_requests_share_one_read_of_the_drones() {
-        let counted = Counted(Arc::new((state(3), AtomicU32::new(0))));
-        let cache = Arc::new(DroneCache::default());
-        let start = Instant::now();
-        let most = || 1 + u32::try_from(start.elapsed().as_millis() / LIST_VALID.as_millis()).unwrap();
-        let reads = || counted.0.1.load(Ordering::SeqCst);
-        futures::future::join_all((0..50).map(|_| cache.get(|| (View(counted.clone()), 100)))).await;
-        assert!((1..=most()).contains(&reads()), "{}", reads());
-        for _ in 0..2 {
-            let before = reads();
-            let ask = || cache.newer_than(Instant::now(), (View(counted.clone()), 100));
-            let lists = futures::future::join_all((0..50).map(|_| ask())).await;
-            assert!(lists.iter().all(|list| {
-                !list.as_ref().unwrap().any().pick("c:1", "", None, &mut rand::rng()).is_empty()
-            }));
-            assert!(reads() > before, "a list that is older than the request is read again");
-            assert!(reads() <= most(), "{}", reads());
-        }
-    }
-
     #[test]
     fn only_fresh_and_undrained_drones_of_the_pool_are_picked() {
         let mut unlisted = drone("", Some(90), false);
@@ -412,9 +369,8 @@ mod tests {
         let list =
             collected([(1, 60), (2, 90), (3, 90)].map(|(id, at_ms)| (id, drone("", Some(at_ms), false))));
         let pick = |closed: &[i32]| {
-            let picked = || {
-                list.any().pick_present("c:1", "", None, (100, |id| closed.contains(&id)), &mut rand::rng())
-            };
+            let presence = DronePresence { now_ms: 100, has_closed: |id: i32| closed.contains(&id) };
+            let picked = || list.any().pick_present("c:1", "", None, &presence, &mut rand::rng());
             BTreeSet::from_iter(std::iter::repeat_with(picked).take(100).flatten())
         };
         assert_eq!([pick(&[]), pick(&[2]), pick(&[2, 3])], [[2, 3].into(), [3].into(), [1, 2, 3].into()]);
@@ -461,9 +417,10 @@ mod tests {
         assert_eq!(list.having(&labels(7), None).among("c:1", "").len(), 10);
         let asked = AtomicU32::new(0);
         // The first three that are drawn have closed their sockets.
-        let has_closed = |_| asked.fetch_add(1, Ordering::SeqCst) < 3;
+        let presence =
+            DronePresence { now_ms: 100, has_closed: |_| asked.fetch_add(1, Ordering::SeqCst) < 3 };
         let drones = list.having(&NO_LABELS, Some(6_000));
-        assert_eq!(drones.pick_present("c:1", "", None, (100, has_closed), &mut rand::rng()).len(), 2);
+        assert_eq!(drones.pick_present("c:1", "", None, &presence, &mut rand::rng()).len(), 2);
         assert_eq!(asked.into_inner(), 5);
     }
 
@@ -511,34 +468,170 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn no_request_waits_for_a_list_that_is_read_ahead() {
-        let cache = Arc::new(DroneCache::default());
-        let drones = |list: &DroneList| list.pools.values().flat_map(|pool| &pool.drones).count();
-        cache.get(|| (View(state(1)), 100)).await.unwrap();
-        let mut aged = cache.known().unwrap();
-        (aged.at, aged.valid_for) = (Instant::now() - Duration::from_secs(40), Duration::from_secs(52));
-        *cache.known.write() = Some(aged);
-        let list = cache.get(|| (View(state(2)), 100)).now_or_never().unwrap().unwrap();
-        assert_eq!(drones(&list), 1);
-        drop(cache.reading.lock().await);
-        assert_eq!(drones(&cache.known().unwrap().list), 2);
+    fn fit() -> DroneRecord {
+        drone("", Some(90), false)
     }
 
-    #[tokio::test]
-    async fn a_long_list_is_read_less_often() {
-        for (drones, age, reads) in
-            [(3, 2 * LIST_VALID, 1), (2_500, 2 * LIST_VALID, 0), (2_500, LIST_VALID_MAX, 1)]
+    fn with_slots(slots: u32, labels: &Labels) -> DroneRecord {
+        DroneRecord { offer: Offer { labels: labels.clone(), max_backends: Some(slots) }, ..fit() }
+    }
+
+    fn with_condition(condition: DroneCondition) -> DroneRecord {
+        let mut drone = fit();
+        drone.change_standing(|standing| standing.condition = condition);
+        drone
+    }
+
+    fn with_memory(bytes: u64, limits_memory: bool) -> DroneRecord {
+        with_condition(DroneCondition {
+            memory_bytes: Some(bytes),
+            limits_memory,
+            ..DroneCondition::default()
+        })
+    }
+
+    fn with_problem() -> DroneRecord {
+        with_condition(DroneCondition { problem: Some("full".into()), ..DroneCondition::default() })
+    }
+
+    fn demoted(namespace: &str, probe_at_ms: u64) -> DroneRecord {
+        let workload = Workload::Template("t".into());
+        let demotion =
+            Demotion { namespace: namespace.into(), workload, since_ms: 0, probes: 0, probe_at_ms };
+        let mut drone = fit();
+        drone.change_standing(|standing| standing.demotions.push(demotion));
+        drone
+    }
+
+    /// That of a new key of the template `t`, without a namespace.
+    fn need_of(memory_bytes: u64) -> Need {
+        let workload = Workload::Template("t".into());
+        View(MemState::default()).need(&KeyConfig::default(), workload, None, memory_bytes).unwrap()
+    }
+
+    /// Drones numbered from 1, while so many kept keys of a template with these labels and this memory limit are free.
+    fn read_with(drones: &[DroneRecord], free_keys: u8, labels: &Labels, memory_bytes: u64) -> DroneList {
+        let mut writes = Writes::new();
+        for (id, drone) in (1..).zip(drones) {
+            writes.insert((Table::Drones, keys::drone(id)), Some(encode(drone)));
+            writes.insert((Table::DronesHeard, keys::timed(90, &keys::drone(id))), Some(Vec::new()));
+        }
+        let executable = serde_json::json!({ "resource_limits": { "memory_limit_bytes": memory_bytes } });
+        let template = Template {
+            cluster: "c:1".into(),
+            labels: labels.clone(),
+            executable_json: executable.to_string(),
+            ..Template::default()
+        };
+        let record = TemplateRecord { template, version: 1, first_version: 1, kept_keys: free_keys.into() };
+        writes.insert((Table::Templates, b"t".to_vec()), Some(encode(&record)));
+        for number in 0..free_keys {
+            // They are backing off.
+            let entry = keys::due_start("t", 1, 60_000, &keys::pair("", &number.to_string()));
+            writes.insert((Table::DueStarts, entry), Some(Vec::new()));
+        }
+        let mut state = state(0);
+        state.commit(writes);
+        DroneList::read(&View(state), 100).unwrap()
+    }
+
+    /// All drones that are picked at times, or why there is none.
+    fn picked(suitable: &SuitableDrones<'_>) -> Result<Vec<i32>, Shortage> {
+        let picks = (0..100).flat_map(|_| suitable.pick("c:1", "", None, &mut rand::rng()));
+        let drones = Vec::from_iter(BTreeSet::from_iter(picks));
+        if drones.is_empty() { Err(suitable.shortage("c:1", "")) } else { Ok(drones) }
+    }
+
+    #[test]
+    fn only_drones_of_the_best_rank_are_picked() {
+        let pressed =
+            with_condition(DroneCondition { is_short_of_memory: true, ..DroneCondition::default() });
+        let worst_first = [with_problem(), fit(), demoted("", 101), pressed, with_memory(9, false), fit()];
+        let mut need = need_of(10);
+        need.start.failed_on = vec![2];
+        for count in 1..=worst_first.len() {
+            let list = read_with(&worst_first[..count], 0, &NO_LABELS, 0);
+            assert_eq!(picked(&list.any().needing(&need, false)), Ok(vec![i32::try_from(count).unwrap()]));
+        }
+    }
+
+    #[test]
+    fn a_demoted_drone_is_picked_for_other_namespaces_and_for_its_probe() {
+        let list = read_with(&[demoted("", 101), demoted("other", 101), demoted("", 100)], 0, &NO_LABELS, 0);
+        let mut need = need_of(0);
+        assert_eq!(picked(&list.any().needing(&need, false)), Ok(vec![2, 3]));
+        need.start.failed_on = vec![9];
+        assert_eq!(
+            picked(&list.any().needing(&need, false)),
+            Ok(vec![2]),
+            "a key that has just failed is no probe"
+        );
+    }
+
+    #[test]
+    fn one_healthy_drone_is_found_among_many_broken_ones() {
+        let mut drones = vec![with_problem(); 4 * SAMPLE_DRONES];
+        drones[6] = fit();
+        let list = read_with(&drones, 0, &NO_LABELS, 0);
+        assert_eq!(picked(&list.any().needing(&need_of(0), false)), Ok(vec![7]));
+    }
+
+    #[test]
+    fn visitors_leave_the_slots_that_free_kept_keys_need() {
+        let (drones, need) = ([with_slots(2, &NO_LABELS), with_slots(1, &NO_LABELS)], need_of(0));
+        for (free_keys, visitor) in [(1, Ok(vec![1, 2])), (2, Ok(vec![2])), (3, Err(Shortage::Reserved))] {
+            let list = read_with(&drones, free_keys, &NO_LABELS, 0);
+            assert_eq!(picked(&list.any().needing(&need, false)), visitor);
+            assert_eq!(picked(&list.any().needing(&need, true)), Ok(vec![1, 2]));
+        }
+    }
+
+    #[test]
+    fn visitors_leave_the_memory_that_free_kept_keys_need() {
+        for (kept_bytes, visitor_bytes, visitor) in
+            [(60, 40, Ok(vec![1])), (60, 41, Err(Shortage::Reserved)), (101, 100, Ok(vec![1]))]
         {
-            let (cache, read_again) = (Arc::new(DroneCache::default()), AtomicU32::new(0));
-            cache.get(|| (View(state(drones)), 100)).await.unwrap();
-            cache.known.write().as_mut().unwrap().at = Instant::now() - age - Duration::from_millis(1);
-            let again = || {
-                read_again.fetch_add(1, Ordering::SeqCst);
-                (View(state(drones)), 100)
-            };
-            cache.get(again).await.unwrap();
-            assert_eq!(read_again.into_inner(), reads, "{drones} drones after {age:?}");
+            let list = read_with(&[with_memory(100, true)], 1, &NO_LABELS, kept_bytes);
+            assert_eq!(picked(&list.any().needing(&need_of(visitor_bytes), false)), visitor);
+        }
+    }
+
+    #[test]
+    fn room_is_reserved_only_where_the_kept_keys_must_go() {
+        let (gpu, need) = (Labels::from([("gpu".to_owned(), String::new())]), need_of(0));
+        for (other, labels, visitor) in [
+            (with_slots(1, &NO_LABELS), &gpu, Ok(vec![2])),
+            (fit(), &gpu, Ok(vec![2])),
+            (fit(), &NO_LABELS, Ok(vec![1, 2])),
+            // The visitor gets the broken drone, and the kept key the healthy one.
+            (with_problem(), &NO_LABELS, Ok(vec![2])),
+        ] {
+            let list = read_with(&[with_slots(1, &gpu), other], 2, labels, 0);
+            assert_eq!(picked(&list.any().needing(&need, false)), visitor);
+        }
+    }
+
+    #[test]
+    fn a_shortage_is_that_of_the_drone_that_comes_closest() {
+        let (gpu, need) = (Labels::from([("gpu".to_owned(), String::new())]), need_of(10));
+        let able = |drone: DroneRecord| DroneRecord {
+            offer: Offer { labels: gpu.clone(), max_backends: drone.offer.max_backends },
+            own_leases: true,
+            ..drone
+        };
+        let mut drones = Vec::new();
+        for (closer, shortage) in [
+            (able(drone("other", Some(90), false)), Shortage::NoDrone),
+            (fit(), Shortage::Labels),
+            (DroneRecord { own_leases: false, ..able(fit()) }, Shortage::OwnLeases),
+            (able(drone("", Some(90), true)), Shortage::Draining),
+            (DroneRecord { backend_count: 1, ..able(with_slots(1, &gpu)) }, Shortage::Full),
+            (able(with_memory(9, true)), Shortage::Memory),
+            (able(drone("", None, false)), Shortage::Connecting),
+        ] {
+            drones.push(closer);
+            let list = read_with(&drones, 0, &NO_LABELS, 0);
+            assert_eq!(picked(&list.having(&gpu, Some(6_000)).needing(&need, false)), Err(shortage));
         }
     }
 }

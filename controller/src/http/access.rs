@@ -3,8 +3,8 @@
 //! Every listener of a controller goes through [`guard`], also while the controller waits to become a member or for disk
 //! space.
 
-use super::access_tokens::{KnownTokens, Refused, find_bootstrap};
 use super::args::ReadBody;
+use super::authentication::{KnownTokens, Refused, find_bootstrap};
 use super::browsers::{OwnOrigins, check_body};
 use super::caller::Caller;
 use super::endpoints::{self, Endpoint, Users};
@@ -101,7 +101,7 @@ pub fn open(paths: Router) -> Router {
 }
 
 fn service(tls: Option<&ClientTls>) -> reqwest::Client {
-    let mut client = reqwest::Client::builder()
+    let mut client = holdfast_resolver::http::client(FORWARD_TIMEOUT)
         // A redirection is no permission, and no variable of the environment may lead the question elsewhere.
         .redirect(Policy::none())
         .no_proxy()
@@ -287,9 +287,7 @@ async fn authorise<'a>(
         Rule::Bootstrap(file) => find_bootstrap(&request.headers, file.as_deref()).await?.into(),
     };
     let endpoint = endpoint?;
-    if users != Users::All
-        && endpoint.is_none_or(|endpoint| !endpoints::CHECK_TEMPLATES.contains(&endpoint.path))
-    {
+    if users != Users::All && endpoint.is_none_or(|endpoint| !endpoint.checks_templates) {
         caller.check_template(None)?;
     }
     if let Some(endpoint) = endpoint {

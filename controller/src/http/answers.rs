@@ -12,7 +12,6 @@ use holdfast_api::templates::StartedFrom;
 use holdfast_core::command::Command;
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::BackendRecord;
-use serde::ser::{Serialize, SerializeMap, Serializer};
 use tokio::sync::Semaphore;
 
 /// Scans that run at once. Hundreds of their threads would leave no CPU for renewals.
@@ -37,25 +36,6 @@ impl<T: IntoResponse> IntoResponse for Replayable<T> {
             response.headers_mut().insert(REPLAYED_HEADER, HeaderValue::from_static("true"));
         }
         response
-    }
-}
-
-/// One page of a listing whose rows have more fields than its released type.
-pub struct Page<Row> {
-    /// The name of the field with the rows.
-    pub name: &'static str,
-    pub rows: Vec<Row>,
-    pub index: Option<u64>,
-    pub next_cursor: Option<String>,
-}
-
-impl<Row: Serialize> Serialize for Page<Row> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let mut fields = serializer.serialize_map(None)?;
-        fields.serialize_entry(self.name, &self.rows)?;
-        self.index.iter().try_for_each(|index| fields.serialize_entry("index", index))?;
-        self.next_cursor.iter().try_for_each(|cursor| fields.serialize_entry("next_cursor", cursor))?;
-        fields.end()
     }
 }
 

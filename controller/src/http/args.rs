@@ -172,7 +172,7 @@ impl<S: Send + Sync> FromRequest<S> for Write {
         }
         // Only the bodies of administrative requests are kept, for the audit log.
         let is_administrative = parts.extensions.get::<ReadBody>().is_some();
-        super::access_tokens::check_again(&parts, is_administrative).await?;
+        super::authentication::check_again(&parts, is_administrative).await?;
         let idempotency = key.map(|key| {
             let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
             // A recorded answer is for the namespace only in which the request was allowed.

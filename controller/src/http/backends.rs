@@ -1,20 +1,25 @@
 //! Backends: their status, their listing, their end, and their users' tokens.
 
-use super::answers::{Page, Replayable, scan, started_from, update};
+use super::answers::{Replayable, scan, started_from, update};
 use super::args::{PathArgs, QueryArgs, Write, backend_in_path, bad_cursor, encode_cursor};
 use super::caller::Caller;
+use super::endpoints::Users;
+use super::operation::{JSON, NO_BACKEND, Operation, Route};
 use super::passed_on::{pass_on, was_passed_on};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use crate::secrets::token::{seal_position, unseal_position};
+use crate::secrets::connection_token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
-use holdfast_api::http::{BackendInfo, BackendMetrics, BackendStatusMessage, RevokeRequest};
-use holdfast_api::limits::{LIST_LIMIT_MAX, USER_BYTES_MAX};
+use holdfast_api::http::{BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, RevokeRequest};
+use holdfast_api::limits::{
+    KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX, NAME_BYTES_MAX, USER_BYTES_MAX,
+};
 use holdfast_api::names::{check_name, check_name_or_empty, check_text};
-use holdfast_api::templates::Extended;
+use holdfast_api::schemas::{Name, Namespace, TemplateName, matching, of_type};
+use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, BackendState, TerminationKind, TerminationReason};
 use holdfast_core::command::Command;
 use holdfast_core::kv::{ReadState, StateError};
@@ -22,8 +27,10 @@ use holdfast_core::outcome::Outcome;
 use holdfast_core::records::{BackendRecord, DroneRecord};
 use holdfast_core::view::{BackendRows, View};
 use std::time::Duration;
+use utoipa::PartialSchema;
+use utoipa::openapi::Type;
 
-/// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page of one namespace's backends without their index.
+/// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page whose filter has no index.
 const PAGES_READ_MAX: usize = 10;
 /// How long the controller with a drone's session may take. After that a backend is shown without its use.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -62,13 +69,16 @@ pub fn status_message(time_ms: u64, state: &BackendState) -> BackendStatusMessag
     }
 }
 
-fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>) -> BackendInfo {
+pub fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>) -> BackendInfo {
     let state = backend.state();
     let (termination_kind, termination_reason) = termination(state);
     let (exit_code, signal, message) = exit(state);
+    let StartedFrom { template, template_version } = started_from(&backend);
     BackendInfo {
         id,
         metrics,
+        template,
+        template_version,
         status: state.status(),
         address: state.address(),
         exit_code,
@@ -85,8 +95,60 @@ fn info(id: String, backend: BackendRecord, metrics: Option<BackendMetrics>) -> 
     }
 }
 
-/// GET `/pub/b/{backend}/status`.
-pub async fn status(
+pub fn routes() -> Vec<Route> {
+    let ending = |path, id, summary| {
+        let answer = "The request is recorded. The status shows when the backend has terminated.";
+        Operation::post(path, id, summary)
+            .of_backend()
+            .answers_with(JSON, of_type(Type::Null), answer)
+            .recorded()
+            .ignores_unknown_parameters()
+            .checks_templates()
+    };
+    let revoking = |path, id, answer| {
+        Operation::post(path, id, "Revoke a user's connection tokens for a backend")
+            .body::<RevokeRequest>()
+            .answers_with(JSON, of_type(answer), "The tokens are invalid from the next route lookup.")
+            .recorded()
+            .refuses(404, NO_BACKEND)
+            .ignores_unknown_parameters()
+    };
+    let end = |kind| move |app, caller, id, write| terminate(app, caller, id, write, kind);
+    vec![
+        Operation::get(
+            "/ctrl/backends",
+            "listBackends",
+            "List the backends, including recently terminated ones",
+        )
+        .query("prefix", matching("^[a-z0-9-]*$", NAME_BYTES_MAX), "Filter by id prefix.")
+        .query("key", Name::schema(), "Filter by the name of the key.")
+        .query(
+            "namespace",
+            Namespace::schema(),
+            "Filter by namespace. With `key`, by default the caller's or the empty one.",
+        )
+        .query("template", TemplateName::schema(), "Filter by template.")
+        .paged()
+        .answers::<BackendPage>("Sorted by id. With a filter a page can be empty even if more follow.")
+        .checks_templates()
+        .serve(Users::Readers, list),
+        Operation::get("/pub/b/{backend}/status", "getBackendStatus", "Get the status of a backend")
+            .of_backend()
+            .reads()
+            .answers::<BackendStatusMessage>("The latest status.")
+            .serve_openly(status),
+        ending("/ctrl/b/{backend}/soft-terminate", "softTerminate", "Terminate a backend gracefully")
+            .serve(Users::Connectors, end(TerminationKind::Soft)),
+        ending("/ctrl/b/{backend}/hard-terminate", "hardTerminate", "Kill a backend")
+            .serve(Users::Connectors, end(TerminationKind::Hard)),
+        revoking("/ctrl/b/revoke", "revokeConnectionTokens", Type::String).serve(Users::Admins, revoke),
+        revoking("/ctrl/revoke", "revokeForPlane", Type::Null)
+            .about("Plane's own client uses this path.")
+            .serve(Users::Admins, revoke_for_plane),
+    ]
+}
+
+async fn status(
     State(app): State<App>,
     PathArgs(id): PathArgs<String>,
     query: QueryArgs,
@@ -98,22 +160,60 @@ pub async fn status(
     Ok(Json(status_message(*time_ms, state)))
 }
 
-/// A page of the backends of one namespace. Until they are indexed, at format level 2, it is filtered from those of all
-/// namespaces. If there are very many, it can then hold few or none although its own follow.
-fn of_namespace<R: ReadState>(
+/// Which backends a listing has.
+struct Filter {
+    prefix: String,
+    namespace: Option<String>,
+    key: Option<String>,
+    template: Option<String>,
+}
+
+impl Filter {
+    fn read(query: &QueryArgs, caller: &Caller) -> Result<Self, Failure> {
+        let prefix = query.text("prefix")?.unwrap_or_default();
+        let (key, template) = (query.text("key")?, query.text("template")?);
+        let namespace = query.text("namespace")?.or(caller.namespace()).or(key.map(|_| ""));
+        check_name_or_empty("prefix", prefix)?;
+        check_text("key", key.unwrap_or_default(), KEY_NAME_BYTES_MAX)?;
+        check_text("namespace", namespace.unwrap_or_default(), KEY_NAMESPACE_BYTES_MAX)?;
+        caller.check_namespace(namespace.unwrap_or_default())?;
+        template.map(|name| check_name("template", name)).transpose()?;
+        let [namespace, key, template] = [namespace, key, template].map(|text| text.map(str::to_owned));
+        Ok(Self { prefix: prefix.to_owned(), namespace, key, template })
+    }
+
+    fn keeps(&self, backend: &BackendRecord) -> bool {
+        self.namespace.as_ref().is_none_or(|namespace| *namespace == backend.key.namespace)
+            && self.key.as_ref().is_none_or(|name| *name == backend.key.name)
+            && self.template.as_deref().is_none_or(|name| Some(name) == backend.template_name())
+    }
+}
+
+/// A page of a listing. Only namespaces have an index, from format level 2 on. If very many backends fail another filter, the page
+/// can hold few or none although more follow.
+fn page<R: ReadState>(
     view: &View<R>,
-    namespace: &str,
-    prefix: &str,
+    filter: &Filter,
     mut cursor: Option<String>,
     limit: usize,
 ) -> Result<BackendRows, StateError> {
-    if let Some(rows) = view.backends_of(namespace, prefix, cursor.as_deref(), limit)? {
+    let indexed = |cursor: Option<&str>, limit| match &filter.namespace {
+        Some(namespace) => view.backends_of(namespace, &filter.prefix, cursor, limit),
+        None => view.backends(&filter.prefix, cursor, limit).map(Some),
+    };
+    if filter.key.is_none()
+        && filter.template.is_none()
+        && let Some(rows) = indexed(cursor.as_deref(), limit)?
+    {
         return Ok(rows);
     }
     let mut found: Vec<(String, BackendRecord)> = Vec::new();
     for _ in 0..PAGES_READ_MAX {
-        let (rows, next) = view.backends(prefix, cursor.as_deref(), LIST_LIMIT_MAX)?;
-        for row in rows.into_iter().filter(|(_, backend)| backend.key.namespace == namespace) {
+        let (rows, next) = match indexed(cursor.as_deref(), LIST_LIMIT_MAX)? {
+            Some(rows) => rows,
+            None => view.backends(&filter.prefix, cursor.as_deref(), LIST_LIMIT_MAX)?,
+        };
+        for row in rows.into_iter().filter(|(_, backend)| filter.keeps(backend)) {
             if found.len() == limit {
                 let last = found.last().map(|(id, _)| id.clone());
                 return Ok((found, last));
@@ -128,38 +228,29 @@ fn of_namespace<R: ReadState>(
     Ok((found, cursor))
 }
 
-/// GET `/ctrl/backends?prefix=&limit=&cursor=`.
-pub async fn list(
+async fn list(
     State(app): State<App>,
     caller: Caller,
     query: QueryArgs,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
-    check_name_or_empty("prefix", &prefix)?;
+    let filter = Filter::read(&query, &caller)?;
     let (limit, cursor) = (query.limit()?, query.cursor()?);
     let point = app.read(query.consistency()?).await?;
-    let (rows, next) = match caller.namespace().map(str::to_owned) {
-        None if caller.templates().is_none() => {
-            if let Some(cursor) = &cursor {
-                check_name("cursor", cursor)?;
-            }
-            scan(move || Ok(point.view.backends(&prefix, cursor.as_deref(), limit)?)).await?
+    let (rows, next) = if caller.namespace().is_none() && caller.templates().is_none() {
+        if let Some(cursor) = &cursor {
+            check_name("cursor", cursor)?;
         }
-        namespace => {
-            let secret = &app.cluster().await?.token_secret;
-            let unseal = |sealed: String| unseal_position(secret, &sealed).ok_or_else(bad_cursor);
-            let cursor = cursor.map(unseal).transpose()?;
-            let page = scan(move || match namespace {
-                Some(namespace) => Ok(of_namespace(&point.view, &namespace, &prefix, cursor, limit)?),
-                None => Ok(point.view.backends(&prefix, cursor.as_deref(), limit)?),
-            });
-            let (mut rows, next) = page.await?;
-            rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
-            let sealed = next.map(|id| seal_position(secret, &id)).transpose();
-            (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
-        }
+        scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?
+    } else {
+        let secret = &app.cluster().await?.token_secret;
+        let unseal = |sealed: String| unseal_position(secret, &sealed).ok_or_else(bad_cursor);
+        let cursor = cursor.map(unseal).transpose()?;
+        let (mut rows, next) = scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?;
+        rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
+        let sealed = next.map(|id| seal_position(secret, &id)).transpose();
+        (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
     };
     // Only the controller with the drone's session knows what a backend uses. It is asked for one that is named in full.
     if let [(id, backend)] = rows.as_slice()
@@ -175,11 +266,10 @@ pub async fn list(
     }
     let with_usage = move |(id, backend): (String, BackendRecord)| {
         let metrics = running_on(&app, &backend)?.and_then(|drone| app.usage.of(&drone.session.id, &id));
-        Ok(Extended { more: started_from(&backend), base: info(id, backend, metrics) })
+        Ok(info(id, backend, metrics))
     };
-    let rows = scan(move || rows.into_iter().map(with_usage).collect()).await?;
-    Ok(Json(Page { name: "backends", rows, index: None, next_cursor: next.as_deref().map(encode_cursor) })
-        .into_response())
+    let backends = scan(move || rows.into_iter().map(with_usage).collect()).await?;
+    Ok(Json(BackendPage { backends, next_cursor: next.as_deref().map(encode_cursor) }).into_response())
 }
 
 /// The drone of a backend that is ready, or about to be.
@@ -190,8 +280,7 @@ fn running_on(app: &App, backend: &BackendRecord) -> Result<Option<DroneRecord>,
     }
 }
 
-/// POST `/ctrl/b/{backend}/soft-terminate` and `/hard-terminate`.
-pub async fn terminate(
+async fn terminate(
     State(app): State<App>,
     caller: Caller,
     PathArgs(id): PathArgs<String>,
@@ -207,12 +296,11 @@ pub async fn terminate(
 }
 
 /// POST `/ctrl/revoke`, where Plane's own client asks. It reads `null` only.
-pub async fn revoke_for_plane(app: State<App>, write: Write) -> Result<Replayable<Json<()>>, Failure> {
+async fn revoke_for_plane(app: State<App>, write: Write) -> Result<Replayable<Json<()>>, Failure> {
     Ok(revoke(app, write).await?.with_body(Json(())))
 }
 
-/// POST `/ctrl/b/revoke`.
-pub async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<&'static str>>, Failure> {
+async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<&'static str>>, Failure> {
     let request: RevokeRequest = write.json()?;
     check_name("backend_id", &request.backend_id)?;
     check_text("user", &request.user, USER_BYTES_MAX)?;

@@ -1,5 +1,7 @@
 //! Who has sent a request, as far as access tokens tell.
 
+use super::endpoints::Users;
+use super::operation::{Operation, Route};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::settings::config::Access;
@@ -8,7 +10,6 @@ use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use holdfast_api::access_tokens::AccessInfo;
-use holdfast_api::templates::{Extended, Restriction};
 use holdfast_api::{AccessGrant, ApiErrorKind};
 use std::sync::Arc;
 
@@ -41,20 +42,28 @@ impl<S: Send + Sync> FromRequestParts<S> for Caller {
     }
 }
 
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/access", "getAccess", "Get the caller's permissions")
+            .answers::<AccessInfo>("The caller's permissions.")
+            .serve(Users::All, access),
+    ]
+}
+
 /// GET `/ctrl/access`: what the caller may do.
-pub async fn access(State(app): State<App>, caller: Caller) -> Json<Extended<AccessInfo, Restriction>> {
+async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
     let auth = match &app.settings.access {
         Access::Open => "none",
         Access::Forward(_) => "forward",
         Access::Tokens { .. } => "tokens",
     };
     let token = caller.token();
-    let base = AccessInfo {
+    Json(AccessInfo {
         auth: auth.to_owned(),
         name: token.map(|token| token.name.clone()),
         grant: token.map(|token| token.grant.clone()),
-    };
-    Json(Extended { base, more: Restriction { templates: caller.templates().map(<[_]>::to_vec) } })
+        templates: caller.templates().map(<[_]>::to_vec),
+    })
 }
 
 impl Caller {

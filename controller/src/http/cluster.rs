@@ -1,7 +1,9 @@
-//! This controller and its cluster: health, members, leadership.
+//! This controller and its cluster: members, leadership.
 
 use super::args::{QueryArgs, Write};
+use super::endpoints::Users;
 use super::members::{ORDER_DEADLINE, explained};
+use super::operation::{Operation, Route, UPDATED};
 use super::passed_on::{pass_on, was_passed_on};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -10,14 +12,13 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
-use holdfast_api::drone::VersionInfo;
 use holdfast_api::http::{
-    Checksum, ChecksumAgreement, ClusterInfo, ClusterView, DrainResult, FormatLevel, LeaderChanges,
-    MemberChecksum, MemberInfo, NoLeaderReason, RoundTrip, StatusResponse, TransferLeader,
+    Checksum, ChecksumAgreement, ClusterInfo, DrainResult, FormatLevel, LeaderChanges, MemberChecksum,
+    MemberInfo, NoLeaderReason, RoundTrip, TransferLeader,
 };
+use holdfast_api::schemas::words;
 use holdfast_core::checksums::show_value;
 use holdfast_raft_store::{ChecksumStatus, LeaderInfo, MemberStatus, ReplicaStatus};
-use serde_json::{Value, json};
 use std::time::{Duration, Instant};
 
 /// How long the leader may take to answer in place of this controller.
@@ -25,17 +26,6 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a majority may take to confirm the leader before a hand-over, which has the rest of [`ORDER_DEADLINE`].
 const CONFIRM_DEADLINE: Duration = Duration::from_secs(2);
-
-/// GET `/pub/health`: 200 while the process lives.
-pub async fn health() -> Json<Value> {
-    Json(json!({"status": "ok"}))
-}
-
-/// GET `/ctrl/status`.
-pub async fn status() -> Json<StatusResponse> {
-    let version = VersionInfo::current();
-    Json(StatusResponse { status: "ok".to_owned(), version: version.version, hash: version.git_hash })
-}
 
 fn member(member: MemberStatus, status: &ReplicaStatus) -> MemberInfo {
     let itself = member.id == status.id;
@@ -67,8 +57,48 @@ fn member(member: MemberStatus, status: &ReplicaStatus) -> MemberInfo {
     }
 }
 
-/// GET `/ctrl/cluster?from=`. With `from=leader` it is the leader's view, which alone has the lag of each member.
-pub async fn cluster(
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/cluster", "getCluster", "Get the members, the leader and the lease")
+            .query("from", words(&["leader"]), "Ask the leader, which alone knows the lag of each member.")
+            .reads()
+            .answers::<ClusterInfo>("The cluster as the responding controller sees it.")
+            .serve(Users::All, cluster),
+        Operation::get("/ctrl/cluster/leaders", "listLeaderChanges", "List recent leader changes")
+            .answers::<LeaderChanges>("The changes that the responding controller observed.")
+            .serve(Users::All, leaders),
+        Operation::post("/ctrl/cluster/transfer-leader", "transferLeader", "Transfer leadership")
+            .about("Send it to the leader: a follower rejects it with 400.")
+            .optional_body::<TransferLeader>()
+            .answers::<DrainResult>(UPDATED)
+            .serve(Users::Admins, transfer_leader),
+        Operation::post(
+            "/ctrl/cluster/format-level",
+            "raiseFormatLevel",
+            "Raise the format level after an upgrade",
+        )
+        .body::<FormatLevel>()
+        .answers::<DrainResult>(UPDATED)
+        .refuses(
+            409,
+            "`ChangeInProgress`. `ChangeUnsafe`: the message names the members that lack the level.",
+        )
+        .serve(Users::Admins, raise_format_level),
+        Operation::post(
+            "/ctrl/cluster/checksum",
+            "acceptChecksum",
+            "Choose the correct state when no majority agrees",
+        )
+        .about("Replicas with a different checksum stop permanently.")
+        .body::<Checksum>()
+        .answers::<DrainResult>(UPDATED)
+        .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: there is no such choice to make.")
+        .serve(Users::Admins, accept_checksum),
+    ]
+}
+
+/// GET `/ctrl/cluster`. With `from=leader` it is the leader's view, which alone has the lag of each member.
+async fn cluster(
     State(app): State<App>,
     query: QueryArgs,
     uri: Uri,
@@ -89,14 +119,17 @@ pub async fn cluster(
     Ok(Json(own_view(&app, query.consistency()?).await?).into_response())
 }
 
-async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterView, Failure> {
+pub async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterInfo, Failure> {
     let point = app.read(consistency).await?;
     let status = app.store.status();
     let cluster = point.view.cluster()?;
     let progress = point.view.progress()?;
     let (index, value) = progress.published.last().copied().unwrap_or_default();
     let term = if consistency == Consistency::Linearizable { point.term } else { status.term };
-    let mut view = ClusterView::from(ClusterInfo {
+    let round_trip = |member: &MemberStatus| {
+        Some(RoundTrip { member: member.id, ms: member.round_trip?.as_micros() as f64 / 1_000.0 })
+    };
+    Ok(ClusterInfo {
         cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
         leader: status.leader.as_ref().map(|leader| leader.id),
         term,
@@ -106,20 +139,16 @@ async fn own_view(app: &App, consistency: Consistency) -> Result<ClusterView, Fa
         checksum_agreement: agreement(status.checksums),
         lease: cluster.as_ref().map(|cluster| cluster.lease),
         format_level: point.view.format_level()?,
-    });
-    view.max_ttl_ms = cluster.map(|cluster| cluster.ceiling_ms());
-    view.answered_by = Some(status.id);
-    let round_trip = |member: &MemberStatus| {
-        Some(RoundTrip { member: member.id, ms: member.round_trip?.as_micros() as f64 / 1_000.0 })
-    };
-    view.round_trips = status.members.iter().filter_map(round_trip).collect();
-    view.no_leader =
-        status.no_leader.map(|why| NoLeaderReason { cause: why.cause.to_owned(), detail: why.detail });
-    Ok(view)
+        max_ttl_ms: cluster.map(|cluster| cluster.ceiling_ms()),
+        answered_by: Some(status.id),
+        round_trips: status.members.iter().filter_map(round_trip).collect(),
+        no_leader: status
+            .no_leader
+            .map(|why| NoLeaderReason { cause: why.cause.to_owned(), detail: why.detail }),
+    })
 }
 
-/// GET `/ctrl/cluster/leaders`.
-pub async fn leaders(State(app): State<App>) -> Json<LeaderChanges> {
+async fn leaders(State(app): State<App>) -> Json<LeaderChanges> {
     Json(app.leaders.shown())
 }
 
@@ -134,7 +163,7 @@ fn agreement(of: ChecksumStatus) -> ChecksumAgreement {
 }
 
 /// POST `/ctrl/cluster/checksum`: the operator chooses a checksum where the replicas differ and no majority agrees.
-pub async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
+async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let checksum: Checksum = write.json()?;
     let value = checksum.number()?;
     let updated = app.store.accept_checksum(checksum.index, value, ORDER_DEADLINE).await;
@@ -143,7 +172,7 @@ pub async fn accept_checksum(State(app): State<App>, write: Write) -> Result<Jso
 }
 
 /// POST `/ctrl/cluster/format-level`: raises the format level once every member knows the new one.
-pub async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
+async fn raise_format_level(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let FormatLevel { level } = write.json()?;
     let updated = app.store.raise_format_level(level, ORDER_DEADLINE).await;
     let updated = updated.map_err(|error| explained(&app, error))?;
@@ -151,7 +180,7 @@ pub async fn raise_format_level(State(app): State<App>, write: Write) -> Result<
 }
 
 /// POST `/ctrl/cluster/transfer-leader`, body `{to?: id}`: another member takes over from this one, which must lead.
-pub async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
+async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Json<DrainResult>, Failure> {
     let TransferLeader { to } = write.optional_json()?;
     let began = Instant::now();
     // Without a majority no successor can be elected, and this member's idea of the leader may be out of date.
@@ -162,7 +191,6 @@ pub async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Jso
         return Err(not_the_leader(&status));
     }
     let updated = match to {
-        None => app.store.transfer_leadership(left).await,
         Some(to) if to == status.id => false,
         Some(to) if !status.members.iter().any(|member| member.id == to && member.voter) => {
             return Err(Failure::invalid(
@@ -170,7 +198,7 @@ pub async fn transfer_leader(State(app): State<App>, write: Write) -> Result<Jso
                 format!("is {to}, which is not a voter; see the members in GET /ctrl/cluster"),
             ));
         }
-        Some(to) => app.store.transfer_leadership_to(to, left).await,
+        _ => app.store.transfer_leadership(to, left).await,
     };
     Ok(Json(DrainResult { updated, remaining: None }))
 }

@@ -3,12 +3,15 @@
 //! It is one document, made of the files in `console/`, and loads nothing else. The page needs no permission: the data that it
 //! asks for does.
 
+use super::operation::{Operation, Route};
 use axum::http::{HeaderMap, HeaderValue, header};
 use axum::response::{Html, IntoResponse, Response};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
+use holdfast_api::schemas::of_type;
 use sha2::{Digest, Sha256};
 use std::sync::LazyLock;
+use utoipa::openapi::Type;
 
 const FRAME: &str = include_str!("console/page.html");
 const STYLE: &str = include_str!("console/style.css");
@@ -43,6 +46,14 @@ static POLICY: LazyLock<String> = LazyLock::new(|| {
         hash(STYLE),
     )
 });
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/", "getConsole", "Get the console")
+            .answers_with("text/html", of_type(Type::String), "A web page.")
+            .serve_openly(page),
+    ]
+}
 
 pub async fn page() -> Response {
     let mut headers = HeaderMap::new();

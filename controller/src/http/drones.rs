@@ -2,8 +2,11 @@
 
 use super::answers::{Replayable, scan, update};
 use super::args::{PathArgs, QueryArgs, Write, bad_cursor, encode_cursor};
+use super::endpoints::Users;
+use super::operation::{Operation, Route, UPDATED};
 use crate::app::{App, Consistency};
 use crate::error::{Failure, shortened};
+use crate::health::drone_state::{demotions, drone_problem, drone_state};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{
@@ -11,6 +14,7 @@ use holdfast_api::http::{
     NodeState,
 };
 use holdfast_api::names::{check_cluster, check_drone_name};
+use holdfast_api::schemas::ClusterName;
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
 use holdfast_core::limits::PROXIES_KEEP_MS;
@@ -18,6 +22,7 @@ use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{ConnectedProxy, DroneRecord, ProxiesRecord};
 use holdfast_core::view::{Demand, View, is_eligible};
 use std::collections::BTreeMap;
+use utoipa::PartialSchema;
 
 /// Drones that one scan reads.
 const SCAN_DRONES: usize = 1000;
@@ -58,10 +63,17 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
 }
 
 fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
+    let (state, standing) = (drone_state(&drone, now_ms, demand), drone.standing());
     DroneInfo {
         id,
         lost,
-        ready: is_eligible(&drone, now_ms, demand, None).is_some(),
+        ready: state == "ready",
+        state: Some(state.to_owned()),
+        problem: drone_problem(&drone),
+        demotions: demotions(&drone),
+        memory_bytes: standing.condition.memory_bytes,
+        declared_memory_bytes: standing.declared_bytes,
+        short_of_memory: standing.condition.is_short_of_memory,
         offer: drone.offer,
         draining: drone.draining || drone.stopping,
         stopping: drone.stopping,
@@ -133,8 +145,50 @@ fn proxies(mut lists: Vec<(u64, ProxiesRecord)>, cluster: &str, now_ms: u64) -> 
     found.into_values().collect()
 }
 
-/// GET `/ctrl/c/{cluster}/state`.
-pub async fn cluster_state(
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/drones", "listDrones", "List the drones")
+            .query("cluster", ClusterName::schema(), "Filter by cluster.")
+            .paged()
+            .answers::<DronePage>("Sorted by id.")
+            .serve(Users::ReadersOfAll, list),
+        Operation::get(
+            "/ctrl/c/{cluster}/state",
+            "getClusterState",
+            "Get the drones and proxies of a cluster",
+        )
+        .of_cluster()
+        .reads()
+        .answers::<ClusterState>("The state in Plane's format.")
+        .ignores_unknown_parameters()
+        .serve(Users::ReadersOfAll, cluster_state),
+        Operation::post(
+            "/ctrl/c/{cluster}/d/{drone}/drain",
+            "drainDrone",
+            "Stop scheduling backends on a drone",
+        )
+        .of_drone()
+        .optional_body::<DrainRequest>()
+        .answers::<DrainResult>(UPDATED)
+        .recorded()
+        .ignores_unknown_parameters()
+        .serve(Users::Admins, drain),
+        Operation::post(
+            "/ctrl/c/{cluster}/d/{drone}/lost",
+            "declareDroneLost",
+            "Declare that a drone's machine is dead",
+        )
+        .about("Frees its keys immediately. If a backend is still running, its key can get a second one.")
+        .of_drone()
+        .optional_body::<LostRequest>()
+        .answers::<DrainResult>(UPDATED)
+        .recorded()
+        .refuses(409, "`ChangeUnsafe`: the drone now has a different incarnation.")
+        .serve(Users::Admins, lost),
+    ]
+}
+
+async fn cluster_state(
     State(app): State<App>,
     PathArgs(cluster): PathArgs<String>,
     query: QueryArgs,
@@ -151,8 +205,7 @@ pub async fn cluster_state(
     Ok(Json(state.await?))
 }
 
-/// GET `/ctrl/drones?cluster=&limit=&cursor=`.
-pub async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage>, Failure> {
+async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage>, Failure> {
     let cluster = query.text("cluster")?.map(str::to_owned);
     if let Some(cluster) = &cluster {
         check_cluster("cluster", cluster)?;
@@ -186,8 +239,7 @@ fn check_drone(cluster: &str, drone: &str) -> Result<(), Failure> {
     Err(Failure::not_found(format!("there is no drone {drone:?} in cluster {cluster:?}")))
 }
 
-/// POST `/ctrl/c/{cluster}/d/{drone}/drain`.
-pub async fn drain(
+async fn drain(
     State(app): State<App>,
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
     write: Write,
@@ -201,7 +253,7 @@ pub async fn drain(
 }
 
 /// POST `/ctrl/c/{cluster}/d/{drone}/lost`: the operator's word that the drone's machine is dead.
-pub async fn lost(
+async fn lost(
     State(app): State<App>,
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
     write: Write,

@@ -1,16 +1,10 @@
-//! The list of the endpoints below `/ctrl`: who may use each with an access token, and which parameters its query may have.
-//!
-//! The router is made of this list, so there is no endpoint without an entry.
+//! The endpoints below `/ctrl`, as the check of access sees them: who may use each, and which parameters its query may have.
 
 use crate::error::{Failure, shortened};
-use axum::Router;
 use axum::extract::{MatchedPath, Query};
-use axum::handler::Handler;
 use axum::http::Method;
 use axum::http::request::Parts;
-use axum::routing::{MethodFilter, on};
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
-use std::sync::Arc;
 
 /// The holders of which access tokens may use an endpoint. Administrators may use all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -45,65 +39,25 @@ impl Users {
                 Self::Admins => false,
             }
     }
+
+    /// The roles of the tokens that it includes if they are not limited to a namespace.
+    pub fn roles(self) -> Vec<AccessRole> {
+        let includes =
+            |role: &AccessRole| self.include(&AccessGrant { role: *role, drone: None, namespace: None });
+        AccessRole::ALL.into_iter().filter(includes).collect()
+    }
 }
-
-/// The paths whose handlers keep a restricted token to its templates. It is refused on all others but those for [`Users::All`].
-pub const CHECK_TEMPLATES: [&str; 9] = [
-    "/ctrl/connect",
-    "/ctrl/backends",
-    "/ctrl/b/{backend}/soft-terminate",
-    "/ctrl/b/{backend}/hard-terminate",
-    "/ctrl/b/{backend}/logs",
-    "/ctrl/keys",
-    "/ctrl/key",
-    "/ctrl/templates",
-    "/ctrl/templates/{name}",
-];
-
-/// The parameters that a query may have.
-pub type Parameters = Option<&'static [&'static str]>;
-/// For the paths that Plane has too: it ignores what it does not know.
-pub const ANY: Parameters = None;
-pub const NONE: Parameters = Some(&[]);
 
 #[derive(Debug, Clone)]
 pub struct Endpoint {
     pub method: Method,
     pub path: &'static str,
     pub users: Users,
-    pub parameters: Parameters,
-}
-
-/// A router and the list that it is made of.
-pub struct Endpoints<S> {
-    router: Router<S>,
-    list: Vec<Endpoint>,
-}
-
-impl<S: Clone + Send + Sync + 'static> Endpoints<S> {
-    pub fn new() -> Self {
-        Self { router: Router::new(), list: Vec::new() }
-    }
-
-    pub fn add<T: 'static>(
-        mut self,
-        method: Method,
-        path: &'static str,
-        users: Users,
-        parameters: Parameters,
-        handler: impl Handler<T, S>,
-    ) -> Self {
-        // It fails only for methods that no endpoint has. Then there is no such endpoint.
-        if let Ok(filter) = MethodFilter::try_from(method.clone()) {
-            self.router = self.router.route(path, on(filter, handler));
-            self.list.push(Endpoint { method, path, users, parameters });
-        }
-        self
-    }
-
-    pub fn into_parts(self) -> (Router<S>, Arc<[Endpoint]>) {
-        (self.router, self.list.into())
-    }
+    /// The parameters that its query may have; `None` if it ignores unknown ones.
+    pub parameters: Option<Vec<&'static str>>,
+    /// Whether its handler keeps a restricted token to its templates. Such a token is refused at all others but those for
+    /// [`Users::All`].
+    pub checks_templates: bool,
 }
 
 /// The endpoint that a request is for. `None` if there is no such path.
@@ -118,7 +72,7 @@ pub fn find<'a>(endpoints: &'a [Endpoint], request: &Parts) -> Result<Option<&'a
 impl Endpoint {
     /// Refuses a parameter that is unknown or given twice. A misspelt filter would otherwise list everything.
     pub fn check_query(&self, request: &Parts) -> Result<(), Failure> {
-        let Some(known) = self.parameters else { return Ok(()) };
+        let Some(known) = &self.parameters else { return Ok(()) };
         let Query(given) = Query::<Vec<(String, String)>>::try_from_uri(&request.uri).map_err(|error| {
             Failure::new(ApiErrorKind::InvalidRequest, format!("query: {}", error.body_text()))
         })?;

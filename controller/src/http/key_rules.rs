@@ -2,25 +2,55 @@
 
 use super::answers::{Replayable, scan, started_from, update};
 use super::args::{QueryArgs, Write, encode_cursor};
+use super::endpoints::Users;
 use super::keys::check_key;
+use super::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::app::{App, Consistency};
+use crate::drones::schedule::{DroneList, TimedView};
 use crate::error::Failure;
+use crate::key_status::{crashes, why_not_running};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::KeyConfig;
 use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::limits::{KEY_TAG_BYTES_MAX, USER_BYTES_MAX};
 use holdfast_api::names::{check_name, check_text};
+use holdfast_api::schemas::TemplateName;
 use holdfast_api::templates::{KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, RevokeKeyTokens};
 use holdfast_core::command::Command;
 use holdfast_core::kv::StateError;
 use holdfast_core::records::{KeyRecord, KeyRules};
 use holdfast_raft_store::ReadPoint;
+use utoipa::PartialSchema;
 
 type Updated = Result<Replayable<Json<DrainResult>>, Failure>;
 
-/// POST `/ctrl/key/keep`.
-pub async fn keep(State(app): State<App>, write: Write) -> Updated {
+pub fn routes() -> Vec<Route> {
+    let change = |path, id, summary| {
+        Operation::post(path, id, summary).answers::<DrainResult>(UPDATED).recorded().refuses(409, LEVEL_1)
+    };
+    vec![
+        Operation::get("/ctrl/keys/kept", "listKeptKeys", "List the keys that are kept or suspended")
+            .query("template", TemplateName::schema(), "Only keys kept with this template.")
+            .paged()
+            .answers::<KeptKeyPage>("Sorted by namespace and name.")
+            .serve(Users::ReadersOfAll, list),
+        change("/ctrl/key/keep", "keepKey", "Start a key from a template whenever it is free")
+            .about("The current holder keeps the key until it terminates. Unknown fields are rejected.")
+            .body::<KeepKey>()
+            .refuses(404, NO_TEMPLATE)
+            .serve(Users::Admins, keep),
+        change("/ctrl/key/unkeep", "unkeepKey", "Stop restarting a key, and leave its backend running")
+            .body::<KeyName>()
+            .serve(Users::Admins, unkeep),
+        change("/ctrl/key/revoke", "revokeKeyTokens", "Revoke the key URLs and connection tokens of a key")
+            .about("Connections stay open. Rejected with 400 while the key's backend has a static token.")
+            .body::<RevokeKeyTokens>()
+            .serve(Users::Admins, revoke),
+    ]
+}
+
+async fn keep(State(app): State<App>, write: Write) -> Updated {
     let KeepKey { name, namespace, tag, template } = write.json()?;
     check_key(&name, &namespace)?;
     check_text("tag", &tag, KEY_TAG_BYTES_MAX)?;
@@ -29,16 +59,14 @@ pub async fn keep(State(app): State<App>, write: Write) -> Updated {
         .await
 }
 
-/// POST `/ctrl/key/unkeep`.
-pub async fn unkeep(State(app): State<App>, write: Write) -> Updated {
+async fn unkeep(State(app): State<App>, write: Write) -> Updated {
     let KeyName { name, namespace } = write.json()?;
     check_key(&name, &namespace)?;
     let key = KeyConfig { name, namespace, tag: String::new() };
     update(&app, Command::Keep { key, template: None }, write).await
 }
 
-/// POST `/ctrl/key/revoke`.
-pub async fn revoke(State(app): State<App>, write: Write) -> Updated {
+async fn revoke(State(app): State<App>, write: Write) -> Updated {
     let RevokeKeyTokens { name, namespace, user } = write.json()?;
     check_key(&name, &namespace)?;
     check_text("user", user.as_deref().unwrap_or_default(), USER_BYTES_MAX)?;
@@ -57,6 +85,7 @@ pub async fn revoke(State(app): State<App>, write: Write) -> Updated {
 
 fn info(
     ReadPoint { view, now_ms, .. }: &ReadPoint,
+    drones: &DroneList,
     key: KeyConfig,
     rules: KeyRules,
 ) -> Result<KeptKeyInfo, StateError> {
@@ -79,6 +108,8 @@ fn info(
         None => None,
     };
     Ok(KeptKeyInfo {
+        reason: why_not_running(view, drones, *now_ms, &key)?,
+        crashes: crashes(view, *now_ms, &key)?,
         key,
         template: is_kept.then_some(keep.template),
         suspended: rules.is_suspended,
@@ -90,12 +121,13 @@ fn info(
     })
 }
 
-/// GET `/ctrl/keys/kept?template=&limit=&cursor=`: the keys that are kept or suspended.
-pub async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPage>, Failure> {
+/// GET `/ctrl/keys/kept`: the keys that are kept or suspended.
+async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptKeyPage>, Failure> {
     let template = query.text("template")?.map(str::to_owned);
     template.iter().try_for_each(|name| check_name("template", name))?;
     let (limit, after) = (query.limit()?, query.cursor()?.unwrap_or_default());
     let point = app.read(query.consistency()?).await?;
+    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
     let page = scan(move || {
         let mut rows = point.view.ruled_keys(after.as_bytes(), limit + 1)?;
         let last = (rows.len() > limit).then(|| &rows[limit - 1].0);
@@ -104,7 +136,10 @@ pub async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<KeptK
         rows.retain(|(_, rules)| {
             template.is_none() || rules.keep.as_ref().map(|keep| &keep.template) == template.as_ref()
         });
-        let keys = rows.into_iter().map(|(key, rules)| info(&point, key, rules)).collect::<Result<_, _>>()?;
+        let keys = rows
+            .into_iter()
+            .map(|(key, rules)| info(&point, &drones, key, rules))
+            .collect::<Result<_, _>>()?;
         Ok(KeptKeyPage { keys, next_cursor })
     });
     Ok(Json(page.await?))

@@ -1,37 +1,44 @@
 //! Keys: listing and showing them, and allowing or preventing their renewal.
 
-use super::answers::{Page, Replayable, scan, started_from, update};
+use super::answers::{Replayable, scan, started_from, update};
 use super::args::{QueryArgs, Write, bad_cursor, encode_cursor};
+use super::backends;
 use super::caller::Caller;
+use super::endpoints::Users;
+use super::operation::{Operation, Route, UPDATED};
 use crate::app::App;
+use crate::drones::schedule::TimedView;
 use crate::error::Failure;
-use crate::secrets::token::{seal_position, unseal_position};
+use crate::key_status::{crashes, why_not_running};
+use crate::secrets::connection_token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::ApiErrorKind;
-use holdfast_api::http::{DrainResult, KeyInfo, KeyName};
+use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage, KeyStatus};
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
-use holdfast_api::templates::{Extended, StartedFrom};
+use holdfast_api::schemas::{Name, Namespace};
+use holdfast_api::templates::StartedFrom;
+use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::command::Command;
 use holdfast_core::kv::ReadState;
 use holdfast_core::outcome::Refusal;
 use holdfast_core::records::KeyHolder;
 use holdfast_core::view::{NamedKey, View};
 use std::collections::HashMap;
+use utoipa::PartialSchema;
 
 /// Separates namespace and name in a cursor. Neither can contain it.
 const SEPARATOR: char = '\0';
-
-type KeyRow = Extended<KeyInfo, StartedFrom>;
+/// Most backends in the status of a key.
+const STATUS_BACKENDS_MAX: usize = 10;
 
 fn info<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
     drones: &mut HashMap<i32, String>,
     key: NamedKey,
-) -> Result<KeyRow, Failure> {
-    let (record, mut more) = (key.record, StartedFrom::default());
+) -> Result<KeyInfo, Failure> {
+    let (record, mut from) = (key.record, StartedFrom::default());
     let (backend, drone, holder, ttl_ms) = match record.holder {
         KeyHolder::Program { name, expiry_ms } => (String::new(), String::new(), Some(name), Some(expiry_ms)),
         KeyHolder::Backend { id, drone_id } => {
@@ -46,12 +53,12 @@ fn info<R: ReadState>(
             // A backend that was deleted since the key was read has no ttl to show.
             let formed_ms = view.cluster()?.map(|cluster| cluster.lease.expiry_ms);
             let backend = view.backend(&id)?;
-            more = backend.as_ref().map(started_from).unwrap_or_default();
+            from = backend.as_ref().map(started_from).unwrap_or_default();
             let ttl_ms = backend.and_then(|backend| backend.ttl_ms.or(formed_ms));
             (id, drone, None, ttl_ms)
         }
     };
-    let base = KeyInfo {
+    Ok(KeyInfo {
         name: key.name,
         namespace: key.namespace,
         tag: record.tag,
@@ -64,8 +71,9 @@ fn info<R: ReadState>(
         expires_at: record.expires_at_ms,
         expires_in_ms: remaining_ms(record.expires_at_ms, now_ms),
         ttl_ms,
-    };
-    Ok(Extended { base, more })
+        template: from.template,
+        template_version: from.template_version,
+    })
 }
 
 /// Negative once `until_ms` is past.
@@ -74,13 +82,59 @@ fn remaining_ms(until_ms: u64, now_ms: u64) -> i64 {
     clamp(until_ms.saturating_sub(now_ms)) - clamp(now_ms.saturating_sub(until_ms))
 }
 
-/// GET `/ctrl/keys?namespace=&prefix=&limit=&cursor=`. Without `namespace` it lists the keys of all that the caller may see. A
+pub fn routes() -> Vec<Route> {
+    let renewal = |path, id, summary| {
+        Operation::post(path, id, summary)
+            .body::<KeyName>()
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(
+                404,
+                "`NotFound`: the key is free. A cluster with templates can suspend a free key, though.",
+            )
+    };
+    let set = |allow| move |app, write| set_renewal(app, write, allow);
+    vec![
+        Operation::get("/ctrl/keys", "listKeys", "List the held keys")
+            .of_some_keys()
+            .paged()
+            .answers::<KeyPage>("To follow changes, watch from the `index` of the first page.")
+            .checks_templates()
+            .serve(Users::Readers, list),
+        Operation::get("/ctrl/key", "getKey", "Get one key")
+            .of_key()
+            .reads()
+            .answers::<KeyInfo>("The key is held.")
+            .checks_templates()
+            .serve(Users::Readers, show),
+        Operation::get(
+            "/ctrl/key/status",
+            "getKeyStatus",
+            "Get why a key is not running, and its last backends",
+        )
+        .required_query("name", Name::schema(), "The key's name.")
+        .query("namespace", Namespace::schema(), "The key's namespace.")
+        .reads()
+        .answers::<KeyStatus>("Also for a key that is free, or was never used.")
+        .checks_templates()
+        .serve(Users::Readers, status),
+        Operation::delete("/ctrl/key", "revokeKey", "Free an expired key")
+            .of_key()
+            .answers::<DrainResult>("The key is free.")
+            .recorded()
+            .refuses(409, "`KeyNotExpired`: the holder may still be running.")
+            .serve(Users::Admins, revoke),
+        renewal("/ctrl/key/prevent-renewal", "preventRenewal", "Let a key's lease expire")
+            .about("Also stops the leader and key URLs from starting the key, until `allow-renewal`.")
+            .serve(Users::Admins, set(false)),
+        renewal("/ctrl/key/allow-renewal", "allowRenewal", "Let a key be renewed again")
+            .serve(Users::Admins, set(true)),
+    ]
+}
+
+/// GET `/ctrl/keys`. Without `namespace` it lists the keys of all that the caller may see. A
 /// watch continues from the `index` of the answer.
-pub async fn list(
-    State(app): State<App>,
-    caller: Caller,
-    query: QueryArgs,
-) -> Result<Json<Page<KeyRow>>, Failure> {
+async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyPage>, Failure> {
     let namespace = query.text("namespace")?.or(caller.namespace()).map(str::to_owned);
     if let Some(namespace) = &namespace {
         check_text("namespace", namespace, KEY_NAMESPACE_BYTES_MAX)?;
@@ -112,13 +166,13 @@ pub async fn list(
             .into_iter()
             .map(|key| info(&point.view, point.now_ms, &mut drones, key))
             .collect::<Result<Vec<_>, _>>()?;
-        rows.retain(|row| caller.may_use(row.more.template.as_deref()));
+        rows.retain(|row| caller.may_use(row.template.as_deref()));
         let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
         if let (Some(secret), Some(next)) = (&secret, &mut next) {
             *next = seal_position(secret, next)
                 .map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?;
         }
-        Ok(Page { name: "keys", rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
+        Ok(KeyPage { keys: rows, next_cursor: next.as_deref().map(encode_cursor), index: Some(index) })
     });
     Ok(Json(page.await?))
 }
@@ -140,20 +194,52 @@ pub fn check_key(name: &str, namespace: &str) -> Result<(), Failure> {
     Ok(())
 }
 
-/// GET `/ctrl/key?name=&namespace=`.
-pub async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyRow>, Failure> {
+async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyInfo>, Failure> {
     let (namespace, name) = key_in_query(&query)?;
     caller.check_namespace(&namespace)?;
     let point = app.read(query.consistency()?).await?;
     let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
     let key = NamedKey { namespace, name, record };
     let row = info(&point.view, point.now_ms, &mut HashMap::new(), key)?;
-    caller.check_template(row.more.template.as_deref())?;
+    caller.check_template(row.template.as_deref())?;
     Ok(Json(row))
 }
 
-/// POST `/ctrl/key/allow-renewal` and `/ctrl/key/prevent-renewal`.
-pub async fn set_renewal(
+async fn status(
+    State(app): State<App>,
+    caller: Caller,
+    query: QueryArgs,
+) -> Result<Json<KeyStatus>, Failure> {
+    let (namespace, name) = key_in_query(&query)?;
+    caller.check_namespace(&namespace)?;
+    let point = app.read(query.consistency()?).await?;
+    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+    let status = scan(move || {
+        let (view, key) = (&point.view, KeyConfig { name, namespace, tag: String::new() });
+        let held = view.key(&key.namespace, &key.name)?;
+        let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
+        let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
+        // The reason may describe the holder, the last backend, or the template that is kept.
+        let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
+        let of_last = rows.first().map(|(_, last)| last.template_name());
+        for template in [of_program, of_last, kept.as_deref().map(Some)].into_iter().flatten() {
+            caller.check_template(template)?;
+        }
+        rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
+        Ok(KeyStatus {
+            held: held.is_some(),
+            reason: why_not_running(view, &drones, point.now_ms, &key)?,
+            kept,
+            crashes: crashes(view, point.now_ms, &key)?,
+            backends: rows.into_iter().map(|(id, backend)| backends::info(id, backend, None)).collect(),
+            name: key.name,
+            namespace: key.namespace,
+        })
+    });
+    Ok(Json(status.await?))
+}
+
+async fn set_renewal(
     State(app): State<App>,
     write: Write,
     allow: bool,
@@ -163,8 +249,7 @@ pub async fn set_renewal(
     update(&app, Command::SetAllowRenew { namespace, name, allow }, write).await
 }
 
-/// DELETE `/ctrl/key?name=&namespace=`.
-pub async fn revoke(
+async fn revoke(
     State(app): State<App>,
     query: QueryArgs,
     write: Write,

@@ -5,7 +5,9 @@ mod attempt;
 use super::answers::{Replayable, update};
 use super::args::{Clients, Write, id_header};
 use super::caller::Caller;
+use super::endpoints::Users;
 use super::keys::check_key;
+use super::operation::{LEVEL_1, Operation, Route};
 use super::waited::Waited;
 use crate::app::App;
 use crate::error::Failure;
@@ -16,7 +18,9 @@ use axum::Json;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use holdfast_api::http::{CLAIM_HEADER, DrainResult};
+use holdfast_api::limits::IDEMPOTENCY_KEY_BYTES_MAX;
 use holdfast_api::lock::{AcquireLock, HeldLock, LockLease, WithdrawClaim};
+use holdfast_api::schemas::matching;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_core::codec::FORMAT_LEVEL_CLAIMS;
 use holdfast_core::command::{Command, Lock, LockToken, Withdrawal};
@@ -25,8 +29,50 @@ use holdfast_core::records::ClusterRecord;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 
-/// POST `/ctrl/key/acquire`.
-pub async fn acquire(
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::post("/ctrl/key/acquire", "acquireKey", "Acquire a key for the calling program")
+            .about(
+                "Measure the deadlines on `CLOCK_BOOTTIME` from when you *first* sent the request, even if you retried it. \
+                 They include the time the request spent waiting. Send a claim or an `Idempotency-Key`: without one, a retry \
+                 finds the key already held. With one, a retry renews the key. If the connection closes before the response, \
+                 the key is freed again.",
+            )
+            .header(
+                CLAIM_HEADER,
+                matching("^[!-~]+$", IDEMPOTENCY_KEY_BYTES_MAX),
+                "A random id, shared by all attempts of one request and never reused. It replaces the `Idempotency-Key` from \
+                 format level 2 on, and is stored only while the key is held.",
+            )
+            .waits()
+            .body::<AcquireLock>()
+            .answers::<LockLease>("The caller holds the key.")
+            .recorded()
+            .refuses(
+                409,
+                "`KeyHeld`: the key is still held after any wait. `NotHolder`: the key was acquired under this \
+                 `Idempotency-Key`, and has since been released or expired.",
+            )
+            .serve(Users::Connectors, acquire),
+        Operation::post("/ctrl/key/renew", "renewKey", "Renew a key")
+            .body::<HeldLock>()
+            .answers::<LockLease>("New deadlines, measured from when this request was sent.")
+            .refuses(409, "`NotHolder`: stop work immediately. `RenewalPrevented`: the old deadlines still apply.")
+            .serve(Users::Connectors, renew),
+        Operation::post("/ctrl/key/release", "releaseKey", "Release a key after the work that relies on it has stopped")
+            .body::<HeldLock>()
+            .answers::<DrainResult>("`updated` indicates whether the token was holding the key.")
+            .serve(Users::Connectors, release),
+        Operation::post("/ctrl/key/withdraw", "withdrawClaim", "Abandon an acquisition whose token never arrived")
+            .about("Frees the key if the claim holds it, and rejects later attempts with the same claim.")
+            .body::<WithdrawClaim>()
+            .answers::<DrainResult>("`updated` indicates whether the claim was holding the key.")
+            .refuses(409, LEVEL_1)
+            .serve(Users::Connectors, withdraw),
+    ]
+}
+
+async fn acquire(
     State(app): State<App>,
     caller: Caller,
     Clients(clients): Clients,
@@ -156,7 +202,7 @@ fn held(caller: &Caller, write: &Write) -> Result<LockToken, Failure> {
 }
 
 /// POST `/ctrl/key/renew`. An `Idempotency-Key` has no effect: a recorded answer would tell of an older renewal.
-pub async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
+async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<LockLease>, Failure> {
     match app.propose(Command::RenewLock(held(&caller, &write)?), None).await?.outcome {
         Outcome::Locked { token, lease } => Ok(Json(granted(token, &lease, Duration::ZERO))),
         other => Err(Failure::unexpected(&other)),
@@ -164,7 +210,7 @@ pub async fn renew(State(app): State<App>, caller: Caller, write: Write) -> Resu
 }
 
 /// POST `/ctrl/key/release`. Answers whether the token held the key until now.
-pub async fn release(
+async fn release(
     State(app): State<App>,
     caller: Caller,
     write: Write,
@@ -174,7 +220,7 @@ pub async fn release(
 }
 
 /// POST `/ctrl/key/withdraw`. Answers whether the claim held the key until now.
-pub async fn withdraw(
+async fn withdraw(
     State(app): State<App>,
     caller: Caller,
     write: Write,

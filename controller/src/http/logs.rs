@@ -2,9 +2,13 @@
 //!
 //! Drones have their sessions with the leader, and clients ask it, so this is nearly always the right controller. Another one
 //! passes the request on.
+//!
+//! Output that is incomplete ends with a line that says why, and the response is then aborted, so no client takes it for whole.
 
 use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use super::caller::Caller;
+use super::endpoints::Users;
+use super::operation::{Operation, Route};
 use super::passed_on::{pass_on, was_passed_on};
 use super::sse::{KEEP_ALIVE, UNBUFFERED};
 use crate::app::{App, Consistency};
@@ -15,14 +19,17 @@ use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
+use futures::{StreamExt, stream};
 use holdfast_api::ApiErrorKind;
 use holdfast_api::drone::LogLines;
 use holdfast_api::headers::{OUTPUT_KEEP_ALIVE, OUTPUT_WITH_KEEP_ALIVES};
+use holdfast_api::schemas::{integer, of_type};
 use holdfast_core::records::DroneRecord;
-use std::convert::Infallible;
+use std::io;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
+use utoipa::openapi::Type;
 
 /// Lines if the request names no number.
 pub const TAIL_DEFAULT: usize = 100;
@@ -30,11 +37,34 @@ pub const TAIL_DEFAULT: usize = 100;
 pub const TAIL_MAX: usize = 10_000;
 /// How long the drone, or the controller with its session, may take to answer.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time for the last line to be sent before a response is aborted, which discards what is not sent.
+const ABORT_DELAY: Duration = Duration::from_millis(100);
 /// Messages of a drone that wait for a slow reader: 16 KiB of output each.
 const WAITING_MAX: usize = 64;
 
-/// GET `/ctrl/b/{backend}/logs?tail=&follow=`: lines of text.
-pub async fn logs(
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/b/{backend}/logs", "getBackendLogs", "Read the output of a backend")
+            .of_backend()
+            .query(
+                "tail",
+                integer(0, TAIL_MAX as u64).default(Some(TAIL_DEFAULT.into())),
+                "Number of trailing lines.",
+            )
+            .query("follow", of_type(Type::Boolean), "Stream until the backend terminates.")
+            .answers_with("text/plain", of_type(Type::String), "Lines of text.")
+            .refuses(404, "`NotFound`: there is no such backend, or its output is gone.")
+            .refuses(
+                503,
+                "`NoLeader`: also returned if the drone does not respond or is a Plane drone. `Overloaded`.",
+            )
+            .checks_templates()
+            .serve(Users::Connectors, logs),
+    ]
+}
+
+/// GET `/ctrl/b/{backend}/logs`: lines of text.
+async fn logs(
     State(app): State<App>,
     caller: Caller,
     Clients(client): Clients,
@@ -58,6 +88,9 @@ pub async fn logs(
     let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
     caller.check_namespace(&backend.key.namespace)?;
     caller.check_template(backend.template_name())?;
+    if !backend.owns_output() {
+        return Err(Failure::not_found(format!("{id} has no output: it has not started")));
+    }
     let drone = point
         .view
         .drone(backend.drone.id)?
@@ -81,25 +114,44 @@ pub async fn logs(
         return Err(Failure::not_found(format!("{} has no output of {id}: {problem}", drone.name)));
     }
     let keeps_alive = headers.get(header::ACCEPT).is_some_and(|accept| accept == OUTPUT_WITH_KEEP_ALIVES);
-    let stream = futures::stream::unfold((Some(first), lines, place), move |(next, mut lines, place)| {
+    let messages = stream::unfold(Some((Some(first), lines, place)), move |open| {
         let (app, caller) = (app.clone(), caller.clone());
         async move {
+            let (next, mut lines, place) = open?;
             let next = match next {
-                Some(next) => Some(next),
+                Some(next) => next,
                 None => tokio::select! {
-                    next = lines.recv() => next,
+                    next = lines.recv() => next.unwrap_or_else(|| {
+                        cut_short("the drone's session has ended, or the output was not read in time")
+                    }),
                     () = sleep(KEEP_ALIVE), if keeps_alive => {
-                        return Some((Ok(vec![OUTPUT_KEEP_ALIVE]), (None, lines, place)));
+                        return Some(((vec![OUTPUT_KEEP_ALIVE], None), Some((None, lines, place))));
                     }
-                    () = app.stopping.cancelled() => None,
-                    () = caller.withdrawn(&app) => None,
+                    () = app.stopping.cancelled() => cut_short("this controller is stopping"),
+                    () = caller.withdrawn(&app) => cut_short("the access token was revoked or has expired"),
                 },
-            }?;
-            Some((Ok::<_, Infallible>(text(&next).into_bytes()), (None, lines, place)))
+            };
+            Some(((text(&next).into_bytes(), next.problem), (!next.last).then_some((None, lines, place))))
         }
+    });
+    let stream = messages.flat_map(|(bytes, problem)| {
+        let abort = stream::iter(problem).then(|problem| async {
+            sleep(ABORT_DELAY).await;
+            Err(io::Error::other(problem))
+        });
+        stream::iter([Ok(bytes)]).chain(abort)
     });
     let content_type = if keeps_alive { OUTPUT_WITH_KEEP_ALIVES } else { "text/plain; charset=utf-8" };
     Ok((UNBUFFERED, [(header::CONTENT_TYPE, content_type)], Body::from_stream(stream)).into_response())
+}
+
+/// The last message of output that is incomplete.
+fn cut_short(reason: &str) -> LogLines {
+    LogLines {
+        last: true,
+        problem: Some(format!("the output is cut short: {reason}")),
+        ..LogLines::default()
+    }
 }
 
 fn text(logs: &LogLines) -> String {
@@ -108,7 +160,11 @@ fn text(logs: &LogLines) -> String {
 }
 
 fn no_answer(drone: &DroneRecord) -> Failure {
-    let why = if drone.is_plane() { "it is a drone of Plane" } else { "it does not answer; try again" };
+    let why = if drone.is_plane() {
+        "it is a drone of Plane"
+    } else {
+        "that drone is not connected or does not respond; see `holdfast drones list`"
+    };
     let message = format!("the output is on {}, and {why}", drone.name);
     Failure { status: Some(StatusCode::SERVICE_UNAVAILABLE), ..Failure::new(ApiErrorKind::NoLeader, message) }
 }

@@ -1,14 +1,17 @@
 //! Adding, moving and removing members.
 
 use super::args::{PathArgs, Write};
+use super::endpoints::Users;
+use super::operation::{Operation, Route, UPDATED};
 use crate::app::App;
 use crate::error::Failure;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
-use holdfast_api::http::{MemberChangeResult, SetMember};
+use holdfast_api::http::{InitCluster, InitResult, MemberChangeResult, SetMember};
 use holdfast_raft_store::{MemberChange, MemberChanged, MemberRole};
 use std::time::Duration;
+use utoipa::PartialSchema;
 
 /// How long an operator's order to the cluster may take. Clients wait 6 s for a response, and must treat an order without one
 /// as possibly done.
@@ -25,8 +28,43 @@ pub fn explained(app: &App, error: impl Into<Failure>) -> Failure {
     failure
 }
 
+/// A controller that waits to become a member serves it too.
+pub fn init_operation() -> Operation {
+    Operation::post("/ctrl/cluster/init", "initCluster", "Form a cluster of waiting controllers")
+            .about("Send it to one of the listed members, and retry only on that member.")
+            .body::<InitCluster>()
+            .answers::<InitResult>("The cluster is formed.")
+            .refuses(
+                409,
+                "`AlreadyInitialised`, `ChangeInProgress`. `ChangeUnsafe`: a member does not respond, or is bound to another \
+                 init.",
+            )
+}
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        init_operation().serve(Users::Admins, init),
+        Operation::post(
+            "/ctrl/cluster/members",
+            "setMember",
+            "Add a waiting controller, or change a member's address",
+        )
+        .body::<SetMember>()
+        .answers::<MemberChangeResult>("A new member is a learner until it has caught up.")
+        .refuses(404, "`NotFound`: there is no such member.")
+        .refuses(409, "`MemberIdUsed`, `ChangeInProgress`, `ChangeUnsafe`: nothing was done.")
+        .serve(Users::Admins, set),
+        Operation::delete("/ctrl/cluster/members/{id}", "removeMember", "Remove a member permanently")
+            .in_path("id", u64::schema(), "The member's id.")
+            .answers::<MemberChangeResult>(UPDATED)
+            .refuses(404, "`NotFound`: there is no such member.")
+            .refuses(409, "`ChangeInProgress`. `ChangeUnsafe`: the others could not continue without it.")
+            .serve(Users::Admins, remove),
+    ]
+}
+
 /// POST `/ctrl/cluster/init` at a member, which refuses it: its cluster exists already.
-pub async fn init(State(app): State<App>, write: Write) -> Failure {
+async fn init(State(app): State<App>, write: Write) -> Failure {
     match write.ignored_body() {
         Ok(()) => app.store.refuse_init().into(),
         Err(failure) => failure,
@@ -35,7 +73,7 @@ pub async fn init(State(app): State<App>, write: Write) -> Failure {
 
 /// POST `/ctrl/cluster/members`: adds the process that waits at an address as a learner, which becomes a voter when it
 /// has caught up; or changes a member's address.
-pub async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChangeResult>, Failure> {
+async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChangeResult>, Failure> {
     let change = match write.json()? {
         SetMember { id: None, peer_addr } => MemberChange::Add { peer_addr },
         SetMember { id: Some(id), peer_addr } => MemberChange::Move { id, peer_addr },
@@ -49,7 +87,7 @@ pub async fn set(State(app): State<App>, write: Write) -> Result<Json<MemberChan
 }
 
 /// DELETE `/ctrl/cluster/members/{id}`: removes a member forever.
-pub async fn remove(
+async fn remove(
     State(app): State<App>,
     PathArgs(id): PathArgs<u64>,
     write: Write,

@@ -3,17 +3,23 @@
 //! Counts of the replicated state are the same on each controller that has caught up. All others belong to this controller, and
 //! their sum over the controllers is that of the cluster.
 
+use super::health::for_scrape;
+use super::operation::{Operation, Route};
 use crate::app::App;
 use crate::drones::drone_clocks::SHOWN_MAX;
 use crate::error::Failure;
+use crate::health::PROBLEM_KINDS;
+use crate::health::drone_state::{DRONE_STATES, drone_state, shown_drones};
 use crate::limits::open_requests::Places;
 use axum::extract::State;
 use axum::response::{IntoResponse, Response};
 use holdfast_api::ApiErrorKind;
+use holdfast_api::health::Health;
+use holdfast_api::schemas::of_type;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::DroneRecord;
 use holdfast_core::records::TemplateCounts;
-use holdfast_core::view::{Demand, View, is_eligible};
+use holdfast_core::view::{Demand, View};
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
 use prometheus_client::metrics::counter::ConstCounter;
@@ -24,11 +30,10 @@ use std::collections::BTreeMap;
 use std::fmt::Debug;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
+use utoipa::openapi::Type;
 
 /// How long a scrape waits for the state. Without it the other metrics are shown all the same: the disk may be stuck.
 const STATE_DEADLINE: Duration = Duration::from_secs(1);
-/// Drones that were silent for longer are shown only while they have backends, in milliseconds.
-const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
 /// Most backends of silent drones whose ttl one scrape reads. The others count as having the cluster's lease.
 const TTLS_READ_MAX: usize = 10_000;
 
@@ -184,23 +189,17 @@ fn no_leader(scrape: &mut Scrape, cause: Option<&str>) {
     );
 }
 
-/// What can be done with a drone now.
-fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'static str {
-    if now_ms.saturating_sub(drone.heard_at_ms()) > demand.heartbeat_age_ms_max(drone) {
-        "silent"
-    } else if drone.draining || drone.stopping {
-        "draining"
-    } else if is_eligible(drone, now_ms, demand, None).is_some() {
-        "ready"
-    } else if !drone.offer.has_room(drone.backend_count) {
-        "full"
-    } else {
-        "connecting"
-    }
+/// Each kind is shown, so that a query sees zeros.
+fn verdict(scrape: &mut Scrape, health: &Health) {
+    let help = "Whether this controller finds none of the problems that `holdfast cluster status` reports";
+    scrape.gauge("healthy", help, u32::from(health.healthy));
+    let is_found = |kind: &str| health.problems.iter().any(|problem| problem.kind == kind);
+    scrape.gauges(
+        "health_problem",
+        "Whether this controller finds a problem of this kind",
+        PROBLEM_KINDS.map(|kind| (vec![("kind", kind.to_owned())], i64::from(is_found(kind)))),
+    );
 }
-
-/// All states of [`drone_state`]. Each is shown, so that an alert sees zeros.
-const DRONE_STATES: [&str; 5] = ["ready", "silent", "draining", "full", "connecting"];
 
 /// Counts the backends of a drone whose keys were due for renewal while it was silent, each by its own timeline.
 fn overdue_backends<R: ReadState>(
@@ -247,17 +246,10 @@ impl StateCounts {
     fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
         let mut counts =
             Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
-        let Some((cluster, demand)) = view.cluster()?.zip(view.demand()?) else { return Ok(counts) };
-        let mut drones = BTreeMap::new();
-        let since_ms = now_ms.saturating_sub(DRONE_SHOWN_MS.max(cluster.ceiling_ms()));
-        view.each_drone_heard(since_ms, |id, drone| drop(drones.insert(id, drone)))?;
+        let Some(demand) = view.demand()? else { return Ok(counts) };
         let mut reads_left = TTLS_READ_MAX;
-        for (id, drone) in drones {
+        for (id, drone) in shown_drones(view, now_ms)? {
             let silent_ms = now_ms.saturating_sub(drone.heard_at_ms());
-            if drone.backend_count == 0 && (drone.stopping || silent_ms > DRONE_SHOWN_MS) {
-                // It was stopped on purpose or long ago, and is missed by no one.
-                continue;
-            }
             *counts.drones.entry(drone_state(&drone, now_ms, &demand)).or_default() += 1;
             counts.backends += drone.backend_count;
             counts.leases_expiring +=
@@ -336,15 +328,27 @@ fn clocks(scrape: &mut Scrape, app: &App) {
     );
 }
 
-/// GET `/metrics`.
-pub async fn metrics(State(app): State<App>) -> Scrape {
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/metrics", "getMetrics", "Get the metrics")
+            .about("With `--protect-metrics` this requires the same permission as listing drones.")
+            .answers_with("text/plain", of_type(Type::String), "Metrics in Prometheus format.")
+            .common(&[401, 403, 500, 502, 503])
+            .serve_openly(metrics),
+    ]
+}
+
+async fn metrics(State(app): State<App>) -> Scrape {
     let mut scrape = Scrape::default();
     let (status, of_store) = (app.store.status(), app.store.metrics());
     // Without a leader the state here may be out of date, and all drones would look silent.
-    if of_store.leader.is_some()
-        && let Some(counts) = state_counts(&app).await
-    {
+    let counts = async { if of_store.leader.is_some() { state_counts(&app).await } else { None } };
+    let (counts, health) = tokio::join!(counts, for_scrape(&app));
+    if let Some(counts) = counts {
         counts.show(&mut scrape);
+    }
+    if let Some(health) = health {
+        verdict(&mut scrape, &health);
     }
     app.metrics.register(&mut scrape.0);
     store(&mut scrape, of_store);
@@ -379,6 +383,7 @@ pub async fn metrics(State(app): State<App>) -> Scrape {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::health::drone_state::DRONE_SHOWN_MS;
     use crate::test_records;
     use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, encode};
     use holdfast_core::kv::{MemState, Table, Writes, keys};

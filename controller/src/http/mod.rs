@@ -4,17 +4,19 @@
 //! the store takes to the leader. Only a few reads are forwarded as HTTP (`passed_on.rs`).
 
 pub mod access;
-mod access_tokens;
 mod answers;
 pub mod args;
+mod authentication;
 mod backends;
 mod browsers;
 pub mod caller;
+mod clock;
 mod cluster;
 mod connect;
 pub mod console;
 mod drones;
 pub mod endpoints;
+mod health;
 mod key_rules;
 mod keys;
 mod locks;
@@ -22,14 +24,19 @@ mod logs;
 pub mod members;
 pub mod metrics;
 mod openapi;
+pub mod operation;
 mod passed_on;
 pub mod ready;
 mod request_log;
 mod snapshot;
-mod sockets;
 mod sse;
+mod template_drones;
+mod template_fields;
+mod template_schema;
+mod template_versions;
 mod templates;
-mod tokens;
+mod token_admin;
+mod upgrades;
 mod waited;
 mod watch;
 
@@ -40,141 +47,53 @@ use axum::extract::Request;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
 use axum::response::Response;
-use axum::routing::{MethodRouter, get};
-use endpoints::{ANY, Endpoints, NONE, Users};
-use holdfast_api::TerminationKind::{Hard, Soft};
+use holdfast_api::AccessRole;
 use holdfast_api::http::{LEADER_HEADER, MEMBERS_HEADER};
-use holdfast_api::{AccessGrant, AccessRole};
+use operation::{Route, router_of};
 
 /// All paths on one listener.
 pub fn router(app: App) -> Router {
-    let (control, endpoints) = control().into_parts();
-    let open = routed(facing_the_internet()).merge(routed(for_operators()));
-    let paths = with_refusals(open.merge(control)).with_state(app.clone());
+    let (paths, endpoints) = router_of(routes());
+    let paths = with_refusals(paths).with_state(app.clone());
     access::guard(paths, endpoints, &app.settings, Some(&app))
 }
 
 /// The paths of `/pub` alone, for `--pub-listen`. Its answers name no leader, whose URL is not for the internet.
 pub fn public_router(app: App) -> Router {
-    access::open(with_refusals(routed(facing_the_internet())).with_state(app))
+    let (paths, _) = router_of(routes().filter(|route| route.path().starts_with("/pub/")));
+    access::open(with_refusals(paths).with_state(app))
 }
 
-/// Paths that need no permission. They are lists, so that a test can compare them with the OpenAPI document.
-type OpenPaths = Vec<(&'static str, MethodRouter<App>)>;
-
-fn routed(paths: OpenPaths) -> Router<App> {
-    paths.into_iter().fold(Router::new(), |router, (path, handler)| router.route(path, handler))
-}
-
-fn facing_the_internet() -> OpenPaths {
-    vec![
-        ("/pub/health", get(cluster::health)),
-        ("/pub/b/{backend}/status", get(backends::status)),
-        ("/pub/b/{backend}/status-stream", get(sse::status_stream)),
+/// All routes, under the titles of their sections in the reference.
+fn sections() -> [(&'static str, Vec<Route>); 9] {
+    let of = |files: &[fn() -> Vec<Route>]| files.iter().flat_map(|routes| routes()).collect();
+    [
+        ("Backends", of(&[connect::routes, backends::routes, sse::routes, logs::routes])),
+        ("Keys", of(&[keys::routes, watch::routes])),
+        ("Templates and kept keys", of(&[templates::routes, template_versions::routes, key_rules::routes])),
+        ("Keys without drones", locks::routes()),
+        ("Drones", drones::routes()),
+        (
+            "Controllers",
+            of(&[health::routes, cluster::routes, clock::routes, members::routes, snapshot::routes]),
+        ),
+        ("Access tokens", of(&[caller::routes, token_admin::routes])),
+        ("This process", of(&[ready::routes, metrics::routes, openapi::routes, console::routes])),
+        ("Sockets", upgrades::routes()),
     ]
 }
 
-fn for_operators() -> OpenPaths {
-    vec![("/", get(console::page)), ("/ctrl/ready", get(ready::ready)), ("/metrics", get(metrics::metrics))]
-}
-
-/// Paths for operators, for services that connect users, and for drones, proxies and DNS servers.
-fn control() -> Endpoints<App> {
-    use Users::{Admins, All, Connectors, Drones, Proxies, Readers, ReadersOfAll};
-    const GET: Method = Method::GET;
-    const POST: Method = Method::POST;
-    const DELETE: Method = Method::DELETE;
-    let terminate = |kind| move |app, caller, id, write| backends::terminate(app, caller, id, write, kind);
-    let set_renewal = |allow| move |app, write| keys::set_renewal(app, write, allow);
-    Endpoints::new()
-        .add(GET, "/ctrl/status", All, ANY, cluster::status)
-        .add(GET, "/ctrl/openapi.json", All, NONE, openapi::openapi)
-        .add(GET, "/ctrl/cluster", All, Some(&["consistency", "from"]), cluster::cluster)
-        .add(GET, "/ctrl/cluster/leaders", All, NONE, cluster::leaders)
-        .add(POST, "/ctrl/cluster/init", Admins, NONE, members::init)
-        .add(POST, "/ctrl/cluster/members", Admins, NONE, members::set)
-        .add(DELETE, "/ctrl/cluster/members/{id}", Admins, NONE, members::remove)
-        .add(POST, "/ctrl/cluster/checksum", Admins, NONE, cluster::accept_checksum)
-        .add(POST, "/ctrl/cluster/format-level", Admins, NONE, cluster::raise_format_level)
-        .add(POST, "/ctrl/cluster/transfer-leader", Admins, NONE, cluster::transfer_leader)
-        .add(GET, "/ctrl/snapshot", Admins, Some(&["consistency"]), snapshot::snapshot)
-        .add(GET, "/ctrl/access", All, NONE, caller::access)
-        .add(GET, "/ctrl/tokens", Admins, Some(&["limit", "cursor", "consistency"]), tokens::list)
-        .add(POST, "/ctrl/tokens", Admins, NONE, tokens::create)
-        .add(DELETE, "/ctrl/tokens", Admins, Some(&["name"]), tokens::revoke)
-        .add(POST, "/ctrl/connect", Connectors, ANY, connect::connect)
-        .add(
-            GET,
-            "/ctrl/backends",
-            Readers,
-            Some(&["prefix", "limit", "cursor", "consistency"]),
-            backends::list,
-        )
-        .add(POST, "/ctrl/b/{backend}/soft-terminate", Connectors, ANY, terminate(Soft))
-        .add(POST, "/ctrl/b/{backend}/hard-terminate", Connectors, ANY, terminate(Hard))
-        .add(GET, "/ctrl/b/{backend}/logs", Connectors, Some(&["tail", "follow"]), logs::logs)
-        .add(POST, "/ctrl/b/revoke", Admins, ANY, backends::revoke)
-        .add(POST, "/ctrl/revoke", Admins, ANY, backends::revoke_for_plane)
-        .add(
-            GET,
-            "/ctrl/keys",
-            Readers,
-            Some(&["namespace", "prefix", "limit", "cursor", "consistency"]),
-            keys::list,
-        )
-        .add(
-            GET,
-            "/ctrl/keys/watch",
-            Readers,
-            Some(&["namespace", "prefix", "from", "renewals"]),
-            watch::watch,
-        )
-        .add(GET, "/ctrl/key", Readers, Some(&["name", "namespace", "consistency"]), keys::show)
-        .add(DELETE, "/ctrl/key", Admins, Some(&["name", "namespace"]), keys::revoke)
-        .add(POST, "/ctrl/key/acquire", Connectors, NONE, locks::acquire)
-        .add(POST, "/ctrl/key/renew", Connectors, NONE, locks::renew)
-        .add(POST, "/ctrl/key/release", Connectors, NONE, locks::release)
-        .add(POST, "/ctrl/key/withdraw", Connectors, NONE, locks::withdraw)
-        .add(POST, "/ctrl/key/prevent-renewal", Admins, NONE, set_renewal(false))
-        .add(POST, "/ctrl/key/allow-renewal", Admins, NONE, set_renewal(true))
-        .add(POST, "/ctrl/key/revoke", Admins, NONE, key_rules::revoke)
-        .add(POST, "/ctrl/key/keep", Admins, NONE, key_rules::keep)
-        .add(POST, "/ctrl/key/unkeep", Admins, NONE, key_rules::unkeep)
-        .add(
-            GET,
-            "/ctrl/keys/kept",
-            ReadersOfAll,
-            Some(&["template", "limit", "cursor", "consistency"]),
-            key_rules::list,
-        )
-        .add(GET, "/ctrl/templates", Readers, Some(&["limit", "cursor", "consistency"]), templates::list)
-        .add(GET, "/ctrl/templates/{name}", Readers, Some(&["consistency"]), templates::show)
-        .add(Method::PUT, "/ctrl/templates/{name}", Admins, NONE, templates::put)
-        .add(DELETE, "/ctrl/templates/{name}", Admins, NONE, templates::delete)
-        .add(
-            GET,
-            "/ctrl/drones",
-            ReadersOfAll,
-            Some(&["cluster", "limit", "cursor", "consistency"]),
-            drones::list,
-        )
-        .add(GET, "/ctrl/c/{cluster}/state", ReadersOfAll, ANY, drones::cluster_state)
-        .add(POST, "/ctrl/c/{cluster}/d/{drone}/drain", Admins, ANY, drones::drain)
-        .add(POST, "/ctrl/c/{cluster}/d/{drone}/lost", Admins, NONE, drones::lost)
-        .add(GET, "/ctrl/c/{cluster}/drone-socket", Drones, ANY, sockets::drone)
-        .add(GET, "/ctrl/c/{cluster}/proxy-socket", Proxies, ANY, sockets::proxy)
-        .add(GET, "/ctrl/dns-socket", Proxies, ANY, sockets::dns_server)
+fn routes() -> impl Iterator<Item = Route> {
+    sections().into_iter().flat_map(|(_, routes)| routes)
 }
 
 /// Method, path, and the roles that may use it.
 pub fn endpoint_roles() -> Vec<(Method, &'static str, Vec<AccessRole>)> {
-    let (_, endpoints) = control().into_parts();
-    let roles = |users: Users| {
-        let includes =
-            |role: &AccessRole| users.include(&AccessGrant { role: *role, drone: None, namespace: None });
-        AccessRole::ALL.into_iter().filter(includes).collect()
-    };
-    endpoints.iter().map(|endpoint| (endpoint.method.clone(), endpoint.path, roles(endpoint.users))).collect()
+    let (_, endpoints) = router_of(routes());
+    endpoints
+        .iter()
+        .map(|endpoint| (endpoint.method.clone(), endpoint.path, endpoint.users.roles()))
+        .collect()
 }
 
 fn with_refusals(paths: Router<App>) -> Router<App> {

@@ -1,20 +1,61 @@
-//! GET `/ctrl/ready`.
+//! What monitors ask of this process: whether it lives, whether it can serve, and its version.
 
+use super::endpoints::Users;
+use super::operation::{JSON, Operation, Route, object_with};
 use crate::app::App;
 use crate::error::Failure;
 use axum::Json;
 use axum::extract::State;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use holdfast_api::drone::VersionInfo;
+use holdfast_api::http::StatusResponse;
+use holdfast_api::schemas::{of_type, words};
 use serde_json::{Value, json};
 use std::time::Duration;
+use utoipa::openapi::Type;
 
 /// How long a readiness check waits for a linearizable read. A follower needs up to three round trips; probes wait 2 s.
 const READY_DEADLINE: Duration = Duration::from_millis(1_800);
 
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/pub/health", "getHealth", "Check that the process is alive")
+            .answers_with(
+                JSON,
+                object_with("status", words(&["ok"])),
+                "The process is alive, with or without a leader.",
+            )
+            .serve_openly(health),
+        Operation::get("/ctrl/ready", "getReady", "Check that the controller can serve")
+            .answers_with(
+                JSON,
+                object_with("ready", of_type(Type::Boolean)),
+                "It can serve linearizable reads.",
+            )
+            .refuses(503, "`NoLeader`: the message gives the reason.")
+            .common(&[403])
+            .serve_openly(ready),
+        Operation::get("/ctrl/status", "getStatus", "Get the version")
+            .answers::<StatusResponse>("This controller's version.")
+            .ignores_unknown_parameters()
+            .serve(Users::All, status),
+    ]
+}
+
+/// GET `/pub/health`: 200 while the process lives.
+async fn health() -> Json<Value> {
+    Json(json!({"status": "ok"}))
+}
+
+async fn status() -> Json<StatusResponse> {
+    let version = VersionInfo::current();
+    Json(StatusResponse { status: "ok".to_owned(), version: version.version, hash: version.git_hash })
+}
+
 /// 200 if this replica can serve linearizable reads of a formed cluster and its disk works, otherwise 503 with the
 /// reason.
-pub async fn ready(State(app): State<App>) -> Response {
+async fn ready(State(app): State<App>) -> Response {
     match check(&app).await {
         Ok(()) => Json(json!({"ready": true})).into_response(),
         Err(reason) => not_ready(&reason),

@@ -2,6 +2,8 @@
 
 use super::args::QueryArgs;
 use super::caller::Caller;
+use super::endpoints::Users;
+use super::operation::{Operation, Route};
 use crate::app::App;
 use crate::error::Failure;
 use axum::body::Body;
@@ -9,15 +11,31 @@ use axum::extract::State;
 use axum::http::{HeaderName, HeaderValue, header};
 use axum::response::{IntoResponse, Response};
 use futures::{Stream, StreamExt};
+use holdfast_api::schemas::of_type;
 use tokio::sync::mpsc;
+use utoipa::openapi::Type;
 
 /// Log index that the backup is of.
 const INDEX_HEADER: HeaderName = HeaderName::from_static("x-holdfast-index");
 
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/snapshot", "getSnapshot", "Take a backup")
+            .reads()
+            .answers_with(
+                "application/octet-stream",
+                of_type(Type::String),
+                "Verify it with `holdfast snapshot inspect`.",
+            )
+            .answer_header("x-holdfast-index", Type::Integer, "The log index at which the backup was taken.")
+            .serve(Users::Admins, snapshot),
+    ]
+}
+
 /// GET `/ctrl/snapshot`: the state of one instant, everything acknowledged before the request included (with
 /// `consistency=local`, as this replica has it). A body that was cut off lacks its last part, and every reader refuses
 /// it.
-pub async fn snapshot(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Response, Failure> {
+async fn snapshot(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Response, Failure> {
     app.read(query.consistency()?).await?;
     let backup = app.store.backup().await?;
     let index = backup.header.index;

@@ -5,6 +5,7 @@
 
 use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use super::backends::status_message;
+use super::operation::{Operation, Route};
 use crate::app::App;
 use crate::error::Failure;
 use crate::limits::client_limits::ClientPlace;
@@ -13,6 +14,8 @@ use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
+use holdfast_api::http::BackendStatusMessage;
+use holdfast_api::schemas::of_type;
 use holdfast_api::{BackendState, BackendStatus};
 use holdfast_core::records::BackendRecord;
 use serde::Deserialize;
@@ -21,6 +24,7 @@ use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
+use utoipa::openapi::Type;
 
 /// How often a silent stream sends a comment, so that proxies keep it open.
 pub const KEEP_ALIVE: Duration = Duration::from_secs(15);
@@ -78,7 +82,25 @@ impl Follow {
     }
 }
 
-pub async fn status_stream(
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get(
+            "/pub/b/{backend}/status-stream",
+            "followBackendStatus",
+            "Follow the status of a backend",
+        )
+        .of_backend()
+        .reads()
+        .header("Last-Event-ID", of_type(Type::String), "Resume after this status.")
+        .streams::<BackendStatusMessage>(
+            "Past statuses, then new ones until `terminated`. The event id is the status.",
+        )
+        .answers_empty(204, "`Last-Event-ID` is `terminated`: nothing follows.")
+        .serve_openly(status_stream),
+    ]
+}
+
+async fn status_stream(
     State(app): State<App>,
     Clients(clients): Clients,
     PathArgs(id): PathArgs<String>,

@@ -1,25 +1,33 @@
 //! Templates: storing, showing and deleting them.
 
 use super::answers::{Replayable, scan, update};
-use super::args::{PathArgs, QueryArgs, Write, encode_cursor};
+use super::args::{PathArgs, QueryArgs, Write, encode_cursor, parse_object};
 use super::caller::Caller;
+use super::endpoints::Users;
+use super::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route};
+use super::template_schema::TemplateConfig;
+use super::{template_drones, template_fields};
 use crate::app::App;
 use crate::connect::PlannedSpawn;
 use crate::error::{Failure, shortened};
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::http::{ConnectOptions, DrainResult, SpawnConfig, SpawnOptions};
+use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::names::check_name;
+use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateInfo, TemplatePage};
 use holdfast_api::{AccessRole, ApiErrorKind};
 use holdfast_core::codec::FORMAT_LEVEL_TEMPLATES;
 use holdfast_core::command::Command;
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{Template, TemplateRecord};
+use holdfast_core::records::{DroneRecord, Template, TemplateRecord};
+use serde::de::{self, MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
 use std::collections::BTreeSet;
+use std::fmt;
 
 /// Most templates on a page, which bounds its size.
 const PAGE_MAX: usize = 100;
@@ -39,27 +47,59 @@ const FIELDS: [&str; 12] = [
     "live",
 ];
 
-#[derive(serde::Deserialize)]
+#[derive(Deserialize)]
 struct KeyDomain {
     key_domain: Option<String>,
 }
 
+/// The fields of a template as they were written, which is how they are stored and shown. None may be written twice.
+#[derive(Default)]
+struct Written(Map<String, Value>);
+
+impl<'de> Deserialize<'de> for Written {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_map(Self::default())
+    }
+}
+
+impl<'de> Visitor<'de> for Written {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("a map")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
+        while let Some(name) = fields.next_key::<String>()? {
+            if self.0.contains_key(&name) {
+                return Err(de::Error::custom(format!("duplicate field `{}`", shortened(&name))));
+            }
+            self.0.insert(name, fields.next_value()?);
+        }
+        Ok(self)
+    }
+}
+
 /// Checks the body of a PUT, and fills in the defaults.
-fn parse(write: &Write, settings: &Settings) -> Result<Template, Failure> {
-    let mut fields: Map<String, Value> = write.json()?;
-    // Clients write the fields of a `spawn_config` that are not set, too.
-    fields.retain(|_, value| !matches!(value, Value::Null | Value::Bool(false)));
+fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
+    let Written(mut fields) = parse_object(body)?;
+    // Only an error needs the text again, to name the field and its column.
+    let config = SpawnConfig::deserialize(&fields).or_else(|_| parse_object(body));
+    let key_domain = KeyDomain::deserialize(&fields).or_else(|_| parse_object(body));
+    fields.retain(|_, value| template_fields::is_set(value));
     if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
-        let message = format!("{:?} is not a field of a template: {}", shortened(name), FIELDS.join(", "));
+        let nearest = template_fields::nearest(&Value::Object(fields.clone()), "", name);
+        let (name, all) = (shortened(name), FIELDS.join(", "));
+        let message =
+            format!("{name:?} is not a field of a template: {all}; the nearest valid field is {nearest}");
         return Err(Failure::new(ApiErrorKind::InvalidRequest, message));
     }
-    let (config, more): (SpawnConfig, SpawnOptions) = (write.json()?, write.json()?);
-    let options = ConnectOptions::default().with_ttl_ms(more.ttl_ms).with_live(more.live);
-    config.check().and(options.check())?;
+    let config = config?;
+    config.check()?;
     let PlannedSpawn { config, cluster, executable_json } =
-        PlannedSpawn::new(config, options.live(), settings.default_cluster.as_deref(), None)?;
+        PlannedSpawn::new(config, settings.default_cluster.as_deref(), None)?;
     fields.insert("cluster".to_owned(), cluster.clone().into());
-    let key_domain = write.json::<KeyDomain>()?.key_domain.or_else(|| settings.default_key_domain.clone());
+    let key_domain = key_domain?.key_domain.or_else(|| settings.default_key_domain.clone());
     if let Some(domain) = &key_domain {
         check_key_domain("key_domain", domain)?;
         fields.insert("key_domain".to_owned(), domain.clone().into());
@@ -77,7 +117,7 @@ fn parse(write: &Write, settings: &Settings) -> Result<Template, Failure> {
         executable_json,
         lifetime_limit_seconds: config.lifetime_limit_seconds.map(i32::unsigned_abs),
         max_idle_seconds: config.max_idle_seconds.map(i32::unsigned_abs),
-        ttl_ms: options.ttl_ms(),
+        ttl_ms: config.ttl_ms,
         key_domain,
         source_json,
     })
@@ -95,55 +135,118 @@ fn check_apart(domain: &str, cluster: &str) -> Result<(), Failure> {
     Ok(())
 }
 
+/// A valid template that is not stored yet.
+pub struct Draft {
+    pub template: Template,
+    /// As it would be stored.
+    pub spawn_config: Value,
+    /// The connected drones that have its cluster, pool and labels.
+    pub drones: Vec<DroneRecord>,
+}
+
+impl Draft {
+    pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
+        check_name("name", name)?;
+        let template = parse(body, &app.settings)?;
+        app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
+        if let Some(domain) = template.key_domain.clone() {
+            let mut clusters = BTreeSet::from([template.cluster.clone()]);
+            clusters.extend(app.settings.default_cluster.clone());
+            let view = app.store.local().view;
+            let checked = scan(move || {
+                view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
+                clusters.iter().try_for_each(|cluster| check_apart(&domain, cluster))
+            });
+            checked.await?;
+        }
+        let spawn_config = serde_json::from_str(&template.source_json).unwrap_or_default();
+        let drones = template_drones::matching(app, &template).await?;
+        Ok(Self { template, spawn_config, drones })
+    }
+
+    pub fn without_ignored_fields(self) -> Result<Self, Failure> {
+        match template_fields::ignored(&self.spawn_config).as_slice() {
+            [] => Ok(self),
+            faults => Err(Failure::new(ApiErrorKind::InvalidRequest, faults.join(". "))),
+        }
+    }
+
+    pub fn warnings(&self) -> Vec<String> {
+        let mut warnings = template_fields::ignored(&self.spawn_config);
+        warnings.extend(template_drones::mount_warning(&self.spawn_config, &self.drones));
+        warnings
+    }
+}
+
+/// The configuration of a template, as far as the caller may see it.
+pub fn shown(caller: &Caller, template: &Template) -> Value {
+    let mut spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+    if caller.token().is_some_and(|token| token.grant.role != AccessRole::Admin) {
+        template_fields::hide_secrets(&mut spawn_config);
+    }
+    spawn_config
+}
+
 fn info(
     caller: &Caller,
     name: String,
     TemplateRecord { template, version, kept_keys, .. }: TemplateRecord,
 ) -> TemplateInfo {
-    let mut spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
-    if caller.token().is_some_and(|token| token.grant.role != AccessRole::Admin) {
-        for secret in ["/executable/env", "/executable/credentials"] {
-            match spawn_config.pointer_mut(secret) {
-                Some(Value::Object(fields)) => fields.values_mut().for_each(|value| *value = Value::Null),
-                Some(other) => *other = Value::Null,
-                None => {}
-            }
-        }
-    }
+    let spawn_config = shown(caller, &template);
     TemplateInfo { name, version, kept_keys: caller.namespace().is_none().then_some(kept_keys), spawn_config }
 }
 
-/// PUT `/ctrl/templates/{name}`.
-pub async fn put(
+pub fn routes() -> Vec<Route> {
+    const ONE: &str = "/ctrl/templates/{name}";
+    vec![
+        Operation::get("/ctrl/templates", "listTemplates", "List the templates")
+            .paged()
+            .answers::<TemplatePage>("Sorted by name, at most 100 per page.")
+            .checks_templates()
+            .serve(Users::Readers, list),
+        Operation::get(ONE, "getTemplate", "Get one template")
+            .of_template()
+            .reads()
+            .answers::<TemplateInfo>("The current version.")
+            .refuses(404, NO_TEMPLATE)
+            .checks_templates()
+            .serve(Users::Readers, show),
+        Operation::put(ONE, "putTemplate", "Create or update a template")
+            .of_template()
+            .body::<TemplateConfig>()
+            .answers::<StoredTemplate>("New backends get this version. Running ones keep theirs.")
+            .recorded()
+            .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
+            .refuses(409, LEVEL_1)
+            .serve(Users::Admins, put),
+        Operation::delete(ONE, "deleteTemplate", "Delete a template")
+            .of_template()
+            .answers::<DrainResult>("Its key URLs are invalidated. Its backends keep running.")
+            .recorded()
+            .refuses(404, NO_TEMPLATE)
+            .refuses(409, "`ChangeUnsafe`: kept keys reference it, or the cluster is at format level 1.")
+            .serve(Users::Admins, delete),
+    ]
+}
+
+async fn put(
     State(app): State<App>,
     PathArgs(name): PathArgs<String>,
     write: Write,
-) -> Result<Replayable<Json<TemplateInfo>>, Failure> {
-    check_name("name", &name)?;
-    let template = parse(&write, &app.settings)?;
-    app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
-    if let Some(domain) = template.key_domain.clone() {
-        let mut clusters = BTreeSet::from([template.cluster.clone()]);
-        clusters.extend(app.settings.default_cluster.clone());
-        let view = app.store.local().view;
-        let checked = scan(move || {
-            view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
-            clusters.iter().try_for_each(|cluster| check_apart(&domain, cluster))
-        });
-        checked.await?;
-    }
-    let spawn_config = serde_json::from_str(&template.source_json).unwrap_or_default();
+) -> Result<Replayable<Json<StoredTemplate>>, Failure> {
+    let draft = Draft::read(&app, &name, &write.body).await?;
+    let warnings = draft.warnings();
+    let Draft { template, spawn_config, .. } = draft;
     let command = Command::PutTemplate { name: name.clone(), template: Box::new(template) };
     let answer = app.propose(command, write.idempotency).await?;
     let Outcome::Stored { version, kept_keys } = answer.outcome else {
         return Err(Failure::unexpected(&answer.outcome));
     };
-    let body = Json(TemplateInfo { name, version, kept_keys: Some(kept_keys), spawn_config });
-    Ok(Replayable { body, replayed: answer.replayed })
+    let template = TemplateInfo { name, version, kept_keys: Some(kept_keys), spawn_config };
+    Ok(Replayable { body: Json(StoredTemplate { template, warnings }), replayed: answer.replayed })
 }
 
-/// GET `/ctrl/templates/{name}`.
-pub async fn show(
+async fn show(
     State(app): State<App>,
     caller: Caller,
     PathArgs(name): PathArgs<String>,
@@ -157,8 +260,8 @@ pub async fn show(
     }
 }
 
-/// GET `/ctrl/templates?limit=&cursor=`, in the order of names.
-pub async fn list(
+/// GET `/ctrl/templates`, in the order of names.
+async fn list(
     State(app): State<App>,
     caller: Caller,
     query: QueryArgs,
@@ -182,7 +285,7 @@ pub async fn list(
 }
 
 /// DELETE `/ctrl/templates/{name}`. Its backends go on running.
-pub async fn delete(
+async fn delete(
     State(app): State<App>,
     PathArgs(name): PathArgs<String>,
     write: Write,

@@ -6,6 +6,8 @@
 
 use super::args::{Clients, QueryArgs};
 use super::caller::Caller;
+use super::endpoints::Users;
+use super::operation::{Operation, Route};
 use super::sse::UNBUFFERED;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
@@ -20,6 +22,7 @@ use futures::future::BoxFuture;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
+use holdfast_api::schemas::{Position, of_type};
 use holdfast_api::watch::{KeyEvent, KeyPosition};
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -27,6 +30,8 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior, interval};
+use utoipa::PartialSchema;
+use utoipa::openapi::Type;
 
 /// How often a watch says how far it has come. A client whose keys are quiet can then continue from there, although thousands of
 /// other events have followed its last one. It also keeps proxies from closing the connection.
@@ -117,8 +122,28 @@ fn start(query: &QueryArgs, headers: &HeaderMap) -> Result<Option<KeyPosition>, 
     last.or(from).map(str::parse).transpose().map_err(Failure::from)
 }
 
-/// GET `/ctrl/keys/watch?namespace=&prefix=&from=&renewals=`. Without `from` it begins now.
-pub async fn watch(
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/keys/watch", "watchKeys", "Watch keys being acquired and freed")
+            .about("An interrupted watch can resume on any controller from its last id, without a gap.")
+            .of_some_keys()
+            .query(
+                "from",
+                Position::schema(),
+                "Start after this listing `index` or event id; by default now.",
+            )
+            .query("renewals", of_type(Type::Boolean), "Include renewals (no id, and not retained).")
+            .header("Last-Event-ID", Position::schema(), "Overrides `from`.")
+            .streams::<KeyEvent>(
+                "The type of an event is its `kind`. An id without data reports the watch's current position.",
+            )
+            .refuses(410, "`Gone`: the events after that position are not retained. List the keys again.")
+            .serve(Users::Readers, watch),
+    ]
+}
+
+/// GET `/ctrl/keys/watch`. Without `from` it begins now.
+async fn watch(
     State(app): State<App>,
     caller: Caller,
     Clients(client): Clients,

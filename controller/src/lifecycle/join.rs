@@ -4,7 +4,7 @@
 
 use crate::settings::config::Settings;
 use holdfast_api::backoff::{Backoff, jittered};
-use holdfast_client::api::http::SetMember;
+use holdfast_api::http::SetMember;
 use holdfast_client::{Client, RequestOptions};
 
 /// Pauses between requests.
@@ -14,7 +14,7 @@ const REQUEST_MS: u64 = 12_000;
 
 async fn ask(client: &Client, request: &SetMember, settings: &Settings) -> Result<u64, String> {
     if settings.expected.lease.is_some() {
-        let cluster = client.cluster_info().await.map_err(|error| error.to_string())?;
+        let cluster = client.get_cluster().await.map_err(|error| error.to_string())?;
         settings.expected.check_lease(cluster.lease).map_err(|error| error.to_string())?;
     }
     let added = client.set_member(request).await.map_err(|error| error.to_string())?;

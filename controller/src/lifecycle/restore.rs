@@ -36,7 +36,7 @@ pub struct RestoreFlags {
     #[arg(long, value_name = "DURATION")]
     pub quarantine: Option<String>,
     /// Lease durations of the new cluster; by default those of the backup
-    #[arg(long, value_name = "DURATIONS")]
+    #[arg(long, value_name = "DURATIONS", value_parser = holdfast_program::settings::lease)]
     pub lease: Option<LeaseConfig>,
     /// Longest ttl of a key in the new cluster; by default that of the backup
     #[arg(long, value_name = "DURATION")]

@@ -149,6 +149,8 @@ pub async fn serve_on(
     let expected = settings.expected.clone();
     let app = App::start(store.clone(), settings, stopping.clone());
     app.tasks.spawn(stopping.clone().run_until_cancelled_owned(crate::starts::keep_keys(app.clone())));
+    app.tasks
+        .spawn(stopping.clone().run_until_cancelled_owned(crate::wall_clock::record_offsets(app.clone())));
     let pace = || from_fn_with_state(paces(), keep_pace);
     let router = http::router(app.clone()).layer(from_fn(take_turns)).layer(pace());
     let public = public.map(|listener| {
@@ -175,7 +177,7 @@ pub async fn serve_on(
         tracing::info!("stopping");
         // Requests are still served meanwhile, so that none waits for an election.
         tokio::select! {
-            moved = store.transfer_leadership(TRANSFER_DEADLINE) => {
+            moved = store.transfer_leadership(None, TRANSFER_DEADLINE) => {
                 if !moved {
                     tracing::warn!("leadership was not handed over in time");
                 }

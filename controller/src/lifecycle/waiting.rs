@@ -5,8 +5,10 @@ use crate::error::Failure;
 use crate::http::access;
 use crate::http::args::Write;
 use crate::http::caller::Caller;
-use crate::http::endpoints::{Endpoint, Endpoints, NONE, Users};
+use crate::http::endpoints::{Endpoint, Users};
+use crate::http::members::init_operation;
 use crate::http::metrics::Scrape;
+use crate::http::operation::router_of;
 use crate::lifecycle::initial_cluster;
 use crate::lifecycle::join::ask_until_admitted;
 use crate::lifecycle::not_serving;
@@ -15,8 +17,7 @@ use crate::settings::config::Settings;
 use axum::Json;
 use axum::Router;
 use axum::extract::State;
-use axum::http::Method;
-use holdfast_api::http::{InitCluster, InitOptions, InitResult, NewMember};
+use holdfast_api::http::{InitCluster, InitResult, NewMember};
 use holdfast_raft_store::{InitError, InitRequest, Waiting, WeakWaiting};
 use std::future::Future;
 use std::sync::Arc;
@@ -65,8 +66,7 @@ fn router(waiting: &WeakWaiting) -> (Router, Arc<[Endpoint]>) {
         let help = "Whether this controller waits to become a member of a cluster, and for what";
         scrape.reason("waiting", help, Some(why));
     };
-    let (init, endpoints) =
-        Endpoints::new().add(Method::POST, "/ctrl/cluster/init", Users::Admins, NONE, init).into_parts();
+    let (init, endpoints) = router_of([init_operation().serve(Users::Admins, init)]);
     let reason = move || why.upgrade().map_or_else(|| STARTING.to_owned(), |waiting| waiting.reason());
     (init.with_state(waiting.clone()).merge(not_serving::router(reason, metrics)), endpoints)
 }
@@ -77,9 +77,7 @@ async fn init(
     caller: Caller,
     write: Write,
 ) -> Result<Json<InitResult>, Failure> {
-    // Each by itself, since the error of a flattened field would not name it.
-    let InitCluster { members, lease } = write.json()?;
-    let InitOptions { max_ttl_ms, .. } = write.json()?;
+    let InitCluster { members, lease, max_ttl_ms, .. } = write.json()?;
     let admin_digest = caller.token().map(|token| token.digest.clone());
     let lease = lease.unwrap_or_default();
     let request = InitRequest { members, lease, max_ttl_ms, format_level_max: None, admin_digest };

@@ -2,7 +2,7 @@
 
 use crate::app::App;
 use crate::secrets::ids;
-use crate::socket::End;
+use crate::websocket::End;
 use holdfast_api::names::check_text;
 use holdfast_api::proxy::{CertManagerRequest, CertManagerResponse};
 use holdfast_core::command::{CertificateRequest, Command};

@@ -1,8 +1,8 @@
 //! The session of a DNS server, which asks for the TXT records that proxies have set.
 
 use crate::app::App;
-use crate::socket::End;
-use crate::socket::service::Service;
+use crate::websocket::End;
+use crate::websocket::service::Service;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;

@@ -3,38 +3,73 @@
 //! A proxy names nothing but a host and a token, so it can start only what a valid token names.
 
 use crate::app::App;
+use crate::drones::schedule::{DronePresence, TimedView};
+use crate::drones::shortage::Shortage;
 use crate::secrets::key_url::{self, KeyToken};
-use crate::socket::End;
-use crate::starts;
+use crate::starts::{self, PlacedStart, Placer};
 use crate::wakeups::{Subscription, Topic};
+use crate::websocket::End;
 use futures::future::OptionFuture;
 use holdfast_api::key_url::{Question, host_name};
-use holdfast_api::proxy::{LeasedRoute, NoRoute, RouteInfo};
+use holdfast_api::proxy::{NoRoute, RouteInfo};
 use holdfast_api::{BackendState, BackendStatus};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackendRecord, Template};
+use holdfast_core::records::{BackendRecord, TemplateRecord};
 use holdfast_core::view::{Prospect, View};
 use serde_json::Value;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout_at};
 
 /// How long a question is worked on. A proxy repeats it every 5 s while requests wait; nothing is started long after they have left.
 const PATIENCE: Duration = Duration::from_secs(8);
 /// Requests wait through a back-off of up to this many milliseconds.
 const BACK_OFF_AWAITED_MS_MAX: u64 = 2_000;
+/// Most backends whose starts one question waits for.
+const STARTS_MAX: usize = 4;
+/// Requests get an error, and not the next start, once this many of a key's backends in a row have not become ready.
+const NEVER_READY_MAX: u32 = 3;
+/// How long requests wait for room on a drone, or for a drone that restarts.
+const NO_DRONE_GRACE: Duration = Duration::from_secs(3);
 
 /// The result of a lookup.
 #[derive(Debug, PartialEq)]
 pub enum Found {
-    Route(Result<Box<LeasedRoute>, NoRoute>),
+    Route(Result<Box<RouteInfo>, NoRoute>),
     /// The token of a question that starts nothing is valid.
     Valid {
         user: Option<String>,
         expires_in_ms: u64,
     },
-    /// Nothing yet.
+    /// No drone could take the key for [`NO_DRONE_GRACE`].
+    NoDrone {
+        template: String,
+        shortage: Shortage,
+    },
+    /// The question waits for a new reason. The caller continues the search.
+    Waits(NoRoute),
+    /// Nothing within [`PATIENCE`]. The caller continues the search if the question was repeated meanwhile.
     Pending,
+}
+
+/// What a question has seen so far. It outlasts the question's repetitions, so that no failure falls between two of them.
+#[derive(Debug, Default)]
+pub struct Search {
+    /// The backends whose starts it has waited for, oldest first.
+    starts: Vec<String>,
+    reason: Option<NoRoute>,
+    no_drone_since: Option<Instant>,
+    /// When its patience ends. While this is set, the state has been read linearizably.
+    ends_at: Option<Instant>,
+}
+
+impl Search {
+    /// Whether the grace is over. A drone that is connecting is waited for however long that takes.
+    fn gives_up_on(&mut self, shortage: Shortage, now: Instant) -> bool {
+        let since = self.no_drone_since.unwrap_or(now);
+        self.no_drone_since = (shortage != Shortage::Connecting).then_some(since);
+        self.no_drone_since.take_if(|since| now >= *since + NO_DRONE_GRACE).is_some()
+    }
 }
 
 /// What to do about a question at some moment.
@@ -42,34 +77,76 @@ pub enum Found {
 enum Next {
     Respond(Found),
     /// Wait for a change of this backend, which holds the key.
-    Await(String),
-    Start(Box<Template>),
-    Pause,
+    Await(String, NoRoute),
+    /// Start the key, unless this version would only run again on the drones in `failed_on`.
+    Start {
+        current: Box<TemplateRecord>,
+        failed_on: Vec<i32>,
+    },
+    Pause(NoRoute),
 }
 
-pub async fn find(app: &App, question: Question<'_>) -> Result<Found, End> {
-    timeout(PATIENCE, follow(app, question)).await.unwrap_or(Ok(Found::Pending))
+/// An old proxy, of version 0.3, responds with 410 to a reason that it does not know. Its requests keep waiting instead.
+pub async fn find(
+    app: &App,
+    question: Question<'_>,
+    search: &mut Search,
+    is_old_proxy: bool,
+) -> Result<Found, End> {
+    let ends_at = search.ends_at.unwrap_or_else(|| Instant::now() + PATIENCE);
+    let found = timeout_at(ends_at, follow(app, question, search, is_old_proxy)).await;
+    search.ends_at = found.is_ok().then_some(ends_at);
+    found.unwrap_or(Ok(Found::Pending))
 }
 
-async fn follow(app: &App, question: Question<'_>) -> Result<Found, End> {
+async fn follow(
+    app: &App,
+    question: Question<'_>,
+    search: &mut Search,
+    is_old_proxy: bool,
+) -> Result<Found, End> {
     let Some(token) = KeyToken::read(super::routes::token_secret(app).await?, question.token) else {
         return Ok(Found::Route(Err(NoRoute::Unknown)));
     };
     let (namespace, name) = (token.key.namespace.clone(), token.key.name.clone());
     let mut freed = app.wakeups.subscribe(Topic::Key { namespace, name });
     let mut awaited: Option<(String, Subscription)> = None;
-    let mut point = app.read_when_possible().await.map_err(End::go_elsewhere)?;
+    let mut point = match search.ends_at {
+        Some(_) => app.store.local(),
+        None => app.read_when_possible().await.map_err(End::go_elsewhere)?,
+    };
     loop {
-        let last = awaited.as_ref().map(|(id, _)| id.as_str());
-        let holder = match decide(&point.view, point.now_ms, question, &token, last)? {
+        let next = decide(&point.view, point.now_ms, question, &token, &search.starts, is_old_proxy)?;
+        let (holder, reason) = match next {
             Next::Respond(found) => return Ok(found),
-            Next::Await(id) => Some(id),
-            Next::Start(template) => start(app, &token, &template).await?,
-            Next::Pause => None,
+            Next::Await(id, reason) => (Some(id), reason),
+            Next::Pause(reason) => (None, reason),
+            Next::Start { current, failed_on } => {
+                let placed = place(app, &token, &current).await?;
+                let is_repetition = placed.trial_version.is_none()
+                    && placed.candidates.iter().all(|drone| failed_on.contains(drone));
+                match placed.shortage {
+                    None if is_repetition => return Ok(Found::Route(Err(NoRoute::Failing))),
+                    None => (start(app, &token, placed).await, NoRoute::Starting),
+                    Some(shortage) if search.gives_up_on(shortage, Instant::now()) => {
+                        return Ok(Found::NoDrone { template: placed.template, shortage });
+                    }
+                    Some(_) => (None, NoRoute::NoDrone),
+                }
+            }
         };
+        search.no_drone_since.take_if(|_| reason != NoRoute::NoDrone);
+        if let Some(id) =
+            holder.as_ref().filter(|id| reason == NoRoute::Starting && !search.starts.contains(id))
+        {
+            search.starts.push(id.clone());
+        }
+        if search.reason.replace(reason) != Some(reason) {
+            return Ok(Found::Waits(reason));
+        }
         match holder {
             // The state is read again once the subscription has begun.
-            Some(id) if last != Some(&id) => {
+            Some(id) if awaited.as_ref().is_none_or(|(last, _)| *last != id) => {
                 awaited = Some((id.clone(), app.wakeups.subscribe(Topic::Backend(id))))
             }
             Some(_) => tokio::select! {
@@ -82,40 +159,39 @@ async fn follow(app: &App, question: Question<'_>) -> Result<Found, End> {
     }
 }
 
-/// Tries once to start the key. Returns the backend that holds it, once this replica knows of that.
-async fn start(app: &App, token: &KeyToken, template: &Template) -> Result<Option<String>, StateError> {
+async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<PlacedStart, StateError> {
+    let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
     let local = app.store.local();
-    let drones = app.drones.get(|| (app.store.local().view, local.now_ms)).await?;
-    let presence = (local.now_ms, |id| app.closed_sessions.contains(id));
-    let candidates = starts::candidates(&local.view, &drones, template, presence, &mut rand::rng())?;
-    if candidates.is_empty() {
-        return Ok(None);
-    }
-    let command = starts::command(token.key.clone(), token.template.clone(), token.starter(), candidates);
-    let Ok(answer) = starts::propose(app, command).await else { return Ok(None) };
-    let is_applied = app.store.wait_applied(answer.index, PATIENCE).await.is_ok();
-    Ok(match answer.outcome {
-        Outcome::Acquired(holder) | Outcome::Found(holder) | Outcome::HeldFor { holder, .. }
-            if is_applied =>
-        {
+    let presence = DronePresence { now_ms: local.now_ms, has_closed: |id| app.closed_sessions.contains(id) };
+    let placer = Placer { view: &local.view, drones: &drones, presence: &presence, own_term: None };
+    placer.place(&token.key, &token.template, current, &mut rand::rng())
+}
+
+/// Tries once to start the key. Returns the backend that holds it, once this replica knows of that.
+async fn start(app: &App, token: &KeyToken, placed: PlacedStart) -> Option<String> {
+    let answer = starts::propose(app, placed.command(token.starter())).await.ok()?;
+    app.store.wait_applied(answer.index, PATIENCE).await.ok()?;
+    match answer.outcome {
+        Outcome::Acquired(holder) | Outcome::Found(holder) | Outcome::HeldFor { holder, .. } => {
             Some(holder.backend_id)
         }
         _ => None,
-    })
+    }
 }
 
-/// `last` is the backend that this question has waited for.
+/// `awaited` are the backends whose starts this question has waited for.
 fn decide<R: ReadState>(
     view: &View<R>,
     now_ms: u64,
     question: Question,
     token: &KeyToken,
-    last: Option<&str>,
+    awaited: &[String],
+    is_old_proxy: bool,
 ) -> Result<Next, StateError> {
     let nowhere = |reason| Ok(Next::Respond(Found::Route(Err(reason))));
     let by = token.starter();
-    let domain = match view.template_for(&token.key, &token.template, &by, now_ms)? {
-        Ok(record) => record.template.key_domain,
+    let (domain, version) = match view.template_for(&token.key, &token.template, &by, now_ms)? {
+        Ok(record) => (record.template.key_domain, record.version),
         Err(refusal) => return nowhere(reason(&refusal)),
     };
     if domain.is_none_or(|domain| host_name(&key_url::host(&token.key, &domain)) != question.host) {
@@ -125,26 +201,39 @@ fn decide<R: ReadState>(
         let expires_in_ms = token.expires_at_ms.saturating_sub(now_ms);
         return Ok(Next::Respond(Found::Valid { user: token.user.clone(), expires_in_ms }));
     }
+    // In this order: a backend that ends between the two reads must not be missed.
     let prospect = view.prospect(&token.key, &token.template, &by, now_ms)?;
-    // Otherwise one request would restart a broken program for as long as it waits.
-    if last.map_or(Ok(None), |id| view.backend(id))?.is_some_and(|last| has_failed(&last)) {
-        return nowhere(NoRoute::Failing);
+    let tried =
+        awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
+    if let Some(reason) = gives_up(&tried, version, is_old_proxy) {
+        return nowhere(reason);
     }
     let (holder, ttl_ms) = match prospect {
-        Prospect::Free(record) => return Ok(Next::Start(Box::new(record.template))),
+        Prospect::Free(_) if starts::are_frozen(view, now_ms)? => {
+            return if is_old_proxy { Ok(Next::Pause(NoRoute::Frozen)) } else { nowhere(NoRoute::Frozen) };
+        }
+        Prospect::Free(current) => {
+            let failed = tried.iter().filter(|backend| has_failed(backend, version));
+            let failed_on = failed.map(|backend| backend.drone.id).collect();
+            return Ok(Next::Start { current: Box::new(current), failed_on });
+        }
         Prospect::Settled(Outcome::Found(holder) | Outcome::Leaving(holder)) => (holder, None),
         Prospect::Settled(Outcome::HeldFor { holder, ttl_ms, .. }) => (holder, Some(ttl_ms)),
         Prospect::Settled(Outcome::Refused(Refusal::BacksOff {
             wait_ms: ..=BACK_OFF_AWAITED_MS_MAX,
             ..
-        })) => return Ok(Next::Pause),
+        })) => return Ok(Next::Pause(NoRoute::BacksOff)),
         Prospect::Settled(Outcome::Refused(refusal)) => return nowhere(reason(&refusal)),
         Prospect::Settled(_) => return nowhere(NoRoute::Other),
     };
     let (BackendState::Ready { address }, false) = (holder.state, holder.is_waited_for) else {
-        return Ok(Next::Await(holder.backend_id));
+        let is_ending = holder.is_waited_for || has_silent_drone(view, &holder.backend_id, now_ms)?;
+        return Ok(Next::Await(
+            holder.backend_id,
+            if is_ending { NoRoute::Ending } else { NoRoute::Starting },
+        ));
     };
-    let info = RouteInfo {
+    let route = RouteInfo {
         backend_id: holder.backend_id,
         address,
         secret_token: token.secret.clone(),
@@ -152,15 +241,35 @@ fn decide<R: ReadState>(
         user: token.user.clone(),
         user_data: Some(Value::Object(token.auth.clone())),
         subdomain: None,
+        ttl_ms,
+        exact_host: true,
     };
-    Ok(Next::Respond(Found::Route(Ok(Box::new(LeasedRoute { info, ttl_ms, exact_host: true })))))
+    Ok(Next::Respond(Found::Route(Ok(Box::new(route)))))
 }
 
-/// Whether it has ended by its own fault, and was never ready.
-fn has_failed(backend: &BackendRecord) -> bool {
-    backend.state().status() == BackendStatus::Terminated
+/// Why a question that has waited for these starts waits for no further one. `version` is the template's current one. A failure
+/// of any other version, such as one on trial, is no reason: the current one may well work.
+fn gives_up(tried: &[BackendRecord], version: u64, is_old_proxy: bool) -> Option<NoRoute> {
+    let last = tried.last().filter(|last| last.state().status() == BackendStatus::Terminated)?;
+    // The proxy counts it with the backends that refuse its connections, and asks again for the requests that may try another.
+    if last.was_ready() && last.ended_unasked() && !is_old_proxy {
+        return Some(NoRoute::Exited);
+    }
+    let keeps_failing = has_failed(last, version) && last.never_ready() >= NEVER_READY_MAX;
+    (keeps_failing || tried.len() >= STARTS_MAX).then_some(NoRoute::Failing)
+}
+
+/// Whether it ran this version, has ended by its own fault, and was never ready.
+fn has_failed(backend: &BackendRecord, version: u64) -> bool {
+    backend.template_version() == Some(version)
+        && backend.state().status() == BackendStatus::Terminated
         && !backend.was_interrupted()
-        && backend.history.iter().all(|(_, state)| state.status() != BackendStatus::Ready)
+        && !backend.was_ready()
+}
+
+fn has_silent_drone<R: ReadState>(view: &View<R>, backend: &str, now_ms: u64) -> Result<bool, StateError> {
+    let drone = view.backend(backend)?.map_or(Ok(None), |backend| view.drone(backend.drone.id))?;
+    Ok(drone.zip(view.demand()?).is_some_and(|(drone, demand)| demand.is_silent(&drone, now_ms)))
 }
 
 fn reason(refusal: &Refusal) -> NoRoute {
@@ -170,5 +279,72 @@ fn reason(refusal: &Refusal) -> NoRoute {
         Refusal::Suspended => NoRoute::Suspended,
         Refusal::BacksOff { .. } => NoRoute::Failing,
         _ => NoRoute::Held,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_records;
+    use holdfast_core::records::{BackendTemplate, StartRecord, Workload};
+
+    const CURRENT: u64 = 7;
+    const ON_TRIAL: u64 = 8;
+
+    /// A backend that has exited by itself, after so many of its key that never became ready.
+    fn exited(version: u64, last_status: BackendStatus, never_ready: u32) -> BackendRecord {
+        let state = BackendState::Terminated {
+            last_status,
+            termination: None,
+            reason: None,
+            exit_code: Some(0),
+            signal: None,
+            message: None,
+        };
+        let start = StartRecord {
+            workload: Workload::Template("app".into()),
+            memory_bytes: 0,
+            previous: None,
+            failed_on: Vec::new(),
+            cut_short_on: None,
+            suspects: Vec::new(),
+            never_ready,
+            crashes: 0,
+            is_evidence: false,
+        };
+        let template = BackendTemplate { name: "app".into(), version, has_urls: true, drains_until_ms: None };
+        BackendRecord {
+            history: vec![(1, state)],
+            template: Some(template),
+            start: Some(start),
+            ..test_records::backend()
+        }
+    }
+
+    #[test]
+    fn a_question_gives_up_at_the_third_failure_in_a_row_unless_that_was_another_versions() {
+        let after =
+            |version, earlier| gives_up(&[exited(version, BackendStatus::Waiting, earlier)], CURRENT, false);
+        assert_eq!([0, 1, 2].map(|earlier| after(CURRENT, earlier)), [None, None, Some(NoRoute::Failing)]);
+        assert_eq!(after(ON_TRIAL, 2), None);
+    }
+
+    #[test]
+    fn a_question_waits_for_only_a_few_starts_however_they_end() {
+        for last_status in [BackendStatus::Waiting, BackendStatus::Ready] {
+            let after = |starts| gives_up(&vec![exited(ON_TRIAL, last_status, 0); starts], CURRENT, true);
+            assert_eq!([STARTS_MAX - 1, STARTS_MAX].map(after), [None, Some(NoRoute::Failing)]);
+        }
+        let job = exited(CURRENT, BackendStatus::Ready, 0);
+        assert_eq!(gives_up(&[job], CURRENT, false), Some(NoRoute::Exited));
+    }
+
+    #[test]
+    fn the_grace_for_a_drone_begins_again_after_one_was_connecting() {
+        let (mut search, begun) = (Search::default(), Instant::now());
+        let rounds =
+            [(0, Shortage::Full), (2, Shortage::Connecting), (4, Shortage::Full), (5, Shortage::Full)];
+        let gave_up = rounds.map(|(at, shortage)| search.gives_up_on(shortage, begun + NO_DRONE_GRACE * at));
+        assert_eq!(gave_up, [false, false, false, true]);
     }
 }

@@ -3,6 +3,7 @@
 //! Any controller serves them. What a proxy asks about the state is answered after a linearizable read, and held through
 //! changes of leader.
 
+mod addresses;
 mod certificates;
 mod dns;
 mod key_urls;
@@ -10,8 +11,8 @@ mod routes;
 mod session;
 
 use crate::app::App;
-use crate::server::client_socket::EarlyBytes;
-use crate::socket::{Connection, End, handshake, service};
+use crate::server::client_stream::EarlyBytes;
+use crate::websocket::{Connection, End, handshake, service};
 use axum::extract::ws::WebSocket;
 use dns::DnsSession;
 use holdfast_api::names::{check_dns_server_name, check_proxy_name};
@@ -21,6 +22,9 @@ use session::ProxySession;
 use std::sync::Arc;
 use tracing::Instrument;
 use tracing::field::Empty;
+
+/// What the handshake of every release up to 0.3 says.
+const VERSION_UP_TO_0_3: &str = "0.1.0";
 
 /// Whom a socket is for.
 pub enum Client {
@@ -68,7 +72,8 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
     match client {
         Client::Proxy { cluster } => {
             let (version, git_hash) = (version.version, version.git_hash);
-            let session = ProxySession::new(app.clone(), cluster.clone(), name.clone());
+            let is_old = version == VERSION_UP_TO_0_3;
+            let session = ProxySession::new(app.clone(), cluster.clone(), name.clone(), is_old);
             let _connected = app.proxies.enter(ConnectedProxy { cluster, name, version, git_hash });
             service::run(app, session, stream, out).await
         }

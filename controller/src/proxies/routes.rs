@@ -4,12 +4,12 @@
 //! One linearizable read is enough for that. This replica's later states are newer, whichever of them gives the answer.
 
 use crate::app::App;
-use crate::secrets::token::{self, Token};
+use crate::secrets::connection_token::{self, Token};
 use crate::settings::config::Access;
-use crate::socket::End;
 use crate::wakeups::Topic;
+use crate::websocket::End;
 use holdfast_api::BackendState;
-use holdfast_api::proxy::{LeasedRoute, NoRoute, RouteInfo};
+use holdfast_api::proxy::{NoRoute, RouteInfo};
 use holdfast_core::codec::FORMAT_LEVEL_TENANTS;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::{BackendRecord, Presence};
@@ -20,7 +20,7 @@ use std::net::SocketAddr;
 /// Where a token leads at some moment.
 #[derive(Debug, PartialEq)]
 enum Route {
-    To(Box<LeasedRoute>),
+    To(Box<RouteInfo>),
     /// The backend is not ready yet.
     Pending,
     /// And never will.
@@ -37,9 +37,9 @@ pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
 }
 
 /// Finds where a token leads, once its backend is ready or ending.
-pub async fn find(app: App, text: &str) -> Result<Result<Box<LeasedRoute>, NoRoute>, End> {
+pub async fn find(app: App, text: &str) -> Result<Result<Box<RouteInfo>, NoRoute>, End> {
     let secret = token_secret(&app).await?;
-    let Some(token) = token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
+    let Some(token) = connection_token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
     // Before the first read, so that no later change is missed.
     let mut subscription = app.wakeups.subscribe(Topic::Backend(token.backend_id().to_owned()));
     let mut point = app.read_when_possible().await.map_err(End::go_elsewhere)?;
@@ -59,14 +59,16 @@ pub async fn find(app: App, text: &str) -> Result<Result<Box<LeasedRoute>, NoRou
 
 fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) -> Result<Route, StateError> {
     let id = token.backend_id();
-    // Released controllers can give a token an index just below its backend's. Their tokens expire before an id is used again.
-    let has_long_tokens = view.format_level()? >= FORMAT_LEVEL_TENANTS;
+    // Controllers of level 1 can give a token an index just below its backend's. That is harmless if the id was generated.
+    let has_exact_indexes = view.format_level()? >= FORMAT_LEVEL_TENANTS;
     let backend = view.backend(id)?.filter(|backend| match token {
         Token::Static { .. } => {
-            backend.access.static_token.as_deref().is_some_and(|own| token::is_same(own, text))
+            backend.access.static_token.as_deref().is_some_and(|own| connection_token::is_same(own, text))
         }
         // An id can be used again. The fencing token is the log index at which this backend began.
-        Token::Issued(payload) => payload.issued_index >= backend.token || !has_long_tokens,
+        Token::Issued(payload) => {
+            payload.issued_index >= backend.token || !(has_exact_indexes || backend.id_supplied)
+        }
     });
     let Some(backend) = backend else {
         // Anyone can write what looks like a static token, and must not learn from it which backends exist.
@@ -100,14 +102,14 @@ fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) ->
     })
 }
 
-fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -> LeasedRoute {
+fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -> RouteInfo {
     let (secret_token, user, user_data) = match token {
         Token::Static { .. } => (String::new(), None, None),
         Token::Issued(payload) => {
             (payload.secret.clone(), payload.user.clone(), Some(Value::Object(payload.auth.clone())))
         }
     };
-    let info = RouteInfo {
+    RouteInfo {
         backend_id: id.to_owned(),
         address,
         secret_token,
@@ -115,14 +117,15 @@ fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -
         user,
         user_data,
         subdomain: backend.access.subdomain,
-    };
-    LeasedRoute { info, ttl_ms: backend.ttl_ms, exact_host: !backend.key.namespace.is_empty() }
+        ttl_ms: backend.ttl_ms,
+        exact_host: !backend.key.namespace.is_empty(),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::secrets::token::Payload;
+    use crate::secrets::connection_token::Payload;
     use crate::test_records;
     use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
     use holdfast_core::codec::encode;
@@ -186,19 +189,16 @@ mod tests {
 
     #[test]
     fn a_static_token_is_that_of_its_backend_and_has_no_user() {
-        let text = token::new_static("ba-1");
+        let text = connection_token::new_static("ba-1");
         let mut backend = ready();
         backend.access.static_token = Some(text.clone());
         let find = |backend: &BackendRecord, text: &str| {
-            let token = token::read(&[0; 32], text).unwrap();
+            let token = connection_token::read(&[0; 32], text).unwrap();
             look(&state(backend, NOW_MS + 1), NOW_MS, text, &token).unwrap()
         };
         let Route::To(route) = find(&backend, &text) else { panic!("no route") };
-        assert_eq!(
-            (route.info.secret_token.as_str(), route.info.user, route.info.user_data),
-            ("", None, None)
-        );
-        for (backend, text) in [(&backend, token::new_static("ba-1")), (&ready(), text)] {
+        assert_eq!((route.secret_token.as_str(), route.user, route.user_data), ("", None, None));
+        for (backend, text) in [(&backend, connection_token::new_static("ba-1")), (&ready(), text)] {
             assert_eq!(find(backend, &text), Route::Nowhere(NoRoute::Unknown));
         }
     }
@@ -250,9 +250,9 @@ mod tests {
     #[test]
     fn a_token_does_not_reach_a_later_backend_with_the_same_id() {
         let Token::Issued(payload) = issued() else { panic!("a static token") };
-        let issued_at = |issued_index, level: u32| {
+        let issued_at = |issued_index, level: u32, id_supplied| {
             let token = Token::Issued(Payload { issued_index, ..payload.clone() });
-            let mut view = state(&ready(), NOW_MS + 1);
+            let mut view = state(&BackendRecord { id_supplied, ..ready() }, NOW_MS + 1);
             view.0.commit(
                 [((Table::Meta, keys::FORMAT.to_vec()), Some(level.to_be_bytes().to_vec()))]
                     .into_iter()
@@ -260,9 +260,10 @@ mod tests {
             );
             look(&view, NOW_MS, "", &token).unwrap()
         };
-        assert_eq!(issued_at(ready().token - 1, 2), ENDED);
-        assert!(matches!(issued_at(ready().token, 2), Route::To(_)));
-        assert!(matches!(issued_at(ready().token - 1, 1), Route::To(_)), "a released controller's");
+        assert_eq!(issued_at(ready().token - 1, 2, false), ENDED);
+        assert_eq!(issued_at(ready().token - 1, 1, true), ENDED);
+        assert!(matches!(issued_at(ready().token, 2, true), Route::To(_)));
+        assert!(matches!(issued_at(ready().token - 1, 1, false), Route::To(_)), "a released controller's");
     }
 
     #[test]

@@ -7,25 +7,29 @@
 //!    `BackendEnding` and the route of a key URL, which is then looked up again.
 //! 2. Requests about the certificate are proposed and answered in their order.
 //! 3. Everything that waits is bounded. What does not fit is not answered, and the proxy asks again.
+//! 4. A backend of a departed drone has no route once this session knows of a newer one at its address.
 
+use super::addresses::Addresses;
 use super::certificates;
-use super::key_urls::{self, Found};
+use super::key_urls::{self, Found, Search};
 use super::routes;
 use crate::app::App;
-use crate::socket::End;
-use crate::socket::service::Service;
+use crate::websocket::End;
+use crate::websocket::service::Service;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use holdfast_api::BackendStatus;
 use holdfast_api::key_url::Question;
 use holdfast_api::proxy::{
-    CertManagerRequest, CertManagerResponse, MessageFromProxy, NoRoute, ROUTES_AWAITED_MAX, ToProxy,
+    CertManagerRequest, CertManagerResponse, MessageFromProxy, MessageToProxy, NoRoute, ROUTES_AWAITED_MAX,
 };
+use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_core::kv::StateError;
+use holdfast_core::limits::NAME_HELD_MS;
 use holdfast_core::records::BackendRecord;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::sync::broadcast::{self, error::RecvError};
 
 /// Tokens whose routes can be looked up at the same time. Only genuine ones of backends that are starting take long. With a lower
@@ -39,13 +43,18 @@ const UNKNOWN_KEEP_ALIVES_MAX: usize = 1024;
 const CERTIFICATE_REQUESTS_MAX: usize = 16;
 /// Most ended backends that are read in one go after this session has missed changes.
 const MISSED_MAX: usize = 4096;
+/// Shortest time between two warnings that requests are refused for want of a drone.
+const NO_DRONE_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct ProxySession {
     app: App,
     cluster: String,
     name: String,
-    /// Tokens that are looked up, with the number of their requests.
-    lookups: HashMap<String, usize>,
+    /// Whether the proxy is of version 0.3 or older, and so knows neither `KeyWaits` nor the newer reasons.
+    is_old: bool,
+    /// Tokens that are looked up.
+    lookups: HashMap<String, Lookup>,
+    no_drone_warned_at: Option<Instant>,
     /// Whether a lookup was refused, which is logged once.
     has_refused_lookup: bool,
     /// Whether the proxy has asked about a key URL, and so understands `BackendEnding`.
@@ -58,12 +67,19 @@ pub struct ProxySession {
     changed_backends: broadcast::Receiver<Option<Arc<str>>>,
     /// Cluster time up to which no change was missed.
     followed_until_ms: u64,
-    answers: VecDeque<ToProxy>,
+    addresses: Addresses,
+    answers: VecDeque<MessageToProxy>,
+}
+
+struct Lookup {
+    requests: usize,
+    /// What the proxy was last told that they wait for.
+    reason: Option<NoRoute>,
 }
 
 /// Work that has ended.
 enum Done {
-    Lookup { token: String, found: Found },
+    Lookup { token: String, found: Found, search: Search },
     KeepAlive { backend: String },
     Certificate(Option<CertManagerResponse>),
 }
@@ -88,11 +104,13 @@ fn life(backend: Option<&BackendRecord>) -> Life {
 }
 
 impl ProxySession {
-    pub fn new(app: App, cluster: String, name: String) -> Self {
+    pub fn new(app: App, cluster: String, name: String, is_old: bool) -> Self {
         Self {
             cluster,
             name,
+            is_old,
             lookups: HashMap::new(),
+            no_drone_warned_at: None,
             has_refused_lookup: false,
             serves_key_urls: false,
             unknown_keep_alives: 0,
@@ -101,6 +119,7 @@ impl ProxySession {
             in_flight: FuturesUnordered::new(),
             changed_backends: app.wakeups.changed_backends(),
             followed_until_ms: app.store.local().now_ms,
+            addresses: Addresses::default(),
             answers: VecDeque::new(),
             app,
         }
@@ -117,9 +136,33 @@ impl ProxySession {
         Ok(backend.is_none_or(|backend| backend.template.is_some() && backend.is_waited_for()))
     }
 
+    /// As [`Self::life`], and takes note of the backend's address (invariant 4). One that has lost it counts as ended.
+    fn life_at_address(&mut self, id: &str) -> Result<Life, StateError> {
+        let local = self.app.store.local();
+        let backend = local.view.backend(id)?;
+        // Another cluster may have a network of its own, with the same addresses.
+        let own = backend.as_ref().filter(|backend| backend.cluster == self.cluster);
+        if let Some(older) = own.and_then(|backend| self.addresses.record(id, backend)) {
+            // A drone that is present vouches for its backends, whatever another one reports.
+            let heard_at_ms = local.view.drone(older.drone_id)?.map_or(0, |drone| drone.heard_at_ms());
+            if self.app.closed_sessions.contains(older.drone_id)
+                || local.now_ms.saturating_sub(heard_at_ms) >= NAME_HELD_MS
+            {
+                if older.backend == id {
+                    return Ok(Life::Ended);
+                }
+                self.remove(older.backend);
+            }
+        }
+        Ok(life(backend.as_ref()))
+    }
+
     fn look_up(&mut self, token: String) {
-        if let Some(requests) = self.lookups.get_mut(&token) {
-            *requests = (*requests + 1).min(ANSWERS_PER_LOOKUP_MAX);
+        if let Some(lookup) = self.lookups.get_mut(&token) {
+            lookup.requests = (lookup.requests + 1).min(ANSWERS_PER_LOOKUP_MAX);
+            if let Some(reason) = lookup.reason {
+                self.tell_reason(&token, reason);
+            }
             return;
         }
         if self.lookups.len() >= LOOKUPS_MAX {
@@ -131,16 +174,29 @@ impl ProxySession {
             }
             return;
         }
-        self.lookups.insert(token.clone(), 1);
+        self.lookups.insert(token.clone(), Lookup { requests: 1, reason: None });
         self.serves_key_urls |= Question::parse(&token).is_some();
-        let app = self.app.clone();
+        self.resume(token, Search::default());
+    }
+
+    /// Works on a token that is in `lookups`.
+    fn resume(&mut self, token: String, mut search: Search) {
+        let (app, is_old) = (self.app.clone(), self.is_old);
         self.in_flight.push(Box::pin(async move {
             let found = match Question::parse(&token) {
-                Some(question) => key_urls::find(&app, question).await?,
+                Some(question) => key_urls::find(&app, question, &mut search, is_old).await?,
                 None => Found::Route(routes::find(app, &token).await?),
             };
-            Ok(Done::Lookup { token, found })
+            Ok(Done::Lookup { token, found, search })
         }));
+    }
+
+    /// Tells the proxy what the requests for a key URL wait for.
+    fn tell_reason(&mut self, token: &str, reason: NoRoute) {
+        if let Some(lookup) = self.lookups.get_mut(token).filter(|_| !self.is_old) {
+            lookup.reason = Some(reason);
+            self.answers.push_back(MessageToProxy::KeyWaits { token: token.to_owned(), reason });
+        }
     }
 
     fn keep_alive(&mut self, backend: String) -> Result<(), End> {
@@ -174,37 +230,59 @@ impl ProxySession {
     }
 
     fn remove(&mut self, backend: String) {
-        self.answers.push_back(ToProxy::BackendRemoved { backend });
+        self.answers.push_back(MessageToProxy::BackendRemoved { backend });
     }
 
     fn finish(&mut self, done: Done) -> Result<(), End> {
         match done {
-            Done::Lookup { token, found: Found::Valid { user, expires_in_ms } } => {
+            Done::Lookup { token, found: Found::Valid { user, expires_in_ms }, .. } => {
                 self.lookups.remove(&token);
-                self.answers.push_back(ToProxy::TokenValid { token, user, expires_in_ms });
+                self.answers.push_back(MessageToProxy::TokenValid { token, user, expires_in_ms });
             }
-            Done::Lookup { token, found: Found::Pending } => {
-                if self.lookups.remove(&token).is_some_and(|requests| requests > 1) {
-                    self.look_up(token);
+            Done::Lookup { token, found: Found::Pending, search } => {
+                if let Some(lookup) = self.lookups.remove(&token).filter(|lookup| lookup.requests > 1) {
+                    self.lookups.insert(token.clone(), Lookup { requests: 1, ..lookup });
+                    self.resume(token, search);
                 }
             }
-            Done::Lookup { token, found: Found::Route(Ok(route)) }
-                if Question::parse(&token).is_some() && self.is_ending(&route.info.backend_id)? =>
-            {
-                self.lookups.remove(&token);
-                self.look_up(token);
+            Done::Lookup { token, found: Found::Waits(reason), search } => {
+                self.tell_reason(&token, reason);
+                self.resume(token, search);
             }
-            Done::Lookup { token, found: Found::Route(mut route) } => {
+            Done::Lookup { token, found: Found::NoDrone { template, shortage }, search } => {
+                self.app.metrics.refused(ApiErrorKind::NoDroneAvailable);
+                if self.no_drone_warned_at.is_none_or(|at| at.elapsed() >= NO_DRONE_WARNING_INTERVAL) {
+                    self.no_drone_warned_at = Some(Instant::now());
+                    tracing::warn!(template, "no drone can take the key of a key URL: {shortage}");
+                }
+                if self.is_old {
+                    self.resume(token, search);
+                } else {
+                    self.finish(Done::Lookup { token, found: Found::Route(Err(NoRoute::NoDrone)), search })?;
+                }
+            }
+            Done::Lookup { token, found: Found::Route(Ok(route)), search }
+                if Question::parse(&token).is_some() && self.is_ending(&route.backend_id)? =>
+            {
+                self.resume(token, search);
+            }
+            Done::Lookup { token, found: Found::Route(mut route), .. } => {
                 // Invariant 1.
                 if let Ok(found) = &route
-                    && Question::parse(&token).is_none()
-                    && !matches!(self.life(&found.info.backend_id)?, Life::Lives { .. })
+                    && !matches!(self.life_at_address(&found.backend_id)?, Life::Lives { .. })
                 {
+                    if Question::parse(&token).is_some() {
+                        // The key gets another backend when it expires. The proxy asks again until then.
+                        self.tell_reason(&token, NoRoute::Ending);
+                        self.lookups.remove(&token);
+                        self.remove(found.backend_id.clone());
+                        return Ok(());
+                    }
                     route = Err(NoRoute::Ended);
                 }
-                let requests = self.lookups.remove(&token).unwrap_or(1);
+                let requests = self.lookups.remove(&token).map_or(1, |lookup| lookup.requests);
                 let reason = route.as_ref().err().copied();
-                let answer = ToProxy::RouteInfoResponse { token, route_info: route.ok(), reason };
+                let answer = MessageToProxy::RouteInfoResponse { token, route_info: route.ok(), reason };
                 self.answers.extend(std::iter::repeat_n(answer, requests));
             }
             Done::KeepAlive { backend } => {
@@ -216,7 +294,7 @@ impl ProxySession {
             }
             Done::Certificate(answer) => {
                 self.is_certificate_in_flight = false;
-                self.answers.extend(answer.map(ToProxy::CertManagerResponse));
+                self.answers.extend(answer.map(MessageToProxy::CertManagerResponse));
                 self.begin_certificate_request();
             }
         }
@@ -227,10 +305,11 @@ impl ProxySession {
         let now_ms = self.app.store.local().now_ms;
         match change {
             Ok(Some(backend)) => {
-                if self.life(&backend)? == Life::Ended {
+                if self.life_at_address(&backend)? == Life::Ended {
                     self.remove(backend.as_ref().to_owned());
                 } else if self.serves_key_urls && self.is_ending(&backend)? {
-                    self.answers.push_back(ToProxy::BackendEnding { backend: backend.as_ref().to_owned() });
+                    self.answers
+                        .push_back(MessageToProxy::BackendEnding { backend: backend.as_ref().to_owned() });
                 }
             }
             Ok(None) | Err(RecvError::Lagged(_)) => {
@@ -246,7 +325,7 @@ impl ProxySession {
 
 impl Service for ProxySession {
     type Request = MessageFromProxy;
-    type Answer = ToProxy;
+    type Answer = MessageToProxy;
 
     fn begin(&mut self, request: MessageFromProxy) -> Result<(), End> {
         match request {
@@ -262,7 +341,7 @@ impl Service for ProxySession {
         Ok(())
     }
 
-    async fn next(&mut self) -> Result<ToProxy, End> {
+    async fn next(&mut self) -> Result<MessageToProxy, End> {
         loop {
             if let Some(answer) = self.answers.pop_front() {
                 return Ok(answer);

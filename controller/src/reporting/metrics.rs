@@ -98,8 +98,13 @@ impl Metrics {
         let role = role.map_or("none", AccessRole::as_str);
         self.answers.get_or_create(&Answer { role, status: response.status().as_u16() }).inc();
         if let Some(kind) = response.extensions().get::<ApiErrorKind>() {
-            self.refusals.get_or_create(&[("code", code(*kind))]).inc();
+            self.refused(*kind);
         }
+    }
+
+    /// A request was refused, here or at a proxy's key URL.
+    pub fn refused(&self, kind: ApiErrorKind) {
+        self.refusals.get_or_create(&[("code", code(kind))]).inc();
     }
 
     /// A connect was answered. `spawned` says whether it started a backend, and is `None` if it was refused.

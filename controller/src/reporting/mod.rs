@@ -1,5 +1,6 @@
 //! What operators are shown: metrics, the audit log, and changes of leader.
 
 pub mod audit;
+pub mod health_cache;
 pub mod leader_changes;
 pub mod metrics;

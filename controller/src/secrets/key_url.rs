@@ -1,6 +1,6 @@
-//! Key URLs, which belong to a key and outlive its backends. Their tokens are sealed like [connection tokens](super::token).
+//! Key URLs, which belong to a key and outlive its backends. Their tokens are sealed like [connection tokens](super::connection_token).
 
-use super::token::{KEY_URL, NotIssued, seal, unseal};
+use super::connection_token::{KEY_URL, NotIssued, seal, unseal};
 use holdfast_api::KeyConfig;
 use holdfast_api::key_url::{PARAMETER, TOKEN_BYTES_MAX, host_name};
 use holdfast_core::command::Starter;

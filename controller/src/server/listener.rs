@@ -12,7 +12,7 @@
 //! - A connection keeps its place until its socket is closed, also after an upgrade.
 //! - With TLS a connection also waits during its handshake.
 
-use crate::server::client_socket::{EarlyBytes, Socket};
+use crate::server::client_stream::{EarlyBytes, Socket};
 use axum::Router;
 use axum::body::{Body, HttpBody};
 use axum::extract::ConnectInfo;

@@ -1,5 +1,5 @@
 //! Accepts and serves HTTP connections.
 
-pub mod client_socket;
+pub mod client_stream;
 pub mod listener;
 pub mod tls;

@@ -1,7 +1,7 @@
 //! The flags for TLS, of the HTTP API and between controllers, and how a connection to the API begins.
 
 use crate::secrets::ids;
-use crate::server::client_socket::Socket;
+use crate::server::client_stream::Socket;
 use clap::Args;
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};

@@ -3,7 +3,7 @@
 use super::actions::is_recorded;
 use super::drone::Drone;
 use crate::app::App;
-use crate::socket::End;
+use crate::websocket::End;
 use holdfast_core::command::FromDrone;
 use holdfast_core::limits::ACKS_PER_ENTRY_MAX;
 use holdfast_core::outcome::Outcome;

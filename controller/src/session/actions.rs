@@ -6,7 +6,7 @@
 
 use super::drone::Drone;
 use crate::limits::log_budget;
-use crate::socket::End;
+use crate::websocket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
@@ -14,8 +14,9 @@ use holdfast_api::{TerminationKind, TerminationReason};
 use holdfast_core::limits::ACTIONS_PER_READ_MAX;
 use holdfast_core::records::{PendingAction, SpawnTarget};
 use holdfast_core::view::DueAction;
+use holdfast_program::link::Lane;
 use holdfast_types::planted::{Bug, planted};
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashSet, VecDeque};
 use std::time::{Duration, Instant};
 
 /// After how long an unacknowledged action is sent again.
@@ -44,6 +45,8 @@ pub struct Actions {
     /// Backends that the drone has although they hold no key.
     unheld: VecDeque<String>,
     unheld_ended: u64,
+    /// Backends whose actions were still on their way at the previous round of repetitions.
+    were_underway: HashSet<String>,
 }
 
 impl Actions {
@@ -58,7 +61,7 @@ impl Actions {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
         self.has_more = due.len() >= room;
-        send(due, drone)
+        send(due, local.now_ms, drone)
     }
 
     /// Sends the new actions that found no room before.
@@ -69,13 +72,19 @@ impl Actions {
         Ok(())
     }
 
-    /// Sends unacknowledged actions again.
+    /// Sends unacknowledged actions again, except those that a slow link has not delivered yet, or only just.
     pub fn send_again(&mut self, drone: &mut Drone) -> Result<(), End> {
         let local = drone.app.store.local();
-        let due = self.tracker.again(Instant::now(), room(drone), |after, limit| {
+        let mut due = self.tracker.again(Instant::now(), room(drone), |after, limit| {
             local.view.due_actions(drone.id, &drone.session, after, local.now_ms, limit)
         })?;
-        send(due, drone)
+        let before =
+            std::mem::replace(&mut self.were_underway, drone.outbox.underway().map(str::to_owned).collect());
+        due.retain(|action| {
+            let backend = &action.record.backend_id;
+            !before.contains(backend) && !self.were_underway.contains(backend)
+        });
+        send(due, local.now_ms, drone)
     }
 
     /// Queues backends that the drone must end because they hold no key.
@@ -112,8 +121,23 @@ fn room(drone: &Drone) -> usize {
     if drone.outbox.is_busy() { 0 } else { PER_TURN_MAX }
 }
 
-fn send(due: Vec<DueAction>, drone: &mut Drone) -> Result<(), End> {
+/// Queues actions that are due at the cluster time `now_ms`.
+fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> {
     for action in due {
+        let (lane, deadline) = match &action.record.action {
+            PendingAction::Spawn { executable_json, heartbeat_at_ms, lease, .. } => {
+                let left_ms = lease.soft_terminate_ms.saturating_sub(now_ms.saturating_sub(*heartbeat_at_ms));
+                (
+                    Lane::of_size(executable_json.len()),
+                    Instant::now().checked_add(Duration::from_millis(left_ms)),
+                )
+            }
+            PendingAction::Terminate { .. } => (Lane::FIRST, None),
+        };
+        // A round of repetitions sends it. To wait for room instead would delay the smaller actions behind it.
+        if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
+            continue;
+        }
         match message(drone.id, action) {
             Ok(message) => {
                 if let Action::Spawn { executable, .. } = &message.action
@@ -123,7 +147,7 @@ fn send(due: Vec<DueAction>, drone: &mut Drone) -> Result<(), End> {
                     let backend = &message.backend_id;
                     tracing::info!(target: "holdfast::request", request_id, backend, "sending the spawn");
                 }
-                drone.send(&MessageToDrone::Action(message))?;
+                drone.send_in(lane, deadline, &MessageToDrone::Action(message))?;
             }
             Err(error) => tracing::error!(%error, "an executable in the state is not JSON"),
         }

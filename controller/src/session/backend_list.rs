@@ -1,21 +1,28 @@
 //! The drone's list of backends: it comes in pages, and takes effect after the last one (`holdfast_core::listing`).
+//!
+//! The drone gets no action until then. So the routed ports that it has asked for are sent before the first page is compared.
 
 use super::drone::Drone;
 use crate::app::App;
-use crate::socket::End;
-use holdfast_api::drone::{BackendsPage, MessageToDrone};
+use crate::drones::routed_ports::routed_ports;
+use crate::websocket::End;
+use futures::FutureExt;
+use holdfast_api::drone::{BackendsPage, MessageToDrone, RoutedPorts};
 use holdfast_api::limits::{BACKENDS_LISTED_MAX, BACKENDS_PER_PAGE_MAX};
 use holdfast_core::command::FromDrone;
 use holdfast_core::kv::StateError;
 use holdfast_core::listing::Listing;
 use holdfast_core::outcome::Outcome;
 use std::collections::VecDeque;
+use std::net::IpAddr;
 
 /// Pages that wait. Our drones send one at a time; one that does not wait for acknowledgements must fill its pages.
 const PAGES_QUEUED_MAX: usize = BACKENDS_LISTED_MAX / BACKENDS_PER_PAGE_MAX;
 
 #[derive(Default)]
 pub struct BackendList {
+    /// The address whose routed ports are still to be found.
+    asks_ports_at: Option<IpAddr>,
     pages: VecDeque<BackendsPage>,
     /// The earlier pages, compared with the state. While a page is in flight, its comparison has them.
     listing: Option<Listing>,
@@ -26,8 +33,10 @@ pub struct BackendList {
     is_in_effect: bool,
 }
 
-/// A page that was compared with the state.
+/// A step of the list that is done.
 pub enum Compared {
+    /// The ports that the drone has asked for.
+    Ports(RoutedPorts),
     /// More pages follow.
     Page(Box<Listing>),
     /// The whole list has taken effect. These listed backends hold no key.
@@ -35,6 +44,11 @@ pub enum Compared {
 }
 
 impl BackendList {
+    /// That of a drone which must send one.
+    pub fn awaited(asks_ports_at: Option<IpAddr>) -> Self {
+        Self { asks_ports_at, ..Self::default() }
+    }
+
     /// That of a resumed session or of a drone of Plane's, which send none.
     pub fn not_needed() -> Self {
         Self { has_last_page: true, is_in_effect: true, ..Self::default() }
@@ -72,9 +86,16 @@ impl BackendList {
         if self.is_in_flight {
             return None;
         }
-        let page = self.pages.pop_front()?;
+        let app = drone.app.clone();
+        let step = match self.asks_ports_at.take() {
+            Some(ip) => find_ports(app, ip).left_future(),
+            None => {
+                let page = self.pages.pop_front()?;
+                compare(app, drone.id, drone.session.clone(), self.listing.take(), page).right_future()
+            }
+        };
         self.is_in_flight = true;
-        Some(compare(drone.app.clone(), drone.id, drone.session.clone(), self.listing.take(), page))
+        Some(step)
     }
 
     /// Acknowledges the page. Returns the listed backends that hold no key, once the list has taken effect.
@@ -82,6 +103,10 @@ impl BackendList {
         self.is_in_flight = false;
         let mut unheld = Vec::new();
         match compared? {
+            Compared::Ports(ports) => {
+                drone.send(&MessageToDrone::RoutedPorts(ports))?;
+                return Ok(unheld);
+            }
             Compared::Page(listing) => self.listing = Some(*listing),
             Compared::All(not_held) => {
                 self.is_in_effect = true;
@@ -94,6 +119,16 @@ impl BackendList {
         drone.send(&MessageToDrone::AckBackends {})?;
         Ok(unheld)
     }
+}
+
+async fn find_ports(app: App, ip: IpAddr) -> Result<Compared, End> {
+    let turn = app.list_comparisons.clone().acquire_owned().await.map_err(End::go_elsewhere)?;
+    let local = app.store.local();
+    let found = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        routed_ports(&local.view, ip, local.now_ms)
+    });
+    Ok(Compared::Ports(found.await.map_err(|error| StateError::Read(format!("routed ports: {error}")))??))
 }
 
 /// Compares a page with the state here. After the last page it has the differences of the whole list recorded. A

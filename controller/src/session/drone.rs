@@ -1,13 +1,13 @@
 //! The drone at the other end of a session, and the messages to it.
 
+use super::drone_outbox::DroneOutbox;
 use crate::app::App;
-use crate::socket::End;
-use crate::socket::Outbox;
-use axum::extract::ws::Message;
+use crate::websocket::End;
 use holdfast_api::LeaseConfig;
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_core::outcome::Outcome;
+use holdfast_program::link::{Lane, Outgoing};
 use holdfast_raft_store::ProposeError;
 use std::time::Instant;
 
@@ -24,18 +24,38 @@ pub struct Drone {
     pub awaits_level: bool,
     /// The response to one request for renewals may come in several messages. Drones without `own_leases` may expect one.
     pub takes_parts: bool,
-    pub outbox: Outbox,
+    pub outbox: DroneOutbox,
 }
 
 impl Drone {
     pub fn send(&mut self, message: &MessageToDrone) -> Result<(), End> {
+        self.send_in(Lane::FIRST, None, message)
+    }
+
+    /// Sends a message that those in earlier lanes may overtake, and that is dropped if it is not sent by `deadline`.
+    pub fn send_in(
+        &mut self,
+        lane: Lane,
+        deadline: Option<Instant>,
+        message: &MessageToDrone,
+    ) -> Result<(), End> {
         match serde_json::to_string(message) {
             // The drone would close every session that sends it, and each next session would send it again.
             Ok(text) if text.len() > DRONE_MESSAGE_BYTES_MAX => {
                 tracing::error!(bytes = text.len(), "a message is too large for a drone and is not sent");
                 Ok(())
             }
-            Ok(text) => self.outbox.push(Message::Text(text.into()), Instant::now()),
+            Ok(text) => {
+                let backend = match message {
+                    MessageToDrone::RenewKeyResponse(_) | MessageToDrone::RenewKeysResponse(_) => {
+                        return self.outbox.push_urgent(text);
+                    }
+                    MessageToDrone::Action(action) => Some(action.backend_id.clone()),
+                    _ => None,
+                };
+                self.outbox.push(Outgoing { text, lane, backend, deadline });
+                Ok(())
+            }
             Err(error) => {
                 tracing::error!(%error, "a message can't be written as JSON and is not sent");
                 Ok(())

@@ -6,7 +6,7 @@
 use super::drone::Drone;
 use crate::app::App;
 use crate::proposals::batcher::within;
-use crate::socket::End;
+use crate::websocket::End;
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity, MessageToDrone};
 use holdfast_api::limits::ACTIVITIES_MAX;
 use holdfast_core::command::{ActivityReport, FromDrone};

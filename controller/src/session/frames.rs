@@ -1,6 +1,6 @@
 //! Reads and checks the text frames of a drone.
 
-use crate::socket::truncated;
+use crate::websocket::truncated;
 use holdfast_api::drone::{BackendActivity, BackendsPage, LogLines, MessageFromDrone};
 use holdfast_api::limits::{
     ACTIVITIES_MAX, BACKENDS_PER_PAGE_MAX, BODY_BYTES_MAX, LOGS_BYTES_MAX, RENEW_KEYS_MAX,
@@ -9,7 +9,7 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 10] = [
+const KINDS: [&str; 11] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
@@ -20,6 +20,7 @@ const KINDS: [&str; 10] = [
     "BackendActivity",
     "Backends",
     "Logs",
+    "Condition",
 ];
 /// Longest action id that can be acknowledged, in bytes. Ours are shorter.
 const ACTION_ID_BYTES_MAX: usize = 64;
@@ -75,6 +76,9 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
                     Err(format!("Logs has {bytes} bytes of output, at most {LOGS_BYTES_MAX} are allowed"))
                 }
             }
+        }
+        MessageFromDrone::Condition(condition) => {
+            super::condition::check(condition).map_err(|error| error.to_string())
         }
         MessageFromDrone::RenewKey(renew) => check_backend("RenewKey.backend", &renew.backend),
         MessageFromDrone::RenewKeys(renew) => {

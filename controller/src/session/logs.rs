@@ -1,10 +1,11 @@
 //! Output of backends, on its way from the drone to those who read it over HTTP.
 //!
-//! No reader delays the session: lines that a slow one has no room for are dropped, and a line says so.
+//! No reader delays the session: lines that a slow one has no room for are dropped, and a line says so. The output then ends with a
+//! problem.
 
 use super::drone::Drone;
 use crate::drones::live_sessions::LogsWanted;
-use crate::socket::End;
+use crate::websocket::End;
 use holdfast_api::drone::{LogLines, MessageToDrone, ReadLogs};
 use std::collections::BTreeMap;
 use tokio::sync::mpsc;
@@ -24,6 +25,8 @@ pub struct Logs {
 struct Reader {
     to: mpsc::Sender<LogLines>,
     has_skipped: bool,
+    /// Lines were dropped at any time.
+    has_gap: bool,
 }
 
 impl Logs {
@@ -32,7 +35,7 @@ impl Logs {
         let LogsWanted { backend, tail, follow, to } = wanted;
         self.last_id += 1;
         let id = self.last_id;
-        self.readers.insert(id, Reader { to, has_skipped: false });
+        self.readers.insert(id, Reader { to, has_skipped: false, has_gap: false });
         drone.send(&MessageToDrone::ReadLogs(ReadLogs { id, backend, tail, follow }))
     }
 
@@ -43,9 +46,12 @@ impl Logs {
         if reader.has_skipped {
             logs.lines.insert(0, SKIPPED.to_owned());
         }
+        if last && reader.has_gap {
+            logs.problem.get_or_insert_with(|| "lines were dropped from this output".to_owned());
+        }
         match reader.to.try_send(logs) {
             Ok(()) => reader.has_skipped = false,
-            Err(TrySendError::Full(_)) => reader.has_skipped = true,
+            Err(TrySendError::Full(_)) => (reader.has_skipped, reader.has_gap) = (true, true),
             // `tidy` tells the drone.
             Err(TrySendError::Closed(_)) => return,
         }
@@ -73,14 +79,19 @@ mod tests {
     #[test]
     fn a_slow_reader_misses_lines_and_is_told_so() {
         let (to, mut reader) = mpsc::channel(1);
-        let mut logs = Logs { last_id: 1, readers: BTreeMap::from([(1, Reader { to, has_skipped: false })]) };
+        let mut logs = Logs {
+            last_id: 1,
+            readers: BTreeMap::from([(1, Reader { to, has_skipped: false, has_gap: false })]),
+        };
         for line in ["one", "two", "three"] {
             logs.take(lines(1, line, false));
         }
         logs.take(lines(2, "of no reader", false));
         assert_eq!(reader.try_recv().unwrap().lines, ["one"]);
         logs.take(lines(1, "four", true));
-        assert_eq!(reader.try_recv().unwrap().lines, [SKIPPED, "four"]);
+        let last = reader.try_recv().unwrap();
+        assert_eq!(last.lines, [SKIPPED, "four"]);
+        assert!(last.problem.is_some());
         assert!(logs.readers.is_empty());
     }
 }

@@ -25,20 +25,23 @@
 //! 6. One of our drones gets no action before its list of backends has taken effect, unless it resumes
 //!    (`holdfast_core::listing`).
 //! 7. What a drone has sent before it closed its socket is recorded, and its next session at this controller waits for that.
+//! 8. The response to a renewal waits for at most one window of other messages, or for one message if the drone takes no parts.
 
 mod acknowledgements;
 mod actions;
 mod backend_list;
+mod condition;
 mod drone;
 mod drone_notices;
+mod drone_outbox;
 pub mod frames;
 mod logs;
 pub mod registration;
 mod renewals;
 mod reports;
+mod serve;
 #[expect(clippy::module_inception, reason = "the folder holds the parts of a session")]
 mod session;
-mod socket;
 
 /// What a session decides, for the simulation.
 #[doc(hidden)]
@@ -49,4 +52,4 @@ pub mod decisions {
 }
 
 pub use registration::Origin;
-pub use socket::serve;
+pub use serve::serve;

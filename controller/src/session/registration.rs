@@ -2,25 +2,28 @@
 //! its number.
 
 use super::backend_list::BackendList;
+use super::condition::{self, Condition};
 use super::drone::Drone;
+use super::drone_outbox::DroneOutbox;
 use super::session::{BEHIND_MAX, Session};
 use crate::app::App;
+use crate::drones::name_owner::{OWNED_ELSEWHERE, is_owned_elsewhere};
 use crate::secrets::ids;
-use crate::socket::End;
-use crate::socket::Outbox;
-use crate::socket::handshake::{self, TEXT_BYTES_MAX, check_version};
 use crate::wakeups::Topic;
+use crate::websocket::End;
+use crate::websocket::handshake::{self, TEXT_BYTES_MAX, check_version};
 use axum::extract::ws::{Message, WebSocket};
 use futures::stream::SplitStream;
 use futures::{Stream, StreamExt};
 use holdfast_api::FieldError;
-use holdfast_api::drone::{DroneHandshake, DroneHello};
+use holdfast_api::drone::DroneHandshake;
 use holdfast_api::names::{check_drone_name, check_text};
 use holdfast_api::offer::check_labels;
-use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT};
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::DroneRecord;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -39,6 +42,8 @@ pub struct Origin {
     pub only_name: Option<String>,
     /// IP address of the connection.
     pub address: String,
+    /// The address of its backends, if it asks which ports there are still routed to.
+    pub asks_ports_at: Option<IpAddr>,
 }
 
 pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
@@ -52,6 +57,7 @@ pub fn check(handshake: &DroneHandshake) -> Result<(), FieldError> {
         }
     }
     check_labels("labels", &handshake.offer.labels)?;
+    handshake.condition.iter().try_for_each(condition::check)?;
     match (&handshake.incarnation, &handshake.data_id) {
         (Some(_), None) => {
             Err(FieldError::new("data_id", "is missing: incarnation and data_id must be sent together"))
@@ -117,15 +123,22 @@ pub async fn register(
     stream: &mut SplitStream<WebSocket>,
     out: &mpsc::Sender<Message>,
 ) -> Result<(Session, Vec<Message>), End> {
-    let allowed = |DroneHello { handshake, .. }: &DroneHello| match &origin.only_name {
+    let allowed = |handshake: &DroneHandshake| match &origin.only_name {
         Some(only) if *only != handshake.name => {
             Err(FieldError::new("name", format!("must be {only:?}, for which the access token was issued")))
         }
         _ => check(handshake),
     };
-    let DroneHello { handshake, own_leases, backends_digest } =
-        handshake::receive(app, stream, allowed).await?;
-    let awaits_level = own_leases && app.store.local().view.format_level()? < FORMAT_LEVEL_OWN_LEASES;
+    let mut handshake: DroneHandshake = handshake::receive(app, stream, allowed).await?;
+    let (own_leases, parts) = (handshake.own_leases, handshake.parts);
+    let asks_ports_at = origin.asks_ports_at;
+    // A resumed session would get actions before the ports.
+    handshake.backends_digest = handshake.backends_digest.filter(|_| asks_ports_at.is_none());
+    let level = app.store.local().view.format_level()?;
+    let condition = Condition::new(handshake.condition.clone());
+    handshake.condition = handshake.condition.filter(|_| level >= FORMAT_LEVEL_PLACEMENT);
+    let awaits_level = own_leases && level < FORMAT_LEVEL_OWN_LEASES;
+    handshake.own_leases &= !awaits_level;
     // Otherwise the drone would learn it only after the registration's whole deadline.
     if app.proposals.proposer.behind_for() > BEHIND_MAX {
         return Err(End::go_elsewhere("this controller lags behind the cluster"));
@@ -146,15 +159,7 @@ pub async fn register(
         {
             app.sessions.end(&old.session.id).await;
         }
-        let (id, index) = propose(
-            app,
-            origin,
-            DroneHello { handshake, own_leases: own_leases && !awaits_level, backends_digest },
-            incarnation.clone(),
-            &session,
-            end,
-        )
-        .await?;
+        let (id, index) = propose(app, origin, handshake, incarnation.clone(), &session, end).await?;
         // Invariant 1 of the session.
         app.store.wait_applied(index, remaining(end)).await.map_err(End::go_elsewhere)?;
         Ok(id)
@@ -167,7 +172,8 @@ pub async fn register(
     let subscription = app.wakeups.subscribe(Topic::Drone(id));
     let record = app.store.local().view.drone(id)?;
     let resumed = !is_plane && record.is_some_and(|it| it.session.id == session && it.session.is_listed);
-    let list = if is_plane || resumed { BackendList::not_needed() } else { BackendList::default() };
+    let list =
+        if is_plane || resumed { BackendList::not_needed() } else { BackendList::awaited(asks_ports_at) };
     out.try_send(handshake::answer(app, resumed)?).map_err(|_| End::Gone)?;
     tracing::info!(session, resumed, "drone session started");
     let clock = app.clocks.enter(&session, &name);
@@ -179,9 +185,9 @@ pub async fn register(
         lease,
         awaits_level,
         takes_parts: own_leases,
-        outbox: Outbox::new(out.clone()),
+        outbox: DroneOutbox::new(out.clone(), parts),
     };
-    Ok((Session::new(drone, live, subscription, clock, list), early))
+    Ok((Session::new(drone, live, subscription, clock, list, condition), early))
 }
 
 /// Registers the session before `end`. Returns the drone's number and the entry's log index.
@@ -193,7 +199,7 @@ pub async fn register(
 async fn propose(
     app: &App,
     origin: Origin,
-    DroneHello { handshake, own_leases, backends_digest }: DroneHello,
+    handshake: DroneHandshake,
     incarnation: String,
     session: &str,
     end: Instant,
@@ -211,16 +217,26 @@ async fn propose(
         offer: handshake.offer,
         version: handshake.version.version,
         git_hash: handshake.version.git_hash,
+        own_leases: handshake.own_leases,
+        digest: handshake.backends_digest.filter(|_| handshake.own_leases),
+        condition: handshake.condition.unwrap_or_default(),
     };
     // Never repeated: a late copy would make this session the newest again after a later process has registered. Its late
     // reports would then count, and could free the key of a backend that the later process runs.
-    let command = |register| Command::register(register, own_leases, backends_digest);
-    let propose = |register| app.proposals.proposer.propose(command(register), None, remaining(end));
-    // No read comes first. Between distant controllers the drone would not wait for both.
+    let propose =
+        |register| app.proposals.proposer.propose(Command::RegisterDrone(register), None, remaining(end));
+    let check_owner = |register: &RegisterDrone| match is_owned_elsewhere(&app.store.local().view, register)?
+    {
+        true => Err(End::name_taken(OWNED_ELSEWHERE)),
+        false => Ok(()),
+    };
+    // No linearizable read comes first. Between distant controllers the drone would not wait for both.
+    check_owner(&register)?;
     let mut answer = propose(register.clone()).await.map_err(End::go_elsewhere)?;
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
         // With an older record this controller could take a live drone's name.
         app.store.wait_applied(answer.index, remaining(end)).await.map_err(End::go_elsewhere)?;
+        check_owner(&register)?;
         let (id, old) = app.store.local().view.drone_by_name(&register.cluster, &register.name)?.unzip();
         register.take_over = match (earlier(old.as_ref(), &register.incarnation, app.store.id()), &old) {
             (_, None) => false,
@@ -313,6 +329,7 @@ mod tests {
             (json!({"version": {"version": "\n", "git_hash": ""}}), "version.version"),
             (json!({"version": 5}), "not a handshake"),
             (json!({"labels": {"": "x"}}), "labels"),
+            (json!({"condition": {"problem": "x".repeat(513)}}), "condition.problem"),
             (json!({"max_backends": -1}), "not a handshake"),
         ] {
             let reason = read(&text(change)).unwrap_err();

@@ -10,7 +10,7 @@ use super::drone::Drone;
 use crate::app::App;
 use crate::proposals::batcher::within;
 use crate::proposals::collector::ITEMS_PER_ENTRY;
-use crate::socket::End;
+use crate::websocket::End;
 use futures::future::join_all;
 use holdfast_api::LeaseConfig;
 use holdfast_api::drone::{
@@ -103,6 +103,11 @@ impl Renewals {
         }
     }
 
+    /// Whether no request waits for its response.
+    pub fn is_idle(&self) -> bool {
+        self.unanswered.is_empty()
+    }
+
     /// These requests are answered now or never.
     fn forget(&mut self, requests: &[Request]) {
         for key in keys(requests) {
@@ -115,7 +120,7 @@ impl Renewals {
 
     /// The next proposal, if one can begin now.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
-        if self.in_flight >= IN_FLIGHT_MAX || self.requests.is_empty() || drone.outbox.is_busy() {
+        if self.in_flight >= IN_FLIGHT_MAX || self.requests.is_empty() || drone.outbox.is_congested() {
             return None;
         }
         self.in_flight += 1;
@@ -145,6 +150,7 @@ impl Renewals {
             other => return drone.not_recorded("a renewal", other).map(|()| Vec::new()),
         };
         drone.app.metrics.renewed(&outcomes);
+        drone.outbox.release_large();
         let answers = answers(&proposed.requests, &outcomes, &drone.lease, Instant::now());
         for message in answers.messages {
             match message {

@@ -6,8 +6,8 @@
 use super::drone::Drone;
 use super::renewals::Answers;
 use crate::app::App;
-use crate::socket::End;
 use crate::wakeups::{Topic, Wakeups};
+use crate::websocket::End;
 use holdfast_api::drone::{BackendEvent, MessageToDrone};
 use holdfast_api::{BackendState, BackendStatus};
 use holdfast_core::command::{FromDrone, ReportStates, StateReport};

@@ -3,6 +3,7 @@
 use super::acknowledgements::{self, Acknowledgements};
 use super::actions::{self, Actions};
 use super::backend_list::{BackendList, Compared};
+use super::condition::{self, Condition};
 use super::drone::Drone;
 use super::drone_notices::{self, Notices};
 use super::frames::{self, Frame};
@@ -12,18 +13,21 @@ use super::reports::{self, Reports};
 use crate::drones::backend_usage::SessionUsage;
 use crate::drones::drone_clocks::DroneClock;
 use crate::drones::live_sessions::{Asked, LiveSession};
-use crate::socket::End;
-use crate::socket::{BUSY_MESSAGES, WAITING_MAX};
+use crate::server::client_stream::EarlyBytes;
 use crate::wakeups::Subscription;
+use crate::websocket::End;
+use crate::websocket::{BUSY_MESSAGES, WAITING_MAX};
 use axum::extract::ws::{Message, WebSocket};
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, SplitStream};
 use futures::{FutureExt, StreamExt};
 use holdfast_api::BackendStatus;
 use holdfast_api::drone::MessageFromDrone;
+use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
 use holdfast_core::command::HeartbeatItem;
 use holdfast_core::limits::{RENEWALS_PER_ENTRY_MAX, REPORTS_PER_ENTRY_MAX};
+use holdfast_program::link::Parts;
 use std::sync::LazyLock;
 use std::time::{Duration, Instant};
 use tokio::time::MissedTickBehavior;
@@ -36,10 +40,12 @@ const TICKS_PER_READ: u64 = 10;
 const TICK_GROUPS: u32 = 20;
 /// What the ticks of all sessions count from.
 static TICKS_FROM: LazyLock<Instant> = LazyLock::new(Instant::now);
-/// A drone that sends nothing for so long, not even the answer to a ping, is gone.
+/// A drone that sends no byte for so long, not even the answer to a ping, is gone.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 /// It must also be silent for so many ticks. After a stall of this controller, its frames may only be unread.
 const SILENT_TICKS_MIN: u32 = 4;
+/// A drone asks for the renewals that are due within so many ticks of a new session: the first at its start, and two more.
+const FIRST_RENEWAL_TICKS: u64 = 3;
 /// How long proposals may fail for want of a leader before the drone is sent to another controller. Each of them has
 /// looked for a leader for a while itself.
 const FAILING_MAX: Duration = Duration::from_secs(1);
@@ -73,12 +79,14 @@ pub struct Session {
     /// The drone has pinged since the last tick, and so has had a pong.
     has_pinged: bool,
     ticks: u64,
-    /// Ticks since the last frame.
+    /// Ticks since the last byte.
     silent_ticks: u32,
+    parts: Parts,
     renewals: Renewals,
     reports: Reports,
     acknowledgements: Acknowledgements,
     notices: Notices,
+    condition: Condition,
     list: BackendList,
     actions: Actions,
     logs: Logs,
@@ -92,6 +100,7 @@ enum Done {
     Reports(reports::Proposed),
     Acknowledgements(acknowledgements::Proposed),
     Notice(drone_notices::Proposed),
+    Condition(condition::Proposed),
     Page(Result<Compared, End>),
 }
 
@@ -109,6 +118,7 @@ impl Session {
         subscription: Subscription,
         clock: DroneClock,
         list: BackendList,
+        condition: Condition,
     ) -> Self {
         Self {
             usage: drone.app.usage.enter(&drone.session),
@@ -120,10 +130,12 @@ impl Session {
             has_pinged: false,
             ticks: 0,
             silent_ticks: 0,
+            parts: Parts::new(BODY_BYTES_MAX),
             renewals: Renewals::default(),
             reports: Reports::default(),
             acknowledgements: Acknowledgements::default(),
             notices: Notices::default(),
+            condition,
             list,
             actions: Actions::default(),
             logs: Logs::default(),
@@ -132,8 +144,13 @@ impl Session {
     }
 
     /// Runs until the session ends. `early` are frames that came before it began.
-    pub async fn run(mut self, early: Vec<Message>, stream: &mut SplitStream<WebSocket>) -> End {
-        let end = self.converse(early, stream).await;
+    pub async fn run(
+        mut self,
+        early: Vec<Message>,
+        stream: &mut SplitStream<WebSocket>,
+        bytes: &EarlyBytes,
+    ) -> End {
+        let end = self.converse(early, stream, bytes).await;
         if end == End::Gone {
             tokio::spawn(acknowledgements::closed(&self.drone));
         }
@@ -166,7 +183,12 @@ impl Session {
         }
     }
 
-    async fn converse(&mut self, early: Vec<Message>, stream: &mut SplitStream<WebSocket>) -> End {
+    async fn converse(
+        &mut self,
+        early: Vec<Message>,
+        stream: &mut SplitStream<WebSocket>,
+        bytes: &EarlyBytes,
+    ) -> End {
         for frame in early {
             if let Err(end) = self.frame(Some(Ok(frame))) {
                 return end;
@@ -187,13 +209,20 @@ impl Session {
                 () = self.subscription.changed() => self.actions.send_new(&mut self.drone),
                 asked = self.live.asked() => match asked {
                     Asked::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
-                    Asked::Ping => self.ping(),
+                    Asked::Ping => {
+                        self.ping();
+                        Ok(())
+                    }
                     Asked::End => Err(End::replaced()),
                 },
-                _ = tick.tick() => self.tick(),
-                room = self.drone.outbox.room(), if !self.drone.outbox.is_empty() => {
-                    room.and_then(|()| self.drone.outbox.flush(Instant::now()))
+                _ = tick.tick() => {
+                    // Bytes have arrived, but no whole frame.
+                    if bytes.take_has_read() && self.silent_ticks > 0 {
+                        self.hear();
+                    }
+                    self.tick()
                 }
+                room = self.drone.outbox.room() => room,
             };
             if let Err(end) = turn.and_then(|()| self.advance()) {
                 return end;
@@ -218,24 +247,38 @@ impl Session {
     fn frame(&mut self, frame: Option<Result<Message, axum::Error>>) -> Result<(), End> {
         // Half a frame or a broken connection ends the session and nothing else.
         let Some(Ok(frame)) = frame else { return Err(End::Gone) };
-        self.live.hear();
-        self.silent_ticks = 0;
+        self.hear();
         match frame {
-            Message::Text(text) => match frames::read(&text) {
-                Frame::Message(message) => self.message(message),
-                Frame::Unknown(kind) => {
-                    tracing::warn!(kind, "a message of an unknown kind is ignored");
-                    Ok(())
-                }
-                Frame::Bad(reason) => Err(End::bad_message(reason)),
-            },
+            Message::Text(text) => self.text(&text),
+            Message::Binary(part) if self.drone.outbox.has_parts => {
+                self.parts.join(&part).map_err(End::bad_message)?.map_or(Ok(()), |text| self.text(&text))
+            }
             Message::Binary(_) => Err(End::bad_message("binary frames are not supported")),
             Message::Ping(_) => {
                 self.has_pinged = true;
                 Ok(())
             }
-            Message::Pong(_) => Ok(()),
+            Message::Pong(payload) => {
+                self.drone.outbox.pong(&payload);
+                Ok(())
+            }
             Message::Close(_) => Err(End::Gone),
+        }
+    }
+
+    fn hear(&mut self) {
+        self.live.hear();
+        self.silent_ticks = 0;
+    }
+
+    fn text(&mut self, text: &str) -> Result<(), End> {
+        match frames::read(text) {
+            Frame::Message(message) => self.message(message),
+            Frame::Unknown(kind) => {
+                tracing::warn!(kind, "a message of an unknown kind is ignored");
+                Ok(())
+            }
+            Frame::Bad(reason) => Err(End::bad_message(reason)),
         }
     }
 
@@ -254,6 +297,8 @@ impl Session {
                 self.drone.app.proposals.heartbeat(item, is_first, &self.drone.lease);
             }
             MessageFromDrone::RenewKey(renew) => self.renewals.push(renewals::Request::single(renew, heard)),
+            // It was sent before the drone had the previous response, so it is nearly always a repetition.
+            MessageFromDrone::RenewKeys(_) if self.drone.outbox.is_jammed() => {}
             MessageFromDrone::RenewKeys(renew) => self.renewals.push(renewals::Request::batch(renew, heard)),
             MessageFromDrone::BackendEvent(event) => {
                 if event.state.status() == BackendStatus::Terminated {
@@ -264,6 +309,7 @@ impl Session {
             MessageFromDrone::AckAction { action_id } => self.acknowledgements.push(action_id),
             MessageFromDrone::BackendMetrics(metrics) => self.usage.record(metrics),
             MessageFromDrone::Logs(logs) => self.logs.take(logs),
+            MessageFromDrone::Condition(condition) => self.condition.set(condition),
             MessageFromDrone::Draining {} => self.notices.stopping(),
             MessageFromDrone::BackendActivity(activity) => self.notices.activity(activity),
             MessageFromDrone::Backends(page) => return self.list.push(page),
@@ -275,10 +321,11 @@ impl Session {
     fn advance(&mut self) -> Result<(), End> {
         loop {
             self.begin()?;
-            let was_busy = self.drone.outbox.is_busy();
-            self.drone.outbox.flush(Instant::now())?;
+            let limits = |drone: &Drone| (drone.outbox.is_busy(), drone.outbox.is_congested());
+            let before = limits(&self.drone);
+            self.drone.outbox.flush()?;
             // What had to wait for the outbox can begin now. Nothing else might wake this session for it.
-            if !was_busy || self.drone.outbox.is_busy() {
+            if limits(&self.drone) == before {
                 return Ok(());
             }
         }
@@ -289,6 +336,9 @@ impl Session {
             self.in_flight.push(renewals.map(Done::Renewals).boxed());
         }
         self.begin_records()?;
+        if let Some(condition) = self.condition.next(&self.drone)? {
+            self.in_flight.push(condition.map(Done::Condition).boxed());
+        }
         if let Some(page) = self.list.next(&self.drone) {
             self.in_flight.push(page.map(Done::Page).boxed());
         }
@@ -319,6 +369,7 @@ impl Session {
             Done::Reports(proposed) => self.reports.finish(proposed, drone)?,
             Done::Acknowledgements(proposed) => return self.acknowledgements.finish(proposed, drone),
             Done::Notice(proposed) => return self.notices.finish(proposed, drone),
+            Done::Condition(proposed) => return self.condition.finish(proposed, drone),
             Done::Page(compared) => {
                 let unheld = self.list.finish(compared, drone)?;
                 if self.list.is_in_effect() {
@@ -331,12 +382,11 @@ impl Session {
         Ok(())
     }
 
-    fn ping(&mut self) -> Result<(), End> {
+    fn ping(&mut self) {
         // While many messages wait, a ping would only wait behind them.
-        if self.drone.outbox.is_busy() {
-            return Ok(());
+        if !self.drone.outbox.is_congested() {
+            self.drone.outbox.ping();
         }
-        self.drone.outbox.push(Message::Ping(Vec::new().into()), Instant::now())
     }
 
     fn tick(&mut self) -> Result<(), End> {
@@ -357,18 +407,20 @@ impl Session {
         if self.drone.awaits_level && app.store.local().view.format_level()? >= FORMAT_LEVEL_OWN_LEASES {
             return Err(End::go_elsewhere("the format level was raised: register again"));
         }
-        if self.drone.outbox.is_stalled(Instant::now()) {
-            tracing::warn!("the drone takes nothing of what is sent to it");
-            return Err(End::Gone);
-        }
+        self.drone.outbox.check_progress()?;
         if !std::mem::take(&mut self.has_pinged) {
-            self.ping()?;
+            self.ping();
         }
         self.logs.tidy(&mut self.drone)?;
-        if self.ticks.is_multiple_of(TICKS_PER_READ) {
+        let reads = self.ticks.is_multiple_of(TICKS_PER_READ);
+        self.condition.tick(reads);
+        if reads {
             self.actions.send_new(&mut self.drone)?;
         }
         self.ticks += 1;
+        if self.ticks >= FIRST_RENEWAL_TICKS && self.renewals.is_idle() {
+            self.drone.outbox.release_large();
+        }
         self.actions.send_again(&mut self.drone)
     }
 }

@@ -2,8 +2,7 @@
 
 use crate::server::tls::{Tls, TlsFlags};
 use crate::settings::expected::{Expected, Members};
-use clap::builder::BoolishValueParser;
-use clap::{ArgAction, Parser, ValueEnum};
+use clap::{Parser, ValueEnum};
 use holdfast_api::address::{advertised_url, check_host_port};
 use holdfast_api::key_url::check_key_domain;
 use holdfast_api::names::check_cluster;
@@ -67,7 +66,7 @@ pub struct Flags {
     #[arg(long, value_name = "ID=HOST:PORT,...", value_parser = Members::parse)]
     initial_cluster: Option<Members>,
     /// Lease durations for --initial-cluster; the controller refuses a cluster that was formed with different ones
-    #[arg(long, value_name = LeaseConfig::OMITTED.to_string())]
+    #[arg(long, value_name = LeaseConfig::OMITTED.to_string(), value_parser = holdfast_program::settings::lease)]
     lease: Option<LeaseConfig>,
     /// Controllers of a running cluster to join, if this controller is not a member of a cluster yet
     #[arg(
@@ -77,10 +76,6 @@ pub struct Flags {
         value_parser = |url: &str| ControllerUrl::parse("join", url)
     )]
     join: Vec<ControllerUrl>,
-    #[command(flatten, next_help_heading = "Options for --join")]
-    join_access: ControllerAccess,
-    #[command(flatten, next_help_heading = "Options for TLS")]
-    tls: TlsFlags,
     /// Cluster for requests whose spawn_config does not specify one
     #[arg(long, value_name = "HOST:PORT", value_parser = checked("default-cluster", check_cluster))]
     default_cluster: Option<String>,
@@ -98,16 +93,7 @@ pub struct Flags {
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
     /// Require an access token for /metrics too
-    #[arg(
-        long,
-        value_name = "BOOL",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_possible_values = true,
-        value_parser = BoolishValueParser::new()
-    )]
+    #[arg(long, value_name = "BOOL")]
     protect_metrics: bool,
     /// Append a line of JSON to this file for each administrative action; by default they go to the regular log
     #[arg(long, value_name = "FILE")]
@@ -122,16 +108,7 @@ pub struct Flags {
     connects_per_client: usize,
     /// Serve without authentication even though other machines can reach --listen: anyone there can then run commands on all
     /// drones
-    #[arg(
-        long,
-        value_name = "BOOL",
-        action = ArgAction::Set,
-        num_args = 0..=1,
-        default_missing_value = "true",
-        default_value = "false",
-        hide_possible_values = true,
-        value_parser = BoolishValueParser::new()
-    )]
+    #[arg(long, value_name = "BOOL")]
     insecure: bool,
     /// Origins whose web pages may use /ctrl, and additional names of this controller [always: --advertise-url]
     #[arg(long, value_name = "URL,...", value_delimiter = ',', value_parser = origin_url)]
@@ -186,6 +163,11 @@ pub struct Flags {
     /// Log format: text, or one JSON object per line
     #[arg(long, value_name = "text|json", default_value_t)]
     pub log_format: Format,
+    // Last, because a heading applies to all flags that follow.
+    #[command(flatten, next_help_heading = "Options for --join")]
+    join_access: ControllerAccess,
+    #[command(flatten, next_help_heading = "Options for TLS")]
+    tls: TlsFlags,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -441,6 +423,17 @@ fn state_memory(text: &str) -> Result<StateMemory, FieldError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_tls_flags_are_listed_under_their_heading() {
+        let command = holdfast_program::settings::command::<Flags>(CONFIG_VARIABLE);
+        let under_tls =
+            command.get_arguments().filter(|arg| arg.get_help_heading() == Some("Options for TLS"));
+        let mut flags: Vec<_> = under_tls.filter_map(clap::Arg::get_long).collect();
+        assert!(flags.contains(&"tls-cert"));
+        flags.retain(|flag| !flag.contains("tls") && !flag.ends_with("-ca"));
+        assert_eq!(flags, [""; 0]);
+    }
 
     const COMPLETE: [&str; 4] =
         ["holdfast-controller", "--data-dir=/d", "--listen=127.0.0.1:7101", "--peer-listen=127.0.0.1:7201"];

@@ -108,7 +108,7 @@ class KeyDetails {
       return inMs > 0 ? `in ${duration(inMs)}` : inMs > -2 * SECOND ? "now" : `${duration(-inMs)} ago`;
     });
     this.facts.element.hidden = false;
-    const heldMs = data.clusterTime() - key.acquired_at;
+    const heldMs = data.since(key.acquired_at);
     this.facts.set([
       ["Backend", key.backend && { href: backendLink(key.backend), text: key.backend }],
       ["Drone", clean(key.drone)],
@@ -187,7 +187,7 @@ class BackendDetails {
       headers,
     })) {
       const sinceMs = this.lastTime === undefined ? 0 : state.time - this.lastTime;
-      const passed = this.lastTime === undefined ? clockTime(data.clusterTime() - state.time) : `+${exactDuration(sinceMs)}`;
+      const passed = this.lastTime === undefined ? clockTime(data.since(state.time)) : `+${exactDuration(sinceMs)}`;
       [this.lastState, this.lastTime] = [id, state.time];
       const word = h("span");
       setState(word, toneOf(state.status), state.status);
@@ -241,7 +241,7 @@ class BackendDetails {
       ["Address", backend.address],
       ["Fencing token", backend.fencing_token],
       ["Memory", metrics && !isEnded(backend) ? `${bytes(metrics.mem_used)} of ${bytes(metrics.mem_limit)}` : ""],
-      ["Scheduled", `${ago(data.clusterTime() - backend.created_at)}, at ${clockTime(data.clusterTime() - backend.created_at)}`],
+      ["Scheduled", `${ago(data.since(backend.created_at))}, at ${clockTime(data.since(backend.created_at))}`],
     ]);
     this.actions.set(
       backend.status === "terminated"
@@ -287,6 +287,8 @@ class DroneDetails {
       ],
       ["Cluster", drone.cluster],
       ["Pool", clean(drone.pool)],
+      ["Declared memory", drone.memory_bytes ? `${bytes(drone.declared_memory_bytes)} of ${bytes(drone.memory_bytes)}` : ""],
+      ["Demoted for", clean(drone.demotions?.join(", "))],
       [
         "Labels",
         Object.entries(drone.labels ?? {})

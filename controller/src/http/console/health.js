@@ -1,60 +1,6 @@
-// Is it healthy? The same questions as `holdfast cluster status` asks, in the same order.
+// The overview: the controller's verdict on the cluster, and the members.
 
-/** A follower that lacks more log entries than this is worth a remark. */
-const LAG_MAX = 10000;
-/** A new leader needs a moment to hear of the others, in milliseconds. */
-const NEW_LEADER_MS = 3000;
-const DRONES_NAMED_MAX = 5;
-
-function differences({ state, index, values = [], differing = [] }) {
-  const each = values.map(({ member, value }) => `member ${member} has ${value}`).join(", ");
-  if (state === "split") {
-    return [
-      `The replicas differ at index ${index}, and no key can be acquired: ${each}. Decide with \`holdfast cluster accept-checksum ${index} CHECKSUM\``,
-    ];
-  }
-  if (state === "undecided") return [`The replicas differ at index ${index}, waiting for a majority: ${each}.`];
-  if (state === "minority") return [`The state of this controller is wrong at index ${index}: it is stopping.`];
-  return differing.length
-    ? [`The state of member ${differing.join(", ")} is wrong: remove it, empty its data directory, and add it.`]
-    : [];
-}
-
-/** What is wrong, and what to do about it; the worst first. */
-function problemsOf({ cluster, leaders, drones }) {
-  const problems = [];
-  const isSettled = (leaders?.changes[0]?.age_ms ?? Infinity) > NEW_LEADER_MS;
-  if (cluster.no_leader) {
-    problems.push(`There is no leader, so no key can be acquired or renewed: ${clean(cluster.no_leader.detail)}`);
-  } else if (!cluster.leader) {
-    problems.push(
-      "There is no leader, so no key can be acquired or renewed. An election takes a moment. If this persists, make sure that a majority of the controllers is running, and check their logs.",
-    );
-  }
-  problems.push(...differences(cluster.checksum_agreement));
-  for (const member of cluster.members) {
-    const { id } = member;
-    if (member.problem) problems.push(`Member ${id}: ${clean(member.problem)}`);
-    else if (member.answers === false && isSettled && cluster.leader && !cluster.no_leader) {
-      problems.push(`Member ${id} does not respond to the leader: start it, or replace it: \`holdfast cluster remove ${id}\``);
-    } else if (member.lag > LAG_MAX) {
-      problems.push(`Member ${id} is ${number(member.lag)} log entries behind: if this number does not fall, check its disk.`);
-    }
-  }
-  const silent = (drones?.rows ?? []).filter(
-    (drone) => !drone.ready && !drone.draining && !drone.lost && drone.backend_count > 0,
-  );
-  for (const drone of silent.slice(0, DRONES_NAMED_MAX)) {
-    const heard =
-      drone.last_heartbeat_age_ms === undefined
-        ? "was never heard from"
-        : `was last heard from ${duration(drone.last_heartbeat_age_ms)} ago`;
-    problems.push(
-      `Drone ${drone.name} has ${count(drone.backend_count, "backend")} and ${heard}: its keys are free when they expire. If its machine is dead, this frees them now: \`holdfast drones lost ${drone.name}\``,
-    );
-  }
-  return problems;
-}
+const findingInWords = ({ message, advice }) => sentence(clean(advice ? `${message}: ${advice}` : message));
 
 /** How long ago that was, in milliseconds. */
 const sinceChange = (change, leaders) => change.age_ms + performance.now() - leaders.seenAt;
@@ -146,11 +92,11 @@ class Overview {
   }
 
   draw() {
-    const { cluster } = data;
-    if (!cluster) return;
+    const { cluster, health } = data;
+    if (!cluster || !health) return;
     this.element.hidden = false;
-    const problems = problemsOf(data);
-    if (!cluster.leader || cluster.no_leader) setState(this.verdict, "bad", "Not serving");
+    const { problems, notes } = health;
+    if (problems.some(({ kind }) => kind === "no_leader")) setState(this.verdict, "bad", "Not serving");
     else if (problems.length)
       setState(
         this.verdict,
@@ -161,9 +107,11 @@ class Overview {
     setText(this.words, clusterInWords(data));
     setChildren(
       this.problems,
-      problems.map((problem, index) => {
+      [...problems, ...notes].map((finding, index) => {
         const item = this.problems.children[index] ?? h("li");
-        setProse(item, problem);
+        const isNote = index >= problems.length;
+        setClass(item, isNote ? "note" : "");
+        setProse(item, `${isNote ? "Note: " : ""}${findingInWords(finding)}`);
         return item;
       }),
     );

@@ -21,11 +21,19 @@ const data = {
   cluster: null,
   lease: null,
   leaders: null,
+  health: null,
   drones: null,
   ownId: null,
   heardAt: null,
   /** Whether the last poll has failed. */
   hasTrouble: false,
+  /** How far cluster time was behind the time of day, oldest first: GET /ctrl/cluster/clock. */
+  offsets: [],
+  /** Milliseconds since a cluster time, including the outages in which cluster time stood still. */
+  since(time) {
+    const offsetAt = (ms) => (this.offsets.findLast(({ from }) => from <= ms) ?? this.offsets[0])?.offset_ms ?? 0;
+    return this.clusterTime() - time + offsetAt(Infinity) - offsetAt(time);
+  },
   /** Cluster time now, in milliseconds. */
   clusterTime() {
     return this.cluster.cluster_time + performance.now() - this.cluster.seenAt;
@@ -106,7 +114,9 @@ async function loadCluster() {
 async function load() {
   const hasLeader = await loadCluster();
   if (route.view === "overview") data.leaders = { ...(await read("/ctrl/cluster/leaders")), seenAt: performance.now() };
+  if (route.view === "overview") data.health = await read("/ctrl/health");
   if (!hasLeader) throw new Refused(503, "NoLeader", "there is no leader");
+  data.offsets = (await read("/ctrl/cluster/clock")).offsets;
   if (details) {
     const of = details;
     setText(of.problem, "");
@@ -194,6 +204,7 @@ function signIn(message = "") {
   setToken("");
   // The next access token may see less.
   for (const [view] of VIEWS) data[view] = null;
+  data.health = null;
   data.heardAt = null;
   at("fresh").replaceChildren();
   at("who").replaceChildren();

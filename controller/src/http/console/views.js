@@ -63,7 +63,7 @@ function droneState(drone) {
   if (drone.lost) return ["bad", "lost"];
   if (drone.stopping) return ["late", "stopping"];
   if (drone.draining) return ["late", "draining"];
-  return drone.ready ? ["good", "ready"] : ["bad", "silent"];
+  return [{ ready: "good", full: "late", connecting: "late" }[drone.state] ?? "bad", drone.state];
 }
 
 function droneInWords(drone) {
@@ -73,6 +73,9 @@ function droneInWords(drone) {
     const leftMs = drone.drain_deadline === undefined ? null : drone.drain_deadline - data.clusterTime();
     return `It accepts no new backends.${leftMs === null ? "" : leftMs > 0 ? ` Its remaining backends will be terminated in ${duration(leftMs)}.` : " Its remaining backends were asked to terminate."}`;
   }
+  if (drone.state === "failing") return `${sentence(clean(drone.problem))} It gets backends only if no other drone can take them.`;
+  if (drone.state === "full") return "It has reached its --max-backends.";
+  if (drone.state === "connecting") return "It is connecting.";
   return drone.ready ? "It accepts backends." : "It has not been heard from recently, so it gets no backends.";
 }
 
@@ -360,8 +363,9 @@ const templateView = () =>
   });
 
 /** @type {(kept: object) => [tone: string, words: string]} */
-function keptState({ suspended, backend, template, held, starts_in_ms: waitMs }) {
+function keptState({ suspended, backend, template, held, reason, starts_in_ms: waitMs }) {
   if (suspended) return ["idle", "suspended"];
+  if (reason) return [backend ? "late" : "bad", clean(reason)];
   if (backend?.ending) return ["late", "terminating"];
   if (backend) return backend.template === template ? [toneOf(backend.status), backend.status] : ["late", "held by another backend"];
   if (held) return ["late", "held by a program"];

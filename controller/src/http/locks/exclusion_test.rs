@@ -103,6 +103,7 @@ impl Store {
             key_events_kept: 1,
             format_level: 2,
             admin_digest: None,
+            max_ttl_ms: None,
         };
         assert_eq!(self.apply(Command::FormCluster(form), None).outcome, Outcome::Formed(true));
         self

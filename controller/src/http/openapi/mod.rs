@@ -1,32 +1,33 @@
 //! GET `/ctrl/openapi.json`: the description of the HTTP API in OpenAPI 3.1.
 //!
-//! Schemas are derived from the types of `holdfast-api`, and roles are taken from the router's list of endpoints. The rest is in
-//! [`operations`]. `docs/reference/http.md` is made from the document, and `make test-openapi` compares a live cluster with it.
+//! Schemas are derived from the types of `holdfast-api`, and operations are described beside their handlers
+//! ([`super::operation`]). `docs/reference/http.md` is made from the document, and `make test-openapi` compares a live cluster with it.
 
-mod operation;
-mod operations;
-mod template_config;
-
+use super::endpoints::Users;
+use super::operation::{ACCESS_TOKEN, COMMON_REFUSALS, JSON, Operation, Route, object_with, refusal};
 use axum::Json;
-use holdfast_api::access_tokens::{AccessInfo, AccessTokenInfo, CreateAccessToken};
-use holdfast_api::http::{
-    BackendInfo, ConnectOptions, ConnectRequest, KeyInfo, ProcessExecutable, ReadyCheck, SpawnConfig,
-    SpawnOptions,
-};
+use holdfast_api::http::ReadyCheck;
 use holdfast_api::limits::BODY_BYTES_MAX;
-use holdfast_api::schemas::{ErrorJson, ProcessOptions};
-use holdfast_api::templates::{Restriction, StartedFrom};
-use operation::{COMMON_REFUSALS, refusal};
+use holdfast_api::schemas::{ErrorJson, words};
 use std::sync::LazyLock;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::AdditionalProperties;
 use utoipa::openapi::security::{Http, HttpAuthScheme, SecurityScheme};
-use utoipa::openapi::{Components, Info, OpenApi, Paths, RefOr, Schema, Tag};
+use utoipa::openapi::{Components, Info, OpenApi, Paths, Ref, RefOr, Schema, Tag};
 
-/// Name of the security scheme.
-const ACCESS_TOKEN: &str = "accessToken";
+/// Further names that schemas had in version 0.3. Generated clients may use them.
+const SCHEMA_ALIASES: [(&str, &str); 3] =
+    [("Connected", "ConnectResponse"), ("ClusterView", "ClusterInfo"), ("InitOptions", "InitCluster")];
 
-pub async fn openapi() -> Json<&'static OpenApi> {
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/openapi.json", "getOpenApi", "Get the OpenAPI document")
+            .answers_with(JSON, object_with("openapi", words(&["3.1.0"])), "An OpenAPI document.")
+            .serve(Users::All, openapi),
+    ]
+}
+
+async fn openapi() -> Json<&'static OpenApi> {
     static DOCUMENT: LazyLock<OpenApi> = LazyLock::new(document);
     Json(&DOCUMENT)
 }
@@ -46,20 +47,6 @@ fn introduction() -> String {
     )
 }
 
-/// Adds the fields of `More` to the schema of `Released`, beside whose fields they stand in JSON.
-fn extend<Released: ToSchema, More: ToSchema>(components: &mut Components) {
-    let mut named = Vec::new();
-    More::schemas(&mut named);
-    components.schemas.extend(named);
-    match (components.schemas.get_mut(Released::name().as_ref()), More::schema()) {
-        (Some(RefOr::T(Schema::Object(released))), RefOr::T(Schema::Object(more))) => {
-            released.properties.extend(more.properties)
-        }
-        (Some(RefOr::T(Schema::AllOf(released))), more) => released.items.push(more),
-        _ => {}
-    }
-}
-
 /// Serde reads a variant with data from an object with exactly one field, which the derived schema does not say.
 fn close_variants<Enum: ToSchema>(components: &mut Components) {
     let Some(RefOr::T(Schema::OneOf(variants))) = components.schemas.get_mut(Enum::name().as_ref()) else {
@@ -77,29 +64,22 @@ fn close_variants<Enum: ToSchema>(components: &mut Components) {
 fn document() -> OpenApi {
     let mut components = Components::new();
     components.add_security_scheme(ACCESS_TOKEN, SecurityScheme::Http(Http::new(HttpAuthScheme::Bearer)));
-    components.schemas.extend(operation::schemas_of::<ErrorJson>());
+    components.schemas.extend(super::operation::schemas_of::<ErrorJson>());
     for (status, name, about) in COMMON_REFUSALS {
         components.responses.insert(name.to_owned(), refusal(status, about).into());
     }
-    let (mut paths, mut tags, roles) = (Paths::new(), Vec::new(), super::endpoint_roles());
-    for (tag, operations) in operations::all() {
+    let (mut paths, mut tags) = (Paths::new(), Vec::new());
+    for (tag, routes) in super::sections() {
         tags.push(Tag::new(tag));
-        for operation in operations {
-            let own =
-                roles.iter().find(|(method, path, _)| (method, *path) == (&operation.method, operation.path));
-            operation.add_to(&mut paths, &mut components, tag, own.map(|(.., roles)| roles.as_slice()));
+        for route in routes {
+            route.describe(&mut paths, &mut components, tag);
         }
     }
-    extend::<SpawnConfig, SpawnOptions>(&mut components);
-    extend::<ProcessExecutable, ProcessOptions>(&mut components);
-    extend::<ConnectRequest, ConnectOptions>(&mut components);
-    extend::<KeyInfo, StartedFrom>(&mut components);
-    extend::<BackendInfo, StartedFrom>(&mut components);
-    extend::<AccessInfo, Restriction>(&mut components);
-    extend::<AccessTokenInfo, Restriction>(&mut components);
-    extend::<CreateAccessToken, Restriction>(&mut components);
+    for (alias, name) in SCHEMA_ALIASES {
+        components.schemas.insert(alias.to_owned(), Ref::from_schema_name(name).into());
+    }
     close_variants::<ReadyCheck>(&mut components);
-    template_config::describe_stored(&mut components);
+    super::template_schema::describe_stored(&mut components);
     let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);
     document.info.description = Some(introduction());
     document.components = Some(components);

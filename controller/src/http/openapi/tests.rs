@@ -1,7 +1,6 @@
 //! The document against the router and against `docs/`.
 
 use super::reference::{entries, items, operations, reference};
-use crate::http::{control, facing_the_internet, for_operators};
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone};
 use holdfast_api::proxy::{MessageFromDns, MessageFromProxy, MessageToDns, MessageToProxy};
 use serde::de::DeserializeOwned;
@@ -18,20 +17,8 @@ fn parameters<'a>(operation: &'a Value, place: &str) -> BTreeSet<&'a str> {
 }
 
 #[test]
-fn the_document_has_exactly_the_routes_with_their_parameters() {
-    let (document, (_, endpoints)) = (document(), control().into_parts());
-    let open =
-        facing_the_internet().into_iter().chain(for_operators()).map(|(path, _)| ("GET".to_owned(), path));
-    let routes = open.chain(endpoints.iter().map(|endpoint| (endpoint.method.to_string(), endpoint.path)));
-    let described: BTreeSet<_> = operations(&document).map(|(method, path, _)| (method, path)).collect();
-    assert_eq!(described, routes.collect(), "describe each route in operations.rs");
-
-    for endpoint in endpoints.iter() {
-        let operation = &document["paths"][endpoint.path][endpoint.method.as_str().to_lowercase()];
-        if let Some(known) = endpoint.parameters {
-            assert_eq!(parameters(operation, "query"), known.iter().copied().collect(), "{endpoint:?}");
-        }
-    }
+fn every_operation_has_its_own_id_its_path_parameters_and_a_success() {
+    let document = document();
     let mut ids = BTreeSet::new();
     for (method, path, operation) in operations(&document) {
         let in_path = path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));

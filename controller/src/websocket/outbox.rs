@@ -5,13 +5,12 @@
 //! ```
 //!
 //! One entry can bring thousands of answers at once, far more than the channel holds, and the other side is not to blame
-//! for that. So they wait here. The session ends only if the other side takes nothing for a while, or at the bound, which
-//! is never reached by a session that begins nothing new while its outbox [is busy](Outbox::is_busy).
+//! for that. So they wait here. The session ends at the bound, which is never reached by a session that begins nothing new
+//! while its outbox [is busy](Outbox::is_busy).
 
 use super::end::End;
 use axum::extract::ws::Message;
 use std::collections::VecDeque;
-use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
 /// Most messages that wait for the channel.
@@ -19,9 +18,7 @@ pub const WAITING_MAX: usize = 24 * 1024;
 /// While so many messages wait, the session begins nothing that brings more.
 pub const BUSY_MESSAGES: usize = 1024;
 /// While so many bytes wait, the session begins nothing that brings more.
-const BUSY_BYTES: usize = 8 * 1024 * 1024;
-/// Who takes nothing for so long, while something waits, is gone.
-const STALLED_MAX: Duration = Duration::from_secs(5);
+pub const BUSY_BYTES: usize = 8 * 1024 * 1024;
 
 /// Length of a frame's payload.
 fn bytes_of(message: &Message) -> usize {
@@ -37,23 +34,18 @@ pub struct Outbox {
     out: mpsc::Sender<Message>,
     waiting: VecDeque<Message>,
     waiting_bytes: usize,
-    /// When the writer last took something, or when something began to wait.
-    moved: Instant,
 }
 
 impl Outbox {
     pub fn new(out: mpsc::Sender<Message>) -> Self {
-        Self { out, waiting: VecDeque::new(), waiting_bytes: 0, moved: Instant::now() }
+        Self { out, waiting: VecDeque::new(), waiting_bytes: 0 }
     }
 
     /// Adds a message. The error is that too many wait.
-    pub fn push(&mut self, message: Message, now: Instant) -> Result<(), End> {
+    pub fn push(&mut self, message: Message) -> Result<(), End> {
         if self.waiting.len() >= WAITING_MAX {
             tracing::warn!(waiting = self.waiting.len(), "the other side takes less than it asks for");
             return Err(End::Gone);
-        }
-        if self.waiting.is_empty() {
-            self.moved = now;
         }
         self.waiting_bytes += bytes_of(&message);
         self.waiting.push_back(message);
@@ -62,7 +54,7 @@ impl Outbox {
 
     /// Moves messages to the channel as far as it has room. The error is that the writer has ended, and so the
     /// connection.
-    pub fn flush(&mut self, now: Instant) -> Result<(), End> {
+    pub fn flush(&mut self) -> Result<(), End> {
         while !self.waiting.is_empty() {
             let permit = match self.out.try_reserve() {
                 Ok(permit) => permit,
@@ -72,7 +64,6 @@ impl Outbox {
             if let Some(message) = self.waiting.pop_front() {
                 self.waiting_bytes -= bytes_of(&message);
                 permit.send(message);
-                self.moved = now;
             }
         }
         Ok(())
@@ -97,11 +88,6 @@ impl Outbox {
     pub fn is_busy(&self) -> bool {
         self.waiting.len() >= BUSY_MESSAGES || self.waiting_bytes >= BUSY_BYTES
     }
-
-    /// Whether something has waited for [`STALLED_MAX`] while the writer took nothing.
-    pub fn is_stalled(&self, now: Instant) -> bool {
-        !self.is_empty() && now.saturating_duration_since(self.moved) > STALLED_MAX
-    }
 }
 
 #[cfg(test)]
@@ -116,56 +102,38 @@ mod tests {
     async fn messages_wait_in_order_while_the_drone_takes_them() {
         let (out, mut queue) = mpsc::channel(8);
         let mut outbox = Outbox::new(out);
-        let now = Instant::now();
         for at in 0..WAITING_MAX {
-            outbox.push(text(at), now).unwrap();
+            outbox.push(text(at)).unwrap();
         }
         assert!(outbox.is_busy());
         for at in 0..WAITING_MAX {
             outbox.room().await.unwrap();
-            outbox.flush(now).unwrap();
+            outbox.flush().unwrap();
             assert_eq!(queue.recv().await, Some(text(at)));
         }
-        outbox.flush(now).unwrap();
+        outbox.flush().unwrap();
         assert!(outbox.is_empty() && !outbox.is_busy() && outbox.waiting_bytes == 0);
     }
 
     #[test]
-    fn only_the_bound_a_stall_or_the_writers_end_ends_a_session() {
-        let (out, mut queue) = mpsc::channel(1);
+    fn only_the_bound_or_the_writers_end_ends_a_session() {
+        let (out, queue) = mpsc::channel(1);
         let mut outbox = Outbox::new(out);
-        let start = Instant::now();
         for at in 0..WAITING_MAX {
-            outbox.push(text(at), start).unwrap();
+            outbox.push(text(at)).unwrap();
         }
-        assert_eq!(outbox.push(text(0), start), Err(End::Gone));
-        outbox.flush(start).unwrap();
-        outbox.flush(start).unwrap();
-        assert!(!outbox.is_stalled(start + STALLED_MAX));
-        assert!(outbox.is_stalled(start + STALLED_MAX + Duration::from_millis(1)));
-        // Slow, but not standing still.
-        assert!(queue.try_recv().is_ok());
-        outbox.flush(start + STALLED_MAX).unwrap();
-        assert!(!outbox.is_stalled(start + 2 * STALLED_MAX));
+        assert_eq!(outbox.push(text(0)), Err(End::Gone));
+        outbox.flush().unwrap();
+        outbox.flush().unwrap();
         drop(queue);
-        assert_eq!(outbox.flush(start), Err(End::Gone));
-    }
-
-    #[test]
-    fn an_outbox_that_was_empty_for_long_is_not_stalled() {
-        let (out, _queue) = mpsc::channel(1);
-        let mut outbox = Outbox::new(out);
-        let later = Instant::now() + 10 * STALLED_MAX;
-        assert!(!outbox.is_stalled(later));
-        outbox.push(text(1), later).unwrap();
-        assert!(!outbox.is_stalled(later + STALLED_MAX));
+        assert_eq!(outbox.flush(), Err(End::Gone));
     }
 
     #[test]
     fn a_few_large_messages_make_an_outbox_busy() {
         let (out, _queue) = mpsc::channel(1);
         let mut outbox = Outbox::new(out);
-        outbox.push(Message::Text("x".repeat(BUSY_BYTES).into()), Instant::now()).unwrap();
+        outbox.push(Message::Text("x".repeat(BUSY_BYTES).into())).unwrap();
         assert!(outbox.is_busy());
     }
 }

@@ -11,7 +11,7 @@ use tokio_util::task::TaskTracker;
 
 /// Messages on the way to the writer. More wait in the outbox.
 const OUT_QUEUE_MAX: usize = 128;
-/// How long one message may take to be sent before the other side counts as gone.
+/// How long what is queued may take to be sent when the connection is closed.
 const SEND_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the other side may take to answer a close.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -45,8 +45,6 @@ impl Connection {
             false
         };
         drop(out);
-        // The writer ends by itself: its queue is closed, and every send is bounded. But it is not waited for if the
-        // other side takes one message now and then.
         if tokio::time::timeout(SEND_TIMEOUT, &mut writer).await.is_err() {
             writer.abort();
         }
@@ -58,30 +56,29 @@ impl Connection {
     }
 }
 
-/// Sends the messages. Ends with their queue, after a close frame, or when the other side does not take a message in time.
+/// Sends the messages. Ends with their queue, after a close frame, or when the connection breaks.
+///
+/// A message may take any time on a slow link. The kernel breaks a connection on which no byte gets through
+/// ([`crate::server::listener`]).
 async fn write(mut sink: SplitSink<WebSocket, Message>, mut queue: mpsc::Receiver<Message>) {
     while let Some(message) = queue.recv().await {
         let mut next = Some(message);
         let mut closing = false;
-        // One flush for all that is queued. Each message has its own time-out, since many in a row may take long.
+        // One flush for all that is queued.
         while let Some(message) = next.take() {
             closing = matches!(message, Message::Close(_));
-            if !in_time(sink.feed(message)).await {
+            if sink.feed(message).await.is_err() {
                 return;
             }
             if !closing {
                 next = queue.try_recv().ok();
             }
         }
-        if !in_time(sink.flush()).await || closing {
+        if sink.flush().await.is_err() || closing {
             break;
         }
     }
-    in_time(sink.close()).await;
-}
-
-async fn in_time(sending: impl Future<Output = Result<(), axum::Error>>) -> bool {
-    matches!(tokio::time::timeout(SEND_TIMEOUT, sending).await, Ok(Ok(())))
+    let _ = tokio::time::timeout(SEND_TIMEOUT, sink.close()).await;
 }
 
 /// At most `bytes_max` bytes of `text`, cut between characters.

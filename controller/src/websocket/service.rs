@@ -56,10 +56,10 @@ pub async fn run<S: Service>(
             biased;
             () = app.stopping.cancelled() => return End::go_elsewhere("this controller is stopping"),
             _ = ping.tick() => {
-                if heard.elapsed() > SILENCE_MAX || outbox.is_stalled(Instant::now()) {
+                if heard.elapsed() > SILENCE_MAX {
                     return End::Gone;
                 }
-                outbox.push(Message::Ping(Vec::new().into()), Instant::now())
+                outbox.push(Message::Ping(Vec::new().into()))
             }
             room = outbox.room(), if !outbox.is_empty() => room,
             answer = service.next(), if may_begin => answer.and_then(|answer| send(&mut outbox, &answer)),
@@ -79,7 +79,7 @@ pub async fn run<S: Service>(
                 }
             }
         };
-        if let Err(end) = turn.and_then(|()| outbox.flush(Instant::now())) {
+        if let Err(end) = turn.and_then(|()| outbox.flush()) {
             return end;
         }
     }
@@ -87,7 +87,7 @@ pub async fn run<S: Service>(
 
 fn send(outbox: &mut Outbox, answer: &impl Serialize) -> Result<(), End> {
     let text = serde_json::to_string(answer).map_err(End::go_elsewhere)?;
-    outbox.push(Message::Text(text.into()), Instant::now())
+    outbox.push(Message::Text(text.into()))
 }
 
 /// Why a frame is no request.

@@ -1,7 +1,9 @@
 //! Access tokens: creating, listing and revoking them.
 
-use super::answers::{Page, scan};
-use super::args::{QueryArgs, Write, encode_cursor, parse_object};
+use super::answers::scan;
+use super::args::{QueryArgs, Write, encode_cursor};
+use super::endpoints::Users;
+use super::operation::{Operation, Route};
 use crate::app::App;
 use crate::error::Failure;
 use crate::secrets::access_secrets::digest;
@@ -9,34 +11,54 @@ use crate::secrets::ids;
 use crate::settings::config::Access;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
+use holdfast_api::access_tokens::{AccessTokenInfo, AccessTokenPage, CreateAccessToken, CreatedAccessToken};
 use holdfast_api::http::DrainResult;
 use holdfast_api::names::check_name;
-use holdfast_api::templates::{Extended, Restriction, TEMPLATES_PER_TOKEN_MAX};
+use holdfast_api::schemas::AccessTokenName;
+use holdfast_api::templates::TEMPLATES_PER_TOKEN_MAX;
 use holdfast_api::{AccessRole, ApiErrorKind};
 use holdfast_core::command::Command;
 use holdfast_core::outcome::Outcome;
 use holdfast_core::records::AccessTokenRecord;
-use serde_json::{Map, Value};
 use std::time::Duration;
+use utoipa::PartialSchema;
 
 /// How long this replica may take to apply a change that the leader has applied.
 const APPLY_DEADLINE: Duration = Duration::from_secs(5);
 
-type TokenRow = Extended<AccessTokenInfo, Restriction>;
-
-fn info(token: AccessTokenRecord, now_ms: u64) -> TokenRow {
-    let base = AccessTokenInfo {
+fn info(token: AccessTokenRecord, now_ms: u64) -> AccessTokenInfo {
+    AccessTokenInfo {
         name: token.name,
         grant: token.grant,
         created_at: token.created_at_ms,
         expires_in_ms: token.expires_at_ms.map(|at_ms| at_ms.saturating_sub(now_ms)),
-    };
-    Extended { base, more: Restriction { templates: token.templates } }
+        templates: token.templates,
+    }
 }
 
-/// GET `/ctrl/tokens?limit=&cursor=`, in the order of names.
-pub async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<Page<TokenRow>>, Failure> {
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/tokens", "listAccessTokens", "List the access tokens")
+            .paged()
+            .answers::<AccessTokenPage>("Sorted by name, without secrets.")
+            .serve(Users::Admins, list),
+        Operation::post("/ctrl/tokens", "createAccessToken", "Create an access token")
+            .about("A name that is in use is rejected with 400.")
+            .body::<CreateAccessToken>()
+            .answers::<CreatedAccessToken>("The new token. Its secret is returned only once.")
+            .refuses(409, "`ChangeUnsafe`: `templates` needs format level 2.")
+            .serve(Users::Admins, create),
+        Operation::delete("/ctrl/tokens", "revokeAccessToken", "Revoke an access token")
+            .required_query("name", AccessTokenName::schema(), "The token's name.")
+            .answers::<DrainResult>("The token is rejected from now on, and its sockets are closed.")
+            .refuses(404, "`NotFound`: there is no such token.")
+            .refuses(409, "`ChangeUnsafe`: no administrator would be left.")
+            .serve(Users::Admins, revoke),
+    ]
+}
+
+/// GET `/ctrl/tokens`, in the order of names.
+async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTokenPage>, Failure> {
     let (limit, cursor) = (query.limit()?, query.cursor()?);
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
@@ -47,8 +69,8 @@ pub async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<Page<
         let has_more = tokens.len() > limit;
         tokens.truncate(limit);
         let next_cursor = tokens.last().filter(|_| has_more).map(|last| encode_cursor(&last.name));
-        let rows = tokens.into_iter().map(|token| info(token, point.now_ms)).collect();
-        Ok(Page { name: "tokens", rows, index: None, next_cursor })
+        let tokens = tokens.into_iter().map(|token| info(token, point.now_ms)).collect();
+        Ok(AccessTokenPage { tokens, next_cursor })
     });
     Ok(Json(page.await?))
 }
@@ -70,33 +92,24 @@ async fn change(app: &App, command: Command) -> Result<u64, Failure> {
 
 /// POST `/ctrl/tokens`. An `Idempotency-Key` does not count: the secret is not kept, so it can't be shown again. A repeated
 /// request is refused, since the name is in use.
-pub async fn create(
-    State(app): State<App>,
-    write: Write,
-) -> Result<Json<Extended<CreatedAccessToken, Restriction>>, Failure> {
-    // The released type refuses every field that it lacks.
-    let mut fields: Map<String, Value> = write.json()?;
-    let request: CreateAccessToken = match fields.remove("templates") {
-        Some(_) => parse_object(Value::Object(fields).to_string().as_bytes())?,
-        None => write.json()?,
-    };
+async fn create(State(app): State<App>, write: Write) -> Result<Json<CreatedAccessToken>, Failure> {
+    let request: CreateAccessToken = write.json()?;
     request.check()?;
-    let more: Restriction = write.json()?;
     let (secret, grant) = (ids::access_secret(), request.grant());
-    let CreateAccessToken { name, expires_in_ms, .. } = request;
-    let command = {
-        let (digest, name, grant) = (digest(&secret), name.clone(), grant.clone());
-        match more.templates.clone() {
-            None => Command::CreateAccessToken { digest, name, grant, expires_in_ms },
-            Some(templates) => {
-                check_templates(&app, grant.role, &templates)?;
-                Command::CreateRestrictedToken { digest, name, grant, expires_in_ms, templates }
-            }
-        }
+    let CreateAccessToken { name, expires_in_ms, templates, .. } = request;
+    if let Some(templates) = &templates {
+        check_templates(&app, grant.role, templates)?;
+    }
+    let command = Command::CreateAccessToken {
+        digest: digest(&secret),
+        name: name.clone(),
+        grant: grant.clone(),
+        expires_in_ms,
+        templates: templates.clone(),
     };
     let created_at = change(&app, command).await?;
-    let token = AccessTokenInfo { name, grant, created_at, expires_in_ms };
-    Ok(Json(Extended { base: CreatedAccessToken { secret, token }, more }))
+    let token = AccessTokenInfo { name, grant, created_at, expires_in_ms, templates };
+    Ok(Json(CreatedAccessToken { secret, token }))
 }
 
 fn check_templates(app: &App, role: AccessRole, templates: &[String]) -> Result<(), Failure> {
@@ -112,8 +125,7 @@ fn check_templates(app: &App, role: AccessRole, templates: &[String]) -> Result<
     Err(Failure::invalid("templates", problem))
 }
 
-/// DELETE `/ctrl/tokens?name=`.
-pub async fn revoke(
+async fn revoke(
     State(app): State<App>,
     query: QueryArgs,
     write: Write,

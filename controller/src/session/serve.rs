@@ -2,8 +2,8 @@
 
 use super::registration::{Origin, register};
 use crate::app::App;
-use crate::server::client_socket::EarlyBytes;
-use crate::socket::Connection;
+use crate::server::client_stream::EarlyBytes;
+use crate::websocket::Connection;
 use axum::extract::ws::WebSocket;
 use std::sync::Arc;
 use tracing::Instrument;
@@ -23,7 +23,7 @@ async fn serve_drone(app: App, origin: Origin, early_bytes: Arc<EarlyBytes>, soc
     let end = match register(&app, origin, &mut connection.stream, &connection.out).await {
         Ok((session, early)) => {
             early_bytes.limit(None);
-            session.run(early, &mut connection.stream).await
+            session.run(early, &mut connection.stream, &early_bytes).await
         }
         Err(end) => end,
     };

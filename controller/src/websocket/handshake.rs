@@ -6,7 +6,7 @@ use axum::extract::ws::{Message, WebSocket};
 use futures::StreamExt;
 use futures::stream::SplitStream;
 use holdfast_api::FieldError;
-use holdfast_api::drone::{ControllerHandshake, ControllerHello, VersionInfo};
+use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::names::check_text;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
@@ -65,14 +65,16 @@ pub fn check_version(version: &VersionInfo) -> Result<(), FieldError> {
 /// The controller's handshake.
 pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
     let cluster = app.store.local().view.cluster()?;
-    let handshake = ControllerHandshake {
+    let answer = ControllerHandshake {
         version: VersionInfo::current(),
         name: App::controller_name(app.store.id()),
         cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
         lease: cluster.as_ref().map(|cluster| cluster.lease),
+        max_ttl_ms: cluster.and_then(|cluster| cluster.max_ttl_ms),
+        resumed,
+        parts: true,
+        conditions: true,
     };
-    let answer =
-        ControllerHello { handshake, max_ttl_ms: cluster.and_then(|cluster| cluster.max_ttl_ms), resumed };
     let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;
     Ok(Message::Text(text.into()))
 }

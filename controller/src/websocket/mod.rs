@@ -19,4 +19,4 @@ pub mod service;
 
 pub use connection::{Connection, truncated};
 pub use end::End;
-pub use outbox::{BUSY_MESSAGES, Outbox, WAITING_MAX};
+pub use outbox::{BUSY_BYTES, BUSY_MESSAGES, Outbox, WAITING_MAX};

@@ -3,24 +3,30 @@
 
 use super::args::{PathArgs, QueryArgs};
 use super::caller::Caller;
+use super::endpoints::Users;
+use super::operation::{Operation, Route};
 use crate::app::App;
 use crate::error::Failure;
 use crate::limits::open_requests::Places;
 use crate::proxies::{self, Client};
-use crate::server::client_socket::EarlyBytes;
+use crate::server::client_stream::EarlyBytes;
 use crate::session::{self, Origin};
-use crate::socket::handshake;
+use crate::websocket::handshake;
 use axum::Extension;
 use axum::extract::ws::rejection::WebSocketUpgradeRejection;
 use axum::extract::ws::{WebSocket, WebSocketUpgrade};
 use axum::extract::{ConnectInfo, FromRequestParts, State};
-use axum::http::StatusCode;
 use axum::http::request::Parts;
+use axum::http::{HeaderValue, StatusCode};
 use axum::response::Response;
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::names::{check_cluster, check_pool};
+use holdfast_api::schemas::{Pool, of_type};
+use holdfast_program::link::{PADDING_BYTES, PADDING_HEADER};
 use std::net::SocketAddr;
 use std::sync::Arc;
+use utoipa::PartialSchema;
+use utoipa::openapi::Type;
 
 /// Room for a message that is over the bound, so that it is refused with a reason rather than with a broken connection.
 const OVERSIZE_ROOM_BYTES: usize = 1024 * 1024;
@@ -34,6 +40,8 @@ const WRITE_BUFFER_BYTES: usize = 8 * 1024;
 pub struct Upgrade {
     upgrade: Result<WebSocketUpgrade, WebSocketUpgradeRejection>,
     early_bytes: Arc<EarlyBytes>,
+    /// The value of [`PADDING_HEADER`].
+    padding: Option<HeaderValue>,
 }
 
 impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
@@ -42,7 +50,9 @@ impl<S: Send + Sync> FromRequestParts<S> for Upgrade {
     async fn from_request_parts(parts: &mut Parts, state: &S) -> Result<Self, Self::Rejection> {
         let upgrade = WebSocketUpgrade::from_request_parts(parts, state).await;
         let early_bytes = parts.extensions.get::<Arc<EarlyBytes>>().cloned().unwrap_or_default();
-        Ok(Self { upgrade, early_bytes })
+        let padding =
+            parts.headers.get(PADDING_HEADER).filter(|padding| padding.len() <= PADDING_BYTES).cloned();
+        Ok(Self { upgrade, early_bytes, padding })
     }
 }
 
@@ -75,7 +85,7 @@ impl Upgrade {
             .read_buffer_size(READ_BUFFER_BYTES)
             .write_buffer_size(WRITE_BUFFER_BYTES);
         let app = app.clone();
-        Ok(upgrade.on_upgrade(move |socket| async move {
+        let mut response = upgrade.on_upgrade(move |socket| async move {
             tokio::select! {
                 () = serve(early_bytes, socket) => {}
                 // The connection is closed, and the client learns the reason when it comes back.
@@ -85,12 +95,36 @@ impl Upgrade {
                 }
             }
             drop(place);
-        }))
+        });
+        if let Some(padding) = self.padding {
+            response.headers_mut().insert(PADDING_HEADER, padding);
+        }
+        Ok(response)
     }
 }
 
-/// `/ctrl/c/{cluster}/drone-socket?pool=P`.
-pub async fn drone(
+pub fn routes() -> Vec<Route> {
+    let socket = |path, id, summary| {
+        Operation::get(path, id, summary)
+            .answers_empty(101, "The WebSocket is open. `docs/reference/sockets.md` describes its messages.")
+            .refuses(426, "`InvalidRequest`: the request is not a WebSocket upgrade.")
+            .ignores_unknown_parameters()
+    };
+    vec![
+        socket("/ctrl/c/{cluster}/drone-socket", "openDroneSocket", "Open a drone session")
+            .of_cluster()
+            .query("pool", Pool::schema(), "The drone's pool.")
+            .query("ip", of_type(Type::String), "The IP address of its backends. Asks for `RoutedPorts`.")
+            .serve(Users::Drones, drone),
+        socket("/ctrl/c/{cluster}/proxy-socket", "openProxySocket", "Open a proxy session")
+            .of_cluster()
+            .serve(Users::Proxies, proxy),
+        socket("/ctrl/dns-socket", "openDnsSocket", "Open a DNS server session")
+            .serve(Users::Proxies, dns_server),
+    ]
+}
+
+async fn drone(
     State(app): State<App>,
     caller: Caller,
     PathArgs(cluster): PathArgs<String>,
@@ -103,15 +137,16 @@ pub async fn drone(
     check_pool("pool", &pool)?;
     let address = connection.map(|Extension(ConnectInfo(from))| from.ip().to_canonical().to_string());
     let only_name = caller.drone().map(str::to_owned);
-    let origin = Origin { cluster, pool, only_name, address: address.unwrap_or_default() };
+    let asks_ports_at = query.text("ip")?.map(str::parse).transpose();
+    let asks_ports_at = asks_ports_at.map_err(|_| Failure::invalid("ip", "must be an IP address"))?;
+    let origin = Origin { cluster, pool, only_name, address: address.unwrap_or_default(), asks_ports_at };
     let served = app.clone();
     upgrade.serve(&app, caller, &app.open.drone_sockets, |early, socket| {
         session::serve(served, origin, early, socket)
     })
 }
 
-/// `/ctrl/c/{cluster}/proxy-socket`.
-pub async fn proxy(
+async fn proxy(
     State(app): State<App>,
     caller: Caller,
     PathArgs(cluster): PathArgs<String>,
@@ -124,12 +159,7 @@ pub async fn proxy(
     })
 }
 
-/// `/ctrl/dns-socket`.
-pub async fn dns_server(
-    State(app): State<App>,
-    caller: Caller,
-    upgrade: Upgrade,
-) -> Result<Response, Failure> {
+async fn dns_server(State(app): State<App>, caller: Caller, upgrade: Upgrade) -> Result<Response, Failure> {
     let served = app.clone();
     upgrade.serve(&app, caller, &app.open.dns_sockets, |early, socket| {
         proxies::serve(served, Client::DnsServer, early, socket)

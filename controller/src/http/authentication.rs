@@ -134,7 +134,7 @@ impl KnownTokens {
             let why = self.store.not_ready().unwrap_or_else(|| error.to_string());
             let message = format!(
                 "this controller cannot check with the leader which access tokens were revoked, so it serves only \
-                 /ctrl/cluster and /ctrl/status: {why}"
+                 /ctrl/cluster, /ctrl/health and /ctrl/status: {why}"
             );
             Failure::new(ApiErrorKind::NoLeader, message)
         })

@@ -1,20 +1,37 @@
-//! The description of one operation, and what operations have in common.
+//! The one description of an endpoint, which each handler has beside it. The router, the checks of access and of query
+//! parameters, and the OpenAPI document are all made from it.
 
-use super::ACCESS_TOKEN;
+use super::endpoints::{Endpoint, Users};
+use crate::app::App;
+use axum::Router;
+use axum::handler::Handler;
 use axum::http::Method;
-use holdfast_api::AccessRole;
+use axum::routing::{MethodFilter, MethodRouter, on};
 use holdfast_api::http::{REPLAYED_HEADER, WAITED_HEADER};
-use holdfast_api::limits::{IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
-use holdfast_api::schemas::{ErrorJson, integer, matching, of_type, words};
-use utoipa::ToSchema;
+use holdfast_api::limits::{
+    IDEMPOTENCY_KEY_BYTES_MAX, KEY_NAME_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX,
+};
+use holdfast_api::schemas::{
+    BackendId, ClusterName, DroneName, ErrorJson, Name, Namespace, TemplateName, integer, matching, of_type,
+    text, words,
+};
+use std::sync::Arc;
 use utoipa::openapi::path::{self, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
 use utoipa::openapi::{
-    Components, Content, HeaderBuilder, HttpMethod, OneOfBuilder, Paths, Ref, RefOr, Required, Response,
-    ResponseBuilder, Schema, SecurityRequirement, Type,
+    Components, Content, HeaderBuilder, HttpMethod, ObjectBuilder, OneOfBuilder, Paths, Ref, RefOr, Required,
+    Response, ResponseBuilder, Schema, SecurityRequirement, Type,
 };
+use utoipa::{PartialSchema, ToSchema};
 
 pub const JSON: &str = "application/json";
+/// Name of the security scheme.
+pub const ACCESS_TOKEN: &str = "accessToken";
+
+pub const UPDATED: &str = "`updated` indicates whether anything changed.";
+pub const NO_BACKEND: &str = "`NotFound`: there is no such backend.";
+pub const NO_TEMPLATE: &str = "`NotFound`: there is no such template.";
+pub const LEVEL_1: &str = "`ChangeUnsafe`: the cluster is at format level 1.";
 
 /// Status, name and meaning of the refusals that many operations have.
 pub const COMMON_REFUSALS: [(u16, &str, &str); 9] = [
@@ -57,18 +74,61 @@ pub fn refusal(status: u16, about: &str) -> Response {
     response.header("Retry-After", seconds.build()).build()
 }
 
+pub fn object_with(field: &str, schema: ObjectBuilder) -> ObjectBuilder {
+    of_type(Type::Object).property(field, schema).required(field)
+}
+
 /// A method on a path.
 pub struct Operation {
-    pub method: Method,
-    pub path: &'static str,
+    method: Method,
+    path: &'static str,
     described: path::Operation,
-    schemas: NamedSchemas,
+    /// Called for the document alone, since a router needs no schemas.
+    schemas: Vec<fn() -> NamedSchemas>,
+    query_names: Vec<&'static str>,
+    ignores_unknown_parameters: bool,
+    checks_templates: bool,
 }
 
 impl Operation {
-    pub fn new(method: Method, path: &'static str, id: &str, summary: &str) -> Self {
+    fn new(method: Method, path: &'static str, id: &str, summary: &str) -> Self {
         let described = path::OperationBuilder::new().operation_id(Some(id)).summary(Some(summary)).build();
-        Self { method, path, described, schemas: Vec::new() }
+        let (schemas, query_names) = (Vec::new(), Vec::new());
+        Self {
+            method,
+            path,
+            described,
+            schemas,
+            query_names,
+            ignores_unknown_parameters: false,
+            checks_templates: false,
+        }
+    }
+
+    pub fn get(path: &'static str, id: &str, summary: &str) -> Self {
+        Self::new(Method::GET, path, id, summary)
+    }
+
+    pub fn post(path: &'static str, id: &str, summary: &str) -> Self {
+        Self::new(Method::POST, path, id, summary)
+    }
+
+    pub fn put(path: &'static str, id: &str, summary: &str) -> Self {
+        Self::new(Method::PUT, path, id, summary)
+    }
+
+    pub fn delete(path: &'static str, id: &str, summary: &str) -> Self {
+        Self::new(Method::DELETE, path, id, summary)
+    }
+
+    /// For the paths that Plane has too. All others refuse a query parameter that is not described.
+    pub fn ignores_unknown_parameters(self) -> Self {
+        Self { ignores_unknown_parameters: true, ..self }
+    }
+
+    /// See [`Endpoint::checks_templates`].
+    pub fn checks_templates(self) -> Self {
+        Self { checks_templates: true, ..self }
     }
 
     pub fn about(mut self, text: &str) -> Self {
@@ -77,7 +137,7 @@ impl Operation {
     }
 
     fn refer_to<T: ToSchema>(&mut self) -> RefOr<Schema> {
-        self.schemas.extend(schemas_of::<T>());
+        self.schemas.push(schemas_of::<T>);
         Ref::from_schema_name(T::name()).into()
     }
 
@@ -85,30 +145,67 @@ impl Operation {
         mut self,
         place: ParameterIn,
         required: Required,
-        name: &str,
+        name: &'static str,
         schema: RefOr<Schema>,
         about: &str,
     ) -> Self {
+        if place == ParameterIn::Query {
+            self.query_names.push(name);
+        }
         let parameter = ParameterBuilder::new().name(name).parameter_in(place).required(required);
         let parameter = parameter.schema(Some(schema)).description(Some(about)).build();
         self.described.parameters.get_or_insert_default().push(parameter.into());
         self
     }
 
-    pub fn in_path(self, name: &str, schema: impl Into<RefOr<Schema>>, about: &str) -> Self {
+    pub fn in_path(self, name: &'static str, schema: impl Into<RefOr<Schema>>, about: &str) -> Self {
         self.parameter(ParameterIn::Path, Required::True, name, schema.into(), about)
     }
 
-    pub fn query(self, name: &str, schema: impl Into<RefOr<Schema>>, about: &str) -> Self {
+    pub fn query(self, name: &'static str, schema: impl Into<RefOr<Schema>>, about: &str) -> Self {
         self.parameter(ParameterIn::Query, Required::False, name, schema.into(), about)
     }
 
-    pub fn required_query(self, name: &str, schema: RefOr<Schema>, about: &str) -> Self {
+    pub fn required_query(self, name: &'static str, schema: RefOr<Schema>, about: &str) -> Self {
         self.parameter(ParameterIn::Query, Required::True, name, schema, about)
     }
 
-    pub fn header(self, name: &str, schema: impl Into<RefOr<Schema>>, about: &str) -> Self {
+    pub fn header(self, name: &'static str, schema: impl Into<RefOr<Schema>>, about: &str) -> Self {
         self.parameter(ParameterIn::Header, Required::False, name, schema.into(), about)
+    }
+
+    pub fn of_backend(self) -> Self {
+        self.in_path("backend", BackendId::schema(), "The `backend_id` from a connect response.")
+            .refuses(404, NO_BACKEND)
+    }
+
+    pub fn of_cluster(self) -> Self {
+        self.in_path("cluster", ClusterName::schema(), "`--cluster` of the drones and proxies.")
+    }
+
+    pub fn of_drone(self) -> Self {
+        self.of_cluster()
+            .in_path("drone", DroneName::schema(), "The drone's name.")
+            .refuses(404, "`NotFound`: there is no such drone.")
+    }
+
+    pub fn of_key(self) -> Self {
+        self.required_query("name", Name::schema(), "The key's name.")
+            .query("namespace", Namespace::schema(), "The key's namespace.")
+            .refuses(404, "`NotFound`: the key is free.")
+    }
+
+    pub fn of_template(self) -> Self {
+        self.in_path("name", TemplateName::schema(), "The template's name.")
+    }
+
+    pub fn of_some_keys(self) -> Self {
+        self.query(
+            "namespace",
+            Namespace::schema(),
+            "Filter by namespace; by default all visible to the caller.",
+        )
+        .query("prefix", text(KEY_NAME_BYTES_MAX), "Filter by name prefix.")
     }
 
     /// It reads the replicated state.
@@ -210,31 +307,75 @@ impl Operation {
         self
     }
 
-    /// Completes it by what follows from its method and its `roles`, which a path that needs no permission lacks.
-    pub fn add_to(
-        mut self,
-        paths: &mut Paths,
-        components: &mut Components,
-        tag: &str,
-        roles: Option<&[AccessRole]>,
-    ) {
-        if roles.is_some() {
-            self = self.common(&[400, 401, 403, 415, 500, 502, 503]);
-        }
-        if self.method != Method::GET {
-            self = self.common(&[413, 504]);
-        }
+    /// Has `handler` respond to the callers that `users` includes.
+    pub fn serve<S, T>(self, users: Users, handler: impl Handler<T, S>) -> Route<S>
+    where
+        S: Clone + Send + Sync + 'static,
+        T: 'static,
+    {
+        let endpoint = Endpoint {
+            method: self.method.clone(),
+            path: self.path,
+            users,
+            parameters: (!self.ignores_unknown_parameters).then(|| self.query_names.clone()),
+            checks_templates: self.checks_templates,
+        };
+        let route = self.common(&[400, 401, 403, 415, 500, 502, 503]).serve_openly(handler);
+        Route { endpoint: Some(endpoint), ..route }
+    }
+
+    /// Has `handler` respond on a path that needs no role.
+    pub fn serve_openly<S, T>(self, handler: impl Handler<T, S>) -> Route<S>
+    where
+        S: Clone + Send + Sync + 'static,
+        T: 'static,
+    {
+        let filter = MethodFilter::try_from(self.method.clone()).unwrap_or(MethodFilter::GET);
+        let operation = if self.method == Method::GET { self } else { self.common(&[413, 504]) };
+        Route { operation, endpoint: None, handler: on(filter, handler) }
+    }
+}
+
+/// An operation with its handler.
+pub struct Route<S = App> {
+    operation: Operation,
+    /// `None` if it needs no role.
+    endpoint: Option<Endpoint>,
+    handler: MethodRouter<S>,
+}
+
+impl Route {
+    pub fn path(&self) -> &'static str {
+        self.operation.path
+    }
+
+    pub fn describe(self, paths: &mut Paths, components: &mut Components, tag: &str) {
+        let Operation { method, path, mut described, schemas, .. } = self.operation;
         // One requirement for each role, since any of them is enough.
-        let requirement = |role: &AccessRole| SecurityRequirement::new(ACCESS_TOKEN, [role.as_str()]);
-        self.described.security = Some(roles.unwrap_or_default().iter().map(requirement).collect());
-        self.described.tags = Some(vec![tag.to_owned()]);
-        components.schemas.extend(self.schemas);
-        let method = match self.method {
+        let roles = self.endpoint.iter().flat_map(|endpoint| endpoint.users.roles());
+        described.security =
+            Some(roles.map(|role| SecurityRequirement::new(ACCESS_TOKEN, [role.as_str()])).collect());
+        described.tags = Some(vec![tag.to_owned()]);
+        components.schemas.extend(schemas.into_iter().flat_map(|schemas| schemas()));
+        let method = match method {
             Method::POST => HttpMethod::Post,
             Method::PUT => HttpMethod::Put,
             Method::DELETE => HttpMethod::Delete,
             _ => HttpMethod::Get,
         };
-        paths.add_path_operation(self.path, vec![method], self.described);
+        paths.add_path_operation(path, vec![method], described);
     }
+}
+
+/// The router of these routes, and what [`super::access::guard`] needs to know of them.
+pub fn router_of<S>(routes: impl IntoIterator<Item = Route<S>>) -> (Router<S>, Arc<[Endpoint]>)
+where
+    S: Clone + Send + Sync + 'static,
+{
+    let (mut router, mut endpoints) = (Router::new(), Vec::new());
+    for route in routes {
+        router = router.route(route.operation.path, route.handler);
+        endpoints.extend(route.endpoint);
+    }
+    (router, endpoints.into())
 }

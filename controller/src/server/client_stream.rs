@@ -18,6 +18,7 @@ pub struct EarlyBytes(Mutex<Early>);
 struct Early {
     left: Option<usize>,
     reader: Option<Waker>,
+    has_read: bool,
 }
 
 impl EarlyBytes {
@@ -30,6 +31,11 @@ impl EarlyBytes {
         }
     }
 
+    /// Whether any byte was read since the last call, with or without a limit.
+    pub fn take_has_read(&self) -> bool {
+        std::mem::take(&mut self.0.lock().has_read)
+    }
+
     fn poll_may_read(&self, cx: &Context<'_>) -> Poll<()> {
         let mut early = self.0.lock();
         if early.left == Some(0) {
@@ -40,7 +46,9 @@ impl EarlyBytes {
     }
 
     fn count(&self, bytes: usize) {
-        if let Some(left) = &mut self.0.lock().left {
+        let mut early = self.0.lock();
+        early.has_read |= bytes > 0;
+        if let Some(left) = &mut early.left {
             *left = left.saturating_sub(bytes);
         }
     }

@@ -1,0 +1,116 @@
+//! The drones that a connect proposes, and the command that names them.
+
+use super::Plan;
+use crate::app::App;
+use crate::drones::reserved::memory_limit;
+use crate::drones::schedule::{DroneList, DronePresence};
+use crate::drones::shortage::Shortage;
+use crate::secrets::{connection_token, ids};
+use crate::starts::{PlacedStart, Placer};
+use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_core::command::{Acquire, Command, Spawn, Start};
+use holdfast_core::kv::StateError;
+use holdfast_core::limits::PROGRAM_BYTES_MAX;
+use holdfast_core::records::Workload;
+use serde_json::Value;
+
+/// The fields of a command that say where its backend may run. The default names no drone.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Placement {
+    pub(super) candidates: Vec<i32>,
+    pub(super) program: String,
+    pub(super) memory_bytes: u64,
+    pub(super) trial_version: Option<u64>,
+}
+
+/// The first word of the command, or else the image.
+fn program(executable: &Value) -> String {
+    let name = executable["command"][0].as_str().or_else(|| executable["image"].as_str()).unwrap_or_default();
+    name[..name.floor_char_boundary(PROGRAM_BYTES_MAX)].to_owned()
+}
+
+impl Plan {
+    /// See [`crate::drones::schedule::SuitableDrones::pick_present`]. A connect that starts nothing needs no drone.
+    pub(super) fn place(
+        &self,
+        app: &App,
+        drones: &DroneList,
+        own_term: Option<u64>,
+    ) -> Result<Result<Placement, Shortage>, StateError> {
+        let (local, rng) = (app.store.local(), &mut rand::rng());
+        let presence =
+            &DronePresence { now_ms: local.now_ms, has_closed: |id| app.closed_sessions.contains(id) };
+        let mut placement = Placement::default();
+        if let Some(template) = &self.template {
+            let placer = Placer { view: &local.view, drones, presence, own_term };
+            let PlacedStart { candidates, memory_bytes, trial_version, shortage, .. } =
+                placer.place(&self.key, &template.name, &template.record, rng)?;
+            return Ok(
+                shortage.map_or(Ok(Placement { candidates, memory_bytes, trial_version, ..placement }), Err)
+            );
+        }
+        let Some(spawn) = &self.spawn else { return Ok(Ok(placement)) };
+        let (cluster, config) = (&spawn.cluster, &spawn.config);
+        if local.view.format_level()? >= FORMAT_LEVEL_PLACEMENT {
+            (placement.program, placement.memory_bytes) =
+                (program(&config.executable), memory_limit(&config.executable));
+        }
+        let workload = Workload::Program(placement.program.clone());
+        let need = local.view.need(&self.key, workload, None, placement.memory_bytes)?;
+        let suitable = drones.having(&config.labels, self.own_ttl_ms).needing(&need, false);
+        placement.candidates = suitable.pick_present(cluster, &config.pool, own_term, presence, rng);
+        Ok(if placement.candidates.is_empty() {
+            Err(suitable.shortage(cluster, &config.pool))
+        } else {
+            Ok(placement)
+        })
+    }
+
+    /// The command, with fresh random parts.
+    pub(super) fn acquire(&self, placement: Placement) -> Command {
+        let Placement { candidates, program, memory_bytes, trial_version } = placement;
+        let (key, secret_token) = (self.key.clone(), ids::secret());
+        if let Some(template) = &self.template {
+            return Command::Start(Box::new(Start {
+                key,
+                template: template.name.clone(),
+                by: self.starter(),
+                backend_id: ids::backend_id(),
+                secret_token,
+                candidates,
+                memory_bytes,
+                trial_version,
+            }));
+        }
+        let spawn = self.spawn.as_ref().map(|spawn| {
+            let backend_id = spawn.config.id.clone().unwrap_or_else(ids::backend_id);
+            let seconds = |s: Option<i32>| s.and_then(|s| u32::try_from(s).ok());
+            Spawn {
+                id_supplied: spawn.config.id.is_some(),
+                cluster: spawn.cluster.clone(),
+                pool: spawn.config.pool.clone(),
+                labels: spawn.config.labels.clone(),
+                candidates,
+                executable_json: spawn.executable_json.clone(),
+                lifetime_limit_seconds: seconds(spawn.config.lifetime_limit_seconds),
+                max_idle_seconds: seconds(spawn.config.max_idle_seconds),
+                static_token: spawn
+                    .config
+                    .use_static_token
+                    .then(|| connection_token::new_static(&backend_id)),
+                secret_token,
+                subdomain: spawn.config.subdomain.clone(),
+                backend_id,
+                program,
+                memory_bytes,
+            }
+        });
+        Command::Acquire(Box::new(Acquire {
+            key,
+            is_generated: self.key_is_generated,
+            spawn,
+            ttl_ms: self.own_ttl_ms,
+            is_confined: self.is_confined,
+        }))
+    }
+}

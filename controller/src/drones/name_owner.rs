@@ -1,0 +1,35 @@
+//! A drone's name belongs to the data directory that has its backends.
+//!
+//! `apply` protects a name only for a few seconds after a heartbeat, and a drone's successor may take it at once. A clone of the
+//! machine would then get the name while the original reloads, and its empty list would end all the original's backends.
+
+use holdfast_api::BackendStatus;
+use holdfast_core::command::RegisterDrone;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::Presence;
+use holdfast_core::view::View;
+
+/// The reason for the refusal. It fits a close frame.
+pub const OWNED_ELSEWHERE: &str = "its backends are in another data directory: give this drone another --name, or wait until their keys expire";
+
+/// Whether the name's drone has another data directory, with a backend that it could still renew.
+///
+/// Such backends end when their keys expire or the drone is declared lost, so a replacement does not wait forever. One that
+/// was never reported does not count, since it may be on no disk.
+pub fn is_owned_elsewhere<R: ReadState>(
+    view: &View<R>,
+    register: &RegisterDrone,
+) -> Result<bool, StateError> {
+    let Some((id, owner)) = view.drone_by_name(&register.cluster, &register.name)? else { return Ok(false) };
+    if owner.data_id == register.data_id {
+        return Ok(false);
+    }
+    let mut is_owned = false;
+    view.each_drone_backend(id, |backend| {
+        is_owned = backend.drone.data_id == owner.data_id
+            && backend.drone.presence != Presence::Leaving
+            && backend.state().status() > BackendStatus::Scheduled;
+        !is_owned
+    })?;
+    Ok(is_owned)
+}

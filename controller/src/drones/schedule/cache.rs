@@ -1,0 +1,199 @@
+//! The list of drones that all requests of a controller share.
+
+use super::{DroneList, LIST_VALID};
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::view::View;
+use holdfast_raft_store::{ReadPoint, StateHandle};
+use parking_lot::RwLock;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+use tokio::time::Instant;
+
+#[derive(Debug, Clone)]
+struct Known {
+    /// When the read began.
+    at: Instant,
+    valid_for: Duration,
+    list: Arc<DroneList>,
+}
+
+/// A state from which a list can be read, with its cluster time.
+pub struct TimedView<R: ReadState> {
+    view: View<R>,
+    now_ms: u64,
+}
+
+impl TimedView<StateHandle> {
+    pub fn of(point: ReadPoint) -> Self {
+        Self { view: point.view, now_ms: point.now_ms }
+    }
+}
+
+/// The last list that was read. It is read on demand, at most once in each [`LIST_VALID`], and not on the threads that
+/// serve requests.
+#[derive(Debug, Default)]
+pub struct DroneCache {
+    known: RwLock<Option<Known>>,
+    /// Held while a new list is read. Requests use the older one meanwhile.
+    reading: Arc<Mutex<()>>,
+}
+
+impl DroneCache {
+    fn known(&self) -> Option<Known> {
+        self.known.read().clone()
+    }
+
+    /// A list that is [still valid](DroneList::valid_for), or an older one while another request reads a new one.
+    ///
+    /// A long list is read ahead in the last quarter of that time. Otherwise one connect would wait for each read, which takes
+    /// milliseconds with a thousand drones.
+    pub async fn get<R: ReadState + Send + 'static>(
+        self: &Arc<Self>,
+        state: impl FnOnce() -> TimedView<R>,
+    ) -> Result<Arc<DroneList>, StateError> {
+        let valid = |known: &Known| known.at.elapsed() <= known.valid_for;
+        let reading = match self.known() {
+            Some(known) if known.at.elapsed() <= (known.valid_for * 3 / 4).max(LIST_VALID) => {
+                return Ok(known.list);
+            }
+            Some(known) => match self.reading.clone().try_lock_owned() {
+                Ok(reading) if valid(&known) => {
+                    let (cache, state) = (self.clone(), state());
+                    // After an error the list expires, and the request that reads then gets the error.
+                    tokio::spawn(async move { cache.read(&reading, state).await });
+                    return Ok(known.list);
+                }
+                Ok(reading) => reading,
+                Err(_) => return Ok(known.list),
+            },
+            None => self.reading.clone().lock_owned().await,
+        };
+        match self.known() {
+            // Another request has just read it.
+            Some(known) if valid(&known) => Ok(known.list),
+            _ => self.read(&reading, state()).await,
+        }
+    }
+
+    /// A list that was read after `asked`: by another request, or from `state`.
+    /// It waits until a list may be read again, so that requests for which there is no drone don't read one each.
+    pub async fn newer_than<R: ReadState + Send + 'static>(
+        &self,
+        asked: Instant,
+        state: TimedView<R>,
+    ) -> Result<Arc<DroneList>, StateError> {
+        let reading = self.reading.clone().lock_owned().await;
+        let known = self.known();
+        if let Some(known) = &known {
+            if known.at >= asked {
+                return Ok(Arc::clone(&known.list));
+            }
+            tokio::time::sleep_until(known.at + LIST_VALID).await;
+        }
+        self.read(&reading, state).await
+    }
+
+    async fn read<R: ReadState + Send + 'static>(
+        &self,
+        _reading: &OwnedMutexGuard<()>,
+        TimedView { view, now_ms }: TimedView<R>,
+    ) -> Result<Arc<DroneList>, StateError> {
+        let at = Instant::now();
+        let read = tokio::task::spawn_blocking(move || DroneList::read(&view, now_ms));
+        let list =
+            read.await.unwrap_or_else(|error| Err(StateError::Read(format!("the drones: {error}"))))?;
+        let list = Arc::new(list);
+        *self.known.write() = Some(Known { at, valid_for: list.valid_for(), list: Arc::clone(&list) });
+        Ok(list)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::LIST_VALID_MAX;
+    use super::super::tests::state;
+    use super::*;
+    use futures::FutureExt;
+    use holdfast_core::kv::{MemState, Row, Table, keys};
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    fn at_100_ms<R: ReadState>(state: R) -> TimedView<R> {
+        TimedView { view: View(state), now_ms: 100 }
+    }
+
+    /// Counts the lists that are read from it.
+    #[derive(Clone)]
+    struct Counted(Arc<(MemState, AtomicU32)>);
+
+    impl ReadState for Counted {
+        fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+            if table == Table::Meta && key == keys::CLUSTER {
+                self.0.1.fetch_add(1, Ordering::SeqCst);
+            }
+            self.0.0.get(table, key)
+        }
+
+        fn scan(
+            &self,
+            table: Table,
+            start: &[u8],
+            end: Option<&[u8]>,
+            limit: usize,
+        ) -> Result<Vec<Row>, StateError> {
+            self.0.0.scan(table, start, end, limit)
+        }
+    }
+
+    #[tokio::test]
+    async fn many_requests_share_one_read_of_the_drones() {
+        let counted = Counted(Arc::new((state(3), AtomicU32::new(0))));
+        let cache = Arc::new(DroneCache::default());
+        let start = Instant::now();
+        let most = || 1 + u32::try_from(start.elapsed().as_millis() / LIST_VALID.as_millis()).unwrap();
+        let reads = || counted.0.1.load(Ordering::SeqCst);
+        futures::future::join_all((0..50).map(|_| cache.get(|| at_100_ms(counted.clone())))).await;
+        assert!((1..=most()).contains(&reads()), "{}", reads());
+        for _ in 0..2 {
+            let before = reads();
+            let ask = || cache.newer_than(Instant::now(), at_100_ms(counted.clone()));
+            let lists = futures::future::join_all((0..50).map(|_| ask())).await;
+            assert!(lists.iter().all(|list| {
+                !list.as_ref().unwrap().any().pick("c:1", "", None, &mut rand::rng()).is_empty()
+            }));
+            assert!(reads() > before, "a list that is older than the request is read again");
+            assert!(reads() <= most(), "{}", reads());
+        }
+    }
+
+    #[tokio::test]
+    async fn no_request_waits_for_a_list_that_is_read_ahead() {
+        let cache = Arc::new(DroneCache::default());
+        let drones = |list: &DroneList| list.pools.values().flat_map(|pool| &pool.drones).count();
+        cache.get(|| at_100_ms(state(1))).await.unwrap();
+        let mut aged = cache.known().unwrap();
+        (aged.at, aged.valid_for) = (Instant::now() - Duration::from_secs(40), Duration::from_secs(52));
+        *cache.known.write() = Some(aged);
+        let list = cache.get(|| at_100_ms(state(2))).now_or_never().unwrap().unwrap();
+        assert_eq!(drones(&list), 1);
+        drop(cache.reading.lock().await);
+        assert_eq!(drones(&cache.known().unwrap().list), 2);
+    }
+
+    #[tokio::test]
+    async fn a_long_list_is_read_less_often() {
+        for (drones, age, reads) in
+            [(3, 2 * LIST_VALID, 1), (2_500, 2 * LIST_VALID, 0), (2_500, LIST_VALID_MAX, 1)]
+        {
+            let (cache, read_again) = (Arc::new(DroneCache::default()), AtomicU32::new(0));
+            cache.get(|| at_100_ms(state(drones))).await.unwrap();
+            cache.known.write().as_mut().unwrap().at = Instant::now() - age - Duration::from_millis(1);
+            let again = || {
+                read_again.fetch_add(1, Ordering::SeqCst);
+                at_100_ms(state(drones))
+            };
+            cache.get(again).await.unwrap();
+            assert_eq!(read_again.into_inner(), reads, "{drones} drones after {age:?}");
+        }
+    }
+}

@@ -1,0 +1,77 @@
+//! The state of drones, as the verdict, the metrics, the listings and the warnings about templates name it.
+
+use holdfast_api::drone::{MOUNT_BASE_LABEL, MOUNT_BASE_UNKNOWN};
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::records::DroneRecord;
+use holdfast_core::view::{Demand, View, is_eligible};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Drones that were silent for longer count only while they have backends, in milliseconds.
+pub const DRONE_SHOWN_MS: u64 = 10 * 60 * 1000;
+
+/// All results of [`drone_state`].
+pub const DRONE_STATES: [&str; 6] = ["ready", "silent", "draining", "failing", "full", "connecting"];
+
+/// What can be done with a drone now.
+pub fn drone_state(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> &'static str {
+    if demand.is_silent(drone, now_ms) {
+        "silent"
+    } else if drone.draining || drone.stopping {
+        "draining"
+    } else if drone_problem(drone).is_some() {
+        "failing"
+    } else if is_eligible(drone, now_ms, demand, None).is_some() {
+        "ready"
+    } else if !drone.offer.has_room(drone.backend_count) {
+        "full"
+    } else {
+        "connecting"
+    }
+}
+
+/// Why backends would not work on a drone.
+pub fn drone_problem(drone: &DroneRecord) -> Option<String> {
+    let loopback = "it offers its backends at a loopback address, which proxies on other machines cannot reach; set its --ip";
+    drone
+        .standing()
+        .condition
+        .problem
+        .clone()
+        .or_else(|| drone.offers_only_loopback().then(|| loopback.to_owned()))
+}
+
+/// The workloads that a drone is demoted for.
+pub fn demotions(drone: &DroneRecord) -> Vec<String> {
+    let each = drone.standing().demotions.iter().map(|demotion| match demotion.namespace.as_str() {
+        "" => demotion.workload.to_string(),
+        namespace => format!("{} in namespace {namespace:?}", demotion.workload),
+    });
+    each.collect()
+}
+
+/// Names the storage behind a drone's `--mount-base`.
+pub fn mount_base(drone: &DroneRecord) -> Option<&str> {
+    drone.offer.labels.get(MOUNT_BASE_LABEL).map(String::as_str)
+}
+
+/// Whether a key may find other files on another of these drones, or one of them cannot use its base.
+pub fn mount_bases_differ<'a>(drones: impl Iterator<Item = &'a DroneRecord>) -> bool {
+    let bases: BTreeSet<_> = drones.map(mount_base).collect();
+    bases.len() > 1 || bases.into_iter().flatten().any(|base| base.starts_with(MOUNT_BASE_UNKNOWN))
+}
+
+/// The drones that have backends or were heard from lately, by id. One that was stopped on purpose is missed by no one.
+pub fn shown_drones<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+) -> Result<BTreeMap<i32, DroneRecord>, StateError> {
+    let ceiling_ms = view.cluster()?.map_or(0, |cluster| cluster.ceiling_ms());
+    let mut drones = BTreeMap::new();
+    view.each_drone_heard(now_ms.saturating_sub(DRONE_SHOWN_MS.max(ceiling_ms)), |id, drone| {
+        let is_gone = drone.stopping || now_ms.saturating_sub(drone.heard_at_ms()) > DRONE_SHOWN_MS;
+        if drone.backend_count > 0 || !is_gone {
+            drones.insert(id, drone);
+        }
+    })?;
+    Ok(drones)
+}

@@ -1,0 +1,184 @@
+//! Reads from the replicated state what the verdict on drones, templates and kept keys needs.
+
+use super::NAMED_MAX;
+use super::drone_state::{drone_state, shown_drones};
+use crate::drones::schedule::DroneList;
+use crate::key_status::why_not_running;
+use holdfast_api::{BackendStatus, KeyConfig, Labels};
+use holdfast_core::kv::{ReadState, StateError, keys};
+use holdfast_core::records::{BackendRecord, DroneRecord, Keep, Template};
+use holdfast_core::view::View;
+use serde_json::Value;
+use std::collections::BTreeMap;
+
+/// So many failures of a key in a row are no accident.
+const FAILURES_MIN: u32 = 3;
+/// A kept key is down once it has been due to start for this long, in milliseconds.
+const FREE_MS_MAX: u64 = 10_000;
+/// A kept key is down once its backend has been starting or terminating for this long, in milliseconds.
+const CHANGING_MS_MAX: u64 = 60_000;
+/// Rows that one scan reads.
+const SCAN_ROWS: usize = 128;
+
+#[derive(Debug, Default)]
+pub struct Fleet {
+    pub now_ms: u64,
+    /// Each with its [`drone_state`], by id.
+    pub drones: BTreeMap<i32, (&'static str, DroneRecord)>,
+    pub templates: Vec<TemplateNeeds>,
+    pub down: KeySample,
+    pub crashing: KeySample,
+    /// Kept keys that are suspended.
+    pub suspended: u64,
+    /// What is left of the wait after a restore.
+    pub quarantine_ms: Option<u64>,
+    /// Names of templates, with the version that is on trial.
+    pub trials: Vec<(String, u64)>,
+}
+
+#[derive(Debug, Default)]
+pub struct TemplateNeeds {
+    pub name: String,
+    pub cluster: String,
+    pub pool: String,
+    pub labels: Labels,
+    pub has_mount: bool,
+}
+
+/// How many kept keys have one fault, and the first few with their reasons.
+#[derive(Debug, Default)]
+pub struct KeySample {
+    pub count: u64,
+    pub examples: Vec<String>,
+}
+
+impl KeySample {
+    fn add(
+        &mut self,
+        key: &KeyConfig,
+        reason: impl FnOnce() -> Result<String, StateError>,
+    ) -> Result<(), StateError> {
+        self.count += 1;
+        if self.examples.len() < NAMED_MAX {
+            let slash = if key.namespace.is_empty() { "" } else { "/" };
+            self.examples.push(format!("{}{slash}{} ({})", key.namespace, key.name, reason()?));
+        }
+        Ok(())
+    }
+}
+
+impl Fleet {
+    /// Reads every template and kept key, which takes long in a large cluster.
+    pub fn read<R: ReadState>(view: &View<R>, now_ms: u64) -> Result<Self, StateError> {
+        let mut fleet = Self { now_ms, quarantine_ms: view.quarantine_left_ms(now_ms)?, ..Self::default() };
+        let Some(demand) = view.demand()? else { return Ok(fleet) };
+        fleet.trials = view.trials()?.into_iter().map(|(name, trial)| (name, trial.version)).collect();
+        for (id, drone) in shown_drones(view, now_ms)? {
+            fleet.drones.insert(id, (drone_state(&drone, now_ms, &demand), drone));
+        }
+        let mut page = view.templates("", SCAN_ROWS)?;
+        while let Some(after) = page.last().map(|(name, _)| name.clone()) {
+            for (name, record) in page {
+                let executable: Value =
+                    serde_json::from_str(&record.template.executable_json).unwrap_or_default();
+                let has_mount = matches!(executable["mount"], Value::Bool(true) | Value::String(_));
+                let Template { cluster, pool, labels, .. } = record.template;
+                fleet.templates.push(TemplateNeeds { name, cluster, pool, labels, has_mount });
+            }
+            page = view.templates(&after, SCAN_ROWS)?;
+        }
+        let drones = DroneList::read(view, now_ms)?;
+        let mut page = view.ruled_keys(&[], SCAN_ROWS)?;
+        while let Some(after) = page.last().map(|(key, _)| keys::pair(&key.namespace, &key.name)) {
+            for (key, rules) in page {
+                match rules.keep {
+                    Some(_) if rules.is_suspended => fleet.suspended += 1,
+                    Some(keep) => fleet.add_kept_key(view, &drones, &key, &keep)?,
+                    None => {}
+                }
+            }
+            page = view.ruled_keys(&after, SCAN_ROWS)?;
+        }
+        Ok(fleet)
+    }
+
+    fn add_kept_key<R: ReadState>(
+        &mut self,
+        view: &View<R>,
+        drones: &DroneList,
+        key: &KeyConfig,
+        keep: &Keep,
+    ) -> Result<(), StateError> {
+        let (now_ms, last) = (self.now_ms, view.last_backend(key)?.map(|(_, backend)| backend));
+        if self.is_down(keep, last.as_ref()) {
+            let reason = || why_not_running(view, drones, now_ms, key);
+            self.down.add(key, || Ok(reason()?.unwrap_or_else(|| "it has just started".to_owned())))?;
+        }
+        let crashes = last.map_or(0, |last| last.crashes(now_ms));
+        if crashes < FAILURES_MIN {
+            return Ok(());
+        }
+        self.crashing.add(key, || {
+            let ended = keep.last_backend.as_deref().map_or(Ok(None), |id| view.backend(id))?;
+            let cause = ended.map_or_else(|| "cause unknown".to_owned(), |ended| ended.cause_of_end());
+            Ok(format!("{crashes} times in a row; {cause}"))
+        })
+    }
+
+    /// Whether a kept key is not running, and a restart does not explain that.
+    fn is_down(&self, keep: &Keep, last: Option<&BackendRecord>) -> bool {
+        let age_ms = |at_ms: u64| self.now_ms.saturating_sub(at_ms);
+        match (keep.due, last) {
+            (Some(due), _) => keep.quick_ends >= FAILURES_MIN || age_ms(due.at_ms) > FREE_MS_MAX,
+            (None, Some(last)) if last.state().status() == BackendStatus::Ready => {
+                self.drones.get(&last.drone.id).is_some_and(|(state, _)| *state == "silent")
+            }
+            (None, Some(last)) if last.state().status() != BackendStatus::Terminated => {
+                let changed_at_ms = last.history.last().map_or(0, |(at_ms, _)| *at_ms);
+                last.never_ready() >= FAILURES_MIN || age_ms(changed_at_ms) > CHANGING_MS_MAX
+            }
+            // A program holds it.
+            (None, _) => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_records;
+    use holdfast_api::BackendState;
+    use holdfast_core::records::Due;
+
+    fn at(now_ms: u64) -> Fleet {
+        Fleet { now_ms, ..Fleet::default() }
+    }
+
+    #[test]
+    fn a_restart_of_a_moment_is_not_an_outage() {
+        let free = Keep { due: Some(Due { version: 0, at_ms: 1_000 }), ..Keep::default() };
+        assert!(!at(1_000 + FREE_MS_MAX).is_down(&free, None));
+        assert!(at(1_001 + FREE_MS_MAX).is_down(&free, None));
+        assert!(at(0).is_down(&Keep { quick_ends: FAILURES_MIN, ..free }, None), "it backs off");
+
+        let starting =
+            BackendRecord { history: vec![(0, BackendState::Scheduled)], ..test_records::backend() };
+        assert!(!at(CHANGING_MS_MAX).is_down(&Keep::default(), Some(&starting)));
+        assert!(at(CHANGING_MS_MAX + 1).is_down(&Keep::default(), Some(&starting)));
+    }
+
+    #[test]
+    fn a_sample_counts_all_keys_and_explains_few() {
+        let (mut sample, mut explained) = (KeySample::default(), 0);
+        let key = KeyConfig { name: "k".into(), namespace: "n".into(), tag: String::new() };
+        for _ in 0..100 {
+            let reason = || {
+                explained += 1;
+                Ok("why".to_owned())
+            };
+            sample.add(&key, reason).unwrap();
+        }
+        assert_eq!((sample.count, explained), (100, NAMED_MAX));
+        assert_eq!(sample.examples[0], "n/k (why)");
+    }
+}

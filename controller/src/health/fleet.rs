@@ -1,0 +1,320 @@
+//! Judges the drones, the templates and the kept keys.
+
+use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
+use super::facts::{Fleet, KeySample};
+use super::{NAMED_MAX, some_of};
+use holdfast_api::health::{Finding, Health};
+use holdfast_core::records::DroneRecord;
+use std::collections::BTreeMap;
+
+/// The drones of one pool, with their states.
+type Pool<'a> = Vec<&'a (&'static str, DroneRecord)>;
+
+pub fn judge(fleet: &Fleet) -> Health {
+    let (mut problems, mut notes) = (Vec::new(), Vec::new());
+    if let Some(left_ms) = fleet.quarantine_ms {
+        let message =
+            format!("after the restore, no key can be acquired for another {}s", left_ms.div_ceil(1_000));
+        problems.push(Finding::new("restore_wait", message));
+    }
+    let mut pools = BTreeMap::<_, Pool>::new();
+    for entry @ (state, drone) in fleet.drones.values() {
+        pools.entry((&drone.cluster, &drone.pool)).or_default().push(entry);
+        problems.extend(unwell(state, drone, fleet.now_ms));
+        let (name, demoted) = (&drone.name, demotions(drone));
+        if drone.standing().condition.is_short_of_memory {
+            notes.push(Finding::new(
+                "drone_short_of_memory",
+                format!("drone {name} is short of memory, so others are preferred"),
+            ));
+        }
+        if !demoted.is_empty() {
+            let message = format!(
+                "starts that worked elsewhere failed on drone {name}, so it seldom gets {}",
+                some_of(demoted, ", ")
+            );
+            notes.push(Finding::new("drone_demoted", message));
+        }
+    }
+    for template in &fleet.templates {
+        let pool = pools.entry((&template.cluster, &template.pool)).or_default();
+        let drops = |drone: &&DroneRecord| {
+            template.has_mount && drone.offer.has(&template.labels) && mount_base(drone).is_none()
+        };
+        let names = some_of(in_use(pool).filter(drops).map(|drone| drone.name.clone()), ", ");
+        if !names.is_empty() {
+            let message = format!(
+                "the `mount` of template {} is ignored on {names}, so its files are deleted with each backend",
+                template.name
+            );
+            problems
+                .push(Finding::new("dropped_mount", message).with_advice("give those drones a --mount-base"));
+        }
+    }
+    for ((cluster, name), pool) in &pools {
+        let name = if name.is_empty() {
+            format!("the default pool in {cluster}")
+        } else {
+            format!("pool {name} in {cluster}")
+        };
+        problems.extend(none_ready(&name, pool).into_iter().chain(separate_mount_bases(&name, pool)));
+    }
+    problems.extend(kept_keys("kept_keys_down", "not running", &fleet.down));
+    problems.extend(kept_keys("crash_loop", "crashing repeatedly", &fleet.crashing));
+    if fleet.suspended > 0 {
+        notes.push(Finding::new(
+            "kept_keys_suspended",
+            format!("{} suspended", kept_keys_are(fleet.suspended)),
+        ));
+    }
+    let trial = |(name, version): &(String, u64)| {
+        Finding::new("version_on_trial", format!("version {version} of template {name} is on trial"))
+    };
+    notes.extend(fleet.trials.iter().map(trial));
+    Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
+}
+
+/// Only a silent drone may be dead: declaring any other lost would give its keys second backends.
+fn unwell(state: &str, drone: &DroneRecord, now_ms: u64) -> Option<Finding> {
+    let (name, backends) = (&drone.name, drone.backend_count);
+    if state == "failing" {
+        return Some(Finding::new(
+            "drone_failing",
+            format!("drone {name} is failing: {}", drone_problem(drone)?),
+        ));
+    }
+    (state == "silent" && backends > 0).then(|| {
+        let (s, silent_s) = (if backends == 1 { "" } else { "s" }, now_ms.saturating_sub(drone.heard_at_ms()) / 1_000);
+        Finding::new("drone_silent", format!("drone {name} has {backends} backend{s} and was last heard from {silent_s}s ago"))
+            .with_advice(format!("its keys are free when they expire. If its machine is dead, `holdfast drones lost {name}` frees them now"))
+    })
+}
+
+fn none_ready(name: &str, pool: &Pool) -> Option<Finding> {
+    let count = |wanted: &str| pool.iter().filter(|(state, _)| *state == wanted).count();
+    (count("ready") == 0).then(|| {
+        let each = DRONE_STATES
+            .into_iter()
+            .filter(|state| count(state) > 0)
+            .map(|state| format!("{} {state}", count(state)));
+        let why = if pool.is_empty() { "none is connected".to_owned() } else { some_of(each, ", ") };
+        Finding::new("no_drone_ready", format!("no drone of {name} is ready ({why})"))
+            .with_advice("start a drone, or see `holdfast drones list`")
+    })
+}
+
+/// The drones of a pool that have backends or may get some.
+fn in_use<'a>(pool: &[&'a (&'static str, DroneRecord)]) -> impl Iterator<Item = &'a DroneRecord> {
+    let used = pool
+        .iter()
+        .copied()
+        .filter(|(state, drone)| drone.backend_count > 0 || !["silent", "draining"].contains(state));
+    used.map(|(_, drone)| drone)
+}
+
+fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
+    if !mount_bases_differ(in_use(pool)) {
+        return None;
+    }
+    let mut storages = BTreeMap::<_, Vec<String>>::new();
+    for drone in in_use(pool) {
+        storages.entry(mount_base(drone)).or_default().push(drone.name.clone());
+    }
+    let each = storages.into_iter().map(|(storage, names)| {
+        format!("{} ({})", some_of(names, ", "), storage.unwrap_or("none, or an older version"))
+    });
+    let message = format!(
+        "the drones of {name} are not known to share one --mount-base, so a key's `mount` may be empty or stale after it moves \
+         between {}",
+        some_of(each, "; ")
+    );
+    Some(
+        Finding::new("separate_mount_bases", message)
+            .with_advice("mount the same storage on each, and reload the drone"),
+    )
+}
+
+fn kept_keys(kind: &str, fault: &str, KeySample { count, examples }: &KeySample) -> Option<Finding> {
+    let which = if *count > examples.len() as u64 { ", such as" } else { ":" };
+    let message = format!("{} {fault}{which} {}", kept_keys_are(*count), examples.join(", "));
+    (*count > 0).then(|| {
+        Finding::new(kind, message).with_advice("see `holdfast keys kept` and `holdfast keys show KEY`")
+    })
+}
+
+fn kept_keys_are(count: u64) -> String {
+    if count == 1 { "1 kept key is".to_owned() } else { format!("{count} kept keys are") }
+}
+
+/// Groups findings by kind, and replaces all but the first few of each by their number.
+fn first_of_each_kind(mut all: Vec<Finding>) -> Vec<Finding> {
+    all.sort_by(|one, other| one.kind.cmp(&other.kind));
+    let mut shown = Vec::new();
+    for group in all.chunk_by(|one, other| one.kind == other.kind) {
+        shown.extend(group.iter().take(NAMED_MAX).cloned());
+        let more = |next: &Finding| {
+            Finding::new(&next.kind, format!("and {} more of this kind", group.len() - NAMED_MAX))
+        };
+        shown.extend(group.get(NAMED_MAX).map(more));
+    }
+    shown
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::drone_state::drone_state;
+    use crate::health::facts::TemplateNeeds;
+    use crate::health::{PROBLEM_KINDS, verdict};
+    use crate::test_records;
+    use holdfast_api::drone::MOUNT_BASE_LABEL;
+    use holdfast_core::records::{Demotion, Workload};
+    use holdfast_core::view::Demand;
+
+    const NOW_MS: u64 = 40_000;
+
+    /// A drone that has just been heard from, after `change`.
+    fn drone(name: &str, change: impl FnOnce(&mut DroneRecord)) -> DroneRecord {
+        let heartbeat = Some(test_records::heartbeat(NOW_MS, 1));
+        let mut drone = DroneRecord { name: name.into(), heartbeat, ..test_records::drone() };
+        change(&mut drone);
+        drone
+    }
+
+    fn silent(name: &str, backends: u64) -> DroneRecord {
+        drone(name, |drone| (drone.heartbeat, drone.backend_count) = (None, backends))
+    }
+
+    fn based(name: &str, pool: &str, storage: &str) -> DroneRecord {
+        let mut drone = drone(name, |drone| drone.pool = pool.into());
+        drone.offer.labels.insert(MOUNT_BASE_LABEL.into(), storage.into());
+        drone
+    }
+
+    fn fleet(drones: Vec<DroneRecord>) -> Fleet {
+        let demand = Demand::new(Default::default(), 3);
+        let stated = drones.into_iter().map(|drone| (drone_state(&drone, NOW_MS, &demand), drone));
+        Fleet { now_ms: NOW_MS, drones: (1..).zip(stated).collect(), ..Fleet::default() }
+    }
+
+    fn template(has_mount: bool) -> Vec<TemplateNeeds> {
+        vec![TemplateNeeds {
+            name: "db".into(),
+            cluster: "c:1".into(),
+            has_mount,
+            ..TemplateNeeds::default()
+        }]
+    }
+
+    /// The problems, one on each line.
+    fn said(fleet: &Fleet) -> String {
+        let health = verdict([judge(fleet)]);
+        assert!(
+            health.problems.iter().all(|problem| PROBLEM_KINDS.contains(&problem.kind.as_str())),
+            "{health:?}"
+        );
+        assert_eq!(health.healthy, health.problems.is_empty());
+        health.problems.iter().map(Finding::to_string).collect::<Vec<_>>().join("\n")
+    }
+
+    #[test]
+    fn a_cluster_needs_a_ready_drone_only_if_it_has_drones_or_templates() {
+        assert_eq!(said(&Fleet::default()), "");
+        let waiting = said(&Fleet { templates: template(false), ..Fleet::default() });
+        assert!(
+            waiting.starts_with("no drone of the default pool in c:1 is ready (none is connected)"),
+            "{waiting}"
+        );
+        assert!(said(&fleet(vec![silent("dr-a", 0)])).contains("is ready (1 silent)"));
+        assert_eq!(said(&fleet(vec![silent("dr-a", 0), drone("dr-b", |_| {})])), "");
+    }
+
+    #[test]
+    fn only_a_silent_drone_may_be_declared_lost() {
+        let full = drone("dr-a", |drone| (drone.offer.max_backends, drone.backend_count) = (Some(2), 2));
+        let alone = said(&fleet(vec![full.clone()]));
+        assert!(alone.contains("(1 full)") && !alone.contains("drones lost"), "{alone}");
+        assert_eq!(said(&fleet(vec![full, drone("dr-b", |_| {})])), "");
+        let dead = said(&fleet(vec![silent("dr-a", 3), drone("dr-b", |_| {})]));
+        assert!(dead.starts_with("drone dr-a has 3 backends and was last heard from 40s ago"), "{dead}");
+        assert!(dead.contains("`holdfast drones lost dr-a`"), "{dead}");
+    }
+
+    #[test]
+    fn a_failing_drone_is_not_ready() {
+        let mut full_disk = drone("dr-a", |drone| drone.backend_count = 1);
+        full_disk.change_standing(|standing| standing.condition.problem = Some("its disk is full".into()));
+        let mut loopback = drone("dr-b", |drone| drone.session.address = "10.0.0.2".into());
+        loopback.change_standing(|standing| standing.condition.ip = Some([127, 0, 0, 1].into()));
+        let said = said(&fleet(vec![full_disk, loopback]));
+        for part in ["(2 failing)", "dr-a is failing: its disk is full", "dr-b is failing: it offers"] {
+            assert!(said.contains(part), "{said}");
+        }
+        assert!(!said.contains("drones lost"), "{said}");
+    }
+
+    #[test]
+    fn what_needs_no_action_is_a_note() {
+        let mut strained = drone("dr-a", |_| {});
+        let workload = Workload::Template("db".into());
+        let demotion = Demotion { namespace: "n".into(), workload, since_ms: 0, probes: 0, probe_at_ms: 0 };
+        strained.change_standing(|standing| {
+            standing.condition.is_short_of_memory = true;
+            standing.demotions.push(demotion);
+        });
+        let health = judge(&Fleet { suspended: 2, trials: vec![("db".into(), 7)], ..fleet(vec![strained]) });
+        let kinds: Vec<&str> = health.notes.iter().map(|note| note.kind.as_str()).collect();
+        assert_eq!(
+            kinds,
+            ["drone_demoted", "drone_short_of_memory", "kept_keys_suspended", "version_on_trial"]
+        );
+        assert!(
+            health.healthy && health.notes[0].message.ends_with(r#"template "db" in namespace "n""#),
+            "{health:?}"
+        );
+    }
+
+    #[test]
+    fn a_pool_is_reported_unless_its_drones_have_one_storage_or_none() {
+        let with = |other| said(&fleet(vec![based("dr-a", "", "1"), other]));
+        assert_eq!(with(based("dr-b", "", "1")), "");
+        assert_eq!(with(based("dr-b", "gpu", "2")), "");
+        assert_eq!(with(drone("dr-b", |drone| drone.pool = "gpu".into())), "");
+        assert_eq!(with(DroneRecord { heartbeat: None, ..based("dr-gone", "", "2") }), "");
+        for (other, expected) in [
+            (based("dr-b", "", "2"), " dr-a (1); dr-b (2):"),
+            (drone("dr-b", |_| {}), " dr-b (none, or an older version); dr-a (1):"),
+            (based("dr-b", "gpu", "unknown: it hangs"), " dr-b (unknown: it hangs):"),
+        ] {
+            let said = with(other);
+            assert!(said.contains(expected), "{said}");
+        }
+        let many = (0..9).map(|n| based("dr-a", "", &n.to_string())).collect();
+        assert!(said(&fleet(many)).contains("dr-a (4); and 4 more:"));
+    }
+
+    #[test]
+    fn a_mount_that_a_drone_would_drop_is_a_problem() {
+        let with = |has_mount, drone| said(&Fleet { templates: template(has_mount), ..fleet(vec![drone]) });
+        assert_eq!(with(true, based("dr-a", "", "1")), "");
+        assert_eq!(with(false, drone("dr-a", |_| {})), "");
+        assert!(
+            with(true, drone("dr-a", |_| {})).starts_with("the `mount` of template db is ignored on dr-a")
+        );
+    }
+
+    #[test]
+    fn the_verdict_on_a_large_outage_is_short_and_begins_with_the_worst() {
+        let down = KeySample { count: 100_000, examples: vec!["k (why)".into()] };
+        let drones = (0..1_000).map(|n| silent(&format!("dr-{n}"), 1)).collect();
+        let said = said(&Fleet { down, quarantine_ms: Some(1), ..fleet(drones) });
+        let lines: Vec<&str> = said.lines().collect();
+        assert_eq!(lines.len(), NAMED_MAX + 4, "{said}");
+        assert_eq!(lines[0], "after the restore, no key can be acquired for another 1s");
+        assert_eq!(lines[NAMED_MAX + 2], "and 995 more of this kind");
+        assert!(
+            lines[NAMED_MAX + 3].starts_with("100000 kept keys are not running, such as k (why)"),
+            "{said}"
+        );
+    }
+}

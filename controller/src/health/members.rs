@@ -1,0 +1,247 @@
+//! Judges the controllers by what each of them sees.
+
+use holdfast_api::health::{Finding, Health, TWO_VOTERS};
+use holdfast_api::http::{ChecksumAgreement, ClusterInfo, MemberInfo};
+
+/// A follower that lacks this many log entries has a problem.
+const LAG_MAX: u64 = 10_000;
+
+pub struct Members {
+    /// The view of the controller that judges.
+    pub own: ClusterInfo,
+    /// The views of the other members, as far as they were asked and have responded.
+    pub others: Vec<ClusterInfo>,
+    /// Whether a controller leads, so that keys can be acquired and renewed.
+    pub is_serving: bool,
+    /// Whether the leader has had time to reach the others.
+    pub is_settled: bool,
+}
+
+impl Members {
+    pub fn judge(&self) -> Health {
+        let mut problems = if self.is_serving { Vec::new() } else { self.without_leader() };
+        problems.extend(self.views().find_map(|view| disagreement(&view.checksum_agreement)));
+        problems.extend(self.own.members.iter().filter_map(|member| self.problem(member)));
+        let note = (self.voters().count() == 2).then(|| Finding::new("two_voters", TWO_VOTERS));
+        Health::new(problems, Vec::from_iter(note))
+    }
+
+    fn views(&self) -> impl Iterator<Item = &ClusterInfo> {
+        std::iter::once(&self.own).chain(&self.others)
+    }
+
+    fn voters(&self) -> impl Iterator<Item = u64> {
+        self.own.members.iter().filter(|member| member.role != "learner").map(|member| member.id)
+    }
+
+    /// What member `by` says of member `id`.
+    fn seen_by(&self, by: u64, id: u64) -> Option<&MemberInfo> {
+        member_of(self.views().find(|view| view.answered_by == Some(by))?, id)
+    }
+
+    /// The one problem that a member reports of itself: its recorded peer address does not lead to it.
+    fn address_problem(&self, id: u64) -> Option<&String> {
+        self.seen_by(id, id)?.problem.as_ref()
+    }
+
+    fn is_running(&self, id: u64) -> bool {
+        self.views().any(|view| reaches(view, id))
+    }
+
+    /// Why no controller leads, and what to do.
+    fn without_leader(&self) -> Vec<Finding> {
+        let running: Vec<u64> = self.voters().filter(|id| self.is_running(*id)).collect();
+        let moved: Vec<u64> =
+            running.iter().copied().filter(|id| self.address_problem(*id).is_some()).collect();
+        let voters = self.voters().count();
+        let (responding, needed) = (running.len(), voters / 2 + 1);
+        let changed = format!(
+            "the peer address of {} has changed. Make the recorded addresses work again, then use `holdfast cluster move`: see \
+             \"All addresses have changed\" in the manual",
+            named(&moved)
+        );
+        let advice = match self.own.no_leader.as_ref().map(|why| why.cause.as_str()) {
+            _ if !moved.is_empty() && responding - moved.len() < needed => changed.as_str(),
+            _ if responding < needed => {
+                "start the others or, if they are running, check the network between their peer addresses. If their disks are \
+                 lost, restore a backup (`holdfast snapshot restore`)"
+            }
+            Some("no_majority") => {
+                "they are running, but cannot reach each other. Check the network between their peer addresses"
+            }
+            Some("slow_majority") => {
+                "they respond to each other too slowly. Check their network and their load"
+            }
+            _ => {
+                "an election may be in progress: check again in a few seconds, then read the controllers' logs"
+            }
+        };
+        let summary = format!(
+            "there is no leader, so no key can be acquired or renewed, and no member can be added, moved or removed. {responding} \
+             of {voters} voters respond, {needed} are needed"
+        );
+        let reasons =
+            self.views().filter_map(|view| Some(Finding::new("no_leader", &view.no_leader.as_ref()?.detail)));
+        [Finding::new("no_leader", summary).with_advice(advice)].into_iter().chain(reasons).collect()
+    }
+
+    /// Without a leader no member can be replaced, and [`Self::without_leader`] names those that do not respond.
+    fn problem(&self, member: &MemberInfo) -> Option<Finding> {
+        let (id, peer_addr) = (member.id, &member.peer_addr);
+        let moved = self.address_problem(id);
+        if let Some(problem) =
+            moved.or_else(|| self.views().find_map(|view| member_of(view, id)?.problem.as_ref()))
+        {
+            let mut found = Finding::new("member_problem", format!("member {id}: {problem}"));
+            found.advice = (moved.is_some() && self.is_serving)
+                .then(|| format!("use `holdfast cluster move {id} HOST:PORT`"));
+            return Some(found);
+        }
+        let leader = self.own.leader.filter(|_| self.is_serving && self.is_settled)?;
+        let led = self.seen_by(leader, id);
+        // A controller that measures round trips has at least the one to itself.
+        let cut_off = self.views().filter(|view| !view.round_trips.is_empty() && !reaches(view, id));
+        let cut_off: Vec<u64> = cut_off.filter_map(|view| view.answered_by).collect();
+        if led.is_some_and(|led| led.answers == Some(false)) && (cut_off.is_empty() || !self.is_running(id)) {
+            let advice = format!(
+                "start it, or replace it with `holdfast cluster remove {id}` and `holdfast cluster add HOST:PORT`"
+            );
+            return Some(
+                Finding::new("member_unreachable", format!("member {id} does not respond to the leader"))
+                    .with_advice(advice),
+            );
+        }
+        if !cut_off.is_empty() {
+            let message = format!("member {id} is unreachable at {peer_addr} from {}", named(&cut_off));
+            return Some(
+                Finding::new("member_unreachable", message).with_advice("check that address and the network"),
+            );
+        }
+        let message =
+            format!("member {id} is {} log entries behind", led?.lag.filter(|lag| *lag >= LAG_MAX)?);
+        Some(Finding::new("member_lags", message).with_advice("if this number does not fall, check its disk"))
+    }
+}
+
+fn member_of(view: &ClusterInfo, id: u64) -> Option<&MemberInfo> {
+    view.members.iter().find(|member| member.id == id)
+}
+
+fn reaches(from: &ClusterInfo, id: u64) -> bool {
+    from.round_trips.iter().any(|trip| trip.member == id)
+}
+
+/// `member 2`, or `members 2, 3`.
+fn named(ids: &[u64]) -> String {
+    let list = ids.iter().map(u64::to_string).collect::<Vec<_>>().join(", ");
+    format!("member{} {list}", if ids.len() == 1 { "" } else { "s" })
+}
+
+/// What to do if the controllers' states differ.
+fn disagreement(of: &ChecksumAgreement) -> Option<Finding> {
+    let index = of.index;
+    let values = of
+        .values
+        .iter()
+        .map(|of| format!("member {} has {}", of.member, of.value))
+        .collect::<Vec<_>>()
+        .join(", ");
+    let differ = |message: String| Finding::new("states_differ", message);
+    Some(match of.state.as_str() {
+        "split" => differ(format!("the replicas DIFFER at index {index}, no key can be acquired ({values})"))
+            .with_advice(format!("decide with `holdfast cluster accept-checksum {index} CHECKSUM`")),
+        "undecided" => {
+            differ(format!("the replicas DIFFER at index {index}, waiting for a majority: {values}"))
+        }
+        "minority" => differ(format!("WRONG STATE at index {index}: the controller that has it is stopping")),
+        _ if of.differing.is_empty() => return None,
+        _ => differ(format!("WRONG STATE on {}", named(&of.differing)))
+            .with_advice("remove it, empty its data directory, and add it again"),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::health::{PROBLEM_KINDS, verdict};
+    use holdfast_api::http::NoLeaderReason;
+    use serde_json::json;
+
+    /// Members 1, 2, … with these roles, as seen by the first few, which each reach the listed members.
+    fn members(roles: &[&str], reached: &[&[u64]]) -> Members {
+        let leader = roles.iter().position(|role| *role == "leader").map(|at| at + 1);
+        let view = |(own, reached): (u64, &&[u64])| -> ClusterInfo {
+            let member = |(id, role): (u64, &&str)| json!({"id": id, "peer_addr": "p:1", "role": role, "answers": reached.contains(&id)});
+            let members: Vec<_> = (1..).zip(roles).map(member).collect();
+            let trips: Vec<_> = reached.iter().map(|member| json!({"member": member, "ms": 70.0})).collect();
+            let view = json!({"leader": leader, "term": 1, "cluster_time": 1, "members": members, "answered_by": own,
+                "round_trips": trips, "checksum": {"index": 16, "value": "0"}});
+            serde_json::from_value(view).unwrap()
+        };
+        let mut others: Vec<ClusterInfo> = (1..).zip(reached).map(view).collect();
+        Members { own: others.remove(0), others, is_serving: leader.is_some(), is_settled: true }
+    }
+
+    /// The problems, one on each line.
+    fn said(members: &Members) -> String {
+        let problems = verdict([members.judge()]).problems;
+        assert!(
+            problems.iter().all(|problem| PROBLEM_KINDS.contains(&problem.kind.as_str())),
+            "{problems:?}"
+        );
+        problems.iter().map(Finding::to_string).collect::<Vec<_>>().join("\n")
+    }
+
+    const LED: [&str; 3] = ["leader", "follower", "follower"];
+
+    #[test]
+    fn a_cluster_is_healthy_if_there_is_nothing_to_do() {
+        let health = members(&["leader", "follower", "learner"], &[&[1, 2, 3]]).judge();
+        assert_eq!(health, Health::new(Vec::new(), vec![Finding::new("two_voters", TWO_VOTERS)]));
+        assert_eq!(said(&Members { is_settled: false, ..members(&LED, &[&[1, 2]]) }), "");
+    }
+
+    #[test]
+    fn a_broken_link_is_named_and_a_running_member_is_not_replaced() {
+        assert_eq!(
+            said(&members(&LED, &[&[1, 2], &[2, 3]])),
+            "member 1 is unreachable at p:1 from member 2: check that address and the network\n\
+             member 3 is unreachable at p:1 from member 1: check that address and the network"
+        );
+    }
+
+    #[test]
+    fn each_problem_names_the_next_step() {
+        let silent = said(&members(&LED, &[&[1, 2], &[1, 2]]));
+        assert!(silent.starts_with("member 3 does not respond to the leader: start it, or"), "{silent}");
+        let mut all = members(&LED, &[&[1, 2, 3], &[1, 2, 3]]);
+        all.own.members[1].lag = Some(LAG_MAX);
+        assert!(said(&all).starts_with("member 2 is 10000 log entries behind"));
+        all.others[0].members[2].problem = Some("lost disk".into());
+        assert!(said(&all).starts_with("member 3: lost disk\n"));
+        all.others[0].members[1].problem = Some("it has moved".into());
+        assert!(said(&all).starts_with("member 2: it has moved: use `holdfast cluster move 2 "));
+        all.own.checksum_agreement.differing = vec![2];
+        assert!(said(&all).starts_with("WRONG STATE on member 2: remove it"));
+        all.own.checksum_agreement.state = "split".into();
+        assert!(said(&all).contains("decide with `holdfast cluster accept-checksum 0 CHECKSUM`"));
+    }
+
+    #[test]
+    fn each_cause_of_a_missing_leader_has_its_own_advice() {
+        for (cause, advice) in [
+            ("no_majority", "cannot reach each other"),
+            ("slow_majority", "too slowly"),
+            ("electing", "an election"),
+        ] {
+            let mut members = members(&["unknown"; 3], &[&[1], &[2]]);
+            members.own.no_leader =
+                Some(NoLeaderReason { cause: cause.to_owned(), detail: "the detail".to_owned() });
+            let said = said(&members);
+            assert!(said.contains("2 of 3 voters respond") && said.contains(advice), "{said}");
+            assert!(said.ends_with("\nthe detail") && !said.contains("cluster remove"), "{said}");
+        }
+        let few = said(&members(&["unknown", "unknown", "unknown", "learner"], &[&[1, 4]]));
+        assert!(few.contains("1 of 3 voters respond, 2 are needed: start the others"), "{few}");
+    }
+}

@@ -1,0 +1,28 @@
+//! GET `/ctrl/cluster/clock`: how to show cluster times as times of day.
+
+use super::endpoints::Users;
+use super::operation::{Operation, Route};
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::wall_clock::wall_ms;
+use axum::Json;
+use axum::extract::State;
+use holdfast_api::http::{ClockOffset, ClockOffsets};
+
+pub fn routes() -> Vec<Route> {
+    vec![
+        Operation::get("/ctrl/cluster/clock", "getClockOffsets", "Convert cluster times to times of day")
+            .answers::<ClockOffsets>("Below format level 3 only the present offset is known.")
+            .serve(Users::All, offsets),
+    ]
+}
+
+async fn offsets(State(app): State<App>) -> Result<Json<ClockOffsets>, Failure> {
+    let mut record = app.store.local().view.wall_clock()?;
+    if record.offsets.is_empty() {
+        let now_ms = app.read(Consistency::Linearizable).await?.now_ms;
+        record.note(now_ms, wall_ms());
+    }
+    let offsets = record.offsets.into_iter().map(|(from, offset_ms)| ClockOffset { from, offset_ms });
+    Ok(Json(ClockOffsets { offsets: offsets.collect() }))
+}

@@ -1,0 +1,126 @@
+//! Why a key is not running. Every place that tells an operator so gets its text from here.
+
+use crate::drones::schedule::{DroneList, DronePresence};
+use crate::starts::{Placer, are_frozen};
+use holdfast_api::{BackendStatus, KeyConfig};
+use holdfast_core::command::Starter;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::{BackendRecord, Presence};
+use holdfast_core::view::{Prospect, View};
+
+/// One line that completes "the key is". `None` if a program holds the key, or a ready backend whose drone is heard from.
+pub fn why_not_running<R: ReadState>(
+    view: &View<R>,
+    drones: &DroneList,
+    now_ms: u64,
+    key: &KeyConfig,
+) -> Result<Option<String>, StateError> {
+    let Some(held) = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > now_ms) else {
+        return why_free(view, drones, now_ms, key).map(Some);
+    };
+    let Some(id) = held.backend_id() else { return Ok(None) };
+    let Some(backend) = view.backend(id)? else { return Ok(None) };
+    let silent_ms = view.drone(backend.drone.id)?.zip(view.demand()?).and_then(|(drone, demand)| {
+        demand.is_silent(&drone, now_ms).then(|| now_ms.saturating_sub(drone.heard_at_ms()))
+    });
+    Ok(why_not_ready(id, &backend, silent_ms, held.expires_at_ms - now_ms))
+}
+
+/// How many of a key's last backends in a row were short-lived.
+pub fn crashes<R: ReadState>(view: &View<R>, now_ms: u64, key: &KeyConfig) -> Result<u32, StateError> {
+    Ok(view.last_backend(key)?.map_or(0, |(_, last)| last.crashes(now_ms)))
+}
+
+fn why_not_ready(id: &str, backend: &BackendRecord, silent_ms: Option<u64>, left_ms: u64) -> Option<String> {
+    let (drone, status) = (&backend.drone.name, backend.state().status());
+    let expiry = format!("the key expires in {} s", left_ms.div_ceil(1000));
+    Some(match silent_ms {
+        Some(ms) => {
+            format!("unreachable: {drone}, which has {id}, has been silent for {} s; {expiry}", ms / 1000)
+        }
+        None if backend.drone.presence != Presence::Expected => {
+            format!("unreachable: {drone} has not confirmed that it runs {id}; {expiry}")
+        }
+        None if backend.is_ending() => format!("terminating: {id} is ending on {drone}"),
+        None if status == BackendStatus::Ready => return None,
+        None => format!("starting: {id} is {status} on {drone}"),
+    })
+}
+
+fn why_free<R: ReadState>(
+    view: &View<R>,
+    drones: &DroneList,
+    now_ms: u64,
+    key: &KeyConfig,
+) -> Result<String, StateError> {
+    let rules = view.key_rules(&key.namespace, &key.name)?;
+    if rules.is_suspended {
+        return Ok("suspended until `holdfast keys allow-renewal`".to_owned());
+    }
+    if are_frozen(view, now_ms)? {
+        return Ok(match view.quarantine_left_ms(now_ms)? {
+            Some(ms) => format!("frozen for {} s more, because the cluster was restored", ms.div_ceil(1000)),
+            None => "frozen, because the controllers' checksums differ".to_owned(),
+        });
+    }
+    let is_kept = rules.keep.is_some();
+    // A key that is not kept will most likely be started from the same template as last time.
+    let (template, tag) = match rules.keep {
+        Some(keep) => (Some(keep.template), keep.tag),
+        None => {
+            let last = view.last_backend(key)?.and_then(|(_, last)| last.template);
+            (last.map(|from| from.name), String::new())
+        }
+    };
+    let key = KeyConfig { tag, ..key.clone() };
+    let refusal = match template {
+        None => view.backs_off(&key, now_ms)?,
+        Some(name) => match view.prospect(&key, &name, &Starter::Connect { is_generated: false }, now_ms)? {
+            Prospect::Free(record) => {
+                let presence = DronePresence { now_ms, has_closed: |_: i32| false };
+                let placer = Placer { view, drones, presence: &presence, own_term: None };
+                if let Some(shortage) = placer.place(&key, &name, &record, &mut rand::rng())?.shortage {
+                    return Ok(format!("waiting for a drone: {shortage}"));
+                }
+                None
+            }
+            Prospect::Settled(Outcome::Refused(refusal)) => Some(refusal),
+            Prospect::Settled(_) => None,
+        },
+    };
+    Ok(match refusal {
+        Some(Refusal::BacksOff { wait_ms, failed_starts, cause }) => {
+            format!(
+                "backing off for {} s after failure {failed_starts} in a row: {cause}",
+                wait_ms.div_ceil(1000)
+            )
+        }
+        _ if is_kept => "free, and due to be started".to_owned(),
+        _ => "free: it is not kept, so only a request starts it".to_owned(),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_records;
+    use holdfast_api::{BackendState, TerminationKind, TerminationReason};
+
+    #[test]
+    fn a_held_key_is_starting_only_while_its_backend_is() {
+        let mut backend = test_records::backend();
+        backend.drone.name = "dr-a".into();
+        let why = |backend: &BackendRecord, silent_ms| why_not_ready("b", backend, silent_ms, 41_001);
+        assert_eq!(why(&backend, None).unwrap(), "starting: b is scheduled on dr-a");
+        let silent = "unreachable: dr-a, which has b, has been silent for 12 s; the key expires in 42 s";
+        assert_eq!(why(&backend, Some(12_000)).unwrap(), silent);
+        backend.history.push((1, BackendState::Ready { address: "127.0.0.1:1".parse().unwrap() }));
+        assert_eq!(why(&backend, None), None);
+        assert_eq!(why(&backend, Some(12_000)).unwrap(), silent);
+        backend.termination_asked = Some((TerminationKind::Soft, TerminationReason::External));
+        assert_eq!(why(&backend, None).unwrap(), "terminating: b is ending on dr-a");
+        backend.drone.presence = Presence::Leaving;
+        assert!(why(&backend, None).unwrap().starts_with("unreachable: dr-a has not confirmed"));
+    }
+}

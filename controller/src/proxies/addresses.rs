@@ -1,0 +1,95 @@
+//! Notices that a backend has the address of an older one on another drone, whose key has not expired yet.
+//!
+//! A drone avoids such ports if it [asks for them](crate::drones::routed_ports) at its start. This covers drones that do not ask,
+//! and a drone whose neighbour on the same machine dies later. Each proxy session knows the backends that it has routed to or
+//! seen change.
+
+use holdfast_api::BackendStatus;
+use holdfast_core::records::BackendRecord;
+use std::collections::HashMap;
+use std::net::SocketAddr;
+
+/// Most addresses that a session remembers, in about 2 MiB. Past it the session starts afresh.
+const ADDRESSES_MAX: usize = 16_384;
+
+/// A backend that has reported an address.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Occupant {
+    pub backend: String,
+    pub drone_id: i32,
+    token: u64,
+}
+
+/// The newest known backend at each address.
+#[derive(Debug, Default)]
+pub struct Addresses(HashMap<SocketAddr, Occupant>);
+
+impl Addresses {
+    /// Records a backend. If one of another drone has the same address, returns the older of the two.
+    pub fn record(&mut self, id: &str, backend: &BackendRecord) -> Option<Occupant> {
+        let address = backend.last_address()?;
+        if backend.state().status() == BackendStatus::Terminated {
+            if self.0.get(&address).is_some_and(|known| known.backend == id) {
+                self.0.remove(&address);
+            }
+            return None;
+        }
+        let this = Occupant { backend: id.to_owned(), drone_id: backend.drone.id, token: backend.token };
+        let older = match self.0.get(&address) {
+            Some(known) if known.token > this.token && known.drone_id != this.drone_id => return Some(this),
+            Some(known) if known.token >= this.token => return None,
+            _ => {
+                if self.0.len() >= ADDRESSES_MAX {
+                    self.0.clear();
+                }
+                self.0.insert(address, this)
+            }
+        };
+        older.filter(|older| older.drone_id != backend.drone.id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::test_records;
+    use holdfast_api::BackendState;
+
+    fn ready(drone_id: i32, token: u64, port: u16) -> BackendRecord {
+        let address = SocketAddr::from(([10, 0, 0, 1], port));
+        let history = vec![(1, BackendState::Ready { address })];
+        let mut backend = BackendRecord { token, history, ..test_records::backend() };
+        backend.drone.id = drone_id;
+        backend
+    }
+
+    #[test]
+    fn the_older_backend_of_another_drone_loses_the_address_in_either_order() {
+        let mut addresses = Addresses::default();
+        let mut loser = |id, backend| addresses.record(id, &backend).map(|older| older.backend);
+        assert_eq!(loser("old", ready(1, 5, 80)), None);
+        assert_eq!(loser("beside", ready(2, 6, 81)), None);
+        assert_eq!(loser("new", ready(2, 7, 80)).as_deref(), Some("old"));
+        assert_eq!(loser("old", ready(1, 5, 80)).as_deref(), Some("old"));
+        assert_eq!(loser("new", ready(2, 7, 80)), None);
+        assert_eq!(loser("next", ready(2, 8, 80)), None, "a drone knows its own ports");
+    }
+
+    #[test]
+    fn addresses_are_bounded_and_freed_by_their_own_backends_only() {
+        let ended = |mut backend: BackendRecord| {
+            backend.history.push((2, BackendState::lost(BackendStatus::Ready)));
+            backend
+        };
+        let mut addresses = Addresses::default();
+        addresses.record("new", &ready(2, 7, 80));
+        addresses.record("old", &ended(ready(1, 5, 80)));
+        assert_eq!(addresses.0.len(), 1);
+        addresses.record("new", &ended(ready(2, 7, 80)));
+        assert!(addresses.0.is_empty());
+        for port in 0..20_000 {
+            addresses.record("any", &ready(1, 5, port));
+        }
+        assert!(addresses.0.len() <= ADDRESSES_MAX);
+    }
+}

@@ -1,0 +1,71 @@
+//! The last verdict on the fleet, which can take a second to compute in a large cluster.
+
+use holdfast_api::health::Health;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// A verdict is reused for this many times as long as it took, so that judging takes a small share of one core.
+const REUSE_FACTOR: u32 = 20;
+/// Longest time for which a verdict is reused. It may be shown for as long again while the next one is computed.
+const REUSE_MAX: Duration = Duration::from_secs(60);
+
+/// Clones share the verdict.
+#[derive(Debug, Clone, Default)]
+pub struct HealthCache {
+    /// With the time at which it expires.
+    known: Arc<parking_lot::Mutex<Option<(Instant, Health)>>>,
+    /// Held while a verdict is computed, so that only one thread waits for a stuck disk.
+    judging: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl HealthCache {
+    /// Runs `judge` on a blocking thread if the verdict has expired. If that takes longer than `wait`, it continues for the next
+    /// caller, and this one gets the previous verdict, if that is recent.
+    pub async fn get(
+        &self,
+        wait: Duration,
+        judge: impl FnOnce() -> Health + Send + 'static,
+    ) -> Option<Health> {
+        let refresh = async {
+            let (judging, known) = (self.judging.clone().lock_owned().await, self.known.clone());
+            if self.unexpired(Duration::ZERO).is_none() {
+                let judged = tokio::task::spawn_blocking(move || {
+                    let (_judging, began) = (judging, Instant::now());
+                    let health = judge();
+                    *known.lock() =
+                        Some((Instant::now() + REUSE_MAX.min(began.elapsed() * REUSE_FACTOR), health));
+                });
+                judged.await.ok();
+            }
+        };
+        tokio::time::timeout(wait, refresh).await.ok();
+        self.unexpired(REUSE_MAX)
+    }
+
+    fn unexpired(&self, grace: Duration) -> Option<Health> {
+        self.known
+            .lock()
+            .clone()
+            .filter(|(until, _)| Instant::now() < *until + grace)
+            .map(|(_, health)| health)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_slow_verdict_delays_no_caller_and_is_reused() {
+        let (cache, healthy) = (HealthCache::default(), Health::new(Vec::new(), Vec::new()));
+        let (release, released) = std::sync::mpsc::channel();
+        let slow = move || {
+            std::thread::sleep(Duration::from_secs(1));
+            released.recv().unwrap()
+        };
+        assert_eq!(cache.get(Duration::from_millis(1), slow).await, None);
+        release.send(healthy.clone()).unwrap();
+        let other = || Health::new(Vec::new(), vec![holdfast_api::health::Finding::new("again", "")]);
+        assert_eq!(cache.get(Duration::from_secs(60), other).await, Some(healthy));
+    }
+}

@@ -1,0 +1,84 @@
+//! The results of the drone's own checks.
+//!
+//! The drone sends each change once and gets no acknowledgement. The session keeps the latest and compares it with the drone's
+//! record now and then, which makes up for a proposal that was lost or overtaken, or that the format level did not allow.
+
+use super::drone::Drone;
+use crate::websocket::End;
+use holdfast_api::backend::MESSAGE_BYTES_MAX;
+use holdfast_api::names::check_text;
+use holdfast_api::{DroneCondition, FieldError};
+use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
+use holdfast_core::command::Command;
+use holdfast_core::outcome::Outcome;
+use holdfast_raft_store::ProposeError;
+use std::time::Duration;
+
+/// How long a proposal may wait for its outcome.
+const TIMEOUT: Duration = Duration::from_secs(3);
+
+pub type Proposed = Result<Outcome, ProposeError>;
+
+pub fn check(condition: &DroneCondition) -> Result<(), FieldError> {
+    check_text("condition.problem", condition.problem.as_deref().unwrap_or_default(), MESSAGE_BYTES_MAX)
+}
+
+#[derive(Debug, Default)]
+pub struct Condition {
+    /// `None` for a drone that makes no checks.
+    latest: Option<DroneCondition>,
+    /// The record may differ from `latest`.
+    is_due: bool,
+    is_in_flight: bool,
+    /// One proposal per tick is the limit.
+    has_proposed: bool,
+}
+
+impl Condition {
+    pub fn new(latest: Option<DroneCondition>) -> Self {
+        Self { latest, ..Self::default() }
+    }
+
+    pub fn set(&mut self, condition: DroneCondition) {
+        (self.latest, self.is_due) = (Some(condition), true);
+    }
+
+    /// `compares`: the record is to be read even if nothing has changed.
+    pub fn tick(&mut self, compares: bool) {
+        self.has_proposed = false;
+        self.is_due |= compares;
+    }
+
+    /// The next proposal, if one is needed and can begin now.
+    pub fn next(
+        &mut self,
+        drone: &Drone,
+    ) -> Result<Option<impl Future<Output = Proposed> + Send + use<>>, End> {
+        if self.is_in_flight || self.has_proposed || !std::mem::take(&mut self.is_due) {
+            return Ok(None);
+        }
+        let Some(latest) = &self.latest else { return Ok(None) };
+        let view = drone.app.store.local().view;
+        let record = view.drone(drone.id)?.filter(|record| record.session.id == drone.session);
+        if record.is_none_or(|record| record.standing().condition == *latest)
+            || view.format_level()? < FORMAT_LEVEL_PLACEMENT
+        {
+            return Ok(None);
+        }
+        let (app, session) = (drone.app.clone(), drone.session.clone());
+        let command = Command::DroneCondition { drone_id: drone.id, session, condition: latest.clone() };
+        // The next tick compares again, so a failed proposal is repeated.
+        (self.is_in_flight, self.has_proposed, self.is_due) = (true, true, true);
+        Ok(Some(async move {
+            app.proposals.proposer.propose(command, None, TIMEOUT).await.map(|answer| answer.outcome)
+        }))
+    }
+
+    pub fn finish(&mut self, proposed: Proposed, drone: &Drone) -> Result<(), End> {
+        self.is_in_flight = false;
+        match proposed {
+            Ok(Outcome::Done) => Ok(()),
+            other => drone.not_recorded("a drone's condition", other),
+        }
+    }
+}

@@ -1,0 +1,39 @@
+//! The leader's loop that records how far cluster time is behind its wall clock ([`holdfast_core::wall_clock`]).
+
+use crate::app::App;
+use crate::error::Failure;
+use holdfast_core::codec::FORMAT_LEVEL_WALL_CLOCK;
+use holdfast_core::command::Command;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
+
+/// Time between two comparisons of the clocks. A new leader makes its first at once.
+const INTERVAL: Duration = Duration::from_millis(250);
+
+/// This machine's time of day, in milliseconds since 1970.
+pub fn wall_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+pub async fn record_offsets(app: App) {
+    let mut leader = app.store.leader();
+    while leader
+        .wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id == app.store.id()))
+        .await
+        .is_ok()
+    {
+        if let Err(error) = compare(&app).await {
+            tracing::debug!(%error, "the offset of the wall clock was not recorded");
+        }
+        tokio::time::sleep(INTERVAL).await;
+    }
+}
+
+async fn compare(app: &App) -> Result<(), Failure> {
+    let (local, wall_ms) = (app.store.local(), wall_ms());
+    if local.view.format_level()? >= FORMAT_LEVEL_WALL_CLOCK
+        && local.view.wall_clock()?.note(local.now_ms, wall_ms)
+    {
+        app.propose(Command::WallClock { wall_ms }, None).await?;
+    }
+    Ok(())
+}
