@@ -32,9 +32,9 @@ test: prerequisites-test lint ## formatting, clippy, build, all tests
 	$(CARGO) build --release --workspace --all-targets
 	$(CARGO) test --release --workspace --doc -- controller/client/
 	@if $(CARGO) nextest --version >/dev/null 2>&1; then \
-		set -x; $(CARGO) nextest run --release --workspace; \
+		set -x; tests/report-skips.sh $(CARGO) nextest run --release --workspace; \
 	else \
-		set -x; $(CARGO) test --release --workspace --tests --no-fail-fast; \
+		set -x; tests/report-skips.sh $(CARGO) test --release --workspace --tests --no-fail-fast; \
 	fi
 
 # `--workspace` and `--examples` give every dependency the features that it has in `make test`, which would otherwise compile
@@ -107,9 +107,17 @@ tidy: ## check style, links and arrows between crates in a second
 doc: prerequisites ## the crates' own documentation, into target/doc; no warnings allowed
 	RUSTDOCFLAGS="-D warnings" $(CARGO) doc --release --workspace --no-deps --document-private-items --keep-going
 
-.PHONY: reference test-openapi test-apps
-reference: prerequisites ## write docs/reference/http.md from the OpenAPI document
-	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --lib -- the_http_reference
+.PHONY: reference console-images test-openapi test-apps
+reference: prerequisites ## write the references of HTTP, flags, metrics and backends' variables into docs/reference
+	$(CARGO) build --release --workspace --all-targets
+	UPDATE_GOLDENFILES=1 $(CARGO) test --release --workspace --lib --test integration -- the_http_reference the_page_is_generated
+
+console-images: ## retake the console's images in docs/images, with Chromium on a disposable cluster
+	@.ci/prerequisites.sh images
+	$(CARGO) build --release --workspace --all-targets
+	@rm -rf target/tmp/console-images
+	$(CARGO) test --release --workspace --test integration -- --ignored console::images::
+	install -m 0644 -t docs/images target/tmp/console-images/*.png
 
 test-openapi: build ## compare a disposable cluster with its OpenAPI document, by schemathesis; EXAMPLES=50, SEED=
 	@.ci/prerequisites.sh openapi
@@ -126,7 +134,7 @@ deny: ## licences, sources and known vulnerabilities of all dependencies (deny.t
 	else echo "NOT CHECKED: known vulnerabilities, because the advisory database cannot be reached." >&2; fi
 
 released: build ## the programs of the released commits, into target/released; needs the repository's history
-	tests/build-released.sh 8c4fa31 1f9606c
+	tests/build-released.sh 8c4fa31 1f9606c 934b95c1
 
 test-upgrade: prerequisites-test released ## mix the released programs with today's under load, go back and forward, raise the level
 	$(CARGO) build --release --workspace --all-targets

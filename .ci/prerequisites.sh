@@ -4,10 +4,11 @@
 #
 #   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, a browser,
-#                                 nginx, HAProxy and PostgreSQL
+#                                 nginx, HAProxy, PostgreSQL and Podman
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   .ci/prerequisites.sh apps     also those, for the applications of the guide, and a browser
+#   .ci/prerequisites.sh images   also a browser and fonts, for the images of the console
 #   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
 #   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #   .ci/prerequisites.sh deb      also what a Debian package is built with
@@ -37,9 +38,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | lint | deb | deploy | openapi | apps | bench | failover) ;;
+    build | test | lint | deb | deploy | openapi | apps | images | bench | failover) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|apps|bench|failover]" >&2
+        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|apps|images|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -55,6 +56,9 @@ if [ "$mode" = test ]; then
     command -v faketime >/dev/null || missing+=(faketime)
     command -v xz >/dev/null || missing+=(xz-utils)
     command -v strace >/dev/null || missing+=(strace)
+    command -v runsc >/dev/null || missing+=(runsc)
+    command -v podman >/dev/null \
+        || { missing+=(podman) && services+=(podman.socket podman.service podman-auto-update.timer podman-restart.service); }
     has_admin_program ip || missing+=(iproute2)
     has_admin_program iptables || missing+=(iptables)
     command -v python3 >/dev/null || missing+=(python3)
@@ -78,6 +82,11 @@ fi
 if [ "$mode" = apps ]; then
     command -v chromium >/dev/null || missing+=(chromium)
     command -v openssl >/dev/null || missing+=(openssl)
+fi
+if [ "$mode" = images ]; then
+    command -v chromium >/dev/null || missing+=(chromium)
+    [ -n "$(fc-list Inter 2>/dev/null)" ] || missing+=(fonts-inter)
+    [ -n "$(fc-list 'JetBrains Mono' 2>/dev/null)" ] || missing+=(fonts-jetbrains-mono)
 fi
 if [ "$mode" = openapi ] || [ "$mode" = apps ]; then
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)

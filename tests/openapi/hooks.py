@@ -25,6 +25,9 @@ BEYOND_SCHEMAS = [
     r"^ttl_ms (must be at most|is too short)",
     r"does not lead|which is not a voter|^peer_addr is (that of member|not usable)",
     r"^the events after \S+ are not known",
+    r"^the template cannot be tried",
+    # A PUT only warns of the fields that a check and a trial reject, and all three share one schema.
+    r"is unknown; the nearest valid field is",
     # These relate two fields.
     r"^(drone|namespace|templates) (can only be given with the role|is missing: each drone)",
     r"^deadline_ms can't be given together with undo",
@@ -105,7 +108,7 @@ def is_tolerated(case):
     if any(type(value) is int and 2**63 <= value < 2**64 for value in case.body.values()):
         return True
     # A template may have fields that are not set, whatever their names.
-    is_template = case.method.upper() == "PUT"
+    is_template = case.method.upper() == "PUT" or case.path.endswith("/check")
     if is_template and any(case.body[name] is None or case.body[name] is False for name in case.body.keys() - template_fields(case)):
         return True
     # As in Plane, the drone checks these fields of a container. The controller passes them on.

@@ -1,5 +1,7 @@
 //! Tests of the whole: real controllers and drones as processes of this machine, broken on purpose.
 //!
+//! This crate is unpublished test code, and its items may change.
+//!
 //! ```text
 //!   a test ── Cluster ──┬── holdfast-controller × n ◀──peers──▶ …
 //!     │                 ├── holdfast-drone × m ──[Proxy]──▶ controllers      (a proxy can be cut)

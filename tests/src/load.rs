@@ -3,7 +3,6 @@
 
 use crate::sim_drone::{AutoDrone, Identity};
 use futures::future::join_all;
-use holdfast_api::KeyConfig;
 use holdfast_api::http::{ConnectRequest, SpawnConfig};
 use holdfast_client::Client;
 use serde_json::json;
@@ -41,15 +40,8 @@ pub struct Report {
 
 /// A connect that starts a backend on a simulated drone.
 pub fn request(cluster: &str, key: &str) -> ConnectRequest {
-    ConnectRequest {
-        key: Some(KeyConfig { name: key.to_owned(), ..KeyConfig::default() }),
-        spawn_config: Some(SpawnConfig {
-            cluster: Some(cluster.to_owned()),
-            executable: json!({"command": ["true"]}),
-            ..SpawnConfig::default()
-        }),
-        ..ConnectRequest::default()
-    }
+    ConnectRequest::new(key)
+        .with_spawn_config(SpawnConfig::new(json!({"command": ["true"]})).with_cluster(cluster))
 }
 
 /// Simulated drones that behave, `dr-load-0` and so on. Each begins at another of `urls`.
@@ -107,9 +99,9 @@ async fn one(client: Client, cluster: String, name: String, pause: Duration, sto
             }
             let began = Instant::now();
             let failure = if read {
-                client.key(&key, "").await.err()
+                client.get_key(&key, "").await.err()
             } else {
-                client.connect(&request(&cluster, &key)).await.err()
+                client.connect_to(&request(&cluster, &key)).await.err()
             };
             let what = format!("{} {key}", if read { "read" } else { "connect" });
             let failure = failure.map(|error| format!("{what}: {error}"));

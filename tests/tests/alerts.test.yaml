@@ -114,3 +114,16 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical}
             exp_annotations: {summary: Kept keys are not running.}
+
+  - name: A problem that one controller finds fires once it has lasted.
+    interval: 15s
+    input_series:
+      - {series: 'holdfast_health_problem{instance="a", kind="crash_loop"}', values: '0 1 1 0x8 1x12'}
+      - {series: 'holdfast_health_problem{instance="b", kind="crash_loop"}', values: '0x24'}
+    alert_rule_test:
+      - {eval_time: 150s, alertname: HoldfastNotHealthy}
+      - eval_time: 6m
+        alertname: HoldfastNotHealthy
+        exp_alerts:
+          - exp_labels: {severity: warning, kind: crash_loop}
+            exp_annotations: {summary: The cluster has a problem of the kind crash_loop.}

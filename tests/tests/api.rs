@@ -62,7 +62,7 @@ async fn every_controller_serves_every_path_and_names_the_leader() {
             let keys: KeyPage = cluster.http.get(&format!("{other}/ctrl/keys?prefix={mine}")).await.ok();
             assert_eq!(keys.keys.len(), 1, "{other}");
         }
-        let backend = cluster.client().key(&mine, "").await.unwrap().backend;
+        let backend = cluster.client().get_key(&mine, "").await.unwrap().backend;
         cluster.wait_status(&backend, BackendStatus::Ready).await;
         let verb = if index == 0 { "soft" } else { "hard" };
         let url = format!("{base}/ctrl/b/{backend}/{verb}-terminate");
@@ -90,7 +90,7 @@ async fn listings_give_every_row_once_page_after_page() {
     let cluster = Cluster::builder().start().await;
     let client = cluster.client();
     for i in 0..7 {
-        client.connect(&cluster.backend().request(&format!("k-{i}"))).await.unwrap();
+        client.connect_to(&cluster.backend().request(&format!("k-{i}"))).await.unwrap();
     }
     let (mut keys, mut cursor, mut pages) = (Vec::new(), None::<String>, 0);
     loop {
@@ -146,7 +146,7 @@ async fn without_a_majority_only_local_reads_are_served() {
     // Each of these takes as long as the controller looks for a leader: all at once.
     let (http, key_url, ready_url) =
         (&cluster.http, format!("{base}/ctrl/key?name=k"), format!("{base}/ctrl/ready"));
-    let held_connect = ConnectRequest { key: Some(held.key.clone()), ..ConnectRequest::default() };
+    let held_connect = ConnectRequest::default().with_key(held.key.clone());
     let new_connect = cluster.backend().request("new");
     let (read, ready, old, new) = tokio::join!(
         http.get(&key_url),
@@ -168,7 +168,7 @@ async fn without_a_majority_only_local_reads_are_served() {
         cluster.restart_controller(index);
     }
     cluster.wait_controller(left).await;
-    let again = cluster.client().connect(&cluster.backend().request("k")).await.unwrap();
+    let again = cluster.client().connect_to(&cluster.backend().request("k")).await.unwrap();
     assert_eq!((again.backend_id, again.fencing_token), (held.backend_id, held.fencing_token));
 }
 

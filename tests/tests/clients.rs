@@ -113,6 +113,16 @@ console.log(`${key.template} ${key.template_version} ${backend.key_url}`);";
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn both_clients_manage_templates_and_kept_keys_and_read_output() {
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
+    for (mut command, program) in [(python(), "manage.py"), (Command::new("node"), "manage.mjs")] {
+        command.arg(format!("{}/tests/clients/{program}", env!("CARGO_MANIFEST_DIR")));
+        command.env("HOLDFAST_CONTROLLER", cluster.url(0)).kill_on_drop(true);
+        timeout(3 * LONG, assert_succeeds(command)).await.unwrap();
+    }
+}
+
 /// What the next line says after `word`.
 async fn next_line(lines: &mut Lines<BufReader<ChildStdout>>, word: &str) -> String {
     let line = timeout(LONG, lines.next_line()).await.unwrap().unwrap();

@@ -1,7 +1,7 @@
 //! Wrong wall clocks: nothing depends on them, only on their rate.
 
 use holdfast_api::http::{ClusterInfo, ConnectResponse, KeyInfo};
-use holdfast_tests::harness::{Cluster, EventKind, LONG, libfaketime, wait_until};
+use holdfast_tests::harness::{Cluster, EventKind, LONG, libfaketime, skip, wait_until};
 use reqwest::Method;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
@@ -88,14 +88,20 @@ async fn follow(cluster: &Cluster, looks: &mut Vec<Look>, held: &[ConnectRespons
 /// The year that a wall clock moved by some days shows.
 pub(crate) fn year(days: i64) -> u64 {
     let now_s = SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_secs();
-    1970 + now_s.saturating_add_signed(days * 86_400) / 31_556_952
+    let (mut year, mut days_left) = (1970_u64, now_s.saturating_add_signed(days * 86_400) / 86_400);
+    loop {
+        let is_leap = year.is_multiple_of(4) && (!year.is_multiple_of(100) || year.is_multiple_of(400));
+        match days_left.checked_sub(365 + u64::from(is_leap)) {
+            Some(left) => (year, days_left) = (year + 1, left),
+            None => return year,
+        }
+    }
 }
 
 #[tokio::test]
 async fn keys_survive_two_leader_changes_with_wrong_wall_clocks() {
     if libfaketime().is_none() {
-        println!("SKIPPED: libfaketime is not installed");
-        return;
+        return skip("libfaketime is not installed");
     }
     let mut cluster = Cluster::builder()
         .lease(LEASE)

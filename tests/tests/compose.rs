@@ -1,5 +1,6 @@
 //! The compose file on this machine's container engine: `tests/deploy/compose-test.sh`, where there is an engine.
 
+use holdfast_tests::harness::skip;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use std::io::{BufRead, BufReader, Write};
@@ -66,10 +67,7 @@ fn the_compose_file_survives_the_loss_of_its_leader() {
     reader.join().unwrap();
     match status.code() {
         Some(0) => {}
-        Some(SKIPPED) => {
-            let why = last.strip_prefix("SKIP: ").unwrap_or(&last);
-            let _ = writeln!(std::io::stderr(), "SKIP: {why}");
-        }
+        Some(SKIPPED) => skip(last.strip_prefix("SKIP: ").unwrap_or(&last)),
         _ => panic!("compose-test.sh ended with {status}; it said last: {last}"),
     }
 }

@@ -1,10 +1,11 @@
 //! The console of the controllers, in a real browser.
 
+mod images;
 pub(crate) mod page;
 
 use futures::StreamExt;
-use holdfast_api::http::ConnectOptions;
-use holdfast_api::templates::{KeepKey, Restriction};
+use holdfast_api::access_tokens::CreateAccessToken;
+use holdfast_api::templates::KeepKey;
 use holdfast_api::{AccessRole, LeaseConfig};
 use holdfast_tests::harness::{Cluster, LONG, wait_until};
 use page::Page;
@@ -49,8 +50,8 @@ async fn each_key_is_drawn_with_its_own_timeline() {
         ("long", LeaseConfig::of_ttl(3_600_000), "1h"),
         ("short", LeaseConfig::of_ttl(12_000), "12s"),
     ] {
-        let options = ConnectOptions::default().with_ttl_ms(Some(lease.expiry_ms));
-        cluster.client().connect_with(&cluster.backend().request(name), &options).await.unwrap();
+        let request = cluster.backend().request_with_ttl(name, lease.expiry_ms);
+        cluster.client().connect_to(&request).await.unwrap();
         let row = format!(
             "[...document.querySelectorAll('tbody tr')].find((row) => row.innerText.includes('{name}'))"
         );
@@ -170,6 +171,8 @@ async fn templates_and_kept_keys_are_shown_as_far_as_the_token_allows() {
     client.prevent_renewal("billing", "").await.unwrap();
     let Some(mut page) = Page::open(&cluster, &cluster.url(0)).await else { return };
     sign_in(&mut page, cluster.token.as_ref().unwrap()).await;
+    page.wait_text("No drone of pool empty").await;
+    page.wait_text("Note: 1 kept key is suspended").await;
     page.choose("Kept keys").await;
     page.wait_text("suspended").await;
     page.choose("Allow renewal…").await;
@@ -186,11 +189,10 @@ async fn templates_and_kept_keys_are_shown_as_far_as_the_token_allows() {
         page.assert_controls_are_named().await;
     }
 
-    let request = serde_json::from_value(json!({"name": "web", "role": "connect"})).unwrap();
-    let only_app = Restriction { templates: Some(vec!["app".into()]) };
-    let token = client.create_access_token_with(&request, &only_app).await.unwrap();
+    let request = CreateAccessToken::new("web", AccessRole::Connect).with_templates(vec!["app".into()]);
+    let token = client.issue_access_token(&request).await.unwrap();
     page.choose("Sign out").await;
-    sign_in(&mut page, &token.base.secret).await;
+    sign_in(&mut page, &token.secret).await;
     page.wait_text("can only connect by these templates").await;
     assert_eq!(page.run("document.querySelector('main').innerText.includes('billing')").await, false);
     for (view, text) in [("overview", "Members"), ("templates", "of 1 template"), ("keys", "of 1 key")] {

@@ -1,7 +1,8 @@
 //! Slow, full and failing disks under real controllers.
 
+use holdfast_api::ApiErrorKind;
 use holdfast_api::http::ConnectResponse;
-use holdfast_tests::harness::{Cluster, LONG, target_tmp, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, skip, target_tmp, wait_until};
 use holdfast_tests::power::Shim;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::signal::Signal;
@@ -76,11 +77,8 @@ async fn assert_held(cluster: &Cluster, held: &BTreeMap<String, ConnectResponse>
     cluster.journal.assert_no_overlap();
 }
 
-/// The disk of the leader takes longer for a sync than a lease lasts. It must hand over, must not expire or extend anything,
-/// and must not be missed: keys are acquired and renewed all the time (etcd issues 15247 and 12528).
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_is_stuck_hands_over_and_comes_back_as_a_follower() {
-    let dir = work_dir("slow-");
+/// Three controllers, each on a disk that the test controls.
+async fn start_with_shims(dir: &TempDir) -> (Cluster, Vec<Shim>) {
     let mut builder = Cluster::builder().lease("renew=1s,soft=7s,hard=8s,expiry=10s");
     let mut shims = Vec::new();
     for index in 0..3 {
@@ -90,7 +88,31 @@ async fn a_leader_whose_disk_is_stuck_hands_over_and_comes_back_as_a_follower() 
         builder = builder.controller_disk(index, &data, shim.env());
         shims.push(shim);
     }
-    let cluster = builder.start().await;
+    (builder.start().await, shims)
+}
+
+/// A follower whose disk is stuck still responds to heartbeats. With it as the only other voter, nothing could be committed.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_removal_does_not_count_on_a_follower_whose_disk_is_stuck() {
+    let dir = work_dir("stuck-");
+    let (cluster, shims) = start_with_shims(&dir).await;
+    // While a key is held, the leader appends an entry every second.
+    hold(&cluster, 1).await;
+    let leader = cluster.leader().await;
+    let (stuck, healthy) = ((leader + 1) % 3, (leader + 2) % 3);
+    shims[stuck].delay_syncs_ms(3_600_000);
+    wait_not_ready(&cluster, stuck, "stuck").await;
+    let url = format!("{}/ctrl/cluster/members/{}", cluster.url(leader), cluster.id(healthy));
+    cluster.http.ask(Method::DELETE, &url, &[], None).await.refused(ApiErrorKind::ChangeUnsafe);
+    shims[stuck].heal();
+}
+
+/// The disk of the leader takes longer for a sync than a lease lasts. It must hand over, must not expire or extend anything,
+/// and must not be missed: keys are acquired and renewed all the time (etcd issues 15247 and 12528).
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_leader_whose_disk_is_stuck_hands_over_and_comes_back_as_a_follower() {
+    let dir = work_dir("slow-");
+    let (cluster, shims) = start_with_shims(&dir).await;
     let held = hold(&cluster, 3).await;
     let old = cluster.leader().await;
     let term: u64 = metric(&cluster, old, "holdfast_term").await.parse().unwrap();
@@ -105,7 +127,7 @@ async fn a_leader_whose_disk_is_stuck_hands_over_and_comes_back_as_a_follower() 
                 if stop.load(Ordering::Relaxed) {
                     return;
                 }
-                let answer = client.connect(&backend.request(&format!("new-{n}"))).await;
+                let answer = client.connect_to(&backend.request(&format!("new-{n}"))).await;
                 answer.unwrap_or_else(|e| panic!("new-{n}: {e}"));
                 acquired.fetch_add(1, Ordering::Relaxed);
                 // Not faster than the drone can start them.
@@ -164,7 +186,7 @@ impl SmallDisk {
         match mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str())) {
             Ok(()) => Some(Self { path: path.to_owned() }),
             Err(error) => {
-                eprintln!("SKIPPED: a tmpfs can't be mounted here ({error}); this test needs root");
+                skip(format!("a tmpfs cannot be mounted here: {error}"));
                 None
             }
         }
@@ -262,7 +284,10 @@ async fn a_full_disk_costs_its_controller_the_lead_and_then_its_service() {
         disk.fill(0);
         let key = format!("full-{n}");
         n += 1;
-        held.insert(key.clone(), cluster.client().connect(&cluster.backend().request(&key)).await.unwrap());
+        held.insert(
+            key.clone(),
+            cluster.client().connect_to(&cluster.backend().request(&key)).await.unwrap(),
+        );
         let failure = async || match not_ready_reason(&cluster, 0).await {
             Ok(reason) if reason.contains("No space left") => Ok(reason),
             seen => Err(format!("{seen:?}")),

@@ -11,3 +11,4 @@ mod killed_and_stopped;
 mod cut_off;
 
 mod random;
+mod slow_links;

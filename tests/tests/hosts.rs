@@ -5,6 +5,7 @@ mod added_again;
 mod early_election;
 mod init;
 mod lost_disk;
+mod names;
 mod progress;
 mod strangers;
 

@@ -11,7 +11,7 @@ use holdfast_api::watch::{KeyEventKind, KeyPosition};
 use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_client::{KeyFilter, KeyWatch, RequestOptions};
 use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, SHORT, wait_until};
-use holdfast_tests::hosts::Hosts;
+use holdfast_tests::hosts::{Hosts, NameServer};
 use locker::{KINDS, Kind, Locker, Route, Wait, key_of};
 use nix::sys::signal::Signal;
 use serde_json::json;
@@ -115,7 +115,8 @@ async fn a_waiter_cancelled_while_its_entry_commits_leaves_no_holder() {
     // The leader must keep taking proposals while its followers are frozen.
     let cluster = plan(3).election_timeout("15s").start().await;
     let (client, leader) = (cluster.client(), cluster.leader().await);
-    let from = client.keys_page(&KeyFilter::default(), None).await.unwrap().index.map(KeyPosition::end_of);
+    let from =
+        client.list_keys_page(&KeyFilter::default(), None).await.unwrap().index.map(KeyPosition::end_of);
     let followers = [1, 2].map(|offset| &cluster.controllers[(leader + offset) % 3]);
 
     followers.iter().for_each(|follower| follower.signal(Signal::SIGSTOP));
@@ -283,6 +284,32 @@ async fn a_lock_of_six_seconds_survives_a_leader_that_is_frozen_or_cut_off() {
     let cut_off = hosts.leader_of(&ALL).await;
     hosts.cut(&[cut_off], &others(cut_off));
     assert_keep_renewing(&hosts, hosts.leader_of(&others(cut_off)).await, &lockers, &tokens).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_lock_is_acquired_with_a_slow_name_server_and_survives_the_leader_with_a_silent_one() {
+    const ALL: [usize; 3] = [0, 1, 2];
+    // The clients run on the spare host.
+    let mut hosts = Hosts::make(4, 0);
+    hosts.lease = "renew=1s,soft=6s,hard=7s,expiry=9s";
+    let names = NameServer::start(&mut hosts);
+    hosts.form(3).await;
+    names.slow_down(Duration::from_secs(4));
+    let route = Route { urls: ALL.map(NameServer::url).into(), namespace: Some(hosts.net.namespace(3)) };
+    let mut lockers = route.hold_all("key", Wait::Seconds(0));
+    let mut tokens = join_all(lockers.iter_mut().map(|locker| locker.token(Instant::now() + LONG))).await;
+    // `holdfast lock acquire` does not renew.
+    let once = lockers.iter().position(|locker| locker.kind == Kind::Lock).unwrap();
+    lockers.remove(once);
+    tokens.remove(once);
+    // Node runs two lookups at a time, so the third name takes another round.
+    let leader = hosts.leader_of(&ALL).await;
+    sleep(Duration::from_secs(2)).await;
+
+    names.fall_silent();
+    hosts.members[leader].process.kill9();
+    let next = hosts.leader_of(&[(leader + 1) % 3, (leader + 2) % 3]).await;
+    assert_keep_renewing(&hosts, next, &lockers, &tokens).await;
 }
 
 /// Relays a connection until a response grants a key, and closes it in the middle of that body. Returns whether it did.

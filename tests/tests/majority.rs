@@ -4,7 +4,7 @@ use crate::examples::for_cluster;
 use crate::forming::gate;
 use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
-use holdfast_api::http::{ClusterView, MemberChangeResult};
+use holdfast_api::http::{ClusterInfo, MemberChangeResult};
 use holdfast_client::RequestOptions;
 use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
 use holdfast_tests::hosts::Hosts;
@@ -45,7 +45,7 @@ async fn status_and_metrics_show_round_trips_and_why_no_one_leads() {
     cluster.controllers[1].kill9();
     wait_metrics(&cluster, 0, &[r#"holdfast_no_leader{cause="no_majority"} 1"#], &[ROUND_TRIP]).await;
     let url = format!("{}/ctrl/cluster?consistency=local", cluster.url(0));
-    let view: ClusterView = cluster.http.get(&url).await.ok();
+    let view: ClusterInfo = cluster.http.get(&url).await.ok();
     assert_eq!(view.round_trips.iter().map(|trip| trip.member).collect::<Vec<_>>(), [1]);
     assert_eq!(view.no_leader.unwrap().cause, "no_majority");
     let status = wait_status(&cluster, "member 1 cannot reach a majority of the voters").await;
@@ -63,7 +63,7 @@ async fn without_a_majority_every_order_is_refused_and_has_no_effect() {
     cluster.restart_controller(spare);
     cluster.controllers[spare].wait_log(0, "listening", LONG).await;
     let (other_addr, _open) = gate(cluster.peer_addr(leader).parse().unwrap(), usize::MAX).await;
-    let members = |cluster: &holdfast_api::http::ClusterInfo| {
+    let members = |cluster: &ClusterInfo| {
         cluster.members.iter().map(|member| (member.id, member.peer_addr.clone())).collect::<Vec<_>>()
     };
     let before = members(&cluster.info().await);
@@ -74,7 +74,7 @@ async fn without_a_majority_every_order_is_refused_and_has_no_effect() {
         (Method::POST, "members".to_owned(), json!({"id": cluster.id(leader), "peer_addr": other_addr})),
         (Method::DELETE, format!("members/{}", cluster.id(others[0])), json!(null)),
         (Method::POST, "transfer-leader".to_owned(), json!({})),
-        (Method::POST, "format-level".to_owned(), json!({"level": 2})),
+        (Method::POST, "format-level".to_owned(), json!({"level": 3})),
         (Method::POST, "checksum".to_owned(), json!({"index": 16, "value": "ff"})),
     ];
     join_all(orders.map(async |(method, path, body)| {
@@ -109,8 +109,10 @@ async fn status_says_that_all_addresses_have_changed_and_moves_end_it() {
         moves.push((old, new));
     }
     (0..3).for_each(|index| cluster.restart_controller(index));
-    let status = wait_status(&cluster, "the peer address of members 1, 2, 3 has changed").await;
-    assert!(status.contains(&format!("member 2: it listens on {}", moves[1].1)), "{status}");
+    // The controller that judges cannot reach the others, so their reports come from the command line.
+    wait_status(&cluster, &format!("member 3: it listens on {}", moves[2].1)).await;
+    wait_status(&cluster, &format!("member 2: it listens on {}", moves[1].1)).await;
+    let status = wait_status(&cluster, "the peer address of member 1 has changed").await;
     assert!(!status.contains("cluster remove") && !status.contains("start"), "{status}");
 
     // Dropping it closes the relays and their connections.

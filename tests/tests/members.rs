@@ -108,7 +108,7 @@ async fn replacing_all_members_under_load_fails_no_request() {
     }
     let report = load.stop().await;
     assert_no_failure(&report);
-    let info = client.cluster_info().await.expect("none of the URLs that the client was given lives");
+    let info = client.get_cluster().await.expect("none of the URLs that the client was given lives");
     let ids: Vec<u64> = info.members.iter().map(|member| member.id).collect();
     assert_eq!(ids, [4, 5, 6]);
     assert_eq!(info.leader.map(|leader| ids.contains(&leader)), Some(true));

@@ -1,8 +1,10 @@
 //! What `deploy/monitoring/` has for Prometheus and Grafana, on a cluster that loses its leader.
 
 use crate::backup::{holdfast, said};
-use holdfast_api::ApiErrorKind;
-use holdfast_api::http::ConnectOptions;
+use holdfast_api::access_tokens::CreateAccessToken;
+use holdfast_api::health::Health;
+use holdfast_api::templates::KeepKey;
+use holdfast_api::{AccessRole, ApiErrorKind};
 use holdfast_tests::harness::{Cluster, LONG, binary, command, copy_dir, wait_until};
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
@@ -55,8 +57,8 @@ fn alerts_fire_when_they_should() {
 #[tokio::test]
 async fn an_operator_sees_that_a_long_key_outlasts_the_clusters_lease() {
     let cluster = Cluster::builder().controllers(1).max_ttl_ms(600_000).start().await;
-    let options = ConnectOptions::default().with_ttl_ms(Some(300_000));
-    cluster.client().connect_with(&cluster.backend().request("long"), &options).await.unwrap();
+    let request = cluster.backend().request_with_ttl("long", 300_000);
+    cluster.client().connect_to(&request).await.unwrap();
     let url = cluster.url(0);
     let metrics = cluster.http.raw.get(format!("{url}/metrics")).send().await.unwrap().text().await.unwrap();
     assert!(metrics.contains("holdfast_acquisitions_total{holder=\"backend\"} 1\n"), "{metrics}");
@@ -64,6 +66,65 @@ async fn an_operator_sees_that_a_long_key_outlasts_the_clusters_lease() {
     assert!(String::from_utf8_lossy(&listed.stdout).ends_with("  5m\n"), "{listed:?}");
     let warned = said(&holdfast(&["--controller", &url, "drones", "lost", "dr-0"]).await);
     assert!(warned.contains("which takes at most 10m."), "{warned}");
+}
+
+/// Waits until the verdict of the first controller has exactly these kinds of problems.
+async fn wait_problems(cluster: &Cluster, kinds: &[&str]) -> Health {
+    wait_until(&format!("the problems are {kinds:?}"), LONG, async || {
+        let health = cluster.client().verdict_at(&cluster.url(0)).await.map_err(|error| error.to_string())?;
+        let found: Vec<&str> = health.problems.iter().map(|problem| problem.kind.as_str()).collect();
+        if found == kinds { Ok(health) } else { Err(format!("{health:?}")) }
+    })
+    .await
+}
+
+async fn keep(cluster: &Cluster, name: &str, config: &Value) {
+    cluster.client().put_template("app", config).await.unwrap();
+    let keep = KeepKey { name: name.into(), template: "app".into(), ..KeepKey::default() };
+    cluster.client().keep_key(&keep).await.unwrap();
+}
+
+#[tokio::test]
+async fn status_and_metrics_show_a_kept_key_that_keeps_crashing() {
+    let cluster = Cluster::builder().controllers(1).start().await;
+    let url = cluster.url(0);
+    wait_problems(&cluster, &[]).await;
+    let status = holdfast(&["--controller", &url, "cluster", "status"]).await;
+    assert!(status.status.success() && status.stdout.starts_with(b"healthy\n"), "{status:?}");
+
+    keep(&cluster, "billing", &json!({"executable": {"command": ["sh", "-c", "exit 7"]}})).await;
+    let health = wait_problems(&cluster, &["kept_keys_down", "crash_loop"]).await;
+    assert!(health.problems[1].message.contains("billing ("), "{health:?}");
+    let status = holdfast(&["--controller", &url, "cluster", "status", "--check"]).await;
+    assert_eq!(status.status.code(), Some(1), "{status:?}");
+    assert!(said(&status).contains("- 1 kept key is crashing repeatedly: billing ("), "{status:?}");
+    wait_until("the metrics agree", LONG, async || {
+        let metrics = cluster.metrics(0).await;
+        let lines = ["holdfast_healthy 0\n", "holdfast_health_problem{kind=\"crash_loop\"} 1\n"];
+        if lines.iter().all(|line| metrics.contains(line)) { Ok(()) } else { Err(metrics) }
+    })
+    .await;
+
+    cluster.client().prevent_renewal("billing", "").await.unwrap();
+    assert_eq!(wait_problems(&cluster, &[]).await.notes[0].message, "1 kept key is suspended");
+}
+
+#[tokio::test]
+async fn a_confined_token_learns_nothing_of_drones_and_kept_keys() {
+    let cluster = Cluster::builder().controllers(1).drones(0).tokens().start().await;
+    wait_problems(&cluster, &[]).await;
+    keep(&cluster, "billing", &json!({"executable": {"command": ["true"]}})).await;
+    let health = wait_problems(&cluster, &["no_drone_ready", "kept_keys_down"]).await;
+    assert!(health.problems[1].message.starts_with("1 kept key is not running: billing ("), "{health:?}");
+
+    let mut tenant = CreateAccessToken::new("tenant", AccessRole::Connect);
+    tenant.namespace = Some("tenant".into());
+    let web = CreateAccessToken::new("web", AccessRole::Connect).with_templates(vec!["app".into()]);
+    for request in [tenant, web, CreateAccessToken::new("proxy", AccessRole::Proxy)] {
+        let token = cluster.client().issue_access_token(&request).await.unwrap();
+        let health = cluster.client_with(Some(&token.secret)).verdict_at(&cluster.url(0)).await.unwrap();
+        assert!(health.problems.is_empty() && health.notes[0].kind == "controllers_only", "{health:?}");
+    }
 }
 
 /// The expressions of the panels, with the interval that Grafana would put in.

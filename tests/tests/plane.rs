@@ -140,7 +140,7 @@ async fn a_plane_drone_runs_backends_from_spawn_to_both_kinds_of_end() {
         status(&cluster, &mut plane, &backend, BackendStatus::Terminated).await;
         plane.until("all reports are acknowledged", SHORT, |plane| plane.unacknowledged() == 0).await;
         assert_eq!(cluster.key(key).await, None, "terminated frees the key");
-        let info = cluster.client().backend(&backend).await.unwrap().unwrap();
+        let info = cluster.client().get_backend(&backend).await.unwrap().unwrap();
         assert_eq!(info.exit_code, exit_code);
         let url = format!("{}/pub/b/{backend}/status", cluster.url(0));
         let public: Value = cluster.http.get(&url).await.ok();

@@ -22,7 +22,7 @@ const BUCKET_MS: u64 = 50;
 const PATIENCE: Duration = Duration::from_secs(120);
 
 async fn keys(cluster: &Cluster) -> Vec<KeyInfo> {
-    cluster.client().keys(Default::default()).try_collect().await.unwrap()
+    cluster.client().list_keys(Default::default()).try_collect().await.unwrap()
 }
 
 /// Arrivals in each bucket from the death on.
@@ -66,7 +66,7 @@ async fn a_thousand_drones_survive_the_death_of_their_leader() {
     let acquired: Vec<_> = futures::stream::iter(0..KEYS)
         .map(|i| {
             let (client, request) = (client.clone(), request(&cluster.name, &format!("k-{i}")));
-            async move { client.connect(&request).await }
+            async move { client.connect_to(&request).await }
         })
         .buffer_unordered(AT_ONCE)
         .try_collect()

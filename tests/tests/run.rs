@@ -3,9 +3,13 @@
 
 mod containment;
 mod like_flock;
+mod nested;
+mod surroundings;
 
 use holdfast_tests::checker::{Checker, guard_of};
-use holdfast_tests::harness::{Cluster, EventKind, LONG, binary, boot_ms, command, wait_until};
+use holdfast_tests::harness::{
+    Cluster, EventKind, LONG, binary, boot_ms, command, public_program, wait_until,
+};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde_json::Value;
@@ -22,7 +26,7 @@ const EXPIRY_MS: u64 = 5_000;
 const LATE_MS: u64 = 3_000;
 
 fn holdfast(cluster: &Cluster) -> std::process::Command {
-    let mut holdfast = command(&binary("holdfast"), None);
+    let mut holdfast = command(&public_program(&binary("holdfast")), None);
     holdfast.env("HOLDFAST_CONTROLLER", cluster.urls().join(","));
     holdfast
 }
@@ -323,5 +327,5 @@ async fn a_command_has_the_streams_the_key_and_the_exit_code_of_its_own() {
 /// Waits until the key of the namespace `n` is held.
 async fn cluster_key(cluster: &Cluster) {
     let client = cluster.client();
-    wait_until("the key is held", LONG, async || client.key("k", "n").await).await;
+    wait_until("the key is held", LONG, async || client.get_key("k", "n").await).await;
 }

@@ -5,6 +5,7 @@
 
 mod admin;
 mod cold_start;
+mod deploy;
 mod machines;
 mod power_off;
 mod roll;

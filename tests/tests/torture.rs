@@ -1,7 +1,6 @@
 //! A short run of `make torture`, with a few faults of a random schedule.
 
-use holdfast_tests::harness::{binary, command, target_tmp};
-use std::io::Write;
+use holdfast_tests::harness::{binary, command, skip, target_tmp};
 
 /// Exit code of the program where it cannot make hosts.
 const SKIPPED: i32 = 77;
@@ -20,10 +19,7 @@ fn a_minute_of_faults_leaves_every_answer_explained() {
     let said =
         String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     if output.status.code() == Some(SKIPPED) {
-        // Not through a macro, whose output the test harness keeps to itself.
-        let _ =
-            writeln!(std::io::stderr(), "SKIPPED: a_minute_of_faults_leaves_every_answer_explained\n{said}");
-        return;
+        return skip(said.trim_start_matches("SKIPPED: "));
     }
     if !output.status.success() {
         panic!("{said}\nkept: {}", dir.keep().display());

@@ -1,15 +1,15 @@
 //! Keys that choose their ttl, on real processes.
 
 use crate::backup::{holdfast, json, restore, said};
-use holdfast_api::http::{ConnectOptions, Connected};
+use holdfast_api::http::ConnectResponse;
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::ClientError;
 use holdfast_tests::harness::{Cluster, EventKind, LONG, boot_ms, wait_until};
 use nix::sys::signal::Signal;
 
-async fn connect(cluster: &Cluster, key: &str, ttl_ms: u64) -> Result<Connected, ClientError> {
-    let request = cluster.backend().ignoring_sigterm().request(key);
-    cluster.client().connect_with(&request, &ConnectOptions::default().with_ttl_ms(Some(ttl_ms))).await
+async fn connect(cluster: &Cluster, key: &str, ttl_ms: u64) -> Result<ConnectResponse, ClientError> {
+    let request = cluster.backend().ignoring_sigterm().request_with_ttl(key, ttl_ms);
+    cluster.client().connect_to(&request).await
 }
 
 /// Waits until the key was renewed later than its ttl from now: every lease that was granted before is over then.
@@ -39,22 +39,22 @@ async fn a_short_key_moves_within_its_ttl_while_a_long_one_stays_with_the_cut_of
             (connected.ttl_ms, cluster.key(name).await.unwrap().ttl_ms),
             (Some(600_000), Some(600_000))
         );
-        cluster.assert_ready(&connected.backend.backend_id).await;
-        long.push(connected.backend);
+        cluster.assert_ready(&connected.backend_id).await;
+        long.push(connected);
     }
-    assert!(long.iter().any(|backend| backend.drone == first.backend.drone));
+    assert!(long.iter().any(|backend| backend.drone == first.drone));
     assert_outlives_its_ttl(&cluster, "short", 6_000).await;
 
-    cluster.links[usize::from(first.backend.drone.as_deref() == Some("dr-1"))].silence();
+    cluster.links[usize::from(first.drone.as_deref() == Some("dr-1"))].silence();
     let cut_ms = boot_ms();
     let second =
         wait_until("another backend", LONG, async || match connect(&cluster, "short", 6_000).await {
-            Ok(connected) if connected.backend.spawned => Ok(connected.backend),
+            Ok(connected) if connected.spawned => Ok(connected),
             other => Err(other),
         })
         .await;
     assert!(boot_ms() - cut_ms < 30_000, "it took as long as with the cluster's lease");
-    assert!(second.fencing_token > first.backend.fencing_token && second.drone != first.backend.drone);
+    assert!(second.fencing_token > first.fencing_token && second.drone != first.drone);
     cluster.wait_status(&second.backend_id, BackendStatus::Ready).await;
     cluster.journal.assert_no_overlap();
     for backend in long {
@@ -67,7 +67,7 @@ async fn a_short_key_moves_within_its_ttl_while_a_long_one_stays_with_the_cut_of
 #[tokio::test]
 async fn a_key_of_six_seconds_survives_a_frozen_leader_a_killed_one_and_a_reload() {
     let mut cluster = Cluster::builder().election_timeout("200ms").start().await;
-    let backend = connect(&cluster, "k", 6_000).await.unwrap().backend;
+    let backend = connect(&cluster, "k", 6_000).await.unwrap();
     cluster.assert_ready(&backend.backend_id).await;
     let frozen = cluster.leader().await;
     cluster.controllers[frozen].signal(Signal::SIGSTOP);
@@ -96,7 +96,7 @@ async fn a_restore_waits_for_the_ceiling_and_for_what_is_left_of_an_earlier_wait
     assert_eq!(saved["backup"]["max_ttl_ms"], 600_000);
     assert_eq!(restore(&mut cluster, &file).await["quarantine_ms"], 600_000);
     cluster.wait_controller(0).await;
-    assert_eq!(cluster.client().cluster_view().await.unwrap().max_ttl_ms, Some(600_000));
+    assert_eq!(cluster.client().get_cluster().await.unwrap().max_ttl_ms, Some(600_000));
 
     // The next cluster chooses a short lease. A backup of it still knows that backends of the first may run.
     cluster.controllers[0].kill9();

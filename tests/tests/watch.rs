@@ -96,7 +96,7 @@ async fn watches_miss_and_repeat_nothing_through_failovers_and_snapshots() {
     let snapshot_every = SNAPSHOT_EVERY.to_string();
     let builder = Cluster::builder().drones(0).controller_flag("--snapshot-every", &snapshot_every);
     let mut cluster = builder.start().await;
-    let listed = cluster.client().keys_page(&Default::default(), None).await.unwrap();
+    let listed = cluster.client().list_keys_page(&Default::default(), None).await.unwrap();
     let from = KeyPosition::end_of(listed.index.unwrap());
 
     let (done, stop) = (Arc::new(AtomicUsize::new(0)), Arc::new(AtomicBool::new(false)));

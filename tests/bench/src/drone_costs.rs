@@ -46,7 +46,7 @@ async fn start() -> Cluster {
 async fn follow(cluster: &Cluster, key: &str, to_answer: &mut Times) -> Result<BTreeMap<BackendStatus, u64>> {
     let client = cluster.client();
     let begin = Instant::now();
-    let answer = client.connect(&cluster.backend().request(key)).await.during("a connect")?;
+    let answer = client.connect_to(&cluster.backend().request(key)).await.during("a connect")?;
     to_answer.add(begin.elapsed());
     let mut stream = std::pin::pin!(client.status_stream(&answer.backend_id));
     let mut times = BTreeMap::new();
@@ -121,7 +121,7 @@ async fn costs(cluster: &Cluster, backends: usize, seconds: u64) -> Result<()> {
     let begin = Instant::now();
     let started = futures::stream::iter(0..backends).map(|number| async move {
         let request = cluster.backend().request(&format!("many-{number}"));
-        cluster.client().connect(&request).await.map(|answer| answer.backend_id)
+        cluster.client().connect_to(&request).await.map(|answer| answer.backend_id)
     });
     let ids: Vec<String> =
         started.buffer_unordered(CONNECTS_AT_ONCE).try_collect().await.during("a connect")?;
@@ -139,7 +139,8 @@ async fn costs(cluster: &Cluster, backends: usize, seconds: u64) -> Result<()> {
     tokio::time::sleep(Duration::from_secs(seconds)).await;
     let share = (usage::own_cpu_s(drone)? - before) / float(seconds.max(1));
     println!("the drone uses {:.1} % of a core while it renews {backends} keys every 30 s", share * 100.0);
-    let held = cluster.client().keys(Default::default()).try_collect::<Vec<_>>().await.during("the keys")?;
+    let held =
+        cluster.client().list_keys(Default::default()).try_collect::<Vec<_>>().await.during("the keys")?;
     match held.iter().filter(|key| key.name.starts_with("many-")).count() {
         count if count == backends => Ok(()),
         count => problem(format!("{count} of {backends} keys are held")),

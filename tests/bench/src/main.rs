@@ -1,5 +1,7 @@
 //! Benchmarks of Holdfast beside etcd, ZooKeeper and PostgreSQL, and its long runs. `bench --help` lists the commands.
 //!
+//! This crate is unpublished test code, and its items may change.
+//!
 //! What each row means, and why it is fair, is said where it is measured ([`holdfast`], [`etcd`], [`zookeeper`],
 //! [`postgres`]) and in `tests/bench/README.md`.
 

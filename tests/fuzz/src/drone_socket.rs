@@ -3,7 +3,7 @@
 use crate::Seeds;
 use crate::fixtures::lines;
 use holdfast_agent::{Agent, DroneClock, Effect, Input, Observation, Start};
-use holdfast_api::drone::ControllerHello;
+use holdfast_api::drone::ControllerHandshake;
 use holdfast_api::message::read;
 use holdfast_controller::fuzzed::{Frame, check_drone_handshake, read_frame, read_handshake};
 use holdfast_guard::Update;
@@ -23,9 +23,16 @@ pub struct Drone {
 impl Drone {
     pub fn start(boot_id: String, found: Vec<String>) -> Self {
         let (clock, cluster_id) = (DroneClock::with_offset(START_MS), Some("c".to_owned()));
-        let start = Start { clock, incarnation: "i1".into(), boot_id, cluster_id, found, seed: 1 };
-        let (mut agent, _) = Agent::new(start, START_MS);
-        agent.require_acknowledgements();
+        let start = Start {
+            clock,
+            incarnation: "i1".into(),
+            boot_id,
+            cluster_id,
+            found,
+            guarded: Default::default(),
+            seed: 1,
+        };
+        let (agent, _) = Agent::new(start, START_MS);
         Self { agent, now_ms: START_MS }
     }
 
@@ -76,12 +83,8 @@ pub fn of_drones() -> Seeds {
 /// A session: the controller's handshake, and then a message in each line. Time passes at an empty line.
 pub fn to_drone(input: &[u8]) -> bool {
     let mut lines = std::str::from_utf8(input).unwrap_or_default().lines();
-    let Some(Ok(ControllerHello { handshake, max_ttl_ms, resumed })) = lines.next().map(read) else {
-        return false;
-    };
+    let Some(Ok(handshake)) = lines.next().map(read::<ControllerHandshake>) else { return false };
     let mut drone = Drone::start("boot".into(), Vec::new());
-    drone.agent.set_max_ttl_ms(max_ttl_ms);
-    drone.agent.set_resumed(resumed);
     drone.step(Input::Connected { session: 1, handshake });
     for line in lines {
         match read(line) {

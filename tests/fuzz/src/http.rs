@@ -6,7 +6,7 @@ use holdfast_api::access_tokens::CreateAccessToken;
 use holdfast_api::http::*;
 use holdfast_api::lock::{AcquireLock, HeldLock};
 use holdfast_api::message::read;
-use holdfast_api::proxy::{MessageFromDns, MessageFromProxy, MessageToProxy, ProxyHandshake, ToProxy};
+use holdfast_api::proxy::{MessageFromDns, MessageFromProxy, MessageToProxy, ProxyHandshake};
 use holdfast_api::watch::KeyPosition;
 use holdfast_api::{ControllerUrl, LeaseConfig, names};
 use holdfast_controller::fuzzed::{parse_object, read_token, seal_position, unseal_position};
@@ -77,7 +77,6 @@ pub fn proxy_message(input: &[u8]) -> bool {
     read::<ProxyHandshake>(text).is_ok()
         | read::<MessageFromProxy>(text).is_ok()
         | read::<MessageToProxy>(text).is_ok()
-        | read::<ToProxy>(text).is_ok()
         | read::<MessageFromDns>(text).is_ok()
 }
 

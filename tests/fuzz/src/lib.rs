@@ -1,6 +1,8 @@
 //! The targets of `make fuzz`. Each gives arbitrary bytes to the decoders of one source, and what they accept to the code that
 //! uses it first. A panic is a finding, and so is a value that changes when it is encoded and decoded again.
 //!
+//! This crate is unpublished test code, and its items may change.
+//!
 //! A fuzzer cannot guess a checksum. So where a format has one, the target also tries the input with checksums that fit.
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a target that panics has found something")]
 

@@ -4,7 +4,7 @@ use crate::fixtures::pinned;
 use crate::round_trip::binary;
 use crate::{Seeds, peers};
 use holdfast_core::apply::{Position, apply};
-use holdfast_core::codec::{decode, encode, read_body};
+use holdfast_core::codec::{FORMAT_LEVEL_FIRST, Format, decode, encode_at};
 use holdfast_core::command::{Command, FromDrone, Proposal, Stamp};
 use holdfast_core::kv::{MemState, StateError, Txn};
 use holdfast_core::view::View;
@@ -43,8 +43,8 @@ pub fn entries() -> Seeds {
 /// A leader appends every forwarded proposal that decodes. If applying it failed, it would stop all replicas at every start.
 pub fn apply_all(mut input: &[u8]) -> bool {
     let (mut state, mut now_ms, mut index) = (MemState::default(), 1_700_000_000_000, 0);
-    while let [pause, _version, body @ ..] = input
-        && let Ok((proposal, left)) = read_body::<Proposal>(body)
+    while let [pause, version, body @ ..] = input
+        && let Ok((proposal, left)) = Proposal::read(*version, body)
     {
         input = &body[body.len() - left..];
         (now_ms, index) = (now_ms + u64::from(*pause).pow(4), index + 1);
@@ -87,7 +87,7 @@ fn of_first_drone(bytes: &[u8]) -> Vec<u8> {
             }
         }
     }
-    encode(&proposal)
+    encode_at(&proposal, FORMAT_LEVEL_FIRST)
 }
 
 /// A key is acquired, and then each pinned proposal follows.

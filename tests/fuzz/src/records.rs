@@ -36,6 +36,8 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<LostDroneRecord>(input).is_some()
         | binary::<AccessTokenRecord>(input).is_some()
         | binary::<KeyEventRecord>(input).is_some()
+        | binary::<TemplateVersion>(input).is_some()
+        | binary::<Trial>(input).is_some()
         | binary::<DiskIdentity>(input).is_some()
         | binary::<Starts>(input).is_some()
         | binary::<Naming>(input).is_some()

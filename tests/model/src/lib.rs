@@ -1,6 +1,8 @@
 //! A model of how a cluster is formed, changed and repaired, and of Raft underneath, which a checker
 //! explores.
 //!
+//! This crate is unpublished test code, and its items may change.
+//!
 //! # The question
 //!
 //! A replica that lost its disk has forgotten its votes and what it acknowledged. If it takes part under its

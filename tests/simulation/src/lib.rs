@@ -1,5 +1,7 @@
 //! Deterministic simulation: the real controller and drone code in virtual time.
 //!
+//! This crate is unpublished test code, and its items may change.
+//!
 //! One seed gives a cluster of 3 to 5 controllers, drones, clients, and everything that goes wrong with them. The same seed
 //! gives the same run, to the last message.
 //!
@@ -48,4 +50,4 @@ pub use invariants::Violation;
 pub use options::{MINUTES_DEFAULT, Options};
 pub use report::Counts;
 pub use run::{Outcome, run};
-pub use world::{Failure, Fault, Lasting, Operation};
+pub use world::{Breakage, Failure, Fault, Lasting, Operation};

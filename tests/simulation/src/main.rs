@@ -4,7 +4,7 @@
 
 use clap::{Parser, ValueEnum};
 use holdfast_simulation::{
-    Campaign, Connected, Fault, Lasting, MINUTES_DEFAULT, Operation, Options, Outcome, run,
+    Breakage, Campaign, Connected, Fault, Lasting, MINUTES_DEFAULT, Operation, Options, Outcome, run,
 };
 use parking_lot::Mutex;
 use std::io::Write;
@@ -17,6 +17,8 @@ use std::time::Instant;
 const LINES_SHOWN: usize = 40;
 /// One of so many seeds has a lasting fault, unless faults are named.
 const SEEDS_PER_LASTING: u64 = 3;
+/// One of so many seeds has a broken drone, unless faults are named.
+const SEEDS_PER_BROKEN_DRONE: u64 = 7;
 
 /// Simulates clusters with everything that goes wrong, one for each seed.
 #[derive(Parser)]
@@ -40,7 +42,10 @@ struct Arguments {
     /// Give every seed a lasting fault of one of these kinds, or of any kind if none is named.
     #[arg(long, value_delimiter = ',', num_args = 0..)]
     lasting: Option<Vec<Lasting>>,
-    /// Whether templates, kept keys and key URLs are used. By default half of the seeds use them.
+    /// Give every seed a drone that is broken in one of these ways, or in any way if none is named.
+    #[arg(long, value_delimiter = ',', num_args = 0..)]
+    broken_drone: Option<Vec<Breakage>>,
+    /// Whether templates, kept keys and key URLs are used. By default half of the seeds use them, and all with a broken drone.
     #[arg(long)]
     templates: Option<bool>,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
@@ -81,12 +86,13 @@ fn seeds(text: &str) -> Result<Range<u64>, String> {
 
 impl Arguments {
     fn options(&self, seed: u64) -> Options {
-        let usual = Options::new(seed);
+        let (usual, broken_drone) = (Options::new(seed), self.broken_drone(seed));
         Options {
             minutes: self.minutes,
             checks_identity: usual.checks_identity && !self.without_identity_check,
             disks_lie: usual.disks_lie || self.disks_lie,
-            has_templates: self.templates.unwrap_or(usual.has_templates),
+            has_templates: self.templates.unwrap_or(usual.has_templates || broken_drone.is_some()),
+            broken_drone,
             faults: self.faults.clone(),
             lasting: self.lasting(seed),
             only_exclusion: self.only_exclusion,
@@ -100,6 +106,15 @@ impl Arguments {
         }
         let has_one = self.faults.is_empty() && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
         has_one.then(|| Lasting::in_turn(&[], seed / SEEDS_PER_LASTING))
+    }
+
+    fn broken_drone(&self, seed: u64) -> Option<Breakage> {
+        if let Some(kinds) = &self.broken_drone {
+            return Some(Breakage::in_turn(kinds, seed));
+        }
+        let is_named = !self.faults.is_empty() || self.lasting.is_some();
+        let has_one = !is_named && seed % SEEDS_PER_BROKEN_DRONE == SEEDS_PER_BROKEN_DRONE - 1;
+        has_one.then(|| Breakage::in_turn(&[], seed / SEEDS_PER_BROKEN_DRONE))
     }
 
     /// The command that runs a seed again.
@@ -123,6 +138,9 @@ impl Arguments {
         }
         if let Some(lasting) = self.lasting(seed).filter(|_| self.lasting.is_some()) {
             command += &format!(" --lasting {}", lasting.name());
+        }
+        if let Some(breakage) = self.broken_drone(seed).filter(|_| self.broken_drone.is_some()) {
+            command += &format!(" --broken-drone {}", breakage.name());
         }
         command
     }

@@ -1,7 +1,7 @@
 //! What a run is asked to be.
 
 use crate::dice::Dice;
-use crate::world::{Fault, Lasting};
+use crate::world::{Breakage, Fault, Lasting};
 use holdfast_types::planted::{Bug, planted};
 
 /// Settings of a run. Everything else follows from the seed.
@@ -18,6 +18,10 @@ pub struct Options {
     pub has_templates: bool,
     /// Leaders start kept keys.
     pub starts_kept_keys: bool,
+    /// Connects prefer drones by their ranks.
+    pub ranks_drones: bool,
+    /// One drone is broken in this way, another has a memory limit, and the operator deploys versions.
+    pub broken_drone: Option<Breakage>,
     /// The kinds of faults. If it is empty, the seed draws them for each phase.
     pub faults: Vec<Fault>,
     /// A fault that lasts, in place of the phases of random faults.
@@ -50,6 +54,8 @@ impl Options {
             disks_lie: planted(Bug::LogNotSynced),
             has_templates: Dice::new(seed).chance(500),
             starts_kept_keys: true,
+            ranks_drones: true,
+            broken_drone: None,
             faults: Vec::new(),
             lasting: None,
             lasting_election_timeout_ms: ELECTION_TIMEOUT_MS_DEFAULT,

@@ -56,6 +56,12 @@ pub struct Counts {
     pub suspended_starts: u64,
     /// Kept keys that expired and ran again while invariant 13 was checked.
     pub kept_taken_over: u64,
+    pub starts_on_broken_drone: u64,
+    /// Trials of versions, by how they ended.
+    pub trials_passed: u64,
+    pub trials_failed: u64,
+    pub trials_withdrawn: u64,
+    pub rollbacks: u64,
     /// Journals that a released drone could not read.
     pub unadopted: u64,
     /// Sessions that a drone left because a renewal was overdue.
@@ -103,6 +109,9 @@ impl Counts {
         (self.started_by_leader, self.started_by_url) = (starts.by_leader, starts.by_url);
         (self.void_starts, self.suspended_starts) = (starts.void, starts.suspended);
         self.kept_taken_over = invariants.kept_keys_run.taken_over;
+        let versions = &invariants.versions_are_tried;
+        (self.trials_passed, self.trials_failed) = (versions.released, versions.failed);
+        (self.trials_withdrawn, self.rollbacks) = (versions.withdrawn, versions.rolled_back);
         self.entries = invariants.replicas_agree.entries();
         self.terms = invariants.one_leader_per_term.terms();
         self.leader_changes = invariants.one_leader_per_term.changes();
@@ -126,7 +135,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 41] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 46] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -163,6 +172,11 @@ impl Counts {
             ("starts proposed with a void key URL", &mut self.void_starts),
             ("starts proposed for a suspended key", &mut self.suspended_starts),
             ("kept keys that ran in time after their expiry", &mut self.kept_taken_over),
+            ("starts on a broken drone", &mut self.starts_on_broken_drone),
+            ("trials passed", &mut self.trials_passed),
+            ("trials failed", &mut self.trials_failed),
+            ("trials withdrawn", &mut self.trials_withdrawn),
+            ("versions rolled back", &mut self.rollbacks),
             ("backends that a released drone could not adopt", &mut self.unadopted),
             ("sessions left for an overdue renewal", &mut self.sessions_left),
             ("format levels raised", &mut self.levels_raised),

@@ -3,7 +3,7 @@
 #![allow(clippy::unwrap_used, clippy::panic, reason = "these are tests")]
 
 use clap::ValueEnum;
-use holdfast_simulation::{Fault, Lasting, Options, run};
+use holdfast_simulation::{Breakage, Fault, Lasting, Options, run};
 use std::process::Command;
 
 /// Runs the program. Returns whether all seeds passed, and what it printed.
@@ -16,7 +16,7 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
 
-/// Of these seeds 42 have random faults, and the others have every kind of lasting fault.
+/// Of these seeds 42 have random faults, and the others have every kind of lasting fault. Nine have a broken drone too.
 #[test]
 fn all_invariants_hold_in_simulated_clusters() {
     let (passed, printed) = simulate(&["--seeds", "0..63", "--minutes", "9"]);
@@ -61,6 +61,29 @@ fn a_leader_that_starts_no_kept_key_is_caught() {
     let lasting = Some(Lasting::LeaderCrash);
     let options = Options { lasting, has_templates: true, starts_kept_keys: false, ..Options::new(0) };
     assert_eq!(run(&options).result.unwrap_err().violation.invariant, "kept_keys_run");
+}
+
+#[test]
+fn keys_run_despite_a_broken_drone_and_broken_versions() {
+    let (passed, printed) = simulate(&["--seeds", "100..112", "--minutes", "5", "--broken-drone"]);
+    assert!(passed, "{printed}");
+    for event in [
+        "starts on a broken drone",
+        "trials passed",
+        "trials failed",
+        "trials withdrawn",
+        "versions rolled back",
+    ] {
+        let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
+        assert_ne!(count.trim(), "0", "{event}");
+    }
+}
+
+#[test]
+fn a_connect_that_returns_to_a_broken_drone_is_caught() {
+    let broken_drone = Some(Breakage::AtOnce);
+    let options = Options { broken_drone, ranks_drones: false, ..Options::new(0) };
+    assert_eq!(run(&options).result.unwrap_err().violation.invariant, "starts_are_placed");
 }
 
 /// `progress` fails if a renewed key ends here, however short its ttl.

@@ -119,7 +119,7 @@ impl Checker {
 
     /// Panics if anything is wrong, or the process table was scanned too seldom to tell.
     #[track_caller]
-    pub(crate) fn assert_watched_and_clean(&self) {
+    pub fn assert_watched_and_clean(&self) {
         self.assert_clean();
         let (looks, watched_ms) = (self.processes.looks(), boot_ms() - self.began_ms);
         assert!(looks * 1_000 >= watched_ms * LOOKS_PER_S_MIN, "only {looks} looks in {watched_ms} ms");

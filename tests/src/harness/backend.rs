@@ -83,13 +83,10 @@ impl TestBackend {
     pub fn spawn_config(&self, lock: &str) -> SpawnConfig {
         let mut env = self.env.clone();
         env.insert("LOCK_NAME".to_owned(), lock.to_owned());
-        SpawnConfig {
-            id: self.id.clone(),
-            cluster: self.cluster.clone(),
-            pool: self.pool.clone(),
-            executable: json!({"command": [binary("test-backend")], "env": env}),
-            ..SpawnConfig::default()
-        }
+        let executable = json!({"command": [binary("test-backend")], "env": env});
+        let mut config = SpawnConfig::new(executable).with_pool(&self.pool);
+        (config.id, config.cluster) = (self.id.clone(), self.cluster.clone());
+        config
     }
 
     /// A request for a key of the default namespace, without a tag.
@@ -97,16 +94,19 @@ impl TestBackend {
         self.request_for(KeyConfig { name: key.to_owned(), ..KeyConfig::default() })
     }
 
+    /// As [`Self::request`], with a ttl of the key's own.
+    pub fn request_with_ttl(&self, key: &str, ttl_ms: u64) -> ConnectRequest {
+        let mut request = self.request(key);
+        request.spawn_config = request.spawn_config.map(|config| config.with_ttl_ms(ttl_ms));
+        request
+    }
+
     /// A request for a key.
     pub fn request_for(&self, key: KeyConfig) -> ConnectRequest {
         // Hexadecimal, since a key's name may hold anything. Namespace and name together are the key.
         let lock: String =
             format!("{}\u{1}{}", key.namespace, key.name).bytes().map(|b| format!("{b:02x}")).collect();
-        ConnectRequest {
-            spawn_config: Some(self.spawn_config(&lock)),
-            key: Some(key),
-            ..ConnectRequest::default()
-        }
+        ConnectRequest::default().with_key(key).with_spawn_config(self.spawn_config(&lock))
     }
 }
 

@@ -10,8 +10,7 @@ use super::proxy::ProxySet;
 use super::wait::{LONG, SHORT, wait_until};
 use futures::stream::{FuturesUnordered, StreamExt};
 use holdfast_api::http::{
-    BackendInfo, ClusterInfo, ConnectResponse, DronePage, InitCluster, InitOptions, KeyInfo, KeyPage,
-    MemberInfo,
+    BackendInfo, ClusterInfo, ConnectResponse, DronePage, InitCluster, KeyInfo, KeyPage, MemberInfo,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl};
 use holdfast_client::{Client, RequestOptions};
@@ -206,13 +205,14 @@ impl Cluster {
     async fn form(&mut self, plan: &ClusterBuilder) -> Result<(), String> {
         let members = self.controllers.iter().map(peer_addr).collect();
         let lease = plan.lease.parse().unwrap_or_else(|e| panic!("the lease {}: {e}", plan.lease));
-        let init = InitOptions::new(InitCluster { members, lease: Some(lease) }, plan.max_ttl_ms);
+        let mut init = InitCluster::new(members).with_lease(lease);
+        init.max_ttl_ms = plan.max_ttl_ms;
         let (client, first) = (self.hasty_client(), self.url(0));
         wait_until("the cluster is formed", LONG, async || {
             if let Some(problem) = self.problem() {
                 return Ok(Err(problem));
             }
-            match client.init_with_at(&first, &init).await {
+            match client.init_cluster_at(&first, &init).await {
                 Ok(_) => Ok(Ok(())),
                 // An earlier attempt was carried out, and its answer lost.
                 Err(error) if error.kind() == Some(ApiErrorKind::AlreadyInitialised) => Ok(Ok(())),
@@ -468,9 +468,11 @@ impl Cluster {
     /// Waits until a backend has a status, or a later one.
     pub async fn wait_status(&self, backend: &str, status: BackendStatus) -> BackendInfo {
         let client = self.client();
-        wait_until(&format!("{backend} is {status}"), LONG, async || match client.backend(backend).await {
-            Ok(Some(info)) if info.status >= status => Ok(info),
-            other => Err(other),
+        wait_until(&format!("{backend} is {status}"), LONG, async || {
+            match client.get_backend(backend).await {
+                Ok(Some(info)) if info.status >= status => Ok(info),
+                other => Err(other),
+            }
         })
         .await
     }
@@ -500,7 +502,8 @@ impl Cluster {
     /// Connects by the client, which must succeed, and waits until the backend is ready.
     pub async fn connect_ready(&self, key: &str) -> ConnectResponse {
         let request = self.backend().request(key);
-        let answer = self.client().connect(&request).await.unwrap_or_else(|e| panic!("connect {key}: {e}"));
+        let answer =
+            self.client().connect_to(&request).await.unwrap_or_else(|e| panic!("connect {key}: {e}"));
         self.assert_ready(&answer.backend_id).await;
         answer
     }
@@ -513,7 +516,7 @@ impl Cluster {
 
     /// One key; none if it is free.
     pub async fn key(&self, name: &str) -> Option<KeyInfo> {
-        match self.client().key(name, "").await {
+        match self.client().get_key(name, "").await {
             Ok(key) => Some(key),
             Err(e) if e.kind() == Some(holdfast_api::ApiErrorKind::NotFound) => None,
             Err(e) => panic!("key {name}: {e}"),

@@ -20,6 +20,7 @@ pub use backend::{Event, EventKind, Journal, OVERLAP, TestBackend};
 pub use certificates::Certificates;
 pub use cluster::Cluster;
 pub use files::{copy_dir, files_below};
+pub use holdfast_test_support::{lacks_root, public_program, skip};
 pub use http::{Answer, Http};
 pub use key_url::{KEY_DOMAIN, KeyUrl, Responder, deliveries};
 pub(crate) use namespace::NAMESPACES;

@@ -59,10 +59,10 @@ pub fn command(program: &Path, namespace: Option<&Namespace>) -> Command {
     // Logs are shown in plain text.
     command.env("NO_COLOR", "1").stdin(Stdio::null());
     let namespace = namespace.cloned();
-    // SAFETY: both are system calls, and nothing is allocated.
+    // SAFETY: these only make system calls, and nothing is allocated.
     unsafe {
         command.pre_exec(move || {
-            namespace.as_ref().map_or(Ok(()), Namespace::enter)?;
+            namespace.as_ref().map_or(Ok(()), Namespace::enter_as_child)?;
             Ok(set_pdeathsig(Signal::SIGKILL)?)
         });
     }

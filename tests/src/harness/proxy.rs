@@ -1,15 +1,17 @@
-//! A TCP proxy in front of a controller, to cut a drone or a client off from it.
+//! A TCP proxy in front of a controller, to cut a drone or a client off from it, or to make its link slow or lossy.
 //!
 //! Controllers name the leader's URL in their answers, and drones and clients go straight there. A proxy therefore
 //! replaces the controllers' addresses by those of its fellow proxies in what controllers send; all have the same length.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio::task::AbortHandle;
+use tokio::time::{Instant, sleep_until};
 
 use super::ports::PortBlock;
 
@@ -24,11 +26,64 @@ enum Mode {
 
 type Renames = Arc<Vec<(Vec<u8>, Vec<u8>)>>;
 
+/// Bytes that cross a slow line at once.
+const PACKET_BYTES: usize = 1_400;
+
+/// One direction of the link to a controller, which all connections share. The sockets before it buffer a lot.
+#[derive(Debug, Default)]
+pub struct Line(Mutex<Limits>);
+
+#[derive(Debug, Default)]
+struct Limits {
+    /// The time for one byte, and until when the line is in use.
+    pace: Option<(Duration, Instant)>,
+    burst_bytes_max: Option<usize>,
+}
+
+impl Line {
+    /// Limits the bandwidth.
+    pub fn set_kbit(&self, kbit: u32) {
+        self.0.lock().unwrap().pace = Some((Duration::from_millis(8) / kbit, Instant::now()));
+    }
+
+    /// Acts as a path that drops large packets: after a larger burst, nothing more gets through on that connection.
+    pub fn drop_above(&self, bytes: usize) {
+        self.0.lock().unwrap().burst_bytes_max = Some(bytes);
+    }
+
+    /// Reads what crosses the line next.
+    async fn read(&self, from: &mut OwnedReadHalf, buffer: &mut [u8]) -> std::io::Result<usize> {
+        from.peek(&mut [0]).await?;
+        let room = if self.0.lock().unwrap().pace.is_some() { PACKET_BYTES } else { buffer.len() };
+        from.read(&mut buffer[..room]).await
+    }
+
+    /// Waits until so many bytes have crossed it. False if they are dropped.
+    async fn carry(&self, bytes: usize) -> bool {
+        let (arrival, fits) = {
+            let mut limits = self.0.lock().unwrap();
+            let arrival = limits.pace.as_mut().map(|(per_byte, until)| {
+                *until = Instant::now().max(*until) + *per_byte * bytes as u32;
+                *until
+            });
+            (arrival, limits.burst_bytes_max.is_none_or(|max| bytes <= max))
+        };
+        if let Some(arrival) = arrival {
+            sleep_until(arrival).await;
+        }
+        fits
+    }
+}
+
 /// In front of one controller.
 #[derive(Debug)]
 pub struct Proxy {
     /// Where it listens.
     pub addr: SocketAddr,
+    /// Towards the controller.
+    pub up: Arc<Line>,
+    /// From the controller.
+    pub down: Arc<Line>,
     mode: watch::Sender<Mode>,
     accepting: AbortHandle,
 }
@@ -37,14 +92,16 @@ impl Proxy {
     async fn start(addr: SocketAddr, target: SocketAddr, renames: Renames) -> Self {
         let listener = TcpListener::bind(addr).await.unwrap_or_else(|e| panic!("a proxy on {addr}: {e}"));
         let (mode, modes) = watch::channel(Mode::Pass);
+        let lines: [Arc<Line>; 2] = Default::default();
+        let [up, down] = lines.clone();
         let accepting = tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
                 if *modes.borrow() != Mode::Cut {
-                    tokio::spawn(serve(client, target, Arc::clone(&renames), modes.clone()));
+                    tokio::spawn(serve(client, target, Arc::clone(&renames), lines.clone(), modes.clone()));
                 }
             }
         });
-        Self { addr, mode, accepting: accepting.abort_handle() }
+        Self { addr, up, down, mode, accepting: accepting.abort_handle() }
     }
 
     /// Its URL.
@@ -75,7 +132,13 @@ impl Drop for Proxy {
     }
 }
 
-async fn serve(client: TcpStream, target: SocketAddr, renames: Renames, mut modes: watch::Receiver<Mode>) {
+async fn serve(
+    client: TcpStream,
+    target: SocketAddr,
+    renames: Renames,
+    [up, down]: [Arc<Line>; 2],
+    mut modes: watch::Receiver<Mode>,
+) {
     let begun = async {
         while *modes.borrow_and_update() == Mode::Silent {
             modes.changed().await.ok()?;
@@ -88,8 +151,8 @@ async fn serve(client: TcpStream, target: SocketAddr, renames: Renames, mut mode
     let (client_read, client_write) = client.into_split();
     let (server_read, server_write) = server.into_split();
     tokio::select! {
-        () = copy(client_read, server_write, Arc::default(), modes.clone()) => {}
-        () = copy(server_read, client_write, renames, modes) => {}
+        () = copy(client_read, server_write, Arc::default(), &up, modes.clone()) => {}
+        () = copy(server_read, client_write, renames, &down, modes) => {}
     }
 }
 
@@ -98,12 +161,13 @@ async fn serve(client: TcpStream, target: SocketAddr, renames: Renames, mut mode
 async fn copy(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
-    renames: Renames,
+    mut renames: Renames,
+    line: &Line,
     mut modes: watch::Receiver<Mode>,
 ) {
     let mut buffer = vec![0; 64 * 1024];
     let mut kept = Vec::new();
-    let mut lost = false;
+    let (mut lost, mut is_stuck) = (false, false);
     loop {
         let mode = *modes.borrow_and_update();
         if mode == Mode::Cut || (lost && mode == Mode::Pass) {
@@ -111,7 +175,7 @@ async fn copy(
         }
         tokio::select! {
             changed = modes.changed() => if changed.is_err() { return },
-            read = from.read(&mut buffer) => {
+            read = line.read(&mut from, &mut buffer) => {
                 let Ok(bytes) = read else { return };
                 if *modes.borrow() == Mode::Silent {
                     lost = true;
@@ -128,6 +192,14 @@ async fn copy(
                     let _ = to.write_all(&kept).await;
                     let _ = to.shutdown().await;
                     return;
+                }
+                is_stuck |= !line.carry(bytes).await;
+                if is_stuck {
+                    continue;
+                }
+                if buffer.starts_with(b"HTTP/1.1 101") {
+                    // A WebSocket names no controller, and a binary frame may end like the start of an address.
+                    renames = Arc::default();
                 }
                 kept.extend_from_slice(&buffer[..bytes]);
                 rename(&mut kept, &renames);

@@ -17,13 +17,9 @@ impl Cluster {
 
     /// Creates an access token, for the drone of that name if it is one's, and gives its secret.
     pub async fn create_token(&self, name: &str, role: AccessRole, namespace: Option<&str>) -> String {
-        let request = CreateAccessToken {
-            name: name.to_owned(),
-            role,
-            drone: (role == AccessRole::Drone).then(|| name.to_owned()),
-            namespace: namespace.map(str::to_owned),
-            expires_in_ms: None,
-        };
-        self.client().create_access_token(&request).await.expect("a token").secret
+        let mut request = CreateAccessToken::new(name, role);
+        request.drone = (role == AccessRole::Drone).then(|| name.to_owned());
+        request.namespace = namespace.map(str::to_owned);
+        self.client().issue_access_token(&request).await.expect("a token").secret
     }
 }

@@ -45,7 +45,8 @@ pub struct Hosts {
     pub net: Network,
     /// The judge of exclusion. Its polling tasks are in the order of `members`.
     pub checker: Checker,
-    pub(super) lease: &'static str,
+    /// The lease with which the cluster is formed.
+    pub lease: &'static str,
     dir: Option<TempDir>,
 }
 
@@ -85,7 +86,7 @@ impl Hosts {
     }
 
     /// Starts the first `members` controllers, forms a cluster of them, and starts the drones.
-    pub(super) async fn form(&mut self, members: usize) {
+    pub async fn form(&mut self, members: usize) {
         let all: Vec<usize> = (0..members).collect();
         self.start(&all);
         self.init(0, &all).await.ok();
@@ -151,7 +152,7 @@ impl Hosts {
             let asked = members.iter().map(|at| async move {
                 let answer = self.members[*at].get("/ctrl/cluster").await?;
                 let view: Value = if answer.status.is_success() { answer.json() } else { Value::Null };
-                let own = format!("{}:", self.net.addr(*at));
+                let own = format!("{}:", self.members[*at].peer_host);
                 let leads = view["members"].as_array().is_some_and(|all| {
                     let is_own =
                         |member: &&Value| member["peer_addr"].as_str().is_some_and(|a| a.starts_with(&own));

@@ -15,9 +15,9 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio_util::task::AbortOnDropHandle;
 
 /// Port of every controller's HTTP API.
-const HTTP_PORT: u16 = 7100;
+pub(super) const HTTP_PORT: u16 = 7100;
 /// Port of every controller's peer protocol.
-const PEER_PORT: u16 = 7200;
+pub(super) const PEER_PORT: u16 = 7200;
 /// Longest wait for an answer: longer than a controller takes to say that it has no leader.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 /// Time between two polls of who holds the keys, at each controller.
@@ -91,9 +91,9 @@ impl HostClient {
         members: Vec<String>,
         lease: Option<LeaseConfig>,
     ) -> Result<(), String> {
-        let answer = self
-            .post(&format!("{controller}/ctrl/cluster/init"), json!(InitCluster { members, lease }))
-            .await?;
+        let mut init = InitCluster::new(members);
+        init.lease = lease;
+        let answer = self.post(&format!("{controller}/ctrl/cluster/init"), json!(init)).await?;
         let is_formed = answer.status.is_success() || answer.text.contains("AlreadyInitialised");
         if is_formed { Ok(()) } else { Err(format!("{answer:?}")) }
     }
@@ -238,6 +238,8 @@ pub struct Host {
     /// That process's data directory.
     pub data_dir: PathBuf,
     addr: String,
+    /// The host in its peer address: `addr`, or a name.
+    pub(super) peer_host: String,
     threads: HostThreads,
 }
 
@@ -246,7 +248,7 @@ impl Host {
         let (threads, addr) = (HostThreads::start(net, at), net.addr(at).to_string());
         let log = dir.join(format!("{label}.log"));
         let process = Process::in_namespace(label, binary(program), net.namespace(at), log);
-        let mut host = Self { at, process, data_dir: PathBuf::new(), addr, threads };
+        let mut host = Self { at, process, data_dir: PathBuf::new(), peer_host: addr.clone(), addr, threads };
         host.set_data_dir(&dir.join(label));
         host
     }
@@ -294,7 +296,7 @@ impl Host {
 
     /// Peer address of the controller here.
     pub fn peer_addr(&self) -> String {
-        format!("{}:{PEER_PORT}", self.addr)
+        format!("{}:{PEER_PORT}", self.peer_host)
     }
 
     /// A client on this host.

@@ -15,11 +15,23 @@ pub struct Line {
     pub jitter_ms: u32,
     /// Bits that pass in a second; no limit if absent.
     pub bits_per_s: Option<u32>,
+    /// Small packets are exempt from that limit, much as fair queueing lets them overtake.
+    pub is_fair: bool,
+    /// Larger IP packets are lost, and no one tells the sender; no limit if absent.
+    pub packet_bytes_max: Option<u32>,
 }
 
 impl Line {
     /// Nothing arrives.
-    pub const CUT: Self = Self { is_cut: true, loss: 0.0, delay_ms: 0, jitter_ms: 0, bits_per_s: None };
+    pub const CUT: Self = Self {
+        is_cut: true,
+        loss: 0.0,
+        delay_ms: 0,
+        jitter_ms: 0,
+        bits_per_s: None,
+        is_fair: false,
+        packet_bytes_max: None,
+    };
 
     /// Both faults on one line.
     #[must_use]
@@ -29,10 +41,9 @@ impl Line {
             loss: 1.0 - (1.0 - self.loss) * (1.0 - other.loss),
             delay_ms: self.delay_ms + other.delay_ms,
             jitter_ms: self.jitter_ms + other.jitter_ms,
-            bits_per_s: match (self.bits_per_s, other.bits_per_s) {
-                (Some(a), Some(b)) => Some(a.min(b)),
-                (a, b) => a.or(b),
-            },
+            bits_per_s: self.bits_per_s.into_iter().chain(other.bits_per_s).min(),
+            is_fair: self.is_fair || other.is_fair,
+            packet_bytes_max: self.packet_bytes_max.into_iter().chain(other.packet_bytes_max).min(),
         }
     }
 }

@@ -70,7 +70,7 @@ fn ip_program() -> PathBuf {
     dirs.map(|dir| dir.join("ip")).find(|path| path.is_file()).unwrap_or_else(|| PathBuf::from("ip"))
 }
 
-fn ip(args: &[&str]) -> Result<String, String> {
+pub(super) fn ip(args: &[&str]) -> Result<String, String> {
     let line = || format!("ip {}", args.join(" "));
     let output = Command::new(ip_program()).args(args).output().map_err(|e| format!("{}: {e}", line()))?;
     if output.status.success() {
@@ -218,6 +218,14 @@ impl Network {
     /// Makes every line whole.
     pub fn heal(&self) {
         self.switch.lines().clear();
+    }
+
+    /// Sets the MTU of all hosts. Connections that are open keep their segment size.
+    pub fn set_mtu(&self, bytes: u32) {
+        for namespace in &self.namespaces.0 {
+            let set = ip(&["-n", &namespace.name, "link", "set", DEVICE, "mtu", &bytes.to_string()]);
+            set.unwrap_or_else(|problem| panic!("{problem}"));
+        }
     }
 
     /// Takes a host's link down, or up again.

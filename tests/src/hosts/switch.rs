@@ -24,14 +24,17 @@ pub(super) const DEVICE: &str = "eth0";
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 /// Packets of one host that are read before the others have their turn.
 const PACKETS_IN_TURN: usize = 64;
-/// Longest frame: the kernel cuts segments to the device's MTU of 1,500 bytes.
-const FRAME_BYTES_MAX: usize = 2_048;
+/// Longest frame: the kernel cuts segments to the device's MTU, which is at most 9,000 bytes.
+const FRAME_BYTES_MAX: usize = 9_216;
+/// Largest frame that overtakes on a fair line.
+const SMALL_FRAME_BYTES_MAX: usize = 400;
 /// Longest time that a packet waits before a slow line; what comes then is lost, as in a full queue.
 const QUEUED_MAX: Duration = Duration::from_millis(400);
 /// Bytes of all delayed packets. More than that are lost.
 const DELAYED_BYTES_MAX: usize = 64 << 20;
 
 const ETHERTYPE: usize = 12;
+const ETHERNET_HEADER_BYTES: usize = 14;
 const IPV4: [u8; 2] = [0x08, 0x00];
 const ARP: [u8; 2] = [0x08, 0x06];
 
@@ -178,12 +181,15 @@ impl Work {
 
     fn pass(&mut self, from: usize, to: usize, line: Line, frame: &[u8]) {
         let mut random = rand::rng();
-        if line.is_cut || random.random_bool(line.loss.clamp(0.0, 1.0)) {
+        let is_too_large =
+            line.packet_bytes_max.is_some_and(|max| frame.len() > ETHERNET_HEADER_BYTES + max as usize);
+        if line.is_cut || is_too_large || random.random_bool(line.loss.clamp(0.0, 1.0)) {
             return;
         }
         let now = Instant::now();
         let mut due = now;
-        if let Some(bits_per_s) = line.bits_per_s {
+        let overtakes = line.is_fair && frame.len() <= SMALL_FRAME_BYTES_MAX;
+        if let Some(bits_per_s) = line.bits_per_s.filter(|_| !overtakes) {
             let busy_until = self.busy_until.entry((from, to)).or_insert(now);
             let begin = now.max(*busy_until);
             if begin - now > QUEUED_MAX {

@@ -1,11 +1,12 @@
 //! A new cluster with the default election timeout and one backend, under one [`LastingFault`].
 //!
 //! A client on each member's host keeps writing through that member. No fault lies between the two, so a write measures the
-//! cluster alone.
+//! cluster alone. Faults of packet size and bandwidth get [`Traffic`] that is large enough to show them.
 
 use super::fleet::{Held, Hosts};
-use super::host::HostClient;
-use super::lasting::LastingFault;
+use super::host::{CLUSTER, HostClient};
+use super::lasting::{LastingFault, Traffic};
+use super::names::NameServer;
 use super::throttle::Throttle;
 use crate::checker::processes_of;
 use crate::harness::{LONG, wait_slowly};
@@ -13,8 +14,8 @@ use crate::power::{Shim, clean_tmpfs_dir};
 use futures::future::join_all;
 use holdfast_api::http::LeaderChanges;
 use reqwest::Method;
-use serde_json::json;
-use std::collections::BTreeSet;
+use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tempfile::TempDir;
@@ -33,6 +34,16 @@ const CYCLE_MS: u128 = 6_000;
 const REST_MS: u128 = 1_800;
 /// A write that takes longer does not count as acknowledged.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(3);
+/// The MTU of jumbo frames.
+const JUMBO_BYTES: u32 = 9_000;
+/// Padding of a large write. Its entry holds that twice, and so fills a jumbo frame.
+const LARGE_WRITE_BYTES: usize = 6 << 10;
+/// Padding of a large spawn, which takes 4 s at 512 kbit/s.
+const LARGE_SPAWN_BYTES: usize = 240 << 10;
+/// Time between two large spawns.
+const SPAWN_EVERY: Duration = Duration::from_secs(5);
+/// Longest value of a variable that pads an executable. Linux allows 128 KiB.
+const VARIABLE_BYTES_MAX: usize = 100 << 10;
 /// Duration of each sync on a slow disk.
 const SLOW_SYNC_MS: u64 = 1_500;
 /// Duration of the followers' syncs while the joint membership is replicated, so that the fault begins before it is committed.
@@ -63,6 +74,7 @@ pub struct Trial {
     writes: Writes,
     /// In memory: other users of this machine's disk must not add a fault.
     _disks: TempDir,
+    _names: Option<NameServer>,
 }
 
 impl Trial {
@@ -71,6 +83,9 @@ impl Trial {
         let disks = clean_tmpfs_dir("trial-");
         let mut hosts = Hosts::make(voters, 1);
         hosts.lease = LEASE;
+        let has_names =
+            matches!(fault, LastingFault::SlowNames | LastingFault::SilentNames | LastingFault::StaleNames);
+        let mut names = has_names.then(|| NameServer::start(&mut hosts));
         let mut shims = Vec::new();
         for host in &mut hosts.members {
             let data_dir = disks.path().join(&host.process.label);
@@ -79,6 +94,9 @@ impl Trial {
             host.process.unset_flag("--election-timeout");
             shim.env().iter().for_each(|(name, value)| host.process.set_env(name, value));
             shims.push(shim);
+        }
+        if fault == LastingFault::ToLeaderJumbo {
+            hosts.net.set_mtu(JUMBO_BYTES);
         }
         hosts.form(voters).await;
         let held = hosts.connect(0, KEY, 0).await;
@@ -105,6 +123,20 @@ impl Trial {
             }
             _ => {}
         }
+        if let Some(names) = &mut names {
+            match fault {
+                LastingFault::SlowNames => names.slow_down(Duration::from_secs(5)),
+                LastingFault::SilentNames => names.fall_silent(),
+                // One at a time, so that the trial does not measure how long a majority takes to start.
+                _ => {
+                    for follower in &members[1..] {
+                        names.move_members(&mut hosts, &[*follower]);
+                        hosts.wait_ready(&[*follower]).await;
+                    }
+                }
+            }
+            hosts.members[leader].process.kill9();
+        }
         hosts.net.set_lines(fault.lines(&members, hosts.drones[0].at));
         let began = Instant::now();
         if fault == LastingFault::Joint {
@@ -112,8 +144,12 @@ impl Trial {
         }
 
         let (writes, mut writers) = (Writes::default(), JoinSet::new());
-        for host in &hosts.members {
-            writers.spawn(keep_writing(host.client(), host.url(), Arc::clone(&writes)));
+        let is_large = fault.traffic() == Traffic::LargeWrites;
+        for host in members[usize::from(is_large)..].iter().map(|at| &hosts.members[*at]) {
+            writers.spawn(keep_writing(host.client(), host.url(), is_large, Arc::clone(&writes)));
+        }
+        if fault.traffic() == Traffic::LargeSpawns {
+            writers.spawn(keep_spawning(hosts.members[last].client(), hosts.members[last].url()));
         }
         Self {
             _throttle: throttle,
@@ -125,6 +161,7 @@ impl Trial {
             held,
             writes,
             _disks: disks,
+            _names: names,
         }
     }
 
@@ -180,9 +217,32 @@ impl Trial {
     }
 }
 
-/// Writes through one controller until it is aborted. The command is an entry in the log that changes nothing.
-async fn keep_writing(client: HostClient, controller: String, writes: Writes) {
-    let url = format!("{controller}/ctrl/key/allow-renewal");
+/// A `spawn_config` for a short command, padded with so many bytes of environment.
+pub fn padded_spawn_config(bytes: usize) -> Value {
+    let values =
+        (0..bytes).step_by(VARIABLE_BYTES_MAX).map(|at| "x".repeat(VARIABLE_BYTES_MAX.min(bytes - at)));
+    let env: BTreeMap<_, _> = values.enumerate().map(|(n, value)| (format!("PADDING_{n}"), value)).collect();
+    json!({"cluster": CLUSTER, "executable": {"command": ["sleep", "1"], "env": env}, "ready": "none"})
+}
+
+/// Starts backends with large spawns until it is aborted.
+async fn keep_spawning(client: HostClient, controller: String) {
+    let (url, mut ticks) = (format!("{controller}/ctrl/connect"), interval(SPAWN_EVERY));
+    loop {
+        ticks.tick().await;
+        // The trial judges what becomes of the first backend, not of these.
+        let _ = client.post(&url, json!({"spawn_config": padded_spawn_config(LARGE_SPAWN_BYTES)})).await;
+    }
+}
+
+/// Writes through one controller until it is aborted. The command is an entry in the log that changes nothing, or stores the same
+/// template again.
+async fn keep_writing(client: HostClient, controller: String, is_large: bool, writes: Writes) {
+    let (method, path, body) = match is_large {
+        true => (Method::PUT, "templates/large", padded_spawn_config(LARGE_WRITE_BYTES)),
+        false => (Method::POST, "key/allow-renewal", json!({"name": KEY, "namespace": ""})),
+    };
+    let url = format!("{controller}/ctrl/{path}");
     let began = Instant::now();
     let (mut ticks, mut in_flight) = (interval(WRITE_EVERY), JoinSet::new());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
@@ -192,10 +252,10 @@ async fn keep_writing(client: HostClient, controller: String, writes: Writes) {
         }
         while in_flight.try_join_next().is_some() {}
         let (client, url, writes) = (client.clone(), url.clone(), Arc::clone(&writes));
+        let (method, body) = (method.clone(), body.clone());
         in_flight.spawn(async move {
             let sent = Instant::now();
-            let answer =
-                timeout(WRITE_TIMEOUT, client.post(&url, json!({"name": KEY, "namespace": ""}))).await;
+            let answer = timeout(WRITE_TIMEOUT, client.send(method, &url, Some(body))).await;
             if matches!(answer, Ok(Ok(answer)) if answer.status.is_success()) {
                 let mut writes = writes.lock().expect("no panic");
                 writes.push((sent, Instant::now()));

@@ -169,7 +169,8 @@ impl Behaviour {
     }
 
     /// Begins a session: lists its backends unless it is resumed, and repeats its unacknowledged reports.
-    pub(super) fn begin_session(&mut self, handshake: &ControllerHandshake, resumed: bool) {
+    pub(super) fn begin_session(&mut self, handshake: &ControllerHandshake) {
+        let resumed = handshake.resumed;
         self.renew_ms = i64::try_from(handshake.lease.unwrap_or_default().renew_ms).unwrap_or(i64::MAX);
         self.established = None;
         self.counts.lists += u64::from(!resumed);

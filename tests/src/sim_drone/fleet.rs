@@ -9,13 +9,13 @@ use holdfast_api::ControllerUrl;
 use holdfast_api::Offer;
 use holdfast_api::drone::MessageFromDrone;
 use holdfast_client::ClientTls;
-use holdfast_drone::{Discovery, DroneClock, Event, Identity, Resumption, Session, SessionEvent, random_id};
+use holdfast_drone::{Discovery, DroneClock, Event, Holdings, Identity, Session, SessionEvent, random_id};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
@@ -77,15 +77,11 @@ impl Fleet {
             let given = urls.iter().map(|url| ControllerUrl::parse("url", url).expect("a URL")).collect();
             let tls = ClientTls::new(None, None).expect("TLS");
             let discovery = Discovery::new(given, tls).expect("an HTTP client");
-            let (room, renewal_room) = tokio::sync::watch::channel(None);
-            let resumption = Arc::default();
-            let session = Session::new(identity, clock, discovery, inputs)
-                .with_renewal_room(renewal_room)
-                .with_resumption(Arc::clone(&resumption));
+            let holdings = watch::Sender::new(Holdings::default());
+            let session = Session::new(identity, None, clock, discovery, inputs, holdings.subscribe());
             let drone = Drone {
                 number,
-                room,
-                resumption,
+                holdings,
                 behaviour: Behaviour::brief(LocalClock::reading(clock.now_ms())),
                 session: None,
                 stats: Arc::clone(&fleet.stats),
@@ -115,8 +111,7 @@ impl Fleet {
 
 struct Drone {
     number: usize,
-    room: tokio::sync::watch::Sender<Option<u64>>,
-    resumption: Arc<Mutex<Resumption>>,
+    holdings: watch::Sender<Holdings>,
     behaviour: Behaviour,
     session: Option<mpsc::Sender<MessageFromDrone>>,
     stats: Arc<DroneStats>,
@@ -134,8 +129,8 @@ impl Drone {
                 Ok(None) => return,
             }
             due = self.behaviour.renew_by_deadlines();
-            self.room.send_replace(self.behaviour.renewal_room_ms());
-            self.resumption.lock().digest = Some(self.behaviour.digest);
+            let (renewal_room_ms, digest) = (self.behaviour.renewal_room_ms(), Some(self.behaviour.digest));
+            self.holdings.send_replace(Holdings { renewal_room_ms, digest });
             let counts = std::mem::take(&mut self.behaviour.counts);
             self.stats.lapsed.fetch_add(counts.lapsed + counts.refused, Ordering::Relaxed);
             self.stats
@@ -152,11 +147,11 @@ impl Drone {
 
     fn session(&mut self, event: SessionEvent) {
         match event {
-            SessionEvent::Connected { session, sender, handshake } => {
+            SessionEvent::Connected { sender, handshake, .. } => {
                 self.arrivals.lock().push(Arrival { drone: self.number, boot_ms: boot_ms() });
                 self.stats.connected.fetch_add(1, Ordering::Relaxed);
                 self.session = Some(sender);
-                self.behaviour.begin_session(&handshake, self.resumption.lock().session == Some(session));
+                self.behaviour.begin_session(&handshake);
             }
             SessionEvent::Lost { .. } => {
                 self.stats.connected.fetch_sub(1, Ordering::Relaxed);

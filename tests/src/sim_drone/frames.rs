@@ -3,7 +3,7 @@
 use super::identity::Identity;
 use futures::{SinkExt, StreamExt};
 use holdfast_api::Offer;
-use holdfast_api::drone::{BackendsDigest, ControllerHello, DroneHandshake, DroneHello, VersionInfo};
+use holdfast_api::drone::{BackendsDigest, ControllerHandshake, DroneHandshake, VersionInfo};
 use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio_tungstenite::tungstenite::Message;
@@ -80,20 +80,22 @@ impl Frames {
         identity: &Identity,
         backends_digest: Option<BackendsDigest>,
         within: Duration,
-    ) -> Result<(Self, ControllerHello), SimError> {
+    ) -> Result<(Self, ControllerHandshake), SimError> {
         let handshake = DroneHandshake {
             version: VersionInfo::current(),
             name: identity.name.clone(),
             incarnation: identity.incarnation.clone(),
             data_id: identity.incarnation.as_ref().map(|_| identity.disk.data_id.clone()),
             offer: Offer::default(),
+            own_leases: identity.own_leases,
+            backends_digest,
+            parts: false,
+            condition: None,
         };
         let open = async {
             let mut frames = Self::open(controller_url, &identity.cluster, &identity.pool).await?;
-            frames
-                .send(write(&DroneHello { handshake, own_leases: identity.own_leases, backends_digest }))
-                .await?;
-            let answer: ControllerHello = read(&frames.text().await?)?;
+            frames.send(write(&handshake)).await?;
+            let answer: ControllerHandshake = read(&frames.text().await?)?;
             Ok::<_, SimError>((frames, answer))
         };
         tokio::time::timeout(within, open).await.map_err(|_| SimError::Timeout("handshake"))?

@@ -56,9 +56,10 @@ fn ticks(every: Duration) -> Interval {
 impl LeanDrone {
     /// Opens a session. If that succeeds it takes the state in `kept`, which [`Self::close`] returns.
     pub async fn connect(url: &str, identity: &Identity, kept: &mut Behaviour) -> Result<Self, SimError> {
-        let (mut frames, hello) = Frames::register(url, identity, Some(kept.digest), HANDSHAKE_MAX).await?;
+        let (mut frames, handshake) =
+            Frames::register(url, identity, Some(kept.digest), HANDSHAKE_MAX).await?;
         frames.set_nodelay()?;
-        kept.begin_session(&hello.handshake, hello.resumed);
+        kept.begin_session(&handshake);
         frames.send_all(kept.take_outgoing()).await?;
         Ok(Self {
             frames,
@@ -66,7 +67,7 @@ impl LeanDrone {
             heartbeat: ticks(HEARTBEAT_EVERY),
             ping: ticks(PING_EVERY),
             heard: Instant::now(),
-            renew_after: Duration::from_millis(hello.handshake.lease.unwrap_or_default().renew_ms),
+            renew_after: Duration::from_millis(handshake.lease.unwrap_or_default().renew_ms),
         })
     }
 

@@ -98,8 +98,7 @@ async fn pump(mut frames: Frames, mut out: mpsc::Receiver<String>, incoming: mps
 impl SimDrone {
     /// Opens the socket of one controller, exchanges handshakes, and lists what is on the disk.
     pub async fn connect(controller_url: &str, identity: &Identity) -> Result<Self, SimError> {
-        let (frames, hello) = Frames::register(controller_url, identity, None, HANDSHAKE_TIMEOUT).await?;
-        let handshake = hello.handshake;
+        let (frames, handshake) = Frames::register(controller_url, identity, None, HANDSHAKE_TIMEOUT).await?;
         let (out, out_queue) = mpsc::channel(QUEUE_MAX);
         let (incoming_queue, incoming) = mpsc::channel(QUEUE_MAX);
         let pump = tokio::spawn(pump(frames, out_queue, incoming_queue));

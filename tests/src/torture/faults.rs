@@ -12,7 +12,7 @@ use tokio::sync::MutexGuard;
 use tokio::time::sleep;
 
 /// Longest time in which a process that was asked to must end.
-const EXIT_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const EXIT_WITHIN: Duration = Duration::from_secs(60);
 /// Wall clocks of faulty hosts: minutes, days and years off.
 const CLOCKS: [&str; 6] = ["+90", "-90", "+3600", "-86400", "+3650d", "-2y"];
 /// Shortest and longest time of a slow sync, in milliseconds.
@@ -38,7 +38,8 @@ pub(super) struct Made {
 impl Made {
     /// Whether it can keep controllers or drones from their work.
     pub(super) fn disturbs_cluster(&self) -> bool {
-        self.fault != Fault::ClockStep && !self.target.starts_with(CLIENT_HOST)
+        !matches!(self.fault, Fault::ClockStep | Fault::GreedyBackend)
+            && !self.target.starts_with(CLIENT_HOST)
     }
 }
 
@@ -52,7 +53,7 @@ fn pick<T: Copy>(all: &[T], choice: u64) -> T {
 }
 
 /// One of `nodes` whose process no other fault has, if there is one.
-async fn take<'a>(nodes: &[&'a Node], choice: u64) -> (&'a Node, MutexGuard<'a, Host>) {
+pub(super) async fn take<'a>(nodes: &[&'a Node], choice: u64) -> (&'a Node, MutexGuard<'a, Host>) {
     let first = index(choice, nodes.len());
     let turn = || (0..nodes.len()).map(|at| nodes[(first + at) % nodes.len()]);
     match turn().find_map(|node| Some((node, node.host.try_lock().ok()?))) {
@@ -87,6 +88,10 @@ impl Site {
             Fault::MemberReplacement => self.replace_member(planned.choice, &mut target).await,
             Fault::DroneUpgrade => self.upgrade_drone(planned.choice, lasts, &mut target).await,
             Fault::EngineRestart => self.restart_engine(planned.choice, lasts, &mut target).await,
+            Fault::CopiedDataDir | Fault::ClonedDrone | Fault::ReplacedMachine => {
+                self.change_machine(planned, lasts, &mut target).await
+            }
+            Fault::GreedyBackend => self.run_hog(planned, &mut target).await,
             Fault::StopGuard | Fault::HangingDisk => self.stall_guards(planned, lasts, &mut target).await,
         };
         let recovered_us = boot_us();

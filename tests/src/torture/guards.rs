@@ -1,4 +1,4 @@
-//! Guards that stall and never continue. Their keys must be free again all the same.
+//! Guards that stall and never continue, or whose backend uses up a resource. Their keys must be free again all the same.
 
 use super::schedule::{Fault, Planned};
 use super::site::{Site, patiently};
@@ -7,12 +7,38 @@ use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
 use nix::unistd::{Pid, mkfifo};
 use reqwest::Method;
-use serde_json::Value;
+use serde_json::{Value, json};
 use std::fs;
 use std::path::PathBuf;
 use std::time::Duration;
 
+/// What a greedy `test-backend` takes.
+const HOGS: [&str; 4] = ["cpu:1000", "processes:200", "memory:512", "output:4096"];
+/// Far longer than its lease, in milliseconds.
+const HOG_LIVES_MS: u64 = 30_000;
+
 impl Site {
+    /// Starts a backend that uses up a resource and ignores SIGTERM, and lets its lease run out.
+    pub(super) async fn run_hog(&self, planned: Planned, target: &mut String) -> Result<u64, String> {
+        let key = format!("greedy-{}", planned.at_ms);
+        HOGS[(planned.choice % HOGS.len() as u64) as usize].clone_into(target);
+        let mut env = self.backend_env(&key, HOG_LIVES_MS, true);
+        env["HOG"] = json!(target);
+        let body = json!({"key": {"name": key}, "spawn_config": self.process(env)});
+        let held: Value = self.command(Method::POST, "/ctrl/connect", Some(body)).await?.read();
+        self.command(Method::POST, "/ctrl/key/prevent-renewal", Some(json!({"name": key}))).await?;
+        self.wait_ended(held["backend_id"].as_str().unwrap_or_default()).await?;
+        Ok(boot_us())
+    }
+
+    async fn wait_ended(&self, backend: &str) -> Result<(), String> {
+        patiently(&format!("{backend} has ended"), async || {
+            let answer = self.command(Method::GET, &format!("/pub/b/{backend}/status"), None).await?;
+            if answer.read::<Value>()["status"] == "terminated" { Ok(()) } else { Err(answer.text) }
+        })
+        .await
+    }
+
     /// Stalls the guard of a running backend, and waits until that backend is reported as ended.
     pub(super) async fn stall_guards(
         &self,
@@ -35,20 +61,22 @@ impl Site {
             let _ = killpg(Pid::from_raw(guard), Signal::SIGSTOP);
         }
         let healed_us = boot_us();
-        patiently(&format!("{backend} has ended"), async || {
-            let answer = self.command(Method::GET, &format!("/pub/b/{backend}/status"), None).await?;
-            if answer.read::<Value>()["status"] == "terminated" { Ok(()) } else { Err(answer.text) }
-        })
-        .await?;
+        self.wait_ended(&backend).await?;
         Ok(healed_us)
+    }
+
+    /// This run's guards, and the directories of their backends.
+    pub(super) fn guards(&self) -> Vec<(i32, PathBuf)> {
+        let pids = fs::read_dir("/proc").expect("/proc").flatten();
+        let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+        pids.filter_map(|pid| Some((pid, guarded_by(pid)?)))
+            .filter(|(_, dir)| dir.starts_with(&self.dir))
+            .collect()
     }
 
     /// One of this run's guards, its backend, and the backend's directory.
     fn any_guard(&self, choice: u64) -> Result<(i32, String, PathBuf), String> {
-        let pids = fs::read_dir("/proc").map_err(|error| error.to_string())?.flatten();
-        let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-        let mut guards: Vec<_> = pids.filter_map(|pid| Some((pid, guarded_by(pid)?))).collect();
-        guards.retain(|(_, dir)| dir.starts_with(&self.dir));
+        let mut guards = self.guards();
         let at = (choice / 2).checked_rem(guards.len() as u64).ok_or("there is none")?;
         let (guard, dir) = guards.swap_remove(at as usize);
         Ok((guard, dir.file_name().unwrap_or_default().to_string_lossy().into_owned(), dir))

@@ -14,7 +14,7 @@
 //! - Keys `sim/…` are held by simulated drones (`holders`), so that each renewal and each end is in the history. Keys `real/…`
 //!   are held by processes and containers under real drones: there the process table tells who lives.
 //! - Keys `kept-…` are started by the leader, and keys `url-…` by requests through proxies (`templates`). The process table and
-//!   the resource judge them too, and a kept key must run again in time.
+//!   the resource judge them too, and a kept key must run again in time, at the end also past a drone that lacks its program.
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
@@ -24,6 +24,7 @@ mod engine;
 mod faults;
 mod guards;
 mod holders;
+mod machines;
 mod members;
 mod progress;
 mod report;

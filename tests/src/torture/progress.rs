@@ -175,10 +175,13 @@ mod tests {
     }
 
     #[test]
-    fn twenty_minutes_hold_each_fault_once_and_an_hour_twice() {
-        for (minutes, trials, seconds) in [(1.0, 0, 0), (20.0, 15, 40), (60.0, 30, 60)] {
+    fn twenty_minutes_hold_each_fault_once_and_two_hours_twice() {
+        let kinds = LastingFault::ALL.len();
+        for (minutes, trials, seconds) in
+            [(1.0, 0, 0), (20.0, kinds, 600 / kinds), (120.0, 2 * kinds, 1_800 / kinds)]
+        {
             let plan = LastingPlan::within(minutes, 7);
-            assert_eq!((plan.trials.len(), plan.lasts.as_secs()), (trials, seconds));
+            assert_eq!((plan.trials.len(), plan.lasts.as_secs()), (trials, seconds as u64));
         }
     }
 }

@@ -170,7 +170,10 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         if problems.is_empty() {
             // Nothing is broken any more, so everything works within a short time, and all replicas agree.
             problems.extend(site.wait_all().await.err());
+            // Not sooner: while faults hit all other drones, kept keys would fail on it and back off beyond their time limit.
+            site.broken_drone.host.lock().await.process.start();
             problems.extend(all_agree(&site).await.err());
+            problems.extend(site.wait_drone(&site.broken_drone).await.err());
             problems.extend(template_keys.lose_a_drone().await.err());
         }
         stop.store(true, Ordering::Relaxed);

@@ -53,11 +53,19 @@ pub enum Fault {
     StopGuard,
     /// The guards of a drone's backends can't write their outcomes, ever.
     HangingDisk,
+    /// A drone is reloaded onto a copy of its data directory.
+    CopiedDataDir,
+    /// A drone is reloaded while another machine waits for its name.
+    ClonedDrone,
+    /// A drone dies with its backends, and one with an empty disk takes its name and address.
+    ReplacedMachine,
+    /// A backend uses up CPU, processes or memory, or floods its output, until its lease runs out.
+    GreedyBackend,
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 20] = [
+    pub const ALL: [Self; 24] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopController,
@@ -78,6 +86,10 @@ impl Fault {
         Self::EngineRestart,
         Self::StopGuard,
         Self::HangingDisk,
+        Self::CopiedDataDir,
+        Self::ClonedDrone,
+        Self::ReplacedMachine,
+        Self::GreedyBackend,
     ];
 
     /// For people.
@@ -103,6 +115,10 @@ impl Fault {
             Self::EngineRestart => "engine restart",
             Self::StopGuard => "SIGSTOP guard",
             Self::HangingDisk => "hanging drone disk",
+            Self::CopiedDataDir => "copied data directory",
+            Self::ClonedDrone => "cloned drone",
+            Self::ReplacedMachine => "replaced machine",
+            Self::GreedyBackend => "greedy backend",
         }
     }
 
@@ -112,7 +128,8 @@ impl Fault {
             Self::KillController | Self::KillDrone | Self::LostDisk => 50..5_000,
             Self::StopController | Self::StopDrone | Self::EngineRestart => 200..9_000,
             Self::RollingRestart | Self::MemberReplacement | Self::DroneUpgrade => 0..1_000,
-            Self::StopGuard | Self::HangingDisk => 0..1_000,
+            Self::StopGuard | Self::HangingDisk | Self::CopiedDataDir | Self::GreedyBackend => 0..1_000,
+            Self::ClonedDrone | Self::ReplacedMachine => 200..2_000,
             Self::Partition | Self::OneWayPartition | Self::PartialPartition => 500..9_000,
             Self::Loss | Self::Delay | Self::SlowLink | Self::DiskFull | Self::SlowSync | Self::ClockStep => {
                 2_000..10_000

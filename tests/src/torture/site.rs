@@ -47,6 +47,8 @@ const CLIENTS: usize = 3;
 pub(super) const PATIENCE: Duration = Duration::from_secs(150);
 /// The drone's program in another file of the run's directory, as an upgrade brings it.
 pub(super) const UPGRADED_DRONE: &str = "holdfast-drone-upgraded";
+/// The `PATH` of the broken drone. The others also have the directory of `test-backend`.
+const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Longest wait for one answer of a controller that may be stopped.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Longest wait for the answer to an operator's command.
@@ -125,6 +127,13 @@ impl Node {
     }
 }
 
+/// Lets a drone find `test-backend` by its name, as the templates ask for it.
+pub(super) fn install_backend(drone: &mut Host) {
+    let program = binary("test-backend");
+    let dir = program.parent().expect("a program is in a directory");
+    drone.process.set_env("PATH", &format!("{}:{SYSTEM_PATH}", dir.display()));
+}
+
 /// Looks until there is a result, or says after [`PATIENCE`] what was seen last.
 pub(super) async fn patiently<T>(
     what: &str,
@@ -166,6 +175,8 @@ pub(super) struct Site {
     /// Those of the members and the spare.
     pub(super) controllers: Vec<Node>,
     pub(super) drones: Vec<Node>,
+    /// It lacks the templates' program. It is on the operator's host, and runs only after the faults.
+    pub(super) broken_drone: Node,
     /// Locked by the fault that restarts it.
     pub(super) engine: Option<tokio::sync::Mutex<Engine>>,
     pub(super) clients: Vec<HostThreads>,
@@ -196,7 +207,8 @@ impl Site {
         }
         let urls: Vec<String> = controllers.iter().map(|node| node.url.clone()).collect();
         let drone = |number: usize| {
-            let host = Host::drone(&net, MEMBERS + 1 + number, &format!("dr-{number}"), &urls, dir);
+            let mut host = Host::drone(&net, MEMBERS + 1 + number, &format!("dr-{number}"), &urls, dir);
+            install_backend(&mut host);
             Node::new(host, dir, None)
         };
         let mut drones: Vec<Node> = (0..DRONES).map(drone).collect();
@@ -214,11 +226,14 @@ impl Site {
         }
         let first_client = MEMBERS + 1 + DRONES;
         let clients = (first_client..first_client + CLIENTS).map(|at| HostThreads::start(&net, at)).collect();
+        let mut broken = Host::drone(&net, first_client + CLIENTS, "dr-broken", &urls, dir);
+        broken.process.set_env("PATH", SYSTEM_PATH);
         let mut checker = Checker::new(&dir.join(SHARED).join("journal"), resource);
         controllers.iter().for_each(|node| node.client.poll_for(&mut checker, node.url.clone()));
         Ok(Self {
             controllers,
             drones,
+            broken_drone: Node::new(broken, dir, None),
             engine,
             clients,
             operator: HostThreads::start(&net, first_client + CLIENTS),

@@ -1,7 +1,7 @@
 //! Keys that start themselves: kept keys, which the leader starts, and keys that requests through a proxy start.
 //!
 //! Their backends exit after a few seconds, so that starts meet all kinds of faults. Requests go to one kept key too, for which
-//! the proxies then race with the leader.
+//! the proxies then race with the leader. After the faults they must also get past a drone that lacks their program.
 
 use super::report::{Seen, is_write};
 use super::site::{EXPIRY_MS, Site, patiently};
@@ -36,6 +36,8 @@ const RESPONSE_WITHIN: Duration = Duration::from_secs(4);
 const PROMPT_WRITE_US_MAX: u64 = 500_000;
 /// A longer time without such a prompt write counts as one without a majority.
 const WRITE_PAUSE_US_MAX: u64 = 2_000_000;
+/// What a start on the broken drone may cost a kept key, in milliseconds: 1 s of back-off, and the failure itself.
+const FAILED_START_MS: u64 = 3_000;
 
 /// A key, and the backends that responded to one client's successive requests to its URL.
 pub(super) type Visits = (String, Vec<Responder>);
@@ -68,6 +70,7 @@ impl<'a> TemplateKeys<'a> {
             let mut env = site.backend_env("", lives_ms, true);
             env["REQUESTS"] = json!(self.requests);
             let mut template = site.process(env);
+            template["executable"]["command"] = json!(["test-backend"]);
             template["key_domain"] = json!(KEY_DOMAIN);
             site.command(Method::PUT, &format!("/ctrl/templates/{name}"), Some(template)).await?;
         }
@@ -105,9 +108,13 @@ impl<'a> TemplateKeys<'a> {
     /// each other too closely, for every run to test the time limit.
     pub(super) async fn lose_a_drone(&self) -> Result<(), String> {
         let site = self.site;
-        let held: KeyInfo =
-            site.command(Method::GET, &format!("/ctrl/key?name={}", KEPT[0]), None).await?.read();
-        let drone = site.drones.iter().find(|node| node.name == held.drone).ok_or("an unknown drone")?;
+        let at = patiently(&format!("{} is on a sound drone", KEPT[0]), async || {
+            let held: KeyInfo =
+                site.command(Method::GET, &format!("/ctrl/key?name={}", KEPT[0]), None).await?.read();
+            site.drones.iter().position(|node| node.name == held.drone).ok_or(held.drone)
+        })
+        .await?;
+        let drone = &site.drones[at];
         site.break_lines(site.lines_of(drone.at, Line::CUT, true, true));
         let lost_ms = boot_ms();
         self.drone_lost_ms.set(Some(lost_ms));
@@ -131,9 +138,13 @@ impl<'a> TemplateKeys<'a> {
         let lost_ms = self.drone_lost_ms.get()?;
         let faults = seen.made.iter().filter(|made| made.disturbs_cluster());
         let mut disturbances: Vec<_> = faults.map(|made| ms(made.began_us, made.recovered_us)).collect();
-        disturbances.extend(stalls(seen));
-        disturbances.push(lost_ms..lost_ms);
-        Some(KeptPeriod { watched: ms(seen.began_us, seen.ended_us), disturbances, lease_ms: EXPIRY_MS })
+        disturbances.push(lost_ms..lost_ms + FAILED_START_MS);
+        Some(KeptPeriod {
+            watched: ms(seen.began_us, seen.ended_us),
+            disturbances,
+            stalls: stalls(seen),
+            lease_ms: EXPIRY_MS,
+        })
     }
 
     /// Adds what is wrong to `problems`, stops the proxies, and returns a line for the report.
@@ -158,7 +169,7 @@ impl<'a> TemplateKeys<'a> {
             "{} backends of kept keys, which were down for at most {longest_ms} ms outside faults and {} ms of slow writes; \
              {} backends of other keys with URLs; {} responses through proxies",
             starts(&KEPT),
-            stalls(seen).iter().map(|stall| stall.end - stall.start).sum::<u64>(),
+            period.stalls.iter().map(|stall| period.unexplained_ms(stall)).sum::<u64>(),
             starts(&ON_DEMAND),
             visits.iter().map(|(_, responders)| responders.len()).sum::<usize>(),
         )

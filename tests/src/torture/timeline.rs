@@ -32,6 +32,8 @@ fn colour(fault: Fault) -> &'static str {
         Fault::EngineRestart => "#935116",
         Fault::StopGuard => "#17202a",
         Fault::HangingDisk => "#7e5109",
+        Fault::GreedyBackend => "#dc7633",
+        Fault::CopiedDataDir | Fault::ClonedDrone | Fault::ReplacedMachine => "#5b2c6f",
     }
 }
 

@@ -1,7 +1,7 @@
 //! A browser, used as a person with a keyboard uses it.
 
 use futures::{SinkExt, StreamExt};
-use holdfast_tests::harness::{Cluster, LONG, command, target_tmp, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, command, skip, target_tmp, wait_until};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::Pid;
 use serde_json::{Value, json};
@@ -62,7 +62,7 @@ impl Page {
             .spawn();
         let browser = match browser {
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                eprintln!("NOT TESTED: the console, because there is no Chromium");
+                skip("Chromium is not installed");
                 return None;
             }
             browser => browser.unwrap(),

@@ -5,7 +5,7 @@
 
 use super::arena::{Arena, CALM};
 use crate::clocks::year;
-use holdfast_tests::harness::{Cluster, LONG, boot_ms, libfaketime, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, boot_ms, libfaketime, skip, wait_until};
 use std::path::Path;
 
 /// What leases allow for, in millionths.
@@ -16,7 +16,7 @@ const MEASURED_PPM: i64 = 20_000;
 /// False, and says so, on a machine without libfaketime.
 fn faketime() -> bool {
     if libfaketime().is_none() {
-        println!("SKIPPED: libfaketime is not installed");
+        skip("libfaketime is not installed");
     }
     libfaketime().is_some()
 }

@@ -50,10 +50,10 @@ struct Run {
 /// Connects all the time, so that a key is taken as soon as it can be.
 fn contender(client: Client, request: ConnectRequest) -> JoinHandle<()> {
     tokio::spawn(async move {
-        let request = ConnectRequest { wait_ms: Some(500), ..request };
+        let request = request.with_wait_ms(500);
         loop {
             // Refusals and lost leaders are what this is about.
-            let _ = client.connect(&request).await;
+            let _ = client.connect_to(&request).await;
             sleep(Duration::from_millis(40)).await;
         }
     })

@@ -155,7 +155,7 @@ async fn a_backend_of_a_plane_drone_lives_while_a_proxy_keeps_it_alive() {
     status(&cluster, &mut plane, backend, BackendStatus::Terminated).await;
     // Clocks may differ by the tolerance.
     assert!(last.elapsed() >= KEEP_ALIVE_COVERS * 95 / 100, "it ended after {:?}", last.elapsed());
-    let ended = cluster.client().backend(backend).await.unwrap().unwrap();
+    let ended = cluster.client().get_backend(backend).await.unwrap().unwrap();
     assert_eq!(
         (ended.termination_kind, ended.termination_reason),
         (Some(TerminationKind::Soft), Some(TerminationReason::Swept))

@@ -2,7 +2,7 @@
 
 use super::holdfast;
 use holdfast_tests::checker::{guard_of, processes_of};
-use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, binary, lacks_root, wait_until};
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
@@ -10,20 +10,24 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, geteuid};
 use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
-use std::path::Path;
 use std::process::{Command, Output, Stdio};
 
 /// A user without any rights.
-const UNPRIVILEGED: u32 = 65_534;
+pub(super) const UNPRIVILEGED: u32 = 65_534;
 
-/// The values of `--containment` that this user can count on.
+/// The values of `--containment` that this user can count on. Without root, the test is recorded as skipped.
 pub(super) fn containments() -> Vec<&'static str> {
-    let of_root = ["cgroup", "pid-namespace"].into_iter().filter(|_| geteuid().is_root());
+    let of_root = ["cgroup", "pid-namespace"].into_iter().filter(|_| !lacks_root());
     of_root.chain(["ptrace", "user-namespace"]).collect()
 }
 
 /// Makes a system call fail for a process and all that it starts, as container engines do.
 fn forbid(call: libc::c_long) -> std::io::Result<()> {
+    filter(call, libc::SECCOMP_RET_ERRNO | libc::EPERM as u32)
+}
+
+/// Gives a system call this seccomp action, for a process and all that it starts.
+pub(super) fn filter(call: libc::c_long, action: u32) -> std::io::Result<()> {
     let step = |code: u32, jump: (u8, u8), k: u32| libc::sock_filter {
         code: code as u16,
         jt: jump.0,
@@ -34,7 +38,7 @@ fn forbid(call: libc::c_long) -> std::io::Result<()> {
         // The number of the system call is the first field of what the filter sees.
         step(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, (0, 0), 0),
         step(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, (0, 1), call as u32),
-        step(libc::BPF_RET | libc::BPF_K, (0, 0), libc::SECCOMP_RET_ERRNO | libc::EPERM as u32),
+        step(libc::BPF_RET | libc::BPF_K, (0, 0), action),
         step(libc::BPF_RET | libc::BPF_K, (0, 0), libc::SECCOMP_RET_ALLOW),
     ];
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
@@ -77,12 +81,6 @@ async fn kill_the_guard(cluster: &Cluster, id: &str, mut run: Command) -> Output
     output
 }
 
-fn is_executable_by_others(program: &Path) -> bool {
-    let may_pass =
-        |path: &Path| std::fs::metadata(path).is_ok_and(|found| found.permissions().mode() & 1 != 0);
-    program.ancestors().all(may_pass)
-}
-
 pub(super) fn run(cluster: &Cluster, flags: &[&str]) -> Command {
     let mut run = holdfast(cluster);
     run.args(["run", "--key", "k"]).args(flags).arg("--");
@@ -93,10 +91,6 @@ pub(super) fn run(cluster: &Cluster, flags: &[&str]) -> Command {
 async fn an_ordinary_user_is_contained_and_sees_the_true_owners_of_files() {
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
     let user = if geteuid().is_root() { UNPRIVILEGED } else { geteuid().as_raw() };
-    if geteuid().is_root() && !is_executable_by_others(&binary("holdfast")) {
-        eprintln!("skipped: other users cannot start the program here");
-        return;
-    }
     let as_user = |mut run: Command| {
         if geteuid().is_root() {
             run.uid(user).gid(user);
@@ -136,11 +130,43 @@ async fn where_nothing_holds_its_processes_a_command_needs_unguarded() {
     assert_eq!(output.status.code(), Some(137), "{output:?}");
 }
 
+#[tokio::test]
+async fn a_process_that_proc_hides_is_killed_before_the_key_is_released() {
+    if lacks_root() {
+        return;
+    }
+    let cluster = Cluster::builder().controllers(1).drones(0).start().await;
+    // A process whose program it may not read is hidden even from its own user.
+    let dir = tempfile::tempdir().unwrap();
+    let sleep = dir.path().join("sleep");
+    std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
+    assert!(
+        Command::new("install").args(["-m", "711", "/bin/sleep"]).arg(&sleep).status().unwrap().success()
+    );
+    let mut run = run(&cluster, &["--unguarded"]);
+    // SAFETY: system calls alone, in a process that has a single thread.
+    unsafe {
+        run.pre_exec(|| {
+            hide_control_groups()?;
+            mount(Some("proc"), "/proc", Some("proc"), MsFlags::empty(), Some("hidepid=2"))?;
+            Errno::result(libc::setgroups(0, std::ptr::null()))?;
+            Errno::result(libc::setgid(UNPRIVILEGED))?;
+            Errno::result(libc::setuid(UNPRIVILEGED))?;
+            forbid(libc::SYS_unshare).and_then(|()| forbid(libc::SYS_ptrace))
+        });
+    }
+    let script =
+        "setsid \"$0\" 60 >&- 2>&- & while [ -e /proc/$!/stat ]; do sleep 0.01; done; echo $!; kill -9 $PPID";
+    let output = run.args(["sh", "-c", script]).arg(&sleep).output().unwrap();
+    let hidden = Pid::from_raw(String::from_utf8_lossy(&output.stdout).trim().parse().unwrap());
+    assert_eq!(kill(hidden, Signal::SIGKILL), Err(Errno::ESRCH), "{output:?}");
+    cluster.wait_free("k").await;
+}
+
 /// Needs root, to whom all control groups belong.
 #[tokio::test]
 async fn without_namespaces_a_control_group_holds_the_command() {
-    if !geteuid().is_root() {
-        eprintln!("skipped: needs root");
+    if lacks_root() {
         return;
     }
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;
@@ -163,8 +189,7 @@ async fn without_namespaces_a_control_group_holds_the_command() {
 /// The container has no capabilities, no cgroups and no ptrace.
 #[tokio::test]
 async fn the_first_process_of_a_container_needs_nothing_else() {
-    if !geteuid().is_root() {
-        eprintln!("skipped: needs root");
+    if lacks_root() {
         return;
     }
     let cluster = Cluster::builder().controllers(1).drones(0).start().await;

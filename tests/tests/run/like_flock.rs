@@ -2,9 +2,9 @@
 
 use super::containment::{containments, run};
 use super::{cluster_key, waiting};
-use holdfast_tests::harness::{Cluster, LONG, binary, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, binary, lacks_root, skip, wait_until};
 use nix::sys::signal::{Signal, kill, killpg};
-use nix::unistd::{Pid, geteuid};
+use nix::unistd::Pid;
 use std::io::{BufRead, BufReader, Read};
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
@@ -201,8 +201,7 @@ async fn a_traced_command_can_be_stopped_and_continued() {
 
 #[tokio::test]
 async fn in_a_pid_namespace_mounts_propagate_and_pids_differ() {
-    if !geteuid().is_root() {
-        eprintln!("skipped: needs root");
+    if lacks_root() {
         return;
     }
     let cluster = cluster().await;
@@ -218,8 +217,7 @@ async fn in_a_pid_namespace_mounts_propagate_and_pids_differ() {
 #[tokio::test]
 async fn a_command_in_a_cgroup_dies_with_its_watchdog() {
     if !containments().contains(&"cgroup") {
-        eprintln!("skipped: needs a cgroup");
-        return;
+        return skip("it needs a cgroup");
     }
     let cluster = cluster().await;
     let text = "echo up; sleep 20; echo survived";

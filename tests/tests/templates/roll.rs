@@ -2,8 +2,9 @@
 
 use super::admin::{Admin, TEMPLATE};
 use crate::backup::said;
+use futures::TryStreamExt;
 use futures::future::join_all;
-use holdfast_tests::harness::{Cluster, KeyUrl, LONG, Responder, binary, command, deliveries};
+use holdfast_tests::harness::{Cluster, KeyUrl, LONG, Responder, binary, command, deliveries, wait_until};
 use reqwest::Method;
 use serde_json::json;
 use std::cell::Cell;
@@ -89,9 +90,9 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
     }
     let tokens = assert_version(&admin, &urls, "new").await;
 
-    // It exits before it listens.
-    admin.put(&version("bad").start_delay_ms(600_000).exit_after_ms(0), json!({})).await;
     for run in ["first", "second"] {
+        // It exits before it listens.
+        admin.put(&version("bad").start_delay_ms(600_000).exit_after_ms(0), json!({})).await;
         let began = Instant::now();
         let stopped = roll(&cluster).await;
         assert!(
@@ -100,7 +101,9 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
             said(&stopped)
         );
         println!("the {run} roll to a bad version stopped after {:.1?}", began.elapsed());
-        assert_eq!(assert_version(&admin, &urls[1..], "new").await, tokens[1..]);
+        // The roll has gone back, so the first key runs again too.
+        admin.wait_kept_ready().await;
+        assert_eq!(assert_version(&admin, &urls, "new").await[1..], tokens[1..]);
         assert!(admin.keys().await.get(&urls[0].key).is_none_or(|key| key.token > tokens[0]));
     }
 
@@ -110,6 +113,7 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
     admin.put(&version("fixed"), json!({})).await;
     let rolled = roll(&cluster).await;
     assert!(rolled.status.success(), "{}", said(&rolled));
+    assert!(said(&rolled).contains("left on older versions"), "{}", said(&rolled));
     assert_version(&admin, kept, "fixed").await;
     assert_eq!(assert_version(&admin, unkept, "new").await, tokens[kept.len()..]);
     cluster.journal.assert_no_overlap();
@@ -122,6 +126,30 @@ async fn roll_three_versions(keys: usize, term_delay_ms: u64) -> usize {
 async fn a_roll_loses_no_request_and_a_bad_version_stops_it_after_one_key() {
     // On a busy machine, a request may still wait in the backend's accept queue when SIGTERM arrives.
     roll_three_versions(3, 500).await;
+}
+
+#[tokio::test]
+async fn a_roll_skips_a_key_that_was_failing_before() {
+    let mut cluster = Cluster::builder().controllers(1).drones(1).start().await;
+    let admin = Admin::with_two_proxies(&mut cluster).await;
+    let script = r#"[ "$SESSION_BACKEND_KEY" != sick ] && exec "$0""#;
+    let mut config = json!({"executable": cluster.backend().spawn_config("").executable});
+    config["executable"]["command"] = json!(["sh", "-c", script, binary("test-backend")]);
+    let client = cluster.client();
+    client.put_template(TEMPLATE, &config).await.unwrap();
+    admin.keep(2).await;
+    admin.post("/ctrl/key/keep", json!({"name": "sick", "template": TEMPLATE})).await;
+    wait_until("the key has failed", LONG, async || {
+        let kept: Vec<_> =
+            client.kept_keys(None, None).try_collect().await.map_err(|error| error.to_string())?;
+        kept.iter().find(|kept| kept.quick_ends > 0).map(drop).ok_or_else(|| format!("{kept:?}"))
+    })
+    .await;
+    client.put_template(TEMPLATE, &config).await.unwrap();
+    let rolled = roll(&cluster).await;
+    let said = said(&rolled);
+    assert!(rolled.status.success() && said.contains("runs on 2 kept keys"), "{said}");
+    assert!(said.contains("skipped sick: it was failing before"), "{said}");
 }
 
 #[tokio::test]

@@ -15,27 +15,33 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-types", &[]),
     ("holdfast-api", &["types"]),
     ("holdfast-logging", &[]),
+    ("holdfast-resolver", &[]),
     ("holdfast-tls", &["types"]),
-    ("holdfast-program", &["api", "logging", "tls", "types"]),
+    ("holdfast-program", &["api", "logging", "resolver", "tls", "types"]),
     ("holdfast-core", &["types"]),
     ("holdfast-backup", &["core", "types"]),
-    ("holdfast-raft-store", &["backup", "core", "tls", "types"]),
+    ("holdfast-raft-store", &["backup", "core", "resolver", "tls", "types"]),
     ("holdfast-proxy", &["api", "logging", "program", "tls"]),
-    ("holdfast-client", &["api", "tls"]),
-    ("holdfast-cli", &["api", "backup", "client", "guard", "logging", "program", "tls"]),
-    ("holdfast-controller", &["api", "client", "core", "logging", "program", "raft-store", "tls", "types"]),
+    ("holdfast-client", &["api", "resolver", "tls"]),
+    ("holdfast-cli", &["api", "backup", "client", "guard", "logging", "program", "resolver", "tls"]),
+    (
+        "holdfast-controller",
+        &["api", "client", "core", "logging", "program", "raft-store", "resolver", "tls", "types"],
+    ),
     ("holdfast-guard", &["logging", "types"]),
     ("holdfast-agent", &["api", "types"]),
     ("holdfast-drone", &["agent", "api", "guard", "logging", "program"]),
     ("holdfast-model", &["agent", "api", "core", "types"]),
     ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "raft-store", "types"]),
-    ("holdfast-tests", &["agent", "api", "client", "core", "drone", "raft-store"]),
+    ("holdfast-tests", &["agent", "api", "client", "core", "drone", "raft-store", "test-support"]),
+    ("holdfast-test-support", &[]),
     ("holdfast-fuzz", &["agent", "api", "backup", "controller", "core", "guard", "proxy", "raft-store"]),
     ("holdfast-bench", &["agent", "api", "client", "tests"]),
 ];
-/// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones, and the
-/// client's a fake controller.
-const TEST_ARROWS: &[(&str, &str)] = &[("controller", "tests"), ("client", "program")];
+/// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones, the
+/// client's a fake controller, and the drone's report skipped tests.
+const TEST_ARROWS: &[(&str, &str)] =
+    &[("controller", "tests"), ("client", "program"), ("drone", "test-support")];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =
     &[("rocksdb", &["raft-store"]), ("openraft", &["raft-store", "simulation"])];

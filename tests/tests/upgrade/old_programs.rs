@@ -1,4 +1,4 @@
-//! A cluster of the real programs of commit 8c4fa31 is migrated, as docs/operating/upgrade.md says.
+//! A cluster of the real programs of commit 8c4fa31 is migrated, as docs/operating/migrate-from-0.1.md says.
 
 use super::command_lines::planned;
 use super::released;
@@ -30,7 +30,7 @@ async fn old_cluster() -> (Cluster, String) {
 async fn spawn(cluster: &Cluster, key: &str, id: &str) -> u64 {
     let request = cluster.backend().id(id).request(key);
     let answer =
-        wait_until("a connect succeeds", LONG, async || cluster.client().connect(&request).await).await;
+        wait_until("a connect succeeds", LONG, async || cluster.client().connect_to(&request).await).await;
     cluster.wait_status(id, BackendStatus::Ready).await;
     answer.fencing_token
 }

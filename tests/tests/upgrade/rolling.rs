@@ -1,9 +1,9 @@
-//! A cluster of the real programs of commit 1f9606c is upgraded while clients use it.
+//! Clusters of the real programs of released commits are upgraded while clients use them.
 
 use super::released;
 use crate::members::{assert_equal_checksums, assert_no_failure, wait_drones};
 use holdfast_api::ApiErrorKind;
-use holdfast_api::http::{ConnectOptions, ConnectResponse};
+use holdfast_api::http::ConnectResponse;
 use holdfast_tests::harness::{Answer, Cluster, EventKind, LONG, Process, binary, wait_until};
 use holdfast_tests::load::{Load, drones};
 use nix::sys::signal::Signal;
@@ -30,9 +30,9 @@ async fn replace(cluster: &mut Cluster, index: usize, program: &Path) {
     cluster.wait_controller(index).await;
 }
 
-async fn raise_level(cluster: &Cluster) -> Answer {
+async fn raise_level(cluster: &Cluster, level: u32) -> Answer {
     let url = format!("{}/ctrl/cluster/format-level", cluster.url(cluster.leader().await));
-    cluster.http.post(&url, &json!({"level": 2})).await
+    cluster.http.post(&url, &json!({"level": level})).await
 }
 
 async fn level(cluster: &Cluster, index: usize) -> u64 {
@@ -64,7 +64,7 @@ impl Served {
         let name = format!("real-{}", self.held.len());
         let request = cluster.backend().pool("real").request(&name);
         let answer =
-            wait_until("the drone is back", LONG, async || cluster.client().connect(&request).await).await;
+            wait_until("the drone is back", LONG, async || cluster.client().connect_to(&request).await).await;
         cluster.assert_ready(&answer.backend_id).await;
         self.held.push((name, answer));
         let now = cluster.info().await.cluster_time;
@@ -77,18 +77,24 @@ impl Served {
             .await;
         }
     }
+
+    async fn assert_uninterrupted(&self, cluster: &Cluster) {
+        for (name, answer) in &self.held {
+            let key = cluster.key(name).await.expect("held");
+            assert_eq!((&key.backend, key.token), (&answer.backend_id, answer.fencing_token));
+            assert_eq!(cluster.journal.kinds(name), [EventKind::Start], "{name} was interrupted");
+        }
+    }
 }
 
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs the released programs: make test-upgrade"]
-async fn an_upgrade_and_a_return_under_load_fail_no_request() {
-    let old = |program: &str| released("1f9606c", program);
-    let (earlier, todays) = (old("holdfast-controller"), binary("holdfast-controller"));
+/// Three controllers, a drone and a proxy of that commit, with one backend.
+async fn released_cluster(commit: &str) -> (Cluster, Served) {
+    let old = |program: &str| released(commit, program);
     let mut cluster = Cluster::builder().no_elections().waiting().drones(1).start().await;
     for index in 0..3 {
         cluster.controllers[index].kill9();
         std::fs::remove_dir_all(cluster.dir().join(format!("controller-{}", index + 1))).unwrap();
-        cluster.controllers[index].set_program(&earlier);
+        cluster.controllers[index].set_program(&old("holdfast-controller"));
         cluster.restart_controller(index);
     }
     cluster.form_again(LEASE).await;
@@ -97,8 +103,62 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     cluster.drones[0].set_flag("--pool", "real");
     cluster.restart_drone(0);
     cluster.wait_drone(0).await;
-    let (client, mut served) = (cluster.client(), Served { held: Vec::new(), proxy: cluster.start_proxy() });
+    let mut served = Served { held: Vec::new(), proxy: cluster.start_proxy() };
     served.replace(&mut cluster, old).await;
+    (cluster, served)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn the_programs_of_934b95c1_mix_with_todays_in_every_role() {
+    let old = |program: &str| released("934b95c1", program);
+    let (earlier, todays) = (old("holdfast-controller"), binary("holdfast-controller"));
+    let (mut cluster, mut served) = released_cluster("934b95c1").await;
+    assert_eq!(level(&cluster, 0).await, 2);
+    let urls = cluster.urls();
+    let simulated = drones(&cluster.name, 4, &urls);
+    wait_drones(&cluster.client(), 5).await;
+    let load = Load::start("upgrade", &cluster.name, &urls, 8, Duration::from_millis(80));
+
+    // Today's drone and proxy under the earlier controllers, and then under each version leading the other.
+    served.replace(&mut cluster, binary).await;
+    let leader = cluster.leader().await;
+    replace(&mut cluster, (leader + 1) % 3, &todays).await;
+    for index in [(leader + 1) % 3, leader] {
+        cluster.make_leader(index).await;
+        served.check(&cluster).await;
+        assert_equal_checksums(&cluster).await;
+        raise_level(&cluster, 3).await.refused(ApiErrorKind::ChangeUnsafe);
+    }
+    replace_all(&mut cluster, &todays).await;
+    served.check(&cluster).await;
+    // The earlier drone adopts the backends that today's has started.
+    served.replace(&mut cluster, old).await;
+    replace_all(&mut cluster, &earlier).await;
+    served.check(&cluster).await;
+    assert_equal_checksums(&cluster).await;
+
+    replace_all(&mut cluster, &todays).await;
+    assert!(raise_level(&cluster, 3).await.status.is_success());
+    assert_eq!(level(&cluster, 0).await, 3);
+    // Drones of both versions register and get backends at the new level.
+    served.replace(&mut cluster, old).await;
+    served.replace(&mut cluster, binary).await;
+
+    assert_no_failure(&load.stop().await);
+    assert_equal_checksums(&cluster).await;
+    served.assert_uninterrupted(&cluster).await;
+    drop(simulated);
+    assert_refused(&mut cluster, &earlier).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn an_upgrade_and_a_return_under_load_fail_no_request() {
+    let old = |program: &str| released("1f9606c", program);
+    let (earlier, todays) = (old("holdfast-controller"), binary("holdfast-controller"));
+    let (mut cluster, mut served) = released_cluster("1f9606c").await;
+    let client = cluster.client();
     let urls = cluster.urls();
     let simulated = drones(&cluster.name, 4, &urls);
     wait_drones(&client, 5).await;
@@ -108,7 +168,7 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     let leader = cluster.leader().await;
     replace(&mut cluster, (leader + 1) % 3, &todays).await;
     // The others do not know the level.
-    let refused = raise_level(&cluster).await.refused(ApiErrorKind::ChangeUnsafe);
+    let refused = raise_level(&cluster, 2).await.refused(ApiErrorKind::ChangeUnsafe);
     assert!(refused.message.contains(&cluster.id(leader).to_string()), "{refused:?}");
     // Each version leads the other.
     for index in [(leader + 1) % 3, leader] {
@@ -126,55 +186,54 @@ async fn an_upgrade_and_a_return_under_load_fail_no_request() {
     assert_equal_checksums(&cluster).await;
     replace_all(&mut cluster, &todays).await;
     assert_eq!(level(&cluster, 0).await, 1);
-    let (short, ttl) =
-        (cluster.backend().pool("real").request("short"), ConnectOptions::default().with_ttl_ms(Some(6_000)));
-    let refused = client.connect_with(&short, &ttl).await.unwrap_err();
+    let short = cluster.backend().pool("real").request_with_ttl("short", 6_000);
+    let refused = client.connect_to(&short).await.unwrap_err();
     assert!(refused.to_string().contains("format level"), "{refused}");
     // A member that is away may come back with the earlier version.
     let away = (cluster.leader().await + 1) % 3;
     cluster.controllers[away].terminate().await;
-    let refused = raise_level(&cluster).await.refused(ApiErrorKind::ChangeUnsafe);
+    let refused = raise_level(&cluster, 2).await.refused(ApiErrorKind::ChangeUnsafe);
     assert!(
         refused.message.contains(&format!("member {} does not respond", cluster.id(away))),
         "{refused:?}"
     );
     cluster.restart_controller(away);
     cluster.wait_controller(away).await;
-    assert!(raise_level(&cluster).await.status.is_success());
+    assert!(raise_level(&cluster, 2).await.status.is_success());
     assert_eq!(level(&cluster, 0).await, 2);
     // Released drones and proxies work at the new level too.
     served.check(&cluster).await;
-    let refused = client.connect_with(&short, &ttl).await.unwrap_err();
+    let refused = client.connect_to(&short).await.unwrap_err();
     assert_eq!(refused.kind(), Some(ApiErrorKind::NoDroneAvailable), "{refused}");
     served.replace(&mut cluster, binary).await;
-    assert_eq!(client.connect_with(&short, &ttl).await.unwrap().ttl_ms, Some(6_000));
+    assert_eq!(client.connect_to(&short).await.unwrap().ttl_ms, Some(6_000));
 
     let report = load.stop().await;
     assert_no_failure(&report);
     println!("{:?}", report.between(began, report.seen.last().unwrap().ended));
     assert_equal_checksums(&cluster).await;
-    for (name, answer) in &served.held {
-        let key = cluster.key(name).await.expect("held");
-        assert_eq!((&key.backend, key.token), (&answer.backend_id, answer.fencing_token));
-        assert_eq!(cluster.journal.kinds(name), [EventKind::Start], "{name} was interrupted");
-    }
+    served.assert_uninterrupted(&cluster).await;
     drop(simulated);
 
-    // From now on the earlier version is refused: with a member's data, and as a new member.
+    assert_refused(&mut cluster, &earlier).await;
+}
+
+/// A program that lacks the level in force is refused: with a member's data, and as a new member.
+async fn assert_refused(cluster: &mut Cluster, earlier: &Path) {
     let follower = (cluster.leader().await + 1) % 3;
     cluster.controllers[follower].terminate().await;
-    cluster.controllers[follower].set_program(&earlier);
+    cluster.controllers[follower].set_program(earlier);
     let said = cluster.controllers[follower].log().len();
     cluster.restart_controller(follower);
     assert!(!cluster.controllers[follower].wait(LONG).await.success());
     let log = cluster.controllers[follower].log();
     assert!(log[said..].contains("format level"), "{}", &log[said..]);
-    cluster.controllers[follower].set_program(&todays);
+    cluster.controllers[follower].set_program(&binary("holdfast-controller"));
     cluster.restart_controller(follower);
     cluster.wait_controller(follower).await;
 
     let older = cluster.new_controller(&[]);
-    cluster.controllers[older].set_program(&earlier);
+    cluster.controllers[older].set_program(earlier);
     cluster.restart_controller(older);
     let url = format!("{}/ctrl/cluster/members", cluster.url(cluster.leader().await));
     let addr = json!({"peer_addr": cluster.peer_addr(older)});

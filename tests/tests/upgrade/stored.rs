@@ -4,7 +4,7 @@ use super::fixture;
 use crate::backup::{holdfast, json, said};
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyInfo;
-use holdfast_tests::harness::{Cluster, LONG, files_below};
+use holdfast_tests::harness::{Cluster, LONG, files_below, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
@@ -60,8 +60,11 @@ async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) {
         let index = restore(&mut cluster, &stored.join(source)).await;
         assert!(index > std::mem::replace(&mut above, index) + 1_000, "{source}");
         let client = cluster.client();
-        assert_eq!((cluster.keys().await, cluster.info().await.format_level), (Vec::new(), 1));
-        let backends = client.backends_page(&Default::default(), None).await.unwrap().backends;
+        assert_eq!(
+            (cluster.keys().await, cluster.info().await.format_level),
+            (Vec::new(), format_level.max(1))
+        );
+        let backends = client.list_backends_page(&Default::default(), None).await.unwrap().backends;
         assert_eq!(Some(backends.len() as u64), summary["backends"].as_u64());
         assert!(backends.iter().all(|backend| backend.status == BackendStatus::Terminated));
         assert!(backends.iter().any(|backend| backend.id == holds["ended"]));
@@ -86,6 +89,11 @@ async fn the_backup_and_each_data_directory_of_8c4fa31_are_restored() {
 #[tokio::test]
 async fn the_backup_of_1f9606c_is_restored() {
     assert_restores("1f9606c", 1, &["backup"]).await;
+}
+
+#[tokio::test]
+async fn the_backup_of_934b95c1_is_restored() {
+    assert_restores("934b95c1", 2, &["backup"]).await;
 }
 
 #[tokio::test]
@@ -115,8 +123,8 @@ async fn a_directory_of_format_0_is_left_as_it_is_with_the_step_that_helps() {
     assert!(refused.contains("not stopped cleanly") && refused.contains("SIGTERM"), "{refused}");
 }
 
-#[tokio::test]
-async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
+/// Starts today's controllers on the data directories of that commit. Returns them, and what the directories hold.
+async fn continued(commit: &str) -> (Cluster, Value) {
     // Their membership has ports that the kernel also gives to other tests' connections. Root can avoid that, if
     // this test has the process to itself: one thread starts the programs of all tests in it.
     // SAFETY: a system call without pointers. It moves this thread, and what the thread starts.
@@ -124,7 +132,7 @@ async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     }
     let mut cluster = Cluster::builder().drones(0).waiting().start().await;
-    let (stored, holds) = unpack("1f9606c", &cluster);
+    let (stored, holds) = unpack(commit, &cluster);
     for (id, controller) in (1..).zip(&mut cluster.controllers) {
         controller.terminate().await;
         controller.set_flag("--data-dir", stored.join(format!("c{id}")).to_str().unwrap());
@@ -132,9 +140,54 @@ async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
         controller.start();
     }
     cluster.wait_controllers().await;
-    let lasting = |keys: Vec<KeyInfo>| -> Vec<_> {
-        keys.into_iter().map(|key| KeyInfo { expires_in_ms: 0, ..key }).collect()
-    };
+    (cluster, holds)
+}
+
+fn lasting(keys: Vec<KeyInfo>) -> Vec<KeyInfo> {
+    keys.into_iter().map(|key| KeyInfo { expires_in_ms: 0, ..key }).collect()
+}
+
+#[tokio::test]
+async fn the_data_directories_of_934b95c1_continue_with_their_templates_and_key_urls() {
+    let (mut cluster, holds) = continued("934b95c1").await;
+    assert_eq!(lasting(cluster.keys().await), lasting(held(&holds)));
+    assert_eq!(cluster.info().await.format_level, 2);
+    let get = async |path: &str| cluster.http.get(&format!("{}/ctrl/{path}", cluster.url(0))).await.json();
+    assert_eq!(get("templates").await, holds["templates"]);
+    let kept = get("keys/kept").await;
+    for field in ["name", "namespace", "template", "suspended"] {
+        assert_eq!(kept["keys"][0][field], holds["keys/kept"]["keys"][0][field], "{kept}");
+    }
+    cluster.wait_status(holds["ended"].as_str().unwrap(), BackendStatus::Terminated).await;
+
+    // A browser's first visit exchanges a valid token for a cookie, which needs no backend.
+    cluster.name = "localhost:9090".to_owned();
+    let (_proxy, address) = cluster.start_proxy();
+    let browser = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
+    let browser = browser.build().unwrap();
+    for (url, is_valid) in [("valid_key_url", true), ("revoked_key_url", false)] {
+        let url = reqwest::Url::parse(holds[url].as_str().unwrap()).unwrap();
+        let response = wait_until("the proxy has a controller", LONG, async || {
+            let visit = browser.get(format!("http://{address}/?{}", url.query().unwrap()));
+            let visit = visit.header("host", url.authority()).header("sec-fetch-mode", "navigate");
+            match visit.header("sec-fetch-dest", "document").header("accept", "text/html").send().await {
+                Ok(response) if !response.status().is_server_error() => Ok(response),
+                other => Err(other),
+            }
+        })
+        .await;
+        assert_eq!(response.headers().contains_key("set-cookie"), is_valid, "{response:?}");
+        assert_eq!(response.status().is_client_error(), !is_valid, "{response:?}");
+    }
+
+    json(&["--controller", &cluster.url(0), "cluster", "format-level", "3"]).await;
+    crate::members::assert_equal_checksums(&cluster).await;
+    assert_eq!(cluster.info().await.format_level, 3);
+}
+
+#[tokio::test]
+async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
+    let (cluster, holds) = continued("1f9606c").await;
     // That commit did not show the ttl of a backend's key.
     let stored = held(&holds).into_iter().map(|key| KeyInfo { ttl_ms: key.ttl_ms.or(Some(60_000)), ..key });
     assert_eq!(lasting(cluster.keys().await), lasting(stored.collect()));

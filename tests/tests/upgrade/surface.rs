@@ -62,7 +62,7 @@ async fn nothing_that_was_released_has_disappeared() {
     for absent in ["holdfast keys list --none", "holdfast none --help", "get /ctrl/none", "field none"] {
         assert!(!exists(absent), "{absent}");
     }
-    for commit in ["8c4fa31", "1f9606c"] {
+    for commit in ["8c4fa31", "1f9606c", "934b95c1"] {
         let surface = std::fs::read(fixture(commit, "surface.json")).unwrap();
         let mut missing: Vec<String> = serde_json::from_slice(&surface).unwrap();
         assert!(missing.len() > 100);

@@ -3,7 +3,7 @@
 use crate::beats::Beats;
 use crate::holdfast::hosted::Hosted;
 use crate::problem::{During, Result, problem};
-use holdfast_api::http::{ConnectResponse, Connected};
+use holdfast_api::http::ConnectResponse;
 use holdfast_tests::hosts::CLUSTER;
 use serde_json::json;
 
@@ -20,9 +20,9 @@ pub async fn connect(
     let url = format!("{}/ctrl/connect", hosted.controllers[0].url());
     let answer =
         hosted.client.client().post(&url, json!({"key": {"name": beats.key}, "spawn_config": spawn})).await;
-    let connected: Connected = answer.and_then(|answer| answer.success()).during(&beats.key)?;
+    let connected: ConnectResponse = answer.and_then(|answer| answer.success()).during(&beats.key)?;
     if ttl_ms.is_some() && connected.ttl_ms != ttl_ms {
         return problem(format!("{} has the ttl {:?} ms, not {ttl_ms:?}", beats.key, connected.ttl_ms));
     }
-    Ok(connected.backend)
+    Ok(connected)
 }

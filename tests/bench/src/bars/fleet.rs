@@ -86,7 +86,7 @@ pub async fn measure(keys: u64, drones: usize, runs: u16) -> Result<Verdict> {
 
     let at_drones = fleet.stats.lapsed.load(Relaxed);
     let client = cluster.inner.client();
-    let listed: Vec<_> = client.keys(Default::default()).try_collect().await.during("the keys")?;
+    let listed: Vec<_> = client.list_keys(Default::default()).try_collect().await.during("the keys")?;
     let held =
         listed.iter().filter(|key| key.name.starts_with("fill-") && key.ttl_ms == Some(ttl_ms)).count();
     let missing = keys.saturating_sub(held as u64);

@@ -54,7 +54,7 @@ fn from_drone(command: FromDrone) -> Command {
 
 /// Without a ceiling, a cluster of format level 1.
 pub(crate) fn form(lease: LeaseConfig, max_ttl_ms: Option<u64>) -> Command {
-    let form = FormCluster {
+    Command::FormCluster(FormCluster {
         cluster_id: "cluster".to_owned(),
         token_secret: [0; 32],
         lease,
@@ -62,11 +62,8 @@ pub(crate) fn form(lease: LeaseConfig, max_ttl_ms: Option<u64>) -> Command {
         key_events_kept: 1,
         format_level: if max_ttl_ms.is_some() { FORMAT_LEVEL_MAX } else { FORMAT_LEVEL_FIRST },
         admin_digest: None,
-    };
-    match max_ttl_ms {
-        Some(max_ttl_ms) => Command::FormWithCeiling { form, max_ttl_ms },
-        None => Command::FormCluster(form),
-    }
+        max_ttl_ms,
+    })
 }
 
 pub(crate) fn register(
@@ -77,7 +74,7 @@ pub(crate) fn register(
     own_leases: bool,
     digest: Option<BackendsDigest>,
 ) -> Command {
-    let register = RegisterDrone {
+    Command::RegisterDrone(RegisterDrone {
         cluster: CLUSTER.to_owned(),
         name: format!("d{drone}"),
         pool: String::new(),
@@ -89,10 +86,10 @@ pub(crate) fn register(
         // An earlier session may always have been found dead.
         take_over: true,
         offer: Offer::default(),
-        version: String::new(),
-        git_hash: String::new(),
-    };
-    Command::register(register, own_leases, digest)
+        own_leases,
+        digest: digest.filter(|_| own_leases),
+        ..RegisterDrone::default()
+    })
 }
 
 pub(crate) fn heartbeat(drone: Drone, session: Session, local_time_ms: i64) -> Command {
@@ -117,14 +114,10 @@ pub(crate) fn acquire(drone: Drone, backend: BackendNumber, ttl_ms: Option<u64>)
         max_idle_seconds: None,
         static_token: None,
         secret_token: String::new(),
-        subdomain: None,
+        ..Spawn::default()
     };
     let key = KeyConfig { name: KEY.to_owned(), ..KeyConfig::default() };
-    let acquire = Box::new(Acquire { key, is_generated: false, spawn: Some(spawn) });
-    match ttl_ms {
-        Some(ttl_ms) => Command::AcquireFor { acquire, ttl_ms },
-        None => Command::Acquire(acquire),
-    }
+    Command::Acquire(Box::new(Acquire { key, spawn: Some(spawn), ttl_ms, ..Acquire::default() }))
 }
 
 pub(crate) fn renew(drone: Drone, backend_id: String, token: Option<u64>) -> Command {
@@ -142,7 +135,8 @@ pub(crate) fn state(is_over: bool) -> BackendState {
         last_status,
         termination: None,
         reason: None,
-        exit_code: None,
+        // Any other end before it is ready makes its key back off, which only refuses acquisitions.
+        exit_code: Some(0),
         signal: None,
         message: None,
     }

@@ -122,6 +122,7 @@ impl Decisions {
             boot_id: "boot".to_owned(),
             cluster_id: Some(CLUSTER.to_owned()),
             found: Vec::new(),
+            guarded: Default::default(),
             seed: 0,
         };
         let (mut agent, _) = Agent::new(start, now);
@@ -130,9 +131,11 @@ impl Decisions {
             name: "controller".to_owned(),
             cluster_id: Some(CLUSTER.to_owned()),
             lease: Some(self.formed),
+            max_ttl_ms: Some(self.max_ttl_ms),
+            resumed: false,
+            parts: false,
+            conditions: false,
         };
-        agent.require_acknowledgements();
-        agent.set_max_ttl_ms(Some(self.max_ttl_ms));
         agent.step(Input::Connected { session: SESSION, handshake }, now);
         agent
     }

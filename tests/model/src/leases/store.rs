@@ -6,6 +6,7 @@
 //! - Only the order of log indexes matters. So they are numbered again without gaps.
 //! - Rows that no modelled command reads are left out: checksums, histories, and the indexes of the sweeps.
 //!   Orders to end a backend are left out too: they may be lost, and end a backend earlier than its lease does.
+//! - So is what ranks drones, since a modelled acquisition names only one.
 
 use parking_lot::Mutex;
 use std::collections::hash_map::{DefaultHasher, Entry};
@@ -373,6 +374,7 @@ impl Machine {
                         token: rank(record.token),
                         history: vec![(0, record.state().clone())],
                         terminate_action: None,
+                        start: None,
                         ..record
                     })
                 }
@@ -382,6 +384,7 @@ impl Machine {
                     encode(&DroneRecord {
                         registered_at_ms: 0,
                         heard_filed_at_ms: None,
+                        standing: None,
                         heartbeat: record.heartbeat.map(|heartbeat| HeartbeatRecord {
                             at_ms: shifted(heartbeat.at_ms),
                             term: 0,

@@ -2,12 +2,14 @@
 
 use super::{Controller, propose, read};
 use crate::dice::Dice;
-use crate::invariants::observe;
+use crate::invariants::{Choice, observe};
 use crate::runtime::{SimInstant, SimRuntime, random};
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
-use holdfast_controller::simulated::{DroneList, Step, step};
+use holdfast_controller::simulated::{AsOf, DroneList, Step, step};
+use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::{Acquire, Command, Spawn};
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
+use holdfast_core::records::Workload;
 use holdfast_raft_store::ProposeError;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
@@ -32,6 +34,24 @@ pub struct Connect {
     /// The new backend ends after this time, in cluster time.
     pub lifetime_limit_seconds: Option<u32>,
     pub ttl_ms: Option<u64>,
+    /// Its memory limit; 0 without one.
+    pub memory_bytes: u64,
+    /// See [`crate::Options::ranks_drones`].
+    pub ranks_drones: bool,
+}
+
+impl Connect {
+    fn key_config(&self) -> KeyConfig {
+        KeyConfig { name: self.key.clone(), namespace: String::new(), tag: self.tag.clone() }
+    }
+
+    /// The program and the memory limit that a command names. Below format level 3 it has neither.
+    fn workload(&self, controller: &Controller) -> (String, u64) {
+        if controller.format_level() < FORMAT_LEVEL_PLACEMENT {
+            return (String::new(), 0);
+        }
+        ("backend".to_owned(), self.memory_bytes)
+    }
 }
 
 /// The answer to it.
@@ -93,19 +113,32 @@ async fn round(controller: &Controller, request: &Connect) -> Result<Step, Conne
 /// Reads who holds the key, linearizably. Also returns cluster time and term of the read.
 async fn look(controller: &Controller, request: &Connect) -> Result<(Option<Step>, u64, u64), Connected> {
     let at = read(controller, DEADLINE).await.ok_or_else(|| refused("no leader confirmed the read"))?;
-    let key = KeyConfig { name: request.key.clone(), namespace: String::new(), tag: request.tag.clone() };
+    let key = request.key_config();
     let found =
         controller.state.read(|view| view.find_backend(&key, at.now_ms).expect("the state can be read"));
-    let step = found.map(|outcome| step(outcome, (at.now_ms, NO_INDEX), false)).transpose();
+    let step =
+        found.map(|outcome| step(outcome, AsOf { now_ms: at.now_ms, index: NO_INDEX }, false)).transpose();
     let step = step.map_err(|refusal| refused(format!("{refusal:?}")))?;
     Ok((step, at.now_ms, at.term))
 }
 
+/// Unlike production it also picks drones that have just fallen silent, which searches better for broken safety.
 fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u64>) -> Vec<i32> {
     let drones = controller.state.read(|view| DroneList::read(view, now_ms).expect("the state can be read"));
     let cluster = controller.state.read(|view| view.cluster().expect("the state can be read"));
     let own_ttl_ms = cluster.and_then(|cluster| cluster.own_ttl_ms(request.ttl_ms));
-    drones.having(&Labels::new(), own_ttl_ms).pick(&request.cluster, "", term, &mut Dice::new(random()))
+    let (key, labels, (program, memory_bytes)) =
+        (request.key_config(), Labels::new(), request.workload(controller));
+    let need = controller.state.read(|view| view.need(&key, Workload::Program(program), None, memory_bytes));
+    let need = need.expect("the state can be read");
+    let suitable = drones.having(&labels, own_ttl_ms);
+    let suitable = if request.ranks_drones { suitable.needing(&need, false) } else { suitable };
+    let candidates = suitable.pick(&request.cluster, "", term, &mut Dice::new(random()));
+    controller.state.read(|view| {
+        let choice = Choice { rows: view.0, key: &key, own_ttl_ms, now_ms, own_term: term };
+        observe(|it| it.drones_chosen(&choice, &candidates));
+    });
+    candidates
 }
 
 async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Connected> {
@@ -123,7 +156,7 @@ async fn acquire(controller: &Controller, request: &Connect) -> Result<Step, Con
             }
         }
         let backend = backend_id();
-        let command = command(request, backend.clone(), candidates.clone());
+        let command = command(controller, request, backend.clone(), candidates.clone());
         match propose(controller, command, DEADLINE).await {
             Ok(answer) => match answer.outcome {
                 Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. } => {
@@ -162,16 +195,16 @@ fn done(holder: Holder, spawned: bool, now_ms: u64) -> Step {
         holder: Box::new(holder),
         spawned,
         own_ttl_ms: None,
-        now_ms,
-        index: NO_INDEX,
+        as_of: AsOf { now_ms, index: NO_INDEX },
         replayed: false,
     }
 }
 
-fn command(request: &Connect, backend_id: String, candidates: Vec<i32>) -> Command {
-    let acquire = Box::new(Acquire {
-        key: KeyConfig { name: request.key.clone(), namespace: String::new(), tag: request.tag.clone() },
-        is_generated: false,
+fn command(controller: &Controller, request: &Connect, backend_id: String, candidates: Vec<i32>) -> Command {
+    let (program, memory_bytes) = request.workload(controller);
+    Command::Acquire(Box::new(Acquire {
+        key: request.key_config(),
+        ttl_ms: request.ttl_ms,
         spawn: Some(Spawn {
             backend_id,
             id_supplied: false,
@@ -184,11 +217,10 @@ fn command(request: &Connect, backend_id: String, candidates: Vec<i32>) -> Comma
             max_idle_seconds: None,
             static_token: None,
             secret_token: String::new(),
-            subdomain: None,
+            program,
+            memory_bytes,
+            ..Spawn::default()
         }),
-    });
-    match request.ttl_ms {
-        Some(ttl_ms) => Command::AcquireFor { acquire, ttl_ms },
-        None => Command::Acquire(acquire),
-    }
+        ..Acquire::default()
+    }))
 }

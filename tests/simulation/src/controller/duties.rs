@@ -6,13 +6,12 @@ use super::{Controller, index_of};
 use crate::runtime::{SimRuntime, boot_ms};
 use crate::world::Formation;
 use bytes::Bytes;
-use holdfast_core::codec::encode;
+use holdfast_core::codec::encode_at;
 use holdfast_core::command::{Command, FormCluster, Proposal};
 use holdfast_core::kv::StateError;
 use holdfast_raft_store::simulated::{
-    due_ends, due_tick, has_answered, leads_with_quorum, needs_newer_snapshot, next_of,
+    RoleChanges, change_jointly, due_ends, due_tick, has_answered, leads_with_quorum, next_of,
 };
-use openraft::Precondition;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::async_runtime::{AsyncRuntime, Select2};
 use std::sync::Arc;
@@ -32,20 +31,19 @@ const ANCHOR_MS: u64 = 1_700_000_000_000;
 
 /// Keeps track of the membership in force, and of whether this member leads.
 pub async fn watch(controller: Arc<Controller>) {
-    let mut server = controller.raft.server_metrics();
+    let mut role = RoleChanges::of(&controller.raft);
     loop {
         {
-            let in_force = server.borrow_and_update().membership_config.clone();
             let metrics = controller.raft.metrics();
             let now = metrics.borrow_watched();
             let leads = now.current_leader == Some(controller.owner.member) && now.state.is_leader();
-            controller.endpoint.keep_current(&in_force, leads);
+            controller.endpoint.keep_current(&now.membership_config, leads);
             if leads_with_quorum(&now, &controller.election) {
                 controller.stamper.term_began(now.current_term);
                 controller.stamper.heard_of_leader();
             }
         }
-        let changed = SimRuntime::select2(server.changed(), SimRuntime::sleep(LOOK_EVERY)).await;
+        let changed = SimRuntime::select2(role.changed(), SimRuntime::sleep(LOOK_EVERY)).await;
         if let Select2::First(Err(_)) = changed {
             // openraft has stopped, so the process ends.
             let owner = controller.owner;
@@ -63,10 +61,6 @@ pub async fn lead(controller: Arc<Controller>, formation: Formation, sweep_pause
         let applied = index_of(controller.state.applied());
         if applied != last_applied.0 {
             last_applied = (applied, boot_ms());
-        }
-        let has_gap = needs_newer_snapshot(&controller.raft.metrics().borrow_watched());
-        if has_gap {
-            let _ = controller.raft.trigger().snapshot().await;
         }
         if !controller.leads() {
             continue;
@@ -101,12 +95,9 @@ async fn form(controller: &Controller, Formation { lease, max_ttl_ms, format_lev
         key_events_kept: KEY_EVENTS_KEPT,
         format_level,
         admin_digest: None,
+        max_ttl_ms,
     };
-    let command = match max_ttl_ms {
-        Some(max_ttl_ms) => Command::FormWithCeiling { form, max_ttl_ms },
-        None => Command::FormCluster(form),
-    };
-    write(controller, command, Some(ANCHOR_MS)).await;
+    write(controller, Command::FormCluster(form), Some(ANCHOR_MS)).await;
 }
 
 /// What is still due after a failure is proposed again.
@@ -117,7 +108,7 @@ async fn write_if_any(controller: &Controller, command: Option<Command>) {
 }
 
 async fn write(controller: &Controller, command: Command, anchor_ms: Option<u64>) -> bool {
-    let bytes = Bytes::from(encode(&Proposal { command, idempotency: None }));
+    let bytes = Bytes::from(encode_at(&Proposal { command, idempotency: None }, controller.format_level()));
     controller.write(bytes, anchor_ms, PROPOSE_DEADLINE).await.is_ok()
 }
 
@@ -129,9 +120,7 @@ async fn change_members(controller: &Controller) {
             || has_answered(&metrics, &controller.endpoint, id, controller.election.recent(id))
     };
     let Some(change) = next_of(&metrics, &answers).change() else { return };
-    let last_membership_log_id = *metrics.membership_config.log_id();
-    let precondition = Precondition::LastMembershipLogId { last_membership_log_id };
-    let changed = controller.raft.change_membership_if(change, false, [precondition]);
+    let changed = change_jointly(controller, change, *metrics.membership_config.log_id());
     // The leader looks again.
     let _ = SimRuntime::timeout(PROPOSE_DEADLINE, changed).await;
 }

@@ -7,6 +7,9 @@ use holdfast_raft_store::simulated::{DiskSeen, DiskWaits, Election, Elector, Fol
 use openraft::raft::TransferLeaderRequest;
 use std::time::Duration;
 
+/// Longer than the elections wait for a probe.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(600);
+
 impl Controller {
     async fn ask(&self, member: u64, request: Ask) -> Option<Answer> {
         ask(self.owner, member, &self.node(member)?, request, self.election.timing.response()).await.ok()
@@ -36,6 +39,12 @@ impl Elector for Controller {
             Answer::Pulse(response) => Some(response),
             _ => None,
         }
+    }
+
+    async fn probe(&self, member: u64, bytes: usize) -> Option<Duration> {
+        let sent_ms = boot_ms();
+        let answer = ask(self.owner, member, &self.node(member)?, Ask::Probe(bytes), PROBE_TIMEOUT).await;
+        matches!(answer, Ok(Answer::Probe)).then(|| Duration::from_millis(boot_ms() - sent_ms))
     }
 
     async fn ask_to_lead(&self, request: TransferLeaderRequest<Simulated>) -> bool {

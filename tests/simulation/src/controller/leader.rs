@@ -5,7 +5,7 @@ use crate::invariants::observe;
 use crate::raft::{Answer, Ask, AskError, ask};
 use crate::runtime::{SimInstant, SimRuntime};
 use bytes::Bytes;
-use holdfast_core::codec::encode;
+use holdfast_core::codec::encode_at;
 use holdfast_core::command::{Command, Proposal};
 use holdfast_raft_store::ProposeError;
 use holdfast_raft_store::simulated::{ProposeRefusal, ProposedReply, ReadIndexReply};
@@ -53,7 +53,7 @@ pub async fn submit(
     proposal: &Proposal,
     within: Duration,
 ) -> Result<ProposedReply, ProposeError> {
-    let bytes = Bytes::from(encode(proposal));
+    let bytes = Bytes::from(encode_at(proposal, controller.format_level()));
     let mut search = Search::new(within);
     loop {
         if let Some(why) = controller.stopped() {

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use holdfast_raft_store::simulated::{
     DiskJudge, Election, Endpoint, LeaderLink, Leadership, LogId, Member, Moment, ProposeRefusal, Proposed,
     ProposedReply, ReadIndexReply, Stamper, Vote, answer_to, contradicts, snapshot_contradicts,
-    until_acknowledged,
+    until_acknowledged, vote_despite_lease,
 };
 use holdfast_types::planted::{Bug, planted};
 use openraft::ReadPolicy;
@@ -144,7 +144,7 @@ impl Controller {
                 }
                 match self.raft.append_entries(request).await {
                     Ok(response) => {
-                        if response.is_success() {
+                        if response.is_ok() {
                             self.stamper.heard_of_leader();
                         }
                         Answer::Append(response)
@@ -152,7 +152,7 @@ impl Controller {
                     Err(error) => Answer::Failed(error.to_string()),
                 }
             }
-            Ask::Vote(request) => match self.raft.vote(request).await {
+            Ask::Vote(request) => match vote_despite_lease(&self.raft, request).await {
                 Ok(response) => {
                     if response.vote_granted {
                         self.log.has_given(response.vote);
@@ -171,6 +171,7 @@ impl Controller {
             Ask::Snapshot(vote, snapshot) => self.install(vote, Snapshot::clone(&snapshot)).await,
             Ask::Propose(proposal, within) => Answer::Proposed(self.propose_here(proposal, within).await),
             Ask::Connect => Answer::Connected,
+            Ask::Probe(_) => Answer::Probe,
             Ask::Pulse(from, pulse) => Answer::Pulse(self.election.respond(from, pulse)),
             Ask::ReadIndex => Answer::ReadIndex(self.read_index_here().await),
         }

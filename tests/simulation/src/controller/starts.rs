@@ -4,12 +4,14 @@
 use super::connect::backend_id;
 use super::{Controller, propose};
 use crate::dice::Dice;
-use crate::invariants::observe;
+use crate::invariants::{Choice, observe};
 use crate::runtime::{SimRuntime, random};
 use futures::future::join_all;
 use holdfast_api::KeyConfig;
-use holdfast_controller::simulated::{DroneList, DueStart, ROUND, candidates, due_starts};
-use holdfast_core::command::{Command, Start, Starter};
+use holdfast_controller::simulated::{
+    DroneList, DronePresence, PlacedStart, Placer, ROUND, due_starts, passed_trials,
+};
+use holdfast_core::command::Starter;
 use holdfast_core::kv::StateError;
 use holdfast_core::view::Prospect;
 use holdfast_raft_store::ProposeError;
@@ -22,7 +24,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// How often a follower checks whether it leads. Production is notified at once.
 const FOLLOWER_POLL: Duration = Duration::from_millis(500);
 
-/// Starts kept keys while this member leads.
+/// Starts kept keys, and releases versions that have passed their trials, while this member leads.
 pub async fn keep_keys(controller: Arc<Controller>) {
     let mut started = Vec::new();
     loop {
@@ -30,6 +32,9 @@ pub async fn keep_keys(controller: Arc<Controller>) {
             SimRuntime::sleep(FOLLOWER_POLL).await;
             continue;
         }
+        let passed = controller.state.read(|view| passed_trials(view).expect("the state can be read"));
+        // What is not released now is found again in the next round.
+        join_all(passed.into_iter().map(|release| propose(&controller, release, DEADLINE))).await;
         let now_ms = controller.now_ms();
         let due = controller.state.read(|view| {
             if view.template_counts()?.due_starts == 0 {
@@ -38,12 +43,13 @@ pub async fn keep_keys(controller: Arc<Controller>) {
             due_starts(
                 view,
                 &DroneList::read(view, now_ms)?,
-                (now_ms, |_| false),
+                &DronePresence { now_ms, has_closed: |_| false },
                 &mut started,
                 &mut Dice::new(random()),
             )
         });
         let due = due.expect("the state can be read");
+        due.iter().for_each(|placed| observe_choice(&controller, placed, now_ms));
         join_all(due.into_iter().map(|due| propose_start(&controller, due, Starter::Leader))).await;
         SimRuntime::sleep(ROUND).await;
     }
@@ -58,29 +64,37 @@ pub async fn start_if_free(
     delay: Duration,
 ) {
     let now_ms = controller.now_ms();
-    let picked = controller.state.read(|view| {
+    let placed = controller.state.read(|view| {
         let Prospect::Free(record) = view.prospect(&key, template, &by, now_ms)? else {
-            return Ok::<_, StateError>(Vec::new());
+            return Ok::<_, StateError>(None);
         };
         let drones = DroneList::read(view, now_ms)?;
-        candidates(view, &drones, &record.template, (now_ms, |_| false), &mut Dice::new(random()))
+        let presence = DronePresence { now_ms, has_closed: |_: i32| false };
+        let placer = Placer { view, drones: &drones, presence: &presence, own_term: None };
+        placer.place(&key, template, &record, &mut Dice::new(random())).map(Some)
     });
-    let candidates = picked.expect("the state can be read");
-    if !candidates.is_empty() {
+    if let Some(placed) = placed.expect("the state can be read").filter(|it| !it.candidates.is_empty()) {
+        observe_choice(controller, &placed, now_ms);
         SimRuntime::sleep(delay).await;
-        propose_start(controller, DueStart { key, template: template.to_owned(), candidates }, by).await;
+        propose_start(controller, placed, by).await;
     }
 }
 
-async fn propose_start(
-    controller: &Controller,
-    DueStart { key, template, candidates }: DueStart,
-    by: Starter,
-) {
+/// Tells the invariants of a start that has just been placed. A version on trial has the ttl of the current one.
+fn observe_choice(controller: &Controller, placed: &PlacedStart, now_ms: u64) {
+    controller.state.read(|view| {
+        let record = view.template(&placed.template).expect("the state can be read");
+        let cluster = view.cluster().expect("the state can be read");
+        let own_ttl_ms =
+            cluster.zip(record).and_then(|(cluster, record)| cluster.own_ttl_ms(record.template.ttl_ms));
+        let choice = Choice { rows: view.0, key: &placed.key, own_ttl_ms, now_ms, own_term: None };
+        observe(|it| it.drones_chosen(&choice, &placed.candidates));
+    });
+}
+
+async fn propose_start(controller: &Controller, placed: PlacedStart, by: Starter) {
     let backend = backend_id();
-    let start =
-        Start { key, template, by, backend_id: backend.clone(), secret_token: String::new(), candidates };
-    let answer = propose(controller, Command::Start(Box::new(start)), DEADLINE).await;
+    let answer = propose(controller, placed.with_ids(by, backend.clone(), String::new()), DEADLINE).await;
     observe(|it| {
         let is_true = match answer {
             Ok(_) => it.unknown_is_unknown.answered(&backend),

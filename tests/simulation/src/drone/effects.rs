@@ -5,8 +5,8 @@ use super::{Directory, kill_ms};
 use crate::invariants::observe;
 use crate::world::{MS, Moment, World};
 use holdfast_agent::{
-    Boot, Content, CreateFailure, Desired, Effect, EndNote, Found, Input, Left, Observation, Record,
-    RecordExtras, Spawn, judge,
+    Boot, Content, CreateFailure, Desired, Effect, EndNote, Found, Input, Left, Observation, Record, Spawn,
+    judge,
 };
 use holdfast_api::drone::MessageFromDrone;
 use std::net::SocketAddr;
@@ -45,7 +45,11 @@ impl World {
                 self.after(0, move |world| world.drone_learns(machine, start, starting));
                 let start_ms_max = if self.dice.chance(30) { START_MS_MAX } else { 60 };
                 observe(|it| it.held_for_something.idle(&spawn.backend, self.now_ns()));
-                let starts_ns = hangs_ns + self.dice.within(5..=start_ms_max) * MS;
+                let start_ms = self.dice.within(5..=start_ms_max);
+                if start_ms_max == START_MS_MAX {
+                    observe(|it| it.kept_keys_run.starts_slowly(&spawn.key.name, start_ms));
+                }
+                let starts_ns = hangs_ns + start_ms * MS;
                 self.after(starts_ns, move |world| world.begin(drone, &spawn));
             }
             Effect::SetDesired { backend, desired } => {
@@ -154,10 +158,13 @@ impl World {
                 soft_boot_ms: process.clock.to_boot_ms(spawn.deadlines.soft_terminate_at),
                 hard_boot_ms: process.clock.to_boot_ms(spawn.deadlines.hard_terminate_at),
                 options: Default::default(),
+                contained: true,
+                is_container: false,
+                guard_log: None,
+                lease: spawn.options.lease,
+                live: spawn.options.live,
             };
-            let mut extras = process.agent.extras(&backend);
-            extras.contained = true;
-            let journal = Some(record.encode_with(&extras).expect("it is JSON"));
+            let journal = Some(record.encode().expect("it is JSON"));
             it.directories.insert(backend.clone(), Directory { journal, ..Directory::default() });
             Ok(address)
         };
@@ -213,9 +220,6 @@ impl World {
         };
         let boot = Boot { id: it.boot_id.clone(), data_id: it.data_id.clone() };
         let judged = Some(Box::new(judge(&backend, &found, &boot)));
-        if let Some(drone) = self.machines[machine].drone(start) {
-            drone.agent.found_extras(&backend, RecordExtras::of(&found.journal));
-        }
         self.drone_learns(machine, start, Input::Looked { backend, judged });
     }
 

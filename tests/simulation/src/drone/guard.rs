@@ -3,12 +3,14 @@
 use super::kill_ms;
 use super::stalls::Stall;
 use crate::invariants::{no_early_kill, observe, runs_under_its_key};
-use crate::world::{MS, Moment, World};
+use crate::world::{MS, Moment, SECOND, StartFailure, World};
 use holdfast_agent::{Desired, Input, Observation};
 use holdfast_guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Timeline, TimelineStep, Update};
 
 /// Longest time that a backend takes to end after SIGTERM, if it does so at all, in milliseconds.
 const END_MS_MAX: u64 = 12_000;
+/// A backend exits so long after its ready timeout, in case its drone has crashed and so has not terminated it.
+const GIVES_UP_NS: u64 = 3 * SECOND;
 
 /// See the module.
 pub struct Guard {
@@ -20,6 +22,7 @@ pub struct Guard {
     pub drone: Option<u64>,
     /// The backend's processes run.
     runs: bool,
+    never_ready: bool,
     /// The guard is dead, and a process is left that no drone can recognise. One that outlived its lease would be outside
     /// the fault model, so it still ends by the timeline.
     pub is_dead: bool,
@@ -50,18 +53,21 @@ impl World {
         desired: Desired,
     ) {
         let now_ns = self.now_ns();
-        let it = &mut self.machines[machine];
+        let it = &self.machines[machine];
         let Some(drone) = it.process.as_ref().filter(|drone| drone.start == start) else { return };
         let update = desired.update(drone.clock);
         let timeline = Timeline::new(update);
         let may_start = timeline.may_start(it.clock.boot_ms(now_ns));
+        let failure = if may_start { self.draw_start_failure(machine, backend, &key) } else { None };
+        let runs = may_start && failure != Some(StartFailure::NotStarted);
         let guard = Guard {
             key: key.clone(),
             timeline,
             told: update,
             reports: Vec::new(),
             drone: Some(start),
-            runs: may_start,
+            runs,
+            never_ready: failure.is_some(),
             is_dead: false,
             stall: None,
             has_stalled: false,
@@ -69,10 +75,11 @@ impl World {
             is_killing: false,
             wakes_ns: u64::MAX,
         };
-        it.guards.insert(backend.to_owned(), guard);
-        if !may_start {
-            self.counts.late_starts += 1;
-            self.guard_says(machine, backend, Report::NotStarted { late: true, problem: String::new() });
+        self.machines[machine].guards.insert(backend.to_owned(), guard);
+        if !runs {
+            self.counts.late_starts += u64::from(!may_start);
+            let problem = if may_start { "the program is missing".to_owned() } else { String::new() };
+            self.guard_says(machine, backend, Report::NotStarted { late: !may_start, problem });
             return self.backend_dies(machine, backend);
         }
         self.note(|| format!("machine {machine} runs {backend} of {key} with token {token}"));
@@ -85,6 +92,9 @@ impl World {
         self.acknowledge(machine, backend);
         self.guard_says(machine, backend, Report::Started { pid: 1 });
         self.await_ready(machine, backend);
+        if let Some(failure) = failure {
+            self.plan_failure(machine, backend, failure);
+        }
         // Some end by themselves.
         if self.dice.chance(200) {
             let (ends_ns, id) = (self.dice.within(1_000..=120_000) * MS, backend.to_owned());
@@ -93,11 +103,36 @@ impl World {
         self.step_guard(machine, backend);
     }
 
+    /// Has a backend end that runs and never becomes ready.
+    fn plan_failure(&mut self, machine: usize, backend: &str, failure: StartFailure) {
+        let exits_ns = match failure {
+            StartFailure::NotStarted => return,
+            StartFailure::Exits { after_ns } => after_ns,
+            StartFailure::TimesOut { after_ns } => {
+                let id = backend.to_owned();
+                self.after(after_ns, move |world| {
+                    let guard = world.machines[machine].guards.get(&id).filter(|guard| guard.runs);
+                    let drone = guard.and_then(|guard| guard.drone);
+                    world.tell_drone(
+                        machine,
+                        drone,
+                        &id,
+                        Observation::StartupTimeout("nothing listens".to_owned()),
+                    );
+                });
+                after_ns + GIVES_UP_NS
+            }
+        };
+        let id = backend.to_owned();
+        self.after(exits_ns, move |world| world.backend_exits(machine, &id, Some(1)));
+    }
+
     /// The drone that a guard is connected to asks the backend until it answers.
     pub fn await_ready(&mut self, machine: usize, backend: &str) {
         let (ready_ns, backend) = (self.dice.within(10..=2_000) * MS, backend.to_owned());
         self.after(ready_ns, move |world| {
-            let guard = world.machines[machine].guards.get(&backend).filter(|guard| guard.runs);
+            let guard =
+                world.machines[machine].guards.get(&backend).filter(|guard| guard.runs && !guard.never_ready);
             if let Some(start) = guard.and_then(|guard| guard.drone) {
                 let ready = Input::Observed { backend, observation: Observation::Ready };
                 world.drone_learns(machine, start, ready);
@@ -139,7 +174,7 @@ impl World {
 
     fn acknowledge(&mut self, machine: usize, backend: &str) {
         let Some(guard) = self.machines[machine].guards.get(backend) else { return };
-        self.tell_drone(machine, guard.drone, backend, Observation::holds(guard.hard_at()));
+        self.tell_drone(machine, guard.drone, backend, Observation::Holds(guard.hard_at()));
     }
 
     /// A backend may run until its guard has killed it, which begins at the hard deadline and not before `begins_ns`.

@@ -12,7 +12,7 @@ pub use process::DroneProcess;
 
 use crate::invariants::observe;
 use crate::runtime::Clock;
-use crate::world::{SECOND, World};
+use crate::world::{Breakage, MACHINES_MIN, SECOND, World};
 use holdfast_api::TerminationKind;
 use std::collections::BTreeMap;
 
@@ -41,6 +41,8 @@ pub struct Machine {
     pub directories: BTreeMap<String, Directory>,
     /// It has no power, so its drone cannot be started.
     pub is_off: bool,
+    /// How every start fails, once it is broken.
+    pub breakage: Option<Breakage>,
     /// Nothing can be written.
     pub is_full: bool,
     /// Until when whatever needs the disk waits, in real time.
@@ -73,9 +75,11 @@ fn kill_ms(backend: &str) -> u64 {
 impl World {
     pub(crate) fn make_machines(&mut self) {
         let count = self.dice.within(2..=4) as usize;
+        let has_broken_drone = self.options.broken_drone.is_some();
+        let count = if has_broken_drone { count.max(MACHINES_MIN) } else { count };
         for machine in 0..count {
             let clock = self.random_clock();
-            let is_released = self.options.lasting.is_none() && self.dice.chance(200);
+            let is_released = self.options.lasting.is_none() && !has_broken_drone && self.dice.chance(200);
             self.machines.push(Machine {
                 is_released,
                 name: format!("dr-{machine}"),
@@ -86,6 +90,7 @@ impl World {
                 cluster_id: None,
                 directories: BTreeMap::new(),
                 is_off: false,
+                breakage: None,
                 is_full: false,
                 disk_hangs_until_ns: 0,
                 guards: BTreeMap::new(),

@@ -6,7 +6,7 @@ use crate::invariants::observe;
 use crate::runtime::EXACT_PPM;
 use crate::world::{Handshake, Job, MS, Moment, SECOND, World};
 use holdfast_agent::{Agent, Desired, DroneClock, Input, RenewalWait, Start};
-use holdfast_api::drone::{Action, ControllerHello, Heartbeat, MessageFromDrone, MessageToDrone};
+use holdfast_api::drone::{Action, ControllerHandshake, Heartbeat, MessageFromDrone, MessageToDrone};
 use holdfast_api::lease::heartbeat_ms;
 use std::collections::BTreeMap;
 
@@ -73,10 +73,10 @@ impl World {
             boot_id: it.boot_id.clone(),
             cluster_id: it.cluster_id.clone(),
             found: it.directories.keys().cloned().collect(),
+            guarded: it.guards.keys().cloned().collect(),
             seed,
         };
-        let (mut agent, effects) = Agent::new(begin, clock.of_boot_ms(it.boot_ms(now_ns)));
-        agent.require_acknowledgements();
+        let (agent, effects) = Agent::new(begin, clock.of_boot_ms(it.boot_ms(now_ns)));
         it.process = Some(DroneProcess {
             start,
             is_released: it.is_released,
@@ -248,7 +248,7 @@ impl World {
         (machine, start): (usize, u64),
         attempt: u64,
         number: u64,
-        ControllerHello { handshake, max_ttl_ms, resumed }: ControllerHello,
+        handshake: ControllerHandshake,
     ) {
         self.as_drone((machine, start), move |world| {
             if !world.drone_awaits(machine, start, attempt) {
@@ -266,8 +266,8 @@ impl World {
             let session = drone.sessions;
             drone.session = Some((number, session));
             drone.renewal_wait.iter_mut().for_each(|wait| wait.new_session(now_ms));
-            drone.agent.set_max_ttl_ms(max_ttl_ms.filter(|_| !drone.is_released));
-            drone.agent.set_resumed(resumed);
+            let max_ttl_ms = handshake.max_ttl_ms.filter(|_| !drone.is_released);
+            let handshake = ControllerHandshake { max_ttl_ms, ..handshake };
             // Before the agent hears of it, so that acquisitions can count from it.
             world.beat(machine, start, number);
             world.drone_learns(machine, start, Input::Connected { session, handshake });

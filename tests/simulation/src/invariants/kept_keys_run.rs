@@ -1,12 +1,26 @@
 //! Invariant 13. A kept key runs again within its lease and 5 s, whenever a majority and a fitting drone are there; within 5 s
 //! if nothing holds it. `world::kept_keys` polls whether they are there.
+//!
+//! A broken drone may cost the key one failed start: the time until that has ended, and its back-off. The bound then counts anew.
+//! A second failed start there in a row breaks the invariant, unless the leader saw no sound drone.
 
 use super::Check;
+use crate::controller::TERMINATED_KEEP_MS;
 use crate::world::{MS, SECOND};
 use std::collections::BTreeMap;
 
 /// How long a start may take once the key is free.
 const START_NS_MAX: u64 = 5 * SECOND;
+
+/// The leader knows of a failed start for at least this long, even on a fast clock. Then its record may be swept.
+const FAILURE_KNOWN_NS: u64 = TERMINATED_KEEP_MS * MS * 9 / 10;
+
+/// A key's last start on the broken drone.
+struct FailedStart {
+    at_ns: u64,
+    /// How often the leader has started the key since.
+    later_starts: u64,
+}
 
 /// The time for which a key could have run, and has not.
 struct Wait {
@@ -19,6 +33,7 @@ struct Wait {
 #[derive(Default)]
 pub struct KeptKeysRun {
     waits: BTreeMap<String, Wait>,
+    failed: BTreeMap<String, FailedStart>,
     /// Waits that lasted through the key's expiry to its next start.
     pub taken_over: u64,
 }
@@ -48,6 +63,38 @@ impl KeptKeysRun {
         self.waits.remove(key);
     }
 
+    /// The key's drone has asked a busy machine to start it, which takes this long whatever Holdfast does.
+    pub fn starts_slowly(&mut self, key: &str, ms: u64) {
+        if let Some(wait) = self.waits.get_mut(key) {
+            wait.lease_ms += ms;
+        }
+    }
+
+    /// A start of the key is about to fail on the broken drone.
+    pub fn fails_on_broken_drone(&mut self, key: &str, now_ns: u64) -> Check {
+        self.excuse(key);
+        match self.failed.insert(key.to_owned(), FailedStart { at_ns: now_ns, later_starts: 0 }) {
+            Some(FailedStart { at_ns, later_starts: 1 }) if now_ns - at_ns < FAILURE_KNOWN_NS => Err(
+                format!("{key} is kept and fails on the broken drone again, as it did at {} ms", at_ns / MS),
+            ),
+            _ => Ok(()),
+        }
+    }
+
+    /// There is no able leader, or no sound drone, so the key's next start may go to the broken one.
+    pub fn may_fail_again(&mut self, key: &str) {
+        self.failed.remove(key);
+    }
+
+    pub fn acquired(&mut self, key: &str, is_by_leader: bool) {
+        if !is_by_leader {
+            // Another proposer may have placed it on a stale replica.
+            self.may_fail_again(key);
+        } else if let Some(failed) = self.failed.get_mut(key) {
+            failed.later_starts += 1;
+        }
+    }
+
     pub fn expired(&mut self, key: &str) {
         if let Some(wait) = self.waits.get_mut(key) {
             wait.has_expired = true;
@@ -61,5 +108,24 @@ impl KeptKeysRun {
     /// A key that could run and does not.
     pub fn awaited(&self) -> Option<String> {
         self.waits.keys().next().cloned()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_broken_drone_may_cost_a_kept_key_only_one_start_in_a_row() {
+        let may_fail_after = |between: fn(&mut KeptKeysRun)| {
+            let mut check = KeptKeysRun::default();
+            check.fails_on_broken_drone("k", 0).unwrap();
+            between(&mut check);
+            check.acquired("k", true);
+            check.fails_on_broken_drone("k", 20 * SECOND).is_ok()
+        };
+        assert!(!may_fail_after(|_| {}));
+        assert!(may_fail_after(|check| check.may_fail_again("k")));
+        assert!(may_fail_after(|check| check.acquired("k", true)));
     }
 }

@@ -91,7 +91,7 @@ impl Keys {
     fn timeline_for(&self, command: &Command) -> KeyTimeline {
         match command {
             Command::Start(start) => self.timeline_of_template(&start.template),
-            Command::AcquireFor { ttl_ms, .. } => self.timeline_of_ttl(Some(*ttl_ms)),
+            Command::Acquire(acquire) => self.timeline_of_ttl(acquire.ttl_ms),
             _ => self.timeline_of_ttl(command.lock().and_then(|lock| lock.expiry_ms)),
         }
     }
@@ -124,10 +124,8 @@ impl Keys {
                 events.push(self.renewed(&item, committed));
             }
             (Command::FormCluster(form), Outcome::Formed(true)) => {
-                (self.formed, self.ceiling_ms) = (form.lease, form.lease.expiry_ms);
-            }
-            (Command::FormWithCeiling { form, max_ttl_ms }, Outcome::Formed(true)) => {
-                (self.formed, self.ceiling_ms) = (form.lease, *max_ttl_ms);
+                (self.formed, self.ceiling_ms) =
+                    (form.lease, form.max_ttl_ms.unwrap_or(form.lease.expiry_ms));
             }
             (Command::PutTemplate { name, template }, Outcome::Stored { .. }) => {
                 self.template_ttls.insert(name.clone(), template.ttl_ms);

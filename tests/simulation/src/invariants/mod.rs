@@ -23,14 +23,20 @@ mod quarantine;
 mod replicas_agree;
 pub mod runs_under_its_key;
 mod starts_are_allowed;
+mod starts_are_placed;
 mod tokens_grow;
 mod unknown_is_unknown;
+mod versions_are_tried;
 
 pub use keeps_its_timeline::KeyTimeline;
 pub use keys::program_name;
+pub use starts_are_placed::Choice;
+pub use versions_are_tried::BROKEN_SOURCE;
 
-use holdfast_core::command::Proposal;
+use holdfast_core::command::{Command, Proposal, Starter};
+use holdfast_core::kv::MemState;
 use holdfast_core::outcome::{Outcome, Wakeup};
+use holdfast_core::view::View;
 use holdfast_raft_store::simulated::{LogEntry, LogId};
 use keys::KeyEvent;
 use std::cell::RefCell;
@@ -58,6 +64,8 @@ pub struct Committed<'a> {
     /// The outcome is that of an earlier entry with the same idempotency key.
     pub is_replayed: bool,
     pub wakeups: &'a [Wakeup],
+    /// The state after it.
+    pub rows: &'a MemState,
     pub cluster_time_ms: u64,
     /// When its leader appended it, in real time.
     pub appended_ns: u64,
@@ -79,6 +87,7 @@ pub struct Invariants {
     pub newest_session_counts: newest_session_counts::NewestSessionCounts,
     pub starts_are_allowed: starts_are_allowed::StartsAreAllowed,
     pub kept_keys_run: kept_keys_run::KeptKeysRun,
+    pub versions_are_tried: versions_are_tried::VersionsAreTried,
     quarantine: quarantine::Quarantine,
     /// While a fault lasts.
     pub progress: Option<progress::Progress>,
@@ -126,6 +135,14 @@ impl Invariants {
         let started = self.tokens_grow.started(key, token);
         self.check("tokens_grow", started);
         self.check("intentions_survive", self.intentions_survive.started(backend));
+    }
+
+    /// A controller has chosen the drones that it proposes for a key.
+    pub fn drones_chosen(&mut self, choice: &Choice<'_>, candidates: &[i32]) {
+        if let Some(failed) = choice.failed_drone().filter(|failed| candidates.contains(failed)) {
+            self.check("starts_are_placed", choice.goes_back(failed, |_| true));
+            self.kept_keys_run.may_fail_again(&choice.key.name);
+        }
     }
 
     /// A leader has confirmed a read.
@@ -184,6 +201,36 @@ impl Invariants {
         }
     }
 
+    /// Checks the state after an entry that has scheduled a backend, freed a key or changed a template's versions.
+    fn check_state(&mut self, committed: &Committed<'_>) {
+        let (Some(proposal), Some(outcome)) = (committed.proposal, committed.outcome) else { return };
+        let scheduled = match outcome {
+            Outcome::Acquired(holder) | Outcome::HeldFor { holder, is_new: true, .. } => {
+                Some(&holder.backend_id)
+            }
+            _ => None,
+        };
+        let is_stored = matches!(outcome, Outcome::Stored { .. });
+        let changes_versions = is_stored || matches!(proposal.command, Command::EndTrial { .. });
+        let frees_key = committed.wakeups.iter().any(|wakeup| matches!(wakeup, Wakeup::KeyFreed { .. }));
+        if scheduled.is_none() && !changes_versions && !frees_key {
+            return;
+        }
+        let rows = committed.rows;
+        self.versions_are_tried.rolled_back +=
+            u64::from(is_stored && matches!(proposal.command, Command::RollBack { .. }));
+        let followed = self.versions_are_tried.follow(rows);
+        self.check("versions_are_tried", followed);
+        self.check("starts_are_placed", starts_are_placed::memory_adds_up(rows));
+        if let Some(id) = scheduled
+            && let Some(backend) = View(rows).backend(id).expect("the state can be read")
+        {
+            self.check("starts_are_placed", starts_are_placed::scheduled(committed, &backend));
+            let tried = self.versions_are_tried.scheduled(rows, id, &backend);
+            self.check("versions_are_tried", tried);
+        }
+    }
+
     /// It was the first one that applied it.
     pub fn committed(&mut self, committed: &Committed<'_>) {
         let at = committed.entry.log_id;
@@ -197,9 +244,14 @@ impl Invariants {
         self.check("newest_session_counts", newest);
         let allowed = self.starts_are_allowed.committed(committed, &self.keys);
         self.check("starts_are_allowed", allowed);
+        self.check_state(committed);
+        let is_by_leader = committed.proposal.is_some_and(
+            |proposal| matches!(&proposal.command, Command::Start(start) if start.by == Starter::Leader),
+        );
         for event in self.keys.follow(committed) {
             match event {
                 KeyEvent::Acquired { key, is_held } => {
+                    self.kept_keys_run.acquired(&key, is_by_leader);
                     let acquired = self.tokens_grow.acquired(&key, at.index);
                     self.check("tokens_grow", acquired);
                     let free =

@@ -15,14 +15,7 @@ pub struct NewestSessionCounts {
 impl NewestSessionCounts {
     pub fn committed(&mut self, committed: &Committed<'_>) -> Result<(), String> {
         match (committed.proposal.map(|proposal| &proposal.command), committed.outcome) {
-            (
-                Some(
-                    Command::RegisterDrone(drone)
-                    | Command::RegisterWithLeases(drone)
-                    | Command::ResumeDrone(drone, _),
-                ),
-                Some(Outcome::Registered { drone_id }),
-            ) => {
+            (Some(Command::RegisterDrone(drone)), Some(Outcome::Registered { drone_id })) => {
                 self.sessions.insert(*drone_id, drone.session.clone());
             }
             (Some(Command::Batch(commands)), Some(Outcome::Batch(outcomes))) => {

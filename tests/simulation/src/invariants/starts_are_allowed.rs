@@ -59,7 +59,7 @@ impl StartsAreAllowed {
             Command::RevokeKeyTokens { name, user, .. } => {
                 rules.revoked.insert((name.clone(), user.clone()), index);
             }
-            Command::CreateRestrictedToken { name, digest, .. } => {
+            Command::CreateAccessToken { name, digest, templates: Some(_), .. } => {
                 rules.issuers.insert(name.clone(), digest.clone());
             }
             Command::RevokeAccessToken { name } => _ = rules.issuers.remove(name),

@@ -16,7 +16,8 @@ impl UnknownIsUnknown {
     pub fn committed(&mut self, proposal: Option<&Proposal>) -> Result<(), String> {
         let backend = proposal.and_then(|proposal| match &proposal.command {
             Command::Start(start) => Some(&start.backend_id),
-            command => Some(&command.acquire()?.spawn.as_ref()?.backend_id),
+            Command::Acquire(acquire) => Some(&acquire.spawn.as_ref()?.backend_id),
+            _ => None,
         });
         let Some(backend) = backend else { return Ok(()) };
         self.done.insert(backend.clone());

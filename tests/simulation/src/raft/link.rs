@@ -8,8 +8,8 @@ use crate::world::later;
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use holdfast_raft_store::simulated::{
-    APPENDS_IN_FLIGHT_MAX, Election, Endpoint, LearnerGate, LogId, Member, Moment, ProposeRefusal,
-    ProposedReply, Pulse, ReadIndexReply, TypeConfig, Vote, skip_known,
+    APPENDS_IN_FLIGHT_MAX, Election, Endpoint, LearnerGate, Member, Moment, ProposeRefusal, ProposedReply,
+    Pulse, ReadIndexReply, TypeConfig, Vote, skip_known,
 };
 use holdfast_types::planted::{Bug, planted};
 use openraft::OptionalSend;
@@ -18,7 +18,7 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2, stream_append_sequential};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest,
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use parking_lot::Mutex;
@@ -46,6 +46,8 @@ pub enum Ask {
     /// Only opens a connection.
     Connect,
     Pulse(u64, Pulse),
+    /// A probe of so many bytes.
+    Probe(usize),
 }
 
 /// Keeps the appends of one connection in order, as TCP does, although the network reorders and loses messages.
@@ -79,7 +81,7 @@ impl Turn {
 #[derive(Debug)]
 #[allow(clippy::large_enum_variant, reason = "there are few at a time")]
 pub enum Answer {
-    Append(AppendEntriesResponse<Simulated>),
+    Append(AppendResult<Simulated>),
     Vote(VoteResponse<Simulated>),
     Transferred(bool),
     Installed(Vote),
@@ -87,6 +89,7 @@ pub enum Answer {
     ReadIndex(Option<ReadIndexReply>),
     Connected,
     Pulse(Pulse),
+    Probe,
     /// The peer could not handle it.
     Failed(String),
 }
@@ -172,10 +175,6 @@ fn unexpected(answer: &Answer) -> RPCError<C> {
     network(format!("the answer was {answer:?}"))
 }
 
-fn last_of(request: &AppendEntriesRequest<C>) -> Option<LogId> {
-    request.entries.last().map(|entry| entry.log_id).or(request.prev_log_id)
-}
-
 impl Link {
     async fn ask(&self, request: Ask, within: Duration) -> Result<Answer, RPCError<C>> {
         match ask(self.owner, self.target, &self.node, request, within).await {
@@ -186,26 +185,21 @@ impl Link {
         }
     }
 
-    async fn append(
-        &self,
-        request: AppendEntriesRequest<C>,
-        turn: Option<Turn>,
-        within: Duration,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    async fn append(&self, request: AppendEntriesRequest<C>, turn: Option<Turn>, within: Duration) -> Item {
         let term = request.vote.leader_id.term;
-        let (prev, last) = (request.prev_log_id, last_of(&request));
+        let (prev, last) = (request.prev_log_id, request.last_log_id());
         let sent = Moment { term, number: self.endpoint.confirmations.next_number() };
         match self.ask(Ask::Append(request, turn), within).await? {
             Answer::Append(response) => {
                 match &response {
-                    AppendEntriesResponse::Success => {
+                    Ok(_) => {
                         self.endpoint.contacts.acknowledged(
                             self.target,
                             term,
                             last.map_or(0, |last| last.index),
                         );
                     }
-                    AppendEntriesResponse::Conflict
+                    Err(AppendError::Conflict { .. })
                         if self.notices_losses
                             && self.endpoint.contacts.has_lost(
                                 self.target,
@@ -218,12 +212,19 @@ impl Link {
                     }
                     _ => {}
                 }
-                if !matches!(response, AppendEntriesResponse::HigherVote(_)) {
+                if !matches!(response, Err(AppendError::HigherVote(_))) {
                     self.endpoint.confirmations.record(self.target, sent);
                 }
-                let refused = matches!(response, AppendEntriesResponse::Conflict);
-                let is_mistaken = refused && planted(Bug::RefusalCountsAsAcknowledgement);
-                Ok(if is_mistaken { AppendEntriesResponse::Success } else { response })
+                Ok(match response {
+                    Err(AppendError::Conflict { .. }) if planted(Bug::RefusalCountsAsAcknowledgement) => {
+                        Ok(last)
+                    }
+                    // The peer protocol carries no hint.
+                    Err(AppendError::Conflict { log_id, .. }) => {
+                        Err(AppendError::Conflict { log_id, hint: None })
+                    }
+                    other => other,
+                })
             }
             other => Err(unexpected(&other)),
         }
@@ -281,7 +282,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send> Pipeline<'_, S> {
     }
 }
 
-type Item = Result<StreamAppendResult<C>, RPCError<C>>;
+type Item = Result<AppendResult<C>, RPCError<C>>;
 
 impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline<'s, S> {
     /// The responses in order, up to the first that is no success.
@@ -294,11 +295,8 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline
         self.passed.push_front(first);
         let appends = stream::unfold((self, None), move |(mut this, mut turns)| async move {
             let (request, turn) = (this.next().await?, Turn::after(&mut turns));
-            let (prev, last) = (request.prev_log_id, last_of(&request));
-            let append: BoxFuture<'s, Item> = Box::pin(async move {
-                let response = link.append(request, Some(turn), link.election.timing.lease()).await?;
-                Ok(response.into_stream_result(prev, last))
-            });
+            let append: BoxFuture<'s, Item> =
+                Box::pin(link.append(request, Some(turn), link.election.timing.lease()));
             Some((append, (this, turns)))
         });
         let responses: BoxStream<'s, Item> = Box::pin(appends.buffered(APPENDS_IN_FLIGHT_MAX));
@@ -314,11 +312,7 @@ impl<'s, S: Stream<Item = AppendEntriesRequest<C>> + Unpin + Send + 's> Pipeline
 impl RaftNetworkV2<C> for Link {
     type SnapshotData = Arc<super::state::Image>;
 
-    async fn append_entries(
-        &mut self,
-        request: AppendEntriesRequest<C>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<C>, RPCError<C>> {
+    async fn append_entries(&mut self, request: AppendEntriesRequest<C>, option: RPCOption) -> Item {
         self.append(request, None, option.hard_ttl()).await
     }
 
@@ -348,7 +342,6 @@ impl RaftNetworkV2<C> for Link {
         request: VoteRequest<C>,
         option: RPCOption,
     ) -> Result<VoteResponse<C>, RPCError<C>> {
-        let request = VoteRequest { leadership_transfer: true, ..request };
         let term = request.vote.leader_id.term;
         match self.ask(Ask::Vote(request), option.hard_ttl()).await? {
             Answer::Vote(response) => {

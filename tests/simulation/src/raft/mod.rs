@@ -12,7 +12,9 @@ pub use log::LogStore;
 pub use state::{Image, Owner, SharedState, Snapshot, StateMachine};
 
 use crate::runtime::SimRuntime;
-use holdfast_raft_store::simulated::{LeaderId, LogEntry, Member, Payload, Proposed, Response, Vote};
+use holdfast_raft_store::simulated::{
+    JointChange, LeaderId, LogEntry, Member, Membership, Payload, Proposed, Response, Vote,
+};
 use openraft::RaftTypeConfig;
 
 /// openraft's type configuration: that of `raft-store`, on another runtime.
@@ -27,6 +29,8 @@ impl RaftTypeConfig for Simulated {
     type Term = u64;
     type LeaderId = LeaderId;
     type Vote = Vote;
+    type Membership = Membership;
+    type MembershipEdit = JointChange;
     type Payload = Payload;
     type Entry = LogEntry;
     type AsyncRuntime = SimRuntime;

@@ -4,7 +4,7 @@
 use super::Simulated;
 use super::disk::SharedDisk;
 use crate::invariants::{Committed, observe};
-use crate::runtime::{SimRuntime, mix, now_ns};
+use crate::runtime::{SimRuntime, SimWatch, SimWatchSender, mix, now_ns};
 use crate::world::later;
 use futures::{Stream, StreamExt};
 use holdfast_core::codec::decode;
@@ -21,7 +21,6 @@ use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::{Watch, WatchReceiver, WatchSender};
 use openraft::entry::EntryPayload;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
-use openraft_rt_sim::{SimWatch, SimWatchSender};
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
@@ -40,12 +39,7 @@ pub struct Image {
 }
 
 /// A copy of a state.
-pub type Snapshot = openraft::storage::Snapshot<
-    <holdfast_raft_store::simulated::LeaderId as openraft::vote::RaftLeaderId>::Committed,
-    u64,
-    holdfast_raft_store::simulated::Member,
-    Arc<Image>,
->;
+pub type Snapshot = openraft::type_config::alias::SnapshotOf<Simulated, Arc<Image>>;
 
 /// Whose state it is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -190,12 +184,14 @@ impl SharedState {
                 _ => None,
             };
             let answer = response.0.as_ref();
+            let current = self.0.current.lock();
             it.committed(&Committed {
                 entry,
                 proposal: proposal.as_ref(),
                 outcome: answer.map(|answer| &answer.outcome),
                 is_replayed: answer.is_some_and(|answer| answer.replayed),
                 wakeups,
+                rows: &current.image.rows,
                 cluster_time_ms: answer.map_or(0, |answer| answer.cluster_time_ms),
                 appended_ns: it.acknowledged_is_durable.appended_ns(entry.log_id),
             });

@@ -50,4 +50,12 @@ impl Instant for SimInstant {
     fn now() -> Self {
         Self(clock_ns())
     }
+
+    fn checked_add(&self, after: Duration) -> Option<Self> {
+        self.0.checked_add(nanoseconds(after)).map(Self)
+    }
+
+    fn checked_sub(&self, before: Duration) -> Option<Self> {
+        self.0.checked_sub(nanoseconds(before)).map(Self)
+    }
 }

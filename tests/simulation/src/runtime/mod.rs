@@ -10,6 +10,7 @@ mod executor;
 mod instant;
 mod sleep;
 mod task;
+mod watch;
 
 pub use clock::{Clock, EXACT_PPM};
 pub use executor::{
@@ -19,10 +20,10 @@ pub use executor::{
 pub use instant::SimInstant;
 pub use sleep::{Elapsed, Sleep, Timeout};
 pub use task::{JoinError, JoinHandle};
+pub use watch::{SimWatch, SimWatchSender};
 
 use openraft::OptionalSend;
 use openraft::async_runtime::{AsyncRuntime, Instant};
-use openraft_rt_sim::SimWatch;
 use openraft_rt_tokio::{TokioMpsc, TokioMutex, TokioOneshot};
 use rand_of_openraft::SeedableRng;
 use rand_of_openraft::rngs::SmallRng;
@@ -43,7 +44,6 @@ impl AsyncRuntime for SimRuntime {
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
     type ThreadLocalRng = SmallRng;
     type Mpsc = TokioMpsc;
-    // tokio's own wakes its waiters in a random order.
     type Watch = SimWatch;
     type Oneshot = TokioOneshot;
     type Mutex<T: OptionalSend + 'static> = TokioMutex<T>;

@@ -72,6 +72,8 @@ impl World {
             wait: Duration::from_millis(self.dice.within(0..=10_000)),
             lifetime_limit_seconds: self.dice.chance(100).then_some(45),
             ttl_ms: self.formation.draw_ttl_ms(&mut self.dice),
+            memory_bytes: self.client_bytes(),
+            ranks_drones: self.options.ranks_drones,
         };
         let number = self.number();
         self.clients[client].waits_for = Some(number);

@@ -19,10 +19,10 @@ pub enum Purpose {
 }
 
 impl Purpose {
-    /// `None` for what only asks the peer's kernel.
+    /// `None` for what only asks the peer's kernel, and for probes, whose time does not include connecting.
     pub fn of(ask: &Ask) -> Option<Self> {
         Some(match ask {
-            Ask::Connect => return None,
+            Ask::Connect | Ask::Probe(_) => return None,
             Ask::Pulse(..) | Ask::Vote(_) | Ask::PreVote(_) | Ask::Transfer(_) | Ask::Append(_, None) => {
                 Self::Elections
             }

@@ -11,7 +11,7 @@ use holdfast_core::command::Command;
 const CEILING_ABOVE_MS: u64 = 25_000;
 /// A ttl that is lowered to any ceiling.
 const TTL_MS_TOO_LONG: u64 = 600_000;
-/// A cluster of format level 1 stays there for at most this long. Some runs end sooner.
+/// A cluster of an earlier format level stays there for at most this long. Some runs end sooner.
 const RAISE_NS_MAX: u64 = 800 * SECOND;
 
 /// See the module.

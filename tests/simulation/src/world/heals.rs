@@ -4,12 +4,13 @@
 use super::clients::key_names;
 use super::plan::Plan;
 use super::registration::DRONE_CLUSTER;
-use super::{SECOND, World};
+use super::{MS, SECOND, World};
 use crate::controller::{TERMINATED_KEEP_MS, index_of};
 use crate::invariants::observe;
 use holdfast_api::BackendStatus;
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{MemState, Table};
+use holdfast_core::limits::BACK_OFF_MS_MAX;
 use holdfast_core::records::BackendRecord;
 
 /// How long healing may take. A key whose drone can prove nothing ends by its expiry; what holds it then may be asked to end
@@ -41,7 +42,9 @@ impl World {
         self.served.clear();
         (0..self.hosts.len()).for_each(|host| self.heal_host(host));
         self.heal_machines();
-        let until_ns = self.now_ns() + HEAL_NS_MAX;
+        // A key that has found only the broken drone may be in its longest back-off when a sound one returns.
+        let back_off_ns = if self.options.broken_drone.is_some() { BACK_OFF_MS_MAX * MS } else { 0 };
+        let until_ns = self.now_ns() + HEAL_NS_MAX + back_off_ns;
         self.after(LOOK_NS, move |world| world.look_whether_healed(until_ns));
     }
 
@@ -75,7 +78,8 @@ impl World {
             return;
         };
         if self.now_ns() >= until_ns {
-            return self.violated("heals", format!("{} s after the last fault: {why}", HEAL_NS_MAX / SECOND));
+            let waited_s = (self.now_ns() - self.heals_since.unwrap_or(0)) / SECOND;
+            return self.violated("heals", format!("{waited_s} s after the last fault: {why}"));
         }
         // What ends by itself meanwhile is started again: faults whose end was due later than the healing may still come.
         for host in 0..self.hosts.len() {

@@ -1,6 +1,7 @@
 //! Tells the invariant `kept_keys_run` when a kept key must run: while a fault lasts and while everything heals, if the leader
-//! has a quorum and a drone fits.
+//! has a quorum and a sound drone fits.
 
+use super::fleet::TEMPLATE_BYTES;
 use super::lasting::ROUND_TRIP_NS_MAX;
 use super::templates::template_keys;
 use super::{MS, SECOND, World};
@@ -21,6 +22,9 @@ impl World {
         for key in template_keys() {
             let must_start = leader.is_some_and(|leader| self.must_start(&key, leader));
             observe(|it| {
+                if leader.is_none() {
+                    it.kept_keys_run.may_fail_again(&key);
+                }
                 if !must_start {
                     return it.kept_keys_run.excuse(&key);
                 }
@@ -56,6 +60,8 @@ impl World {
             let record =
                 leader.state.read(|view| view.drone(session.drone_id)).expect("the state can be read");
             session.is_usable()
+                && self.machines[machine].breakage.is_none()
+                && record.as_ref().is_some_and(|record| record.standing().has_memory_for(TEMPLATE_BYTES, 0))
                 && self.answers(session.owner.host, leader.owner.host)
                 && self.net.round_trip_ns(session.owner.host, leader.owner.host) <= ROUND_TRIP_NS_MAX
                 && record.is_some_and(|record| !record.stopping && (record.own_leases || !timeline.is_own))

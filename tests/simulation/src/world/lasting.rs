@@ -1,6 +1,7 @@
 //! Faults that last for minutes and have no jitter. Each spares a core: a majority whose members reach each other.
 
-use super::{MS, World};
+use super::net::Narrow;
+use super::{MS, SECOND, World};
 use crate::dice::Dice;
 use crate::runtime;
 use clap::ValueEnum;
@@ -41,6 +42,12 @@ pub enum Lasting {
     LeaderSlowDisk,
     /// The leader runs for some milliseconds, and then waits for 50 ms to 1 s.
     LeaderStarved,
+    /// The leader's links to the other controllers drop large messages, or carry 32 to 512 kbit/s, in one direction or both.
+    LeaderNarrow,
+    /// The same on all links of the followers outside the core.
+    FollowerNarrow,
+    /// The same on some of the links that are not within the core.
+    LinksNarrow,
     /// Each link that is not within the core is cut, lossy in one direction, slow or healthy.
     Mixed,
     /// Drones reach only one follower.
@@ -75,8 +82,17 @@ impl Lasting {
         counts[dice.index(counts.len())]
     }
 
-    pub(super) fn is_delay(self) -> bool {
-        matches!(self, Self::LeaderDelay | Self::AllDelay | Self::MixedDelay)
+    /// Whether the controllers may also be far apart. Probes need too many round trips to find a narrow link in 3 s then.
+    pub(super) fn may_be_far(self) -> bool {
+        !matches!(
+            self,
+            Self::LeaderDelay
+                | Self::AllDelay
+                | Self::MixedDelay
+                | Self::LeaderNarrow
+                | Self::FollowerNarrow
+                | Self::LinksNarrow
+        )
     }
 
     /// Whether the leader is killed, frozen or cut off, and nothing else is wrong.
@@ -87,8 +103,10 @@ impl Lasting {
     /// Whether the leader is a member of the core.
     pub(super) fn spares_leader(self, dice: &mut Dice) -> bool {
         match self {
-            Self::AllDelay | Self::FollowerOneWay | Self::DronesReachFollower => true,
-            Self::MixedDelay | Self::Bridge | Self::Chain | Self::Mixed => dice.chance(300),
+            Self::AllDelay | Self::FollowerOneWay | Self::FollowerNarrow | Self::DronesReachFollower => true,
+            Self::MixedDelay | Self::Bridge | Self::Chain | Self::Mixed | Self::LinksNarrow => {
+                dice.chance(300)
+            }
             _ => false,
         }
     }
@@ -175,6 +193,15 @@ impl World {
                 self.hosts[leader].starved_ns = waits_ns;
                 self.starve(leader, runs_ns);
             }
+            Lasting::LeaderNarrow => self.narrow(&[leader], &followers),
+            Lasting::FollowerNarrow => self.narrow(outside, core),
+            Lasting::LinksNarrow => {
+                for (a, b) in self.links() {
+                    if !(core.contains(&a) && core.contains(&b)) && self.dice.chance(500) {
+                        self.narrow(&[a], &[b]);
+                    }
+                }
+            }
             Lasting::Mixed | Lasting::AfterChaos => self.impair_links(core),
             Lasting::DronesReachFollower | Lasting::DronesBeyondBridge => {
                 if kind == Lasting::DronesBeyondBridge {
@@ -221,6 +248,19 @@ impl World {
     fn lose(&mut self, from: &[usize], to: &[usize]) {
         self.note(|| format!("cut: from {from:?} to {to:?}"));
         from.iter().for_each(|from| to.iter().for_each(|to| self.net.cut(*from, *to)));
+    }
+
+    /// Holds up large messages between two groups, in one direction or both.
+    fn narrow(&mut self, a: &[usize], b: &[usize]) {
+        let ns_per_byte = 8 * SECOND / self.dice.within(32_000..=512_000);
+        let narrow = if self.dice.chance(500) { Narrow::DropsLarge } else { Narrow::NsPerByte(ns_per_byte) };
+        let ways = [(a, b), (b, a)];
+        for (from, to) in [&ways[..1], &ways[1..], &ways[..]][self.dice.index(3)] {
+            self.note(|| format!("{narrow:?}: from {from:?} to {to:?}"));
+            self.net
+                .narrow
+                .extend(from.iter().flat_map(|from| to.iter().map(move |to| ((*from, *to), narrow))));
+        }
     }
 
     fn separate(&mut self, a: &[usize], b: &[usize]) {

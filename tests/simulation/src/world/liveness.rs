@@ -60,7 +60,7 @@ impl World {
     pub(super) fn begin_liveness(&mut self, kind: Lasting) {
         self.has_faults = true;
         let strikes_ns = self.dice.within(STRIKES_NS.0..=STRIKES_NS.1);
-        let is_far = !kind.is_delay() && self.dice.chance(250);
+        let is_far = kind.may_be_far() && self.dice.chance(250);
         let name = kind.name() + if is_far { ", far apart" } else { "" };
         if kind == Lasting::AfterChaos {
             let until_ns = strikes_ns + STRIKES_NS.0;
@@ -225,7 +225,10 @@ impl World {
         let core_ns = round_trips.max().unwrap_or(0) + COMMIT_NS_MAX;
         with_progress(|it| it.commits_take(leader_ns, core_ns, self.now_ns()));
         for host in core.iter().copied().filter(|_| leader_ns.is_some()) {
-            if !self.net.connects(host, leader) || self.net.round_trip_ns(host, leader) > ROUND_TRIP_NS_MAX {
+            if !self.net.connects(host, leader)
+                || self.net.is_narrow(host, leader)
+                || self.net.round_trip_ns(host, leader) > ROUND_TRIP_NS_MAX
+            {
                 with_progress(|it| it.excuse(host));
             }
         }
@@ -234,7 +237,9 @@ impl World {
     /// How long a commit takes a leader at least, on average, by the faults alone. `None` if it reaches no quorum.
     pub(super) fn commit_ns_min(&self, leader: usize) -> Option<u64> {
         let durable_ns = |member: &u64| {
-            let host = self.host_of(*member).filter(|host| self.answers(*host, leader))?;
+            let host = self
+                .host_of(*member)
+                .filter(|host| self.answers(*host, leader) && !self.net.is_narrow(*host, leader))?;
             let disk = self.hosts[host].disk();
             (!disk.fails).then(|| self.net.round_trip_ns(leader, host) + disk.sync_us.0 * MS / 1_000)
         };

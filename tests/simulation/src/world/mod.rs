@@ -2,9 +2,11 @@
 //! of real time. openraft's tasks run in between; what they want of the world they add to the queue ([`later`]).
 
 mod clients;
+mod deploys;
 mod describe;
 mod dials;
 mod faults;
+mod fleet;
 mod formation;
 mod heals;
 mod hosts;
@@ -18,12 +20,15 @@ mod plan;
 mod programs;
 mod proposals;
 mod registration;
+#[cfg(test)]
+mod restarts_test;
 mod restores;
 mod sessions;
 mod templates;
 
 pub use clients::{Client, Operation};
 pub use faults::Fault;
+pub use fleet::{Breakage, MACHINES_MIN, StartFailure};
 pub use formation::Formation;
 pub use hosts::Host;
 pub use lasting::Lasting;
@@ -133,7 +138,9 @@ impl World {
         observe(|it| it.only_exclusion = options.only_exclusion);
         JOBS.with(|it| it.borrow_mut().clear());
         let mut dice = Dice::new(options.seed ^ 0x686f_6c64_6661_7374);
-        let format_level = if dice.chance(250) { FORMAT_LEVEL_FIRST } else { FORMAT_LEVEL_MAX };
+        let later_level = FORMAT_LEVEL_MAX - u32::from(options.seed % 4 == 3);
+        let format_level = if dice.chance(250) { FORMAT_LEVEL_FIRST } else { later_level };
+        let format_level = if options.broken_drone.is_some() { FORMAT_LEVEL_MAX } else { format_level };
         let mut world = Self {
             formation: Formation::draw(&mut dice, format_level),
             backup: None,
@@ -181,6 +188,9 @@ impl World {
         if world.options.has_templates {
             world.use_templates();
             world.poll_kept_keys();
+        }
+        if let Some(breakage) = world.options.broken_drone {
+            world.begin_fleet(breakage);
         }
         if world.formation.format_level < FORMAT_LEVEL_MAX {
             world.plan_raise();

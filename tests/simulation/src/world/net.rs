@@ -2,7 +2,16 @@
 
 use super::MS;
 use crate::dice::Dice;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// What a link does to large messages, in one direction. Small ones pass as usual.
+#[derive(Debug, Clone, Copy)]
+pub enum Narrow {
+    /// They never arrive.
+    DropsLarge,
+    /// Each takes so many nanoseconds longer for each of its bytes.
+    NsPerByte(u64),
+}
 
 #[derive(Default)]
 pub struct Net {
@@ -23,6 +32,8 @@ pub struct Net {
     pub stragglers: u64,
     /// Senders and receivers between which a firewall rejects connections.
     pub rejected: BTreeSet<(usize, usize)>,
+    /// The narrow links, by sender and receiver.
+    pub narrow: BTreeMap<(usize, usize), Narrow>,
 }
 
 /// Latency without faults, in microseconds.
@@ -41,6 +52,7 @@ impl Net {
             duplicates: 0,
             stragglers: 0,
             rejected: BTreeSet::new(),
+            narrow: BTreeMap::new(),
         }
     }
 
@@ -57,6 +69,20 @@ impl Net {
         };
         let is_lost = self.is_cut(from, to) || dice.chance(self.loss);
         (!is_lost).then_some(trip_ns)
+    }
+
+    /// How much longer a large message takes than a small one, in nanoseconds; `None` if it never arrives.
+    pub fn transfer_ns(&self, from: usize, to: usize, bytes: usize) -> Option<u64> {
+        match self.narrow.get(&(from, to)) {
+            None => Some(0),
+            Some(Narrow::DropsLarge) => None,
+            Some(Narrow::NsPerByte(ns)) => Some(ns * bytes as u64),
+        }
+    }
+
+    /// Whether large messages are held up in either direction.
+    pub fn is_narrow(&self, a: usize, b: usize) -> bool {
+        self.narrow.contains_key(&(a, b)) || self.narrow.contains_key(&(b, a))
     }
 
     pub fn round_trip_ns(&self, a: usize, b: usize) -> u64 {

@@ -6,11 +6,11 @@ use super::{SECOND, World};
 use crate::controller::{Controller, index_of};
 use crate::invariants::observe;
 use crate::runtime::{SimRuntime, enter, spawn_in};
-use holdfast_raft_store::simulated::{Member, StoredMembership, check_removal, has_answered};
+use holdfast_raft_store::simulated::{Member, StoredMembership, change_jointly, check_removal, has_answered};
 use openraft::async_runtime::AsyncRuntime;
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::entry::RaftEntry;
-use openraft::{ChangeMembers, Membership, Precondition};
+use openraft::{ChangeMembers, Membership};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -211,8 +211,7 @@ async fn change_members(
     change: ChangeMembers<u64, Member>,
     last_membership_log_id: Option<holdfast_raft_store::simulated::LogId>,
 ) {
-    let precondition = Precondition::LastMembershipLogId { last_membership_log_id };
-    let changed = controller.raft.change_membership_if(change, false, [precondition]);
+    let changed = change_jointly(&*controller, change, last_membership_log_id);
     // The operator looks again.
     let _ = SimRuntime::timeout(DEADLINE, changed).await;
 }

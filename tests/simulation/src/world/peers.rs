@@ -8,11 +8,26 @@ use crate::raft::{Answer, Ask, AskError, Owner, REFUSED, Reply};
 use crate::runtime::spawn_in;
 use holdfast_raft_store::simulated::{Member, Mode, OpeningReply, Versions};
 use openraft::entry::RaftEntry;
-use openraft::raft::AppendEntriesResponse;
+use openraft::raft::AppendError;
 use tokio::sync::oneshot;
 
 /// A connection on which nothing arrives for this long is given up, in nanoseconds.
 const SILENCE_NS: u64 = 2 * SECOND;
+
+/// On a narrow link every proposal, entry and snapshot stands for one of this size, although the simulated ones are tiny.
+const PAYLOAD_BYTES: usize = 256 << 10;
+/// A large message that never arrives breaks its connection after this time, in nanoseconds: `TCP_USER_TIMEOUT`.
+const STUCK_NS: u64 = 15 * SECOND;
+
+/// The size of a request, if it is large.
+fn large_bytes(ask: &Ask) -> Option<usize> {
+    match ask {
+        Ask::Probe(bytes) => Some(*bytes),
+        Ask::Append(request, _) if !request.entries.is_empty() => Some(PAYLOAD_BYTES),
+        Ask::Propose(..) | Ask::Snapshot(..) => Some(PAYLOAD_BYTES),
+        _ => None,
+    }
+}
 
 impl World {
     /// A controller asks a member, which is `node` by the membership that it was asked for.
@@ -22,15 +37,12 @@ impl World {
             let leader = request.vote.leader_id;
             crate::invariants::observe(|it| it.leads(leader.term, leader.voted_for));
         }
-        if let Ask::Vote(request) = &ask
-            && request.leadership_transfer
-        {
+        if let Ask::Vote(request) = &ask {
             let link = &sender.leader_link;
             if link.newest().is_some_and(|leader| link.is_gone(leader)) {
                 crate::invariants::observe(|it| it.early_terms.insert(request.vote.leader_id.term));
             }
         }
-        let node = sender.endpoint.standing.member(target).unwrap_or(node);
         let to = host_at(&node.peer_addr);
         match self.dial(from, to, &ask) {
             Ok(0) => self.send_to_peer((from, to), target, node, ask, reply),
@@ -58,6 +70,11 @@ impl World {
         let Some(trip_ns) = self.net.trip(&mut self.dice, from.host, to) else {
             self.counts.messages_lost += 1;
             return self.after(SILENCE_NS, move |_| drop(reply));
+        };
+        let transfer_ns =
+            large_bytes(&ask).map_or(Some(0), |bytes| self.net.transfer_ns(from.host, to, bytes));
+        let Some(trip_ns) = transfer_ns.map(|transfer_ns| trip_ns + transfer_ns) else {
+            return self.after(STUCK_NS, move |_| drop(reply));
         };
         let overtakes = self.net.overtakes(from.host, to, self.now_ns() + trip_ns);
         self.counts.messages_reordered += u64::from(overtakes);
@@ -121,7 +138,7 @@ impl World {
             let answer = receiver.handle(ask).await;
             super::later(move |world| {
                 if purpose == Some(Purpose::Entries)
-                    && matches!(answer, Answer::Append(AppendEntriesResponse::Conflict))
+                    && matches!(answer, Answer::Append(Err(AppendError::Conflict { .. })))
                 {
                     world.dialled.remove(&(from.start, start, Purpose::Entries));
                 }

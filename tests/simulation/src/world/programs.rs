@@ -1,7 +1,7 @@
 //! A program that holds keys without a drone, as `holdfast run` does. It competes with the backends for their keys.
 
-use super::clients::{KEYS, key_name};
-use super::{Formation, World, later};
+use super::clients::{KEYS, key_name, key_names};
+use super::{Formation, SECOND, World, later};
 use crate::controller::submit;
 use crate::dice::Dice;
 use crate::invariants::{observe, program_name};
@@ -22,6 +22,8 @@ const PAUSE_MS_MAX: u64 = 10_000;
 const REPEAT_MS_MAX: u64 = 90_000;
 /// Longest delay of a controller's withdrawal.
 const WITHDRAW_MS_MAX: u64 = 5_000;
+/// After so long a healing, the program leaves the keys alone that have had no backend yet.
+const YIELDS_AFTER_NS: u64 = 30 * SECOND;
 
 impl World {
     pub(super) fn make_program(&mut self) {
@@ -39,6 +41,13 @@ impl World {
 async fn ask(command: Command, idempotency: Option<Idempotency>) -> Option<Outcome> {
     let (reply, answered) = oneshot::channel();
     later(move |world| {
+        // A key that a program holds is healthy, but cannot show that it gets a backend again.
+        let is_awaited =
+            |lock: &Lock| key_names().any(|key| key == lock.key.name && !world.served.contains(&key));
+        let is_late = world.heals_since.is_some_and(|since| world.now_ns() - since > YIELDS_AFTER_NS);
+        if is_late && command.lock().is_some_and(is_awaited) {
+            return;
+        }
         if idempotency.is_none() {
             world.repeat_late(&command);
         }

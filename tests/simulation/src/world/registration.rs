@@ -5,9 +5,10 @@ use super::{SECOND, World};
 use crate::controller::{Controller, propose};
 use crate::raft::Owner;
 use crate::runtime::{SimInstant, spawn_in};
-use holdfast_api::Offer;
-use holdfast_api::drone::{BackendsDigest, ControllerHandshake, ControllerHello, VersionInfo};
-use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
+use holdfast_api::drone::{BackendsDigest, ControllerHandshake, VersionInfo};
+use holdfast_api::{DroneCondition, Offer};
+use holdfast_controller::simulated::is_owned_elsewhere;
+use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT};
 use holdfast_core::command::{Command, RegisterDrone};
 use holdfast_core::outcome::{Outcome, Refusal};
 use openraft::async_runtime::Instant;
@@ -48,6 +49,7 @@ async fn register(
     handshake: &Handshake,
     session: &str,
     live: BTreeSet<String>,
+    condition: DroneCondition,
 ) -> Registered {
     let until = SimInstant::now() + REGISTER_DEADLINE;
     let mut register = RegisterDrone {
@@ -61,16 +63,26 @@ async fn register(
         controller: controller.owner.member,
         take_over: false,
         offer: Offer::default(),
-        version: String::new(),
-        git_hash: String::new(),
+        own_leases: handshake.own_leases,
+        digest: handshake.digest.filter(|_| handshake.own_leases),
+        condition,
+        ..RegisterDrone::default()
     };
     let left = || until - SimInstant::now();
-    let command = |register| Command::register(register, handshake.own_leases, handshake.digest);
-    let attempt = |register| propose(controller, command(register), left());
+    let attempt = |register| propose(controller, Command::RegisterDrone(register), left());
+    let is_refused = |register: &RegisterDrone| {
+        controller.state.read(|view| is_owned_elsewhere(view, register)).expect("the state can be read")
+    };
+    if is_refused(&register) {
+        return Registered::NameTaken;
+    }
     let Ok(mut answer) = attempt(register.clone()).await else { return Registered::Failed };
     if answer.outcome == Outcome::Refused(Refusal::NameTaken) {
         if !controller.state.reaches(answer.index, left()).await {
             return Registered::Failed;
+        }
+        if is_refused(&register) {
+            return Registered::NameTaken;
         }
         let old = controller.state.read(|view| view.drone_by_name(DRONE_CLUSTER, &handshake.name));
         register.take_over = match old.expect("the state can be read") {
@@ -117,11 +129,14 @@ impl World {
         let owner = controller.owner;
         let awaits_level = handshake.own_leases && controller.format_level() < FORMAT_LEVEL_OWN_LEASES;
         let handshake = Handshake { own_leases: handshake.own_leases && !awaits_level, ..handshake };
+        let knows_conditions = controller.format_level() >= FORMAT_LEVEL_PLACEMENT;
+        let condition =
+            if knows_conditions { self.condition(handshake.machine) } else { DroneCondition::default() };
         let live = self.live_sessions(host);
         let number = self.number();
         spawn_in(process, async move {
             let name = format!("se-{number}");
-            let registered = register(&controller, &handshake, &name, live).await;
+            let registered = register(&controller, &handshake, &name, live, condition).await;
             super::later(move |world| {
                 world.registered(owner, number, name, &handshake, registered);
                 if let Some(session) = world.sessions.get_mut(&number) {
@@ -158,11 +173,10 @@ impl World {
             name: format!("co-{}", owner.member),
             cluster_id: cluster.as_ref().map(|cluster| cluster.cluster_id.clone()),
             lease: cluster.as_ref().map(|cluster| cluster.lease),
-        };
-        let answer = ControllerHello {
-            handshake: answer,
             max_ttl_ms: cluster.map(|cluster| cluster.ceiling_ms()),
             resumed,
+            parts: false,
+            conditions: false,
         };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));
         let (now_ns, to) = (self.now_ns(), self.hosts.len() + machine);

@@ -218,7 +218,9 @@ impl World {
                     self.propose(number, command, u64::MAX, Box::new(|_, _| {}));
                 }
             }
-            MessageFromDrone::BackendMetrics(_) | MessageFromDrone::Logs(_) => {}
+            MessageFromDrone::BackendMetrics(_)
+            | MessageFromDrone::Logs(_)
+            | MessageFromDrone::Condition(_) => {}
             MessageFromDrone::Draining {} => {
                 let command = FromDrone::Stopping { drone_id, session: name };
                 let then = move |world: &mut World, answer: Result<Outcome, ProposeError>| {
@@ -293,7 +295,8 @@ impl World {
         for backend in backends {
             let Some(session) = self.sessions.get_mut(&number) else { return };
             session.unheld += 1;
-            let order = end_unheld(session.drone_id, backend, session.unheld);
+            // Production numbers them anew in each session and ignores their acknowledgements. `intentions_survive` does not.
+            let order = end_unheld(session.drone_id, backend, (number << 32) + session.unheld);
             self.tell(number, order);
         }
     }

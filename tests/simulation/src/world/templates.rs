@@ -1,9 +1,11 @@
 //! The users of templates: an operator who stores them and keeps, suspends and revokes keys, and visitors with key URLs.
 
 use super::clients::{KEYS, key_name};
+use super::fleet::TEMPLATE_BYTES;
 use super::registration::DRONE_CLUSTER;
 use super::{MS, SECOND, World};
 use crate::controller::start_if_free;
+use crate::dice::Dice;
 use crate::invariants::observe;
 use crate::runtime::spawn_in;
 use holdfast_api::{KeyConfig, TerminationKind, TerminationReason};
@@ -11,13 +13,14 @@ use holdfast_core::codec::FORMAT_LEVEL_TEMPLATES;
 use holdfast_core::command::{Command, Starter};
 use holdfast_core::records::Template;
 use holdfast_types::{AccessGrant, AccessRole};
+use serde_json::json;
 use std::time::Duration;
 
 const TEMPLATES: [&str; 2] = ["t", "tt"];
 /// The name of the access token that issues key URLs.
 const ISSUER: &str = "web";
 /// This key is kept most of the time.
-const KEPT: usize = KEYS + 1;
+pub(super) const KEPT: usize = KEYS + 1;
 /// This one seldom is, and the program competes for it.
 const VISITED: usize = KEYS;
 /// Longest pause between two actions.
@@ -30,7 +33,7 @@ pub fn template_keys() -> [String; 2] {
     [KEPT, VISITED].map(key_name)
 }
 
-fn key(number: usize) -> KeyConfig {
+pub(super) fn key(number: usize) -> KeyConfig {
     KeyConfig { name: key_name(number), ..KeyConfig::default() }
 }
 
@@ -55,13 +58,13 @@ impl World {
         self.after(pause_ns, Self::use_templates);
     }
 
-    fn order(&mut self, host: usize, command: Command) {
+    pub(super) fn order(&mut self, host: usize, command: Command) {
         self.note(|| format!("the operator proposes {command:?}"));
         self.propose_and_forget(host, command);
     }
 
-    fn put(&mut self, name: &str) -> Command {
-        let template = Template {
+    pub(super) fn draw_template(&mut self) -> Template {
+        let mut template = Template {
             cluster: DRONE_CLUSTER.to_owned(),
             executable_json: r#"{"command":["backend"]}"#.to_owned(),
             lifetime_limit_seconds: self.dice.chance(300).then_some(20),
@@ -69,18 +72,28 @@ impl World {
             key_domain: Some("keys".to_owned()),
             ..Template::default()
         };
-        Command::PutTemplate { name: name.to_owned(), template: Box::new(template) }
+        if self.options.broken_drone.is_some() {
+            let limits = json!({"memory_limit_bytes": TEMPLATE_BYTES});
+            template.executable_json = json!({"command": ["backend"], "resource_limits": limits}).to_string();
+            // All versions have one ttl, so that the invariants know it whichever version a start gets.
+            template.ttl_ms = self.formation.draw_ttl_ms(&mut Dice::new(!self.options.seed));
+        }
+        template
+    }
+
+    fn put(&mut self, name: &str) -> Command {
+        Command::PutTemplate { name: name.to_owned(), template: Box::new(self.draw_template()) }
     }
 
     /// Proposes what is missing in a new or restored cluster, or after a [change](Self::change).
     fn set_up(&mut self, host: usize, number: usize, template: &str) {
         let (key, must_be_kept) = (key(number), number == KEPT);
-        let issuer = Command::CreateRestrictedToken {
+        let issuer = Command::CreateAccessToken {
             digest: self.number().to_string(),
             name: ISSUER.to_owned(),
             grant: AccessGrant { role: AccessRole::Connect, drone: None, namespace: None },
             expires_in_ms: None,
-            templates: TEMPLATES.map(str::to_owned).into(),
+            templates: Some(TEMPLATES.map(str::to_owned).into()),
         };
         let allow = Command::SetAllowRenew { namespace: String::new(), name: key.name.clone(), allow: true };
         let keep = Command::Keep { key: key.clone(), template: must_be_kept.then(|| template.to_owned()) };

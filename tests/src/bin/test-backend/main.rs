@@ -15,7 +15,10 @@
 //! | `ALIVE_EVERY_MS` | interval of further entries in the journal |
 //! | `RESOURCE` | `HOST:PORT` of a resource to which it keeps writing with its fencing token |
 //! | `SITTERS` | number of grandchildren that only SIGKILL ends, each in its own session |
+//! | `HOG`, `HOG_AFTER_MS` | a resource that it uses up (see [`hog`]), and the time between listening and that |
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has found something")]
+
+mod hog;
 
 use holdfast_tests::harness::OVERLAP;
 use nix::sys::signal::{SigSet, Signal};
@@ -28,7 +31,7 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio, exit};
 use std::sync::{Arc, Mutex};
-use std::thread::{sleep, spawn};
+use std::thread::{Builder, sleep, spawn};
 use std::time::Duration;
 
 /// Exit code if another backend of the key is running.
@@ -248,9 +251,15 @@ fn main() {
     // A burst would overflow the standard library's backlog of 128.
     // SAFETY: the descriptor is open, and no memory is passed.
     unsafe { libc::listen(listener.as_raw_fd(), libc::SOMAXCONN) };
+    if let Ok(what) = std::env::var("HOG") {
+        spawn(move || {
+            sleep(env_ms("HOG_AFTER_MS").unwrap_or_default());
+            hog::run(&what)
+        });
+    }
     for stream in listener.incoming().flatten() {
         let life = Arc::clone(&life);
-        // Fails only if the caller has gone.
-        spawn(move || answer(&stream, &life.instance).ok());
+        // It fails if a hog has taken all threads, and the response if the caller has gone.
+        let _ = Builder::new().spawn(move || answer(&stream, &life.instance).ok());
     }
 }

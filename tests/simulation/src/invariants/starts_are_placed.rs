@@ -1,0 +1,123 @@
+//! Starts are placed by the rules: after a backend that never became ready, its key goes to another drone if a sound one can take
+//! it. A drone's declared memory is that of its live backends, and no start exceeds its limit.
+
+use super::{Check, Committed};
+use holdfast_api::{BackendStatus, KeyConfig};
+use holdfast_core::codec::decode;
+use holdfast_core::command::Command;
+use holdfast_core::kv::{MemState, Table};
+use holdfast_core::records::{BackendRecord, DroneRecord};
+use holdfast_core::view::{View, is_eligible};
+use std::collections::BTreeMap;
+
+/// More drones than any run has.
+const DRONES_MAX: usize = 100;
+
+/// A choice of drones for a key, on the state of whoever has made it.
+pub struct Choice<'a> {
+    pub rows: &'a MemState,
+    pub key: &'a KeyConfig,
+    pub own_ttl_ms: Option<u64>,
+    pub now_ms: u64,
+    /// Only heartbeats of this term count.
+    pub own_term: Option<u64>,
+}
+
+impl Choice<'_> {
+    /// The drone of the key's last backend, if that never became ready.
+    pub(super) fn failed_drone(&self) -> Option<i32> {
+        let (_, last) = View(self.rows).last_backend(self.key).expect("the state can be read")?;
+        (!last.was_ready()).then_some(last.drone.id)
+    }
+
+    /// The drones that are eligible and present, report no problem, and cannot be full.
+    fn sound_drones(&self) -> Vec<i32> {
+        let Some(demand) = View(self.rows).demand().expect("the state can be read") else {
+            return Vec::new();
+        };
+        let demand = demand.with_own_ttl(self.own_ttl_ms);
+        // A start that was cut short is less of a sign than the failures for which a drone is demoted.
+        let last = View(self.rows).last_backend(self.key).expect("the state can be read");
+        let avoids_demoted = last.is_some_and(|(_, last)| last.was_cut_short());
+        let is_sound = |drone: &DroneRecord| {
+            let condition = &drone.standing().condition;
+            let heartbeat = is_eligible(drone, self.now_ms, &demand, self.own_term);
+            heartbeat.is_some_and(|heartbeat| self.now_ms <= heartbeat.at_ms + 2 * demand.heartbeat_ms())
+                && condition.problem.is_none()
+                && !condition.limits_memory
+                && (!avoids_demoted || drone.standing().demotions.is_empty())
+        };
+        drones(self.rows).into_iter().filter(|(_, drone)| is_sound(drone)).map(|(id, _)| id).collect()
+    }
+
+    /// The key goes back to the drone `failed`. `could_choose` tells which others were on offer.
+    pub(super) fn goes_back(&self, failed: i32, could_choose: impl Fn(i32) -> bool) -> Check {
+        let Some(sound) = self.sound_drones().into_iter().find(|id| *id != failed && could_choose(*id))
+        else {
+            return Ok(());
+        };
+        Err(format!(
+            "{} has just failed on drone {failed} and goes there again, not to drone {sound}",
+            self.key.name
+        ))
+    }
+}
+
+fn drones(rows: &MemState) -> Vec<(i32, DroneRecord)> {
+    View(rows).drones(0, DRONES_MAX).expect("the state can be read")
+}
+
+/// The backends that have not terminated.
+pub(super) fn live_backends(rows: &MemState) -> impl Iterator<Item = BackendRecord> {
+    rows.rows()
+        .filter(|((table, _), _)| *table == Table::Backends)
+        .map(|(_, value)| decode::<BackendRecord>(value).expect("the state can be read"))
+        .filter(|backend| backend.state().status() != BackendStatus::Terminated)
+}
+
+/// An entry has scheduled this backend.
+pub(super) fn scheduled(committed: &Committed<'_>, backend: &BackendRecord) -> Check {
+    let (view, drone_id) = (View(committed.rows), backend.drone.id);
+    let Some(start) = &backend.start else { return Ok(()) };
+    if let Some(drone) = view.drone(drone_id).expect("the state can be read")
+        && let standing = drone.standing()
+        && standing.condition.limits_memory
+        && start.memory_bytes > 0
+        && standing.condition.memory_bytes.is_some_and(|limit| standing.declared_bytes > limit)
+    {
+        return Err(format!("{} exceeds the memory of drone {drone_id}: {standing:?}", backend.key.name));
+    }
+    let previous = start.previous.as_ref().and_then(|id| view.backend(id).expect("the state can be read"));
+    if previous.is_none_or(|previous| previous.was_ready() || previous.drone.id != drone_id) {
+        return Ok(());
+    }
+    let candidates = match committed.proposal.map(|proposal| &proposal.command) {
+        Some(Command::Start(start)) => Some(&start.candidates),
+        Some(Command::Acquire(acquire)) => acquire.spawn.as_ref().map(|spawn| &spawn.candidates),
+        _ => None,
+    };
+    let choice = Choice {
+        rows: committed.rows,
+        key: &backend.key,
+        own_ttl_ms: backend.ttl_ms,
+        now_ms: committed.cluster_time_ms,
+        own_term: Some(committed.entry.log_id.leader_id.term),
+    };
+    choice.goes_back(drone_id, |id| candidates.is_some_and(|candidates| candidates.contains(&id)))
+}
+
+pub(super) fn memory_adds_up(rows: &MemState) -> Check {
+    let mut sums = BTreeMap::<i32, u64>::new();
+    for backend in live_backends(rows) {
+        *sums.entry(backend.drone.id).or_default() += backend.start.map_or(0, |start| start.memory_bytes);
+    }
+    for (id, drone) in drones(rows) {
+        let (declared, sum) = (drone.standing().declared_bytes, sums.get(&id).copied().unwrap_or(0));
+        if declared != sum {
+            return Err(format!(
+                "drone {id} has {declared} declared bytes, and its live backends have {sum}"
+            ));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,79 @@
+//! What operators do to the machines of process drones: move their data, clone them and replace them.
+
+use super::faults::{EXIT_WITHIN, take};
+use super::schedule::{Fault, Planned};
+use super::site::{ENGINE_DRONE, Node, Site, install_backend};
+use crate::checker::history::boot_us;
+use crate::hosts::Host;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::process::Command;
+use std::time::Duration;
+use tokio::time::sleep;
+
+impl Site {
+    /// Makes one of these faults, and waits until the drone can be scheduled to again.
+    pub(super) async fn change_machine(
+        &self,
+        planned: Planned,
+        lasts: Duration,
+        target: &mut String,
+    ) -> Result<u64, String> {
+        let drones: Vec<&Node> = self.drones[..ENGINE_DRONE].iter().collect();
+        let (node, mut host) = take(&drones, planned.choice).await;
+        target.clone_from(&node.name);
+        let label = format!("{}-at-{}", node.name, planned.at_ms);
+        let mut clone = None;
+        if planned.fault == Fault::ReplacedMachine {
+            host.process.kill9();
+            self.kill_guards_of(node);
+            host.set_data_dir(&self.dir.join(&label));
+        } else {
+            if planned.fault == Fault::ClonedDrone {
+                clone = Some(self.start_clone(node, &label));
+                sleep(lasts).await;
+            }
+            host.process.signal(Signal::SIGHUP);
+            host.process.wait(EXIT_WITHIN).await;
+        }
+        if planned.fault == Fault::CopiedDataDir {
+            let copy = self.dir.join(&label);
+            // It fails for the files that guards delete meanwhile, and an operator's copy would lack those too.
+            let copied = Command::new("cp").arg("-a").arg(&host.data_dir).arg(&copy).output();
+            copied.map_err(|error| format!("cp: {error}"))?;
+            host.set_data_dir(&copy);
+        }
+        sleep(lasts).await;
+        host.process.start();
+        if let Some(mut clone) = clone {
+            sleep(lasts).await;
+            clone.process.signal(Signal::SIGTERM);
+            clone.process.wait(EXIT_WITHIN).await;
+        }
+        drop(host);
+        let healed_us = boot_us();
+        self.wait_drone(node).await?;
+        Ok(healed_us)
+    }
+
+    /// Starts a drone with this one's name and an empty data directory, on the first host of clients.
+    fn start_clone(&self, node: &Node, label: &str) -> Host {
+        let urls: Vec<String> = self.controllers.iter().map(|node| node.url.clone()).collect();
+        let mut clone =
+            Host::drone(&self.net, self.controllers.len() + self.drones.len(), label, &urls, &self.dir);
+        clone.process.set_flag("--name", &node.name);
+        install_backend(&mut clone);
+        clone.process.start();
+        clone
+    }
+
+    /// The backends die with their guards.
+    fn kill_guards_of(&self, node: &Node) {
+        let data_dirs = self.dir.join(&node.name).display().to_string();
+        for (guard, dir) in self.guards() {
+            if dir.display().to_string().starts_with(&data_dirs) {
+                let _ = kill(Pid::from_raw(guard), Signal::SIGKILL);
+            }
+        }
+    }
+}

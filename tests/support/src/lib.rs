@@ -1,0 +1,11 @@
+//! What the tests of several crates need from the machine they run on.
+//!
+//! This crate is unpublished test code, and its items may change.
+
+#![allow(clippy::expect_used, reason = "a test may panic")]
+
+mod public_program;
+mod skip;
+
+pub use public_program::public_program;
+pub use skip::{lacks_root, skip};

@@ -1,0 +1,5 @@
+//! Key URLs when drones are broken or full, on a real controller, drones and a proxy.
+
+mod broken_drone;
+mod refusals;
+mod site;

@@ -1,0 +1,117 @@
+//! `holdfast templates deploy` and `rollback`, and `holdfast keys restart`.
+
+use super::admin::{Admin, TEMPLATE};
+use crate::backup::said;
+use futures::future::join_all;
+use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, TestBackend, binary, command};
+use reqwest::Method;
+use serde_json::json;
+use tokio::time::timeout;
+
+/// The kept keys `k000` and `k001`, and the key `visitor`, run the version `old`.
+struct Site {
+    admin: Admin,
+    cluster: Cluster,
+    urls: Vec<KeyUrl>,
+}
+
+impl Site {
+    async fn start() -> Self {
+        let mut cluster = Cluster::builder().controllers(1).drones(2).start().await;
+        let admin = Admin::with_two_proxies(&mut cluster).await;
+        admin.put(&cluster.backend().env("VERSION", "old"), json!({})).await;
+        admin.keep(2).await;
+        let urls = join_all(["k000", "k001", "visitor"].map(|key| admin.key_url(key))).await;
+        Self { admin, cluster, urls }
+    }
+
+    fn version(&self, name: &str) -> TestBackend {
+        self.cluster.backend().env("VERSION", name)
+    }
+
+    /// Runs a command that must exit with `code`, and returns what it said.
+    async fn holdfast(&self, args: &[&str], code: i32) -> String {
+        let mut cli = tokio::process::Command::from(command(&binary("holdfast"), None));
+        cli.args(["--controller", &self.cluster.url(0)]).args(args).kill_on_drop(true);
+        let output = timeout(3 * LONG, cli.output()).await.expect("the command ends").unwrap();
+        assert_eq!(output.status.code(), Some(code), "{args:?}: {}", said(&output));
+        said(&output)
+    }
+
+    async fn deploy(&self, backend: &TestBackend, code: i32) -> String {
+        let file = self.cluster.dir().join("template.json");
+        let config = json!({"executable": backend.spawn_config("").executable, "key_domain": KEY_DOMAIN});
+        std::fs::write(&file, config.to_string()).unwrap();
+        self.holdfast(&["templates", "deploy", TEMPLATE, file.to_str().unwrap()], code).await
+    }
+
+    /// Checks that all keys run this version, and returns their fencing tokens.
+    async fn tokens(&self, version: &str) -> Vec<u64> {
+        let responders = join_all(self.urls.iter().map(|url| self.admin.open(url, Method::GET, "/"))).await;
+        assert!(responders.iter().all(|responder| responder.version == version), "{responders:?}");
+        responders.iter().map(|responder| responder.token).collect()
+    }
+}
+
+#[tokio::test]
+async fn a_bad_version_reaches_one_key_and_its_output_is_shown() {
+    let site = Site::start().await;
+    let before = site.tokens("old").await;
+    let bad = site.version("bad").env("OUTPUT", "no such table").start_delay_ms(600_000).exit_after_ms(0);
+    let said = site.deploy(&bad, 1).await;
+    assert!(said.contains("| no such table") && said.contains("k000 is back on version"), "{said}");
+    assert_eq!(site.tokens("old").await[1..], before[1..]);
+    assert!(site.holdfast(&["templates", "history", TEMPLATE], 0).await.contains("failed"));
+
+    for (at, key) in [(1, "k001"), (2, "visitor")] {
+        site.holdfast(&["keys", "restart", key], 0).await;
+        assert!(site.cluster.key(key).await.unwrap().token > before[at]);
+    }
+    site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test]
+async fn a_good_version_reaches_all_running_keys_once_and_can_be_rolled_back() {
+    let site = Site::start().await;
+    site.tokens("old").await;
+    site.deploy(&site.version("new"), 0).await;
+    let deployed = site.tokens("new").await;
+    site.deploy(&site.version("new"), 0).await;
+    assert_eq!(site.tokens("new").await, deployed);
+    let diff = site.holdfast(&["templates", "diff", TEMPLATE], 0).await;
+    assert!(diff.contains("+ executable.env.VERSION: \"new\""), "{diff}");
+    site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
+    site.tokens("old").await;
+
+    // The state after an interrupted run: the version is current, and one key has it.
+    site.admin.put(&site.version("next"), json!({})).await;
+    site.holdfast(&["keys", "restart", "k000"], 0).await;
+    assert!(site.deploy(&site.version("next"), 0).await.contains("2 backends restarted"));
+    site.tokens("next").await;
+    site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test]
+async fn a_rollback_does_not_return_to_the_version_that_the_last_one_left() {
+    let site = Site::start().await;
+    site.tokens("old").await;
+    site.admin.put(&site.version("bad"), json!({})).await;
+    site.holdfast(&["templates", "rollback", TEMPLATE], 0).await;
+    assert!(site.holdfast(&["templates", "rollback", TEMPLATE], 1).await.contains("no released version"));
+    site.tokens("old").await;
+}
+
+#[tokio::test]
+async fn a_version_that_passes_its_trial_and_soon_fails_on_the_other_keys_is_rolled_back() {
+    let site = Site::start().await;
+    site.tokens("old").await;
+    let mut executable = site.version("new").spawn_config("").executable;
+    let script = r#"[ "$SESSION_BACKEND_KEY" = k000 ] && exec "$@"; "$@" & sleep 3; exit 1"#;
+    let program = executable["command"].as_array().unwrap().clone();
+    executable["command"] =
+        [json!(["sh", "-c", script, "sh"]).as_array().unwrap().clone(), program].concat().into();
+    let file = site.cluster.dir().join("template.json");
+    std::fs::write(&file, json!({"executable": executable, "key_domain": KEY_DOMAIN}).to_string()).unwrap();
+    let said = site.holdfast(&["templates", "deploy", TEMPLATE, file.to_str().unwrap()], 1).await;
+    assert!(said.contains("It is rolled back"), "{said}");
+}
