@@ -9,6 +9,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: There is no leader, so no key can be acquired or renewed.
+      - alert: HoldfastNotHealthy
+        expr: max by (kind) (holdfast_health_problem) == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: The cluster has a problem of the kind {{ $labels.kind }}.
       - alert: HoldfastControllerDown
         expr: up{job="holdfast-controller"} == 0
         for: 1m
