@@ -198,6 +198,7 @@ class BackendDetails {
 
   async followOutput() {
     const path = `${backendPath(this.id, "logs")}?tail=${OUTPUT_LINES}&follow=true`;
+    const wasEnded = this.backend === null || this.lastState === "terminated";
     try {
       let text = "";
       for await (const more of follow(path, { signal: this.closed.signal })) {
@@ -209,6 +210,8 @@ class BackendDetails {
       return this.backend?.status === "terminated";
     } catch (error) {
       if (error instanceof Refused) setText(this.outputNote, error.message);
+      // A backend has no output until it has started.
+      if (error instanceof Refused && error.status === 404 && !wasEnded) return false;
       throw error;
     }
   }
