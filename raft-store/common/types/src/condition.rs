@@ -25,4 +25,27 @@ pub struct DroneCondition {
     #[serde(skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<String>)]
     pub ip: Option<IpAddr>,
+    /// Set if it has a `--files-store`. Only then does it get keys with files.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub files: Option<Box<FilesCondition>>,
+}
+
+impl DroneCondition {
+    /// The URL of its store for files.
+    pub fn files_store(&self) -> Option<&str> {
+        self.files.as_ref().map(|files| files.store.as_str())
+    }
+}
+
+/// What a drone knows of its store for files.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode, ToSchema)]
+pub struct FilesCondition {
+    /// The URL of the store.
+    pub store: String,
+    /// Why it cannot use the store. It still starts the keys whose files it has.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// How many unsaved copies it has set aside for the operator.
+    #[serde(default)]
+    pub set_aside: u32,
 }

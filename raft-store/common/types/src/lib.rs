@@ -14,6 +14,7 @@ mod build;
 mod condition;
 mod controller_url;
 mod field_error;
+pub mod files;
 pub mod guard;
 mod key;
 pub mod lease;
@@ -31,7 +32,7 @@ pub use backend::{
     BackendState, BackendStatus, BackendsDigest, ListedBackend, TerminationKind, TerminationReason,
 };
 pub use build::Build;
-pub use condition::DroneCondition;
+pub use condition::{DroneCondition, FilesCondition};
 pub use controller_url::{AccessToken, ControllerUrl};
 pub use field_error::FieldError;
 pub use key::KeyConfig;

@@ -1,0 +1,231 @@
+//! How a [`FilesRecord`] changes. Any change may arrive late or twice.
+
+use super::{
+    Collection, FilesRecord, Generation, Home, HomeState, Loss, OnLoss, Save, SaveId, SaveKind, Trouble,
+    TroubleKind,
+};
+use crate::backend::message;
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+/// How long an object outlives the last kept save that needs it, so that a download or export in progress can finish.
+const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
+
+/// Wherever a `head` or `parent` is given, it is the result of [`FilesRecord::head_by`].
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub enum FilesChange {
+    /// The drone's copy is ready for the backend with this token. If the copy `continues`, it is that of [`super::Fate::Home`];
+    /// otherwise it equals the head. Before a copy that does not continue takes the place of an open one, the drone must have shown
+    /// that it can write to the store.
+    Open { token: u64, head: Option<Save>, continues: bool },
+    /// All objects of a save are in the store. One of [`SaveKind::End`] closes the record.
+    Commit { parent: Option<SaveId>, save: Save },
+    /// Makes the drone the open home, under a new token and without a backend: it has unsaved files from an earlier epoch, or a good
+    /// copy of a damaged head.
+    Reopen { head: Option<Save> },
+    /// The home cannot close the record.
+    Trouble { generation: Generation, kind: TroubleKind, message: String },
+    /// An object of this save is missing or corrupt.
+    Damaged { head: SaveId },
+    /// A [`Collection`] is done. `again_in_ms` is when a save that the anchor keeps expires.
+    Collected { anchor: SaveId, again_in_ms: Option<u64> },
+    /// An operator's save, under the token of a lock, outdates every copy.
+    Replace { parent: Option<SaveId>, save: Save },
+}
+
+/// What became of a [`FilesChange`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub enum Verdict {
+    /// It is applied, now or earlier.
+    Done,
+    /// The record or the epoch is not what the change was made for. Decide again.
+    Changed,
+    /// Another drone may still bring newer files. Decide again after a pause.
+    Wait,
+    /// The token does not hold the key, or a later one has the record.
+    Fenced,
+    /// The home has files that must not be given up.
+    Unavailable,
+}
+
+/// The holder of the key, if it is the one who asks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Holding {
+    pub token: u64,
+    /// `None` for a lock.
+    pub on_loss: Option<OnLoss>,
+    pub ttl_ms: u64,
+}
+
+/// What the rest of the state says when a change is applied.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Circumstances {
+    pub now_ms: u64,
+    /// Of the log entry.
+    pub index: u64,
+    /// Of the store.
+    pub epoch: u64,
+    /// Every drone of the store has brought its unsaved files into this epoch, or is lost.
+    pub is_settled: bool,
+    /// The drone that asks, since now; `None` for an operator.
+    pub caller: Option<Home>,
+    /// Anyone holds the key.
+    pub is_held: bool,
+    pub holding: Option<Holding>,
+    pub home: HomeState,
+}
+
+impl FilesRecord {
+    /// Applies a change. The record may change with a verdict other than [`Verdict::Done`] too.
+    pub fn change(&mut self, change: &FilesChange, now: &Circumstances) -> Verdict {
+        let is_home = now.caller.as_ref().is_some_and(|caller| self.is_open_at(&caller.data_id));
+        match *change {
+            FilesChange::Open { token, head, continues } => self.open(token, head, continues, is_home, now),
+            FilesChange::Commit { save, .. } | FilesChange::Replace { save, .. }
+                if self.head == Some(save) =>
+            {
+                Verdict::Done
+            }
+            FilesChange::Commit { parent, save } => {
+                if !is_home || !self.is_current(now.epoch) || save.id.generation != self.generation {
+                    return Verdict::Fenced;
+                }
+                if parent != self.head_id() || Some(save.id) <= parent {
+                    return Verdict::Changed;
+                }
+                self.is_open = save.kind != SaveKind::End;
+                self.is_damaged &= save.kind == SaveKind::Resume;
+                self.set_head(save, now);
+                Verdict::Done
+            }
+            FilesChange::Replace { parent, save } => self.replace(parent, save, now),
+            FilesChange::Reopen { head } => {
+                let heals = self.is_damaged && !self.is_open && !now.is_held;
+                if now.caller.is_none()
+                    || (self.is_current(now.epoch) && !heals)
+                    || !self.follows(head.map(|it| it.id), now)
+                {
+                    return Verdict::Changed;
+                }
+                self.open_at(now.index, head, now);
+                Verdict::Done
+            }
+            FilesChange::Trouble { generation, kind, message: ref text } => {
+                if !is_home || generation != self.generation {
+                    return Verdict::Fenced;
+                }
+                let (since_ms, claim) =
+                    self.trouble.as_ref().map_or((now.now_ms, None), |it| (it.since_ms, it.claim));
+                self.trouble = Some(Trouble { kind, message: message(text), since_ms, claim });
+                Verdict::Done
+            }
+            FilesChange::Damaged { head } => {
+                self.is_damaged |= self.head_id() == Some(head);
+                Verdict::Done
+            }
+            FilesChange::Collected { anchor, again_in_ms } => {
+                if self.collection.is_some_and(|due| due.anchor == anchor) {
+                    let is_idle = self.head_id() == Some(anchor);
+                    let in_ms = if is_idle { again_in_ms } else { Some(0) };
+                    self.collection = in_ms.zip(self.head_id()).filter(|_| self.is_current(now.epoch)).map(
+                        |(in_ms, anchor)| Collection {
+                            at_ms: now.now_ms.saturating_add(in_ms.max(COLLECTION_DELAY_MS)),
+                            anchor,
+                        },
+                    );
+                }
+                Verdict::Done
+            }
+        }
+    }
+
+    fn open(
+        &mut self,
+        token: u64,
+        head: Option<Save>,
+        continues: bool,
+        is_home: bool,
+        now: &Circumstances,
+    ) -> Verdict {
+        let generation = Generation { epoch: now.epoch, token };
+        let Some(Holding { on_loss: Some(on_loss), ttl_ms, .. }) = now.holding.filter(|it| it.token == token)
+        else {
+            return Verdict::Fenced;
+        };
+        if self.generation >= generation {
+            return if self.generation == generation && is_home { Verdict::Done } else { Verdict::Fenced };
+        }
+        let is_current = self.is_current(now.epoch);
+        if !self.follows(head.map(|it| it.id), now) || (continues && is_current && !is_home) {
+            return Verdict::Changed;
+        }
+        if !is_current && !continues && !now.is_settled {
+            return Verdict::Wait;
+        }
+        if self.is_open && !continues && !head.is_some_and(|head| head.outdates(self.generation)) {
+            if !self.may_resume(on_loss, now.home) {
+                let may_be_claimed = self.may_be_claimed(on_loss);
+                let Some(trouble) = self.trouble.as_mut().filter(|_| may_be_claimed) else {
+                    return Verdict::Unavailable;
+                };
+                let (_, since_ms) =
+                    trouble.claim.filter(|(by, _)| *by == token).unwrap_or((token, now.now_ms));
+                trouble.claim = Some((token, since_ms));
+                if now.now_ms < since_ms.saturating_add(ttl_ms) {
+                    return Verdict::Wait;
+                }
+            }
+            let drone = self.home.take().unwrap_or_default().drone;
+            self.loss = Some(Loss { at_ms: now.now_ms, drone, resumed_from: head });
+            (self.abandoned, self.needs_marker) = (self.generation, true);
+        }
+        // A home that starts the key and still cannot save it stays in trouble.
+        self.trouble.take_if(|trouble| !continues || trouble.kind == TroubleKind::Missing);
+        self.open_at(token, head, now);
+        Verdict::Done
+    }
+
+    fn replace(&mut self, parent: Option<SaveId>, save: Save, now: &Circumstances) -> Verdict {
+        let lock = now.holding.filter(|holding| holding.on_loss.is_none());
+        let generation = lock.map(|lock| Generation { epoch: now.epoch, token: lock.token });
+        if generation != Some(save.id.generation) || self.generation >= save.id.generation {
+            return Verdict::Fenced;
+        }
+        if !self.follows(parent, now) {
+            return Verdict::Changed;
+        }
+        if self.is_open {
+            self.abandoned = self.generation;
+        }
+        self.enter(save.id.generation);
+        (self.is_open, self.is_damaged, self.home) = (false, false, None);
+        self.set_head(save, now);
+        Verdict::Done
+    }
+
+    /// Whether a writer that builds on this save loses nothing that the record knows of.
+    fn follows(&self, head: Option<SaveId>, now: &Circumstances) -> bool {
+        if self.is_current(now.epoch) { head == self.head_id() } else { head >= self.head_id() }
+    }
+
+    fn enter(&mut self, generation: Generation) {
+        if !self.is_current(generation.epoch) {
+            // What became of the generations since the backup is not known.
+            self.abandoned = Generation { epoch: generation.epoch, token: 0 };
+            self.collection = None;
+        }
+        self.generation = generation;
+    }
+
+    fn open_at(&mut self, token: u64, head: Option<Save>, now: &Circumstances) {
+        self.enter(Generation { epoch: now.epoch, token });
+        (self.head, self.home, self.is_open) = (head, now.caller.clone(), true);
+    }
+
+    fn set_head(&mut self, save: Save, now: &Circumstances) {
+        (self.head, self.needs_marker, self.trouble) = (Some(save), false, None);
+        let at_ms = now.now_ms.saturating_add(COLLECTION_DELAY_MS);
+        self.collection.take_if(|due| due.at_ms > at_ms);
+        self.collection.get_or_insert(Collection { at_ms, anchor: save.id });
+    }
+}

@@ -1,0 +1,71 @@
+//! What a drone knows of its copy of a key's files, and what the copy is good for.
+
+use super::{FilesRecord, Generation, Save, SaveId, TroubleKind};
+use serde::{Deserialize, Serialize};
+
+/// It is stored beside the copy, and is renamed and deleted with it.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct Note {
+    /// The data directory and the boot in which it was written.
+    pub data_id: String,
+    pub boot_id: String,
+    /// The save that the copy equals, or has gone on from; `None` if it began empty.
+    pub base: Option<SaveId>,
+    /// The copy may be ahead of its base, by writes of this generation or earlier ones. It is set after the log has opened the record,
+    /// and is durable before a program starts. So a copy never claims a generation that it did not get.
+    pub opened: Option<Generation>,
+    /// The file system was synced after the copy became equal to its base. Until then a power loss may leave less.
+    pub is_synced: bool,
+}
+
+/// The drone that judges a note.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Here<'a> {
+    pub data_id: &'a str,
+    pub boot_id: &'a str,
+}
+
+/// What a copy is good for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum Fate {
+    /// It is the key's files, and may be ahead of the head. A start continues on it; without one it must be saved.
+    Home,
+    /// It equals the head.
+    Equal,
+    /// It has nothing that was not saved, and may be deleted.
+    Outdated,
+    /// It cannot be used, and may have what no save has. It is set aside for the operator.
+    Unsaved,
+}
+
+impl Note {
+    /// `head` is the result of [`FilesRecord::head_by`], and `epoch` that of the store.
+    pub fn fate(&self, record: &FilesRecord, head: Option<Save>, epoch: u64, here: Here<'_>) -> Fate {
+        let is_current = record.is_current(epoch);
+        let is_home = is_current && record.is_open_at(here.data_id);
+        let has_base = head.map(|head| head.id) == self.base;
+        // After a reboot the copy may lack what a capture has read from the page cache.
+        let is_whole = |is_durable: bool| {
+            self.data_id == here.data_id && (self.boot_id == here.boot_id || (self.is_synced && is_durable))
+        };
+        let Some(opened) = self.opened else {
+            return match has_base && is_whole(true) {
+                // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
+                true if is_home && !record.has_trouble(TroubleKind::Missing) => Fate::Home,
+                true => Fate::Equal,
+                false => Fate::Outdated,
+            };
+        };
+        let written = head.map(|head| head.id.generation);
+        let is_usable = written <= Some(opened) && is_whole(has_base || written < Some(opened));
+        let is_closed = head.is_some_and(|head| head.closes(opened));
+        let was_closed = is_current && written > Some(opened) && opened > record.abandoned;
+        match () {
+            () if is_usable && is_home => Fate::Home,
+            () if is_usable && is_closed => Fate::Equal,
+            () if is_usable && !is_current => Fate::Home,
+            () if is_closed || was_closed => Fate::Outdated,
+            () => Fate::Unsaved,
+        }
+    }
+}

@@ -1,0 +1,190 @@
+//! What the log knows of a key's files, and where the key may start.
+
+use super::{Generation, Save, SaveId, SaveKind};
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+/// What happens when the machine with a key's unsaved files is lost.
+#[derive(
+    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode, ToSchema,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum OnLoss {
+    /// The key goes on from its last save.
+    #[default]
+    Resume,
+    /// The key waits until the machine returns or is declared lost, or until a save is restored.
+    Wait,
+}
+
+impl OnLoss {
+    /// The setting in a stored executable; `None` unless it has `files`. Every replica must read it alike, so nothing else is
+    /// looked at.
+    pub fn of_executable(json: &str) -> Option<Self> {
+        let executable: Value = json.contains("\"files\"").then(|| serde_json::from_str(json).ok())??;
+        let files = executable.get("run_options")?.get("files")?.as_object()?;
+        Some(if files.get("on_loss").is_some_and(|it| it == "wait") { Self::Wait } else { Self::Resume })
+    }
+}
+
+/// It outlives backends. The default stands for a key without a record.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub struct FilesRecord {
+    /// The URL of its store.
+    pub store: String,
+    /// Of the last writer. See [`Self::is_current`].
+    pub generation: Generation,
+    /// The last committed save.
+    pub head: Option<Save>,
+    /// Where the files were written last.
+    pub home: Option<Home>,
+    /// The home may be ahead of the head.
+    pub is_open: bool,
+    /// Generations up to this one may have been given up before they were saved. All later ones but the open one were saved.
+    pub abandoned: Generation,
+    /// A home was given up, and its late save could be the largest in the store. No program starts before another is committed.
+    pub needs_marker: bool,
+    /// An object of the head is missing or corrupt. The next save reuses nothing.
+    pub is_damaged: bool,
+    /// Why the home has not closed the record.
+    pub trouble: Option<Trouble>,
+    /// The last time that the key went on without its home.
+    pub loss: Option<Loss>,
+    /// The next deletion of objects that no kept save needs.
+    pub collection: Option<Collection>,
+}
+
+/// A drone's data directory.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub struct Home {
+    pub cluster: String,
+    pub drone: String,
+    pub data_id: String,
+    /// When it opened the record, in cluster time.
+    pub since_ms: u64,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub struct Trouble {
+    pub kind: TroubleKind,
+    /// For people.
+    pub message: String,
+    pub since_ms: u64,
+    /// The token of a start elsewhere that can read and write the store, and since when it has been waiting.
+    pub claim: Option<(u64, u64)>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub enum TroubleKind {
+    /// A save has failed, or makes no progress.
+    Failing,
+    /// The directory exceeds a limit. The key stays at home.
+    TooLarge,
+    /// The home has no usable copy.
+    Missing,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub struct Loss {
+    pub at_ms: u64,
+    /// The name of the drone that was lost.
+    pub drone: String,
+    /// What the key went on from; `None` if nothing was ever saved.
+    pub resumed_from: Option<Save>,
+}
+
+/// From `at_ms` on, objects older than `anchor` may go unless it, or a save that it keeps, needs them. The anchor was the head at
+/// least an hour earlier, and no save that is older than the head can be committed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
+pub struct Collection {
+    pub at_ms: u64,
+    pub anchor: SaveId,
+}
+
+/// What the log knows of the drone that is a record's home.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum HomeState {
+    /// It was heard within the key's ttl.
+    Present,
+    /// It was not, or its name belongs to another data directory now.
+    Gone,
+    /// An operator has declared it lost.
+    Declared,
+}
+
+/// Where a free key may start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Whereabouts {
+    /// On any drone of its store, preferably at home.
+    Anywhere,
+    OnlyAtHome,
+    /// Nowhere, until its home has closed the record, can start it, or is lost.
+    Unavailable,
+}
+
+impl FilesRecord {
+    /// Whether it was written in this epoch of its store. Otherwise the store or a drone may have newer files: it may come from an old
+    /// backup.
+    pub fn is_current(&self, epoch: u64) -> bool {
+        self.generation.epoch == epoch
+    }
+
+    pub fn head_id(&self) -> Option<SaveId> {
+        self.head.map(|head| head.id)
+    }
+
+    /// Whether that data directory may have what the head lacks.
+    pub fn is_open_at(&self, data_id: &str) -> bool {
+        self.is_open && self.home.as_ref().is_some_and(|home| home.data_id == data_id)
+    }
+
+    /// Whether the files were deleted, and no backend has had them since.
+    pub fn is_deleted(&self) -> bool {
+        !self.is_open && self.head.is_some_and(|head| head.kind == SaveKind::Delete)
+    }
+
+    pub fn has_trouble(&self, kind: TroubleKind) -> bool {
+        self.trouble.as_ref().is_some_and(|trouble| trouble.kind == kind)
+    }
+
+    /// The save to start from. `largest` is the store's, which is needed only if the record is not current. A store that lacks the
+    /// record's head must not turn the files back.
+    pub fn head_by(&self, epoch: u64, largest: Option<Save>) -> Option<Save> {
+        let newer = largest.filter(|save| !self.is_current(epoch) && Some(save.id) > self.head_id());
+        newer.or(self.head)
+    }
+
+    /// Whether the open home may be given up at once.
+    pub(super) fn may_resume(&self, on_loss: OnLoss, home: HomeState) -> bool {
+        let is_lost = home == HomeState::Gone || self.has_trouble(TroubleKind::Missing);
+        home == HomeState::Declared || (is_lost && on_loss == OnLoss::Resume)
+    }
+
+    /// Whether a home that lives may be given up, once another drone has waited for it for the key's ttl.
+    pub(super) fn may_be_claimed(&self, on_loss: OnLoss) -> bool {
+        on_loss == OnLoss::Resume && self.has_trouble(TroubleKind::Failing)
+    }
+
+    /// `can_start`: the home takes the key. `has_failed`: the key's last start has failed there.
+    pub fn whereabouts(
+        &self,
+        on_loss: OnLoss,
+        home: HomeState,
+        can_start: bool,
+        has_failed: bool,
+    ) -> Whereabouts {
+        if !self.is_open || self.may_resume(on_loss, home) {
+            return Whereabouts::Anywhere;
+        }
+        let can_start = can_start && home == HomeState::Present && !self.has_trouble(TroubleKind::Missing);
+        match (can_start, has_failed) {
+            (true, false) => Whereabouts::OnlyAtHome,
+            _ if self.may_be_claimed(on_loss) => Whereabouts::Anywhere,
+            // Without trouble the record is about to be closed, and then the key can try another drone.
+            (true, true) if self.trouble.is_some() => Whereabouts::OnlyAtHome,
+            _ => Whereabouts::Unavailable,
+        }
+    }
+}
