@@ -3,12 +3,15 @@
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
 mod extensible;
+mod files;
 mod released;
 
+pub use files::{FilesAction, FilesCommand};
+
 use crate::codec::{
-    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PLACEMENT,
-    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body,
-    write_version,
+    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
+    FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format,
+    decode, newer, read_body, write_version,
 };
 use crate::records::{ConnectedProxy, Template};
 use crate::state_error::StateError;
@@ -268,6 +271,8 @@ pub enum Command {
     WallClock {
         wall_ms: u64,
     },
+    /// Changes the record of a key's files, or of their store.
+    Files(Box<FilesCommand>),
 }
 
 impl Command {
@@ -314,6 +319,7 @@ impl Command {
             | Self::RevokeKeyTokens { .. }
             | Self::CreateAccessToken { templates: Some(_), .. } => FORMAT_LEVEL_TEMPLATES,
             Self::TryTemplate { .. } | Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
+            Self::Files(_) => FORMAT_LEVEL_FILES,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         }
@@ -329,6 +335,10 @@ impl Command {
         match self {
             Self::Acquire(acquire) => Some(&acquire.key),
             Self::Start(start) => Some(&start.key),
+            Self::Files(files) => match &files.action {
+                FilesAction::Reserve { key } => Some(key),
+                _ => None,
+            },
             _ => self.lock().map(|lock| &lock.key),
         }
     }

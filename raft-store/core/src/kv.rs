@@ -36,6 +36,10 @@
 //! | `key_revocation_ends` | `{forget_at_ms: u64 BE}{key in key_revocations}` | empty |
 //! | `template_versions` | `{name}\0{version: u64 BE}` | `TemplateVersion` |
 //! | `trials` | `{name of the template}` | `Trial` |
+//! | `files` | `{namespace}\0{name}` | `FilesRecord` |
+//! | `files_homes` | `{data id}\0{namespace}\0{name}` | empty; one for each record with a home that is open or damaged |
+//! | `files_collections` | `{store}\0{at_ms: u64 BE}{namespace}\0{name}` | empty; one for each record with a `collection` |
+//! | `files_stores` | `{store}` | `FilesStoreRecord` |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -86,11 +90,15 @@ pub enum Table {
     KeyRevocationEnds = 30,
     TemplateVersions = 31,
     Trials = 32,
+    Files = 33,
+    FilesHomes = 34,
+    FilesCollections = 35,
+    FilesStores = 36,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 33] = [
+    pub const ALL: [Table; 37] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -124,6 +132,10 @@ impl Table {
         Table::KeyRevocationEnds,
         Table::TemplateVersions,
         Table::Trials,
+        Table::Files,
+        Table::FilesHomes,
+        Table::FilesCollections,
+        Table::FilesStores,
     ];
 
     /// Name of the column family.
@@ -162,6 +174,10 @@ impl Table {
             Table::KeyRevocationEnds => "key_revocation_ends",
             Table::TemplateVersions => "template_versions",
             Table::Trials => "trials",
+            Table::Files => "files",
+            Table::FilesHomes => "files_homes",
+            Table::FilesCollections => "files_collections",
+            Table::FilesStores => "files_stores",
         }
     }
 }
@@ -508,6 +524,11 @@ pub mod keys {
     /// A row of `template_versions`.
     pub fn template_version(template: &str, version: u64) -> Vec<u8> {
         [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
+    }
+
+    /// An entry of `files_collections`. `key` is a [`pair`].
+    pub fn collection(store: &str, at_ms: u64, key: &[u8]) -> Vec<u8> {
+        [store.as_bytes(), &[0], &at_ms.to_be_bytes(), key].concat()
     }
 
     /// An entry of `due_starts`. `key` is a [`pair`].

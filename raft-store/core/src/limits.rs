@@ -164,3 +164,10 @@ pub const CHECKSUMS_KEPT: usize = CHECKSUM_LEVELS as usize * CHECKSUMS_PER_LEVEL
 pub const CHECKSUM_SPLIT_VALUES_MAX: usize = 32;
 /// Most runs of successive member ids that were ever used. Past it a leader takes only an id next to a used one.
 pub const MEMBER_ID_RANGES_MAX: usize = 1000;
+
+/// Most stores for files that a cluster has ever owned.
+pub const FILES_STORES_MAX: usize = 64;
+/// Most keys with files in one store, deleted ones included.
+pub const FILES_KEYS_MAX: u64 = 10_000_000;
+/// Most drones that are waited for after a store was taken over.
+pub const FILES_AWAITED_MAX: usize = 10_000;

@@ -1,6 +1,7 @@
 //! What applying an entry answers, and whom it wakes.
 
 use bincode::{Decode, Encode};
+use holdfast_types::files::{FilesRecord, Verdict};
 use holdfast_types::{BackendState, KeyConfig, LeaseConfig, TerminationKind};
 
 /// The answer to one command. Idempotency records keep it, so its bytes are a format too.
@@ -55,6 +56,8 @@ pub enum Outcome {
         version: u64,
         kept_keys: u64,
     },
+    /// What became of a change of a key's files, and their record after it.
+    Files(Verdict, Box<FilesRecord>),
 }
 
 impl Outcome {
@@ -207,6 +210,12 @@ pub enum Refusal {
     NoSuchVersion(u64),
     #[error("the template was changed meanwhile, and is at version {0}")]
     VersionChanged(u64),
+    #[error("the key's files are unavailable: {cause}")]
+    FilesUnavailable {
+        cause: String,
+        /// It is expected to end by itself within the key's ttl, or the time of a save.
+        is_brief: bool,
+    },
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

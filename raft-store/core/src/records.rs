@@ -3,6 +3,7 @@
 //! The order of variants and fields is the format of the records: [`crate::codec`] says how to change it. Times (`…_at_ms`)
 //! are cluster time.
 
+mod files;
 mod key;
 mod key_event;
 mod lease_page;
@@ -10,6 +11,7 @@ mod placement;
 mod template;
 mod version;
 
+pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};

@@ -451,6 +451,10 @@ impl<'a> Carry<'a> {
             | Table::SuppliedEnds
             | Table::NamespaceBackends
             | Table::TemplateVersions
+            | Table::Files
+            | Table::FilesHomes
+            | Table::FilesCollections
+            | Table::FilesStores
             | Table::DroneNames
             | Table::LostDrones => kept.push((table, key, value)),
             Table::AccessTokens => {

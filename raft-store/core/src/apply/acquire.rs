@@ -11,7 +11,7 @@ use crate::records::{
     ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, Claim,
     KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget, Workload,
 };
-use crate::view::{Demand, holder_of, was_failing};
+use crate::view::{Demand, Wanted, holder_of, was_failing};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{BackendState, KeyConfig};
 
@@ -63,7 +63,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 Some(from) => Workload::Template(from.name.clone()),
                 None => Workload::Program(spawn.program.clone()),
             };
-            Some(self.view().need(key, workload, version, spawn.memory_bytes)?)
+            let mut need = self.view().need(key, workload, version, spawn.memory_bytes)?;
+            let Spawn { cluster, pool, labels, executable_json, .. } = spawn;
+            let wanted = Wanted { cluster, pool, labels, executable_json, demand: &demand };
+            if let Some(refusal) = self.view().need_files(key, &mut need, wanted, self.now_ms)? {
+                return refused(refusal);
+            }
+            Some(need)
         };
         let Some(drone) = self.choose_drone(spawn, &demand, need.as_ref())? else {
             return refused(Refusal::NoDrone);

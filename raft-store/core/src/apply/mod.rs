@@ -5,7 +5,7 @@
 //!                                           │             │
 //!                          recorded answer ◀┘             └▶ acquire · renew · release · reports · actions ·
 //!                                                            drones · lost drones · proxies · locks · time limits ·
-//!                                                            templates · key rules · sweep · checksums · format level
+//!                                                            templates · files · key rules · sweep · checksums · format level
 //! ```
 //!
 //! Every command checks first and writes after, so a refusal changes nothing but cluster time and checksum. An error
@@ -18,6 +18,7 @@ mod actions;
 mod checksum_split;
 mod claims;
 mod drones;
+mod files;
 mod form_cluster;
 mod idempotency;
 mod key_revocations;
@@ -188,6 +189,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
             Command::RevokeTokens { backend_id, user } => self.revoke_tokens(backend_id, user),
             Command::Sweep(sweep) => self.sweep(sweep),
+            Command::Files(files) => self.files(files),
             Command::Tick => Ok(Outcome::Done),
             Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
             Command::Batch(commands) => self.batch(commands),

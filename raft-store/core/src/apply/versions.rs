@@ -141,7 +141,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return self.close_trial(name, VersionState::Released);
         }
         if has_failed && start.is_evidence && drone.standing().condition.problem.is_none() {
-            let need = Need { namespace: backend.key.namespace.clone(), start: start.clone() };
+            let need = Need { namespace: backend.key.namespace.clone(), start: start.clone(), files: None };
             let is_suspect =
                 need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());
             trial.strikes += if is_suspect { 1 } else { STRIKES_PER_FAILURE };

@@ -3,6 +3,7 @@
 use super::KeyHolder;
 use crate::codec::OneVersion;
 use bincode::{Decode, Encode};
+use holdfast_types::files::Save;
 
 impl OneVersion for KeyEventRecord {}
 
@@ -30,4 +31,9 @@ pub enum KeyChange {
     Released,
     /// Its holder did not renew it in time.
     Expired,
+    /// Its holder goes on from the last save, if there is one, without what that drone had not saved.
+    FilesResumed {
+        drone: String,
+        from: Option<Save>,
+    },
 }

@@ -4,6 +4,7 @@ use super::{BackendRecord, DroneRecord};
 use crate::limits::{CRASH_MS, DEMOTIONS_MAX, PROBE_MS_MAX, PROBE_MS_MIN};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
+use holdfast_types::files::OnLoss;
 use holdfast_types::{BackendState, BackendStatus, DroneCondition, TerminationReason};
 use std::fmt;
 use std::net::IpAddr;
@@ -45,6 +46,8 @@ pub struct StartRecord {
     pub crashes: u32,
     /// It runs a version on trial, and its key was not failing before: its failure counts against that version.
     pub is_evidence: bool,
+    /// Set if it has `files`.
+    pub files: Option<OnLoss>,
 }
 
 /// What decides how much a drone is preferred.
@@ -130,6 +133,7 @@ impl DroneRecord {
                 limits_memory: false,
                 is_short_of_memory: false,
                 ip: None,
+                files: None,
             },
             declared_bytes: 0,
             demotions: Vec::new(),

@@ -3,6 +3,7 @@
 mod due_actions;
 mod eligible;
 mod expiry;
+mod files;
 mod key_events;
 mod namespaces;
 mod placement;
@@ -11,6 +12,7 @@ mod versions;
 
 pub use due_actions::DueAction;
 pub use eligible::{Demand, is_eligible};
+pub use files::{FilesNeed, Wanted};
 pub use namespaces::BackendRows;
 pub(crate) use namespaces::record_name;
 pub(crate) use placement::was_failing;

@@ -1,6 +1,6 @@
 //! Which of the eligible drones a start prefers. Proposers and `apply` use the same order.
 
-use super::{View, text};
+use super::{FilesNeed, View, text};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::FAILED_ON_MAX;
 use crate::records::{BackendRecord, DroneRecord, KeyRecord, StartRecord, Workload};
@@ -15,6 +15,8 @@ pub struct Need {
     pub namespace: String,
     /// What the backend's record will have.
     pub start: StartRecord,
+    /// Set by [`View::need_files`].
+    pub files: Option<FilesNeed>,
 }
 
 /// How little a drone suits a start. The lowest is best, and earlier fields weigh more.
@@ -22,18 +24,21 @@ pub struct Need {
 pub struct Rank {
     /// Its own checks have failed, or no other machine can reach its backends.
     is_unwell: bool,
+    /// It would have to download the key's files, and cannot use their store.
+    lacks_store: bool,
     /// 0 unless the key has just failed there. The later that was, the higher, so a key that fails everywhere takes turns.
     failed_here: usize,
     is_demoted: bool,
     was_cut_short_here: bool,
     is_short_of_memory: bool,
     is_overcommitted: bool,
+    is_away_from_files: bool,
 }
 
 impl Rank {
     /// Whether a failure on that drone says little about the program.
     pub(crate) fn is_suspect(self) -> bool {
-        self.is_unwell || self.is_demoted || self.is_short_of_memory
+        self.is_unwell || self.lacks_store || self.is_demoted || self.is_short_of_memory
     }
 }
 
@@ -56,6 +61,7 @@ impl Need {
             never_ready: 0,
             crashes: 0,
             is_evidence: false,
+            files: None,
         };
         if let Some((id, last)) = last {
             start.previous = Some(id);
@@ -73,12 +79,21 @@ impl Need {
                 }
             }
         }
-        Self { namespace: key.namespace.clone(), start }
+        Self { namespace: key.namespace.clone(), start, files: None }
     }
 
-    /// `None` if the drone's memory limit forbids the start.
+    /// `None` if the drone's memory limit or the key's files forbid the start.
     pub fn rank(&self, drone_id: i32, drone: &DroneRecord, now_ms: u64) -> Option<Rank> {
         let (standing, start) = (drone.standing(), &self.start);
+        let is_away = self.files.as_ref().is_some_and(|files| files.home != Some(drone_id));
+        if let Some(files) = &self.files {
+            let offered = standing.condition.files_store()?;
+            if files.store.as_ref().is_some_and(|store| store != offered)
+                || (files.is_only_at_home && is_away)
+            {
+                return None;
+            }
+        }
         let has_memory = standing.has_memory_for(start.memory_bytes, 0);
         // A key that has just failed, and a version on trial, need a drone that is known to work.
         let may_probe = start.failed_on.is_empty() && !start.is_evidence;
@@ -86,11 +101,13 @@ impl Need {
         (has_memory || !standing.condition.limits_memory).then(|| Rank {
             is_unwell: drone.offers_only_loopback()
                 || (standing.condition.problem.is_some() && start.never_ready < FAILURES_BEFORE_UNWELL),
+            lacks_store: is_away && standing.condition.files.as_ref().is_some_and(|it| it.problem.is_some()),
             failed_here: start.failed_on.iter().position(|id| *id == drone_id).map_or(0, |at| at + 1),
             is_demoted: demotion.is_some_and(|demotion| !may_probe || now_ms < demotion.probe_at_ms),
             was_cut_short_here: start.cut_short_on == Some(drone_id),
             is_short_of_memory: standing.condition.is_short_of_memory,
             is_overcommitted: !has_memory,
+            is_away_from_files: is_away,
         })
     }
 }

@@ -1,0 +1,200 @@
+//! The records of keys' files and of their stores. [`holdfast_types::files`] has the rules.
+
+use super::step::Step;
+use crate::command::{FilesAction, FilesCommand};
+use crate::kv::{ReadState, StateError, Table, keys};
+use crate::limits::{FILES_AWAITED_MAX, FILES_KEYS_MAX, FILES_STORES_MAX};
+use crate::outcome::{Outcome, Refusal, Wakeup};
+use crate::records::{FilesStoreRecord, KeyChange, KeyHolder};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{Circumstances, FilesChange, FilesRecord, Holding, Home, Verdict};
+
+/// What holds a key while an operator replaces its files.
+const RESERVED_BY: &str = "holdfast files";
+
+/// The entries of a record in `files_homes` and `files_collections`.
+fn index_entries(record: &FilesRecord, row: &[u8]) -> impl Iterator<Item = (Table, Vec<u8>)> {
+    let home = record.home.as_ref().filter(|_| record.is_open || record.is_damaged);
+    let home = home.map(|home| (Table::FilesHomes, [home.data_id.as_bytes(), &[0], row].concat()));
+    let due = record
+        .collection
+        .map(|due| (Table::FilesCollections, keys::collection(&record.store, due.at_ms, row)));
+    home.into_iter().chain(due)
+}
+
+impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    pub(super) fn files(
+        &mut self,
+        FilesCommand { store: url, epoch, action }: &FilesCommand,
+    ) -> Result<Outcome, StateError> {
+        let store = self.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
+        match (action, store) {
+            (FilesAction::Own { awaited }, None) => self.own_store(url, *epoch, awaited),
+            (FilesAction::Own { .. }, Some(_)) => Ok(Outcome::Updated(false)),
+            (FilesAction::Reserve { key }, _) => self.reserve(key),
+            (FilesAction::Listed { .. }, None) => Ok(Outcome::Updated(false)),
+            (FilesAction::Listed { data_id }, Some(mut store)) => {
+                store.awaited.retain(|awaited| awaited != data_id);
+                self.put_store(url, &store);
+                Ok(Outcome::Updated(true))
+            }
+            (FilesAction::Change { key, .. }, None) => {
+                Ok(Outcome::Files(Verdict::Changed, Box::new(self.view().files(key)?.unwrap_or_default())))
+            }
+            (FilesAction::Change { key, drone, change }, Some(store)) => {
+                self.change_files(url, store, key, drone.as_ref(), change)
+            }
+        }
+    }
+
+    fn put_store(&mut self, url: &str, store: &FilesStoreRecord) {
+        self.txn.put(Table::FilesStores, url.into(), self.encode(store));
+    }
+
+    fn own_store(&mut self, url: &str, epoch: u64, awaited: &[String]) -> Result<Outcome, StateError> {
+        let earlier = self.view().files_store(url)?;
+        if earlier.is_none() && self.view().files_stores()?.len() >= FILES_STORES_MAX {
+            return Ok(Outcome::Refused(Refusal::Full(format!(
+                "the number of stores for files ({FILES_STORES_MAX})"
+            ))));
+        }
+        let earlier = earlier.unwrap_or_default();
+        if epoch <= earlier.epoch {
+            return Ok(Outcome::Updated(false));
+        }
+        let cluster = self.cluster()?;
+        let store = FilesStoreRecord {
+            cluster_id: cluster.cluster_id.clone(),
+            epoch,
+            awaited: awaited.iter().take(FILES_AWAITED_MAX).cloned().collect(),
+            awaited_until_ms: self.now_ms.saturating_add(cluster.ceiling_ms()),
+            ..earlier
+        };
+        self.put_store(url, &store);
+        Ok(Outcome::Updated(true))
+    }
+
+    /// As a lock, which a kept key must be suspended for.
+    fn reserve(&mut self, key: &KeyConfig) -> Result<Outcome, StateError> {
+        let mut held = self.view().key(&key.namespace, &key.name)?;
+        let rules = self.view().key_rules(&key.namespace, &key.name)?;
+        let holder = match held.take_if(|held| held.expires_at_ms > self.now_ms).map(|held| held.holder) {
+            Some(KeyHolder::Backend { id: name, .. } | KeyHolder::Program { name, .. }) => Some(name),
+            None => {
+                rules.keep.filter(|_| !rules.is_suspended).map(|keep| format!("template {}", keep.template))
+            }
+        };
+        if let Some(refusal) = holder.map(|holder| Refusal::Held { holder }).or(self.keeps_keys_free()?) {
+            return Ok(Outcome::Refused(refusal));
+        }
+        let lease = self.cluster()?.lease;
+        let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
+        Ok(Outcome::Locked { token: self.hold(key, held, holder, lease.expiry_ms, None)?, lease })
+    }
+
+    fn change_files(
+        &mut self,
+        url: &str,
+        mut store: FilesStoreRecord,
+        key: &KeyConfig,
+        drone: Option<&(i32, String)>,
+        change: &FilesChange,
+    ) -> Result<Outcome, StateError> {
+        let stored = self.view().files(key)?;
+        // A key whose files were deleted may begin again in another store.
+        let before = match stored.clone() {
+            Some(record) if record.store == url => record,
+            Some(record) if !record.is_deleted() => {
+                return Ok(Outcome::Files(Verdict::Fenced, Box::new(record)));
+            }
+            _ => FilesRecord { store: url.to_owned(), ..FilesRecord::default() },
+        };
+        let now = self.circumstances(&store, key, drone, &before)?;
+        let mut record = before.clone();
+        let verdict = record.change(change, &now);
+        if record == before {
+            return Ok(Outcome::Files(verdict, Box::new(record)));
+        }
+        let unchanged = store.clone();
+        if before.generation.epoch == 0 {
+            if store.keys >= FILES_KEYS_MAX {
+                return Ok(Outcome::Refused(Refusal::Full(format!(
+                    "the number of keys in a store ({FILES_KEYS_MAX})"
+                ))));
+            }
+            store.keys += 1;
+        }
+        let bytes = |record: &FilesRecord| record.head.map_or(0, |head| head.bytes);
+        store.bytes = store.bytes.saturating_sub(bytes(&before)).saturating_add(bytes(&record));
+        if matches!(change, FilesChange::Reopen { .. }) && !store.is_settled(self.now_ms) {
+            // A drone with many copies is not lost while it brings them.
+            store.awaited_until_ms = self.now_ms.saturating_add(self.cluster()?.ceiling_ms());
+        }
+        if let Some(loss) = record.loss.as_ref().filter(|_| record.loss != before.loss) {
+            store.losses += 1;
+            let event = KeyChange::FilesResumed { drone: loss.drone.clone(), from: loss.resumed_from };
+            self.key_event(&key.namespace, &key.name, record.generation.token, event)?;
+        }
+        if store != unchanged {
+            self.put_store(url, &store);
+        }
+        let row = keys::pair(&key.namespace, &key.name);
+        for (table, entry) in stored.iter().flat_map(|stored| index_entries(stored, &row)) {
+            self.txn.delete(table, entry);
+        }
+        for (table, entry) in index_entries(&record, &row) {
+            self.txn.put(table, entry, Vec::new());
+        }
+        self.txn.put(Table::Files, row, self.encode(&record));
+        if !now.is_held {
+            // For starts that wait for the files.
+            self.wake(Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });
+        }
+        Ok(Outcome::Files(verdict, Box::new(record)))
+    }
+
+    fn circumstances(
+        &self,
+        store: &FilesStoreRecord,
+        key: &KeyConfig,
+        drone: Option<&(i32, String)>,
+        record: &FilesRecord,
+    ) -> Result<Circumstances, StateError> {
+        let (view, now_ms, lease) = (self.view(), self.now_ms, self.cluster()?.lease);
+        let caller = match drone {
+            Some((id, data_id)) => {
+                view.drone(*id)?.filter(|it| it.data_id.as_ref() == Some(data_id)).map(|it| Home {
+                    cluster: it.cluster,
+                    drone: it.name,
+                    data_id: data_id.clone(),
+                    since_ms: now_ms,
+                })
+            }
+            None => None,
+        };
+        let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > now_ms);
+        let holding = match held.as_ref().map(|held| (held.token, &held.holder)) {
+            Some((token, KeyHolder::Backend { id, .. })) => {
+                let backend = view.known_backend(id)?;
+                let is_callers =
+                    caller.as_ref().is_some_and(|it| backend.drone.data_id.as_ref() == Some(&it.data_id));
+                let on_loss = backend.start.and_then(|start| start.files).filter(|_| is_callers);
+                on_loss.map(|_| Holding { token, on_loss, ttl_ms: lease.or_ttl(backend.ttl_ms).expiry_ms })
+            }
+            Some((token, KeyHolder::Program { name, expiry_ms })) if name == RESERVED_BY => {
+                Some(Holding { token, on_loss: None, ttl_ms: *expiry_ms })
+            }
+            _ => None,
+        };
+        Ok(Circumstances {
+            now_ms,
+            index: self.at.index,
+            epoch: store.epoch,
+            is_settled: store.is_settled(now_ms),
+            caller,
+            is_held: held.is_some(),
+            holding,
+            home: view.home_state(record, holding.map_or(lease.expiry_ms, |it| it.ttl_ms), now_ms)?,
+        })
+    }
+}

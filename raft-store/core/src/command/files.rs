@@ -1,0 +1,33 @@
+//! See [`super::Command::Files`].
+
+use bincode::{Decode, Encode};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::FilesChange;
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct FilesCommand {
+    /// The URL of the store.
+    pub store: String,
+    /// The epoch of the store that the command was made for.
+    pub epoch: u64,
+    pub action: FilesAction,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum FilesAction {
+    /// The store names this cluster as its owner in that epoch. Ignored unless the epoch is larger than the recorded one.
+    Own {
+        /// The data ids of the drones that may have unsaved files from an earlier epoch.
+        awaited: Vec<String>,
+    },
+    /// A drone has reopened the records of all its unsaved files.
+    Listed { data_id: String },
+    /// Locks a key for an operator who replaces its files. It is renewed and released as any lock.
+    Reserve { key: KeyConfig },
+    Change {
+        key: KeyConfig,
+        /// The id and data id of the drone that asks; `None` for an operator.
+        drone: Option<(i32, String)>,
+        change: FilesChange,
+    },
+}

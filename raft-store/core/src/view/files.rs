@@ -1,0 +1,195 @@
+//! The records of keys' files and of their stores.
+
+use super::{Demand, Need, View, is_eligible, read};
+use crate::codec::{FORMAT_LEVEL_FILES, decode};
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::limits::FILES_STORES_MAX;
+use crate::outcome::Refusal;
+use crate::records::{DroneRecord, FilesStoreRecord};
+use holdfast_types::files::{FilesRecord, Home, HomeState, OnLoss, TroubleKind, Whereabouts};
+use holdfast_types::{KeyConfig, Labels};
+
+/// What a key with files needs of its drone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FilesNeed {
+    /// `None` if any store will do.
+    pub store: Option<String>,
+    /// The id of the drone that has had the files last.
+    pub home: Option<i32>,
+    pub is_only_at_home: bool,
+}
+
+/// What a start asks for.
+#[derive(Debug, Clone, Copy)]
+pub struct Wanted<'a> {
+    pub cluster: &'a str,
+    pub pool: &'a str,
+    pub labels: &'a Labels,
+    pub executable_json: &'a str,
+    pub demand: &'a Demand,
+}
+
+impl Wanted<'_> {
+    pub(crate) fn fits(&self, drone: &DroneRecord) -> bool {
+        drone.cluster == self.cluster && drone.pool == self.pool && drone.offer.has(self.labels)
+    }
+}
+
+fn key_of(row: &[u8]) -> Result<KeyConfig, StateError> {
+    let (namespace, name) = keys::split_pair(row).ok_or_else(|| damaged("a key of the tables of files"))?;
+    Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
+}
+
+impl<R: ReadState> View<R> {
+    pub fn files(&self, key: &KeyConfig) -> Result<Option<FilesRecord>, StateError> {
+        read(&self.0, Table::Files, &keys::pair(&key.namespace, &key.name))
+    }
+
+    /// Up to `limit` records with `start <= row < end`, where a row is a [`keys::pair`].
+    pub fn files_from(
+        &self,
+        start: &[u8],
+        end: Option<&[u8]>,
+        limit: usize,
+    ) -> Result<Vec<(KeyConfig, FilesRecord)>, StateError> {
+        let rows = self.0.scan(Table::Files, start, end, limit)?;
+        rows.iter().map(|(row, record)| Ok((key_of(row)?, decode(record)?))).collect()
+    }
+
+    /// Up to `limit` keys that are open or damaged, with the data ids of their homes: of one home, or of all.
+    pub fn unsaved_files(
+        &self,
+        data_id: Option<&str>,
+        limit: usize,
+    ) -> Result<Vec<(String, KeyConfig)>, StateError> {
+        let start = data_id.map(|id| keys::pair(id, "")).unwrap_or_default();
+        let end = data_id.map(|id| [id.as_bytes(), &[1]].concat());
+        let rows = self.0.scan(Table::FilesHomes, &start, end.as_deref(), limit)?;
+        let split = |row: &[u8]| {
+            let (home, key) = keys::split_pair(row).ok_or_else(|| damaged("an entry of files_homes"))?;
+            Ok((home.to_owned(), key_of(key.as_bytes())?))
+        };
+        rows.iter().map(|(row, _)| split(row)).collect()
+    }
+
+    /// Up to `limit` keys of a store whose collection is due, the earliest first.
+    pub fn due_collections(
+        &self,
+        store: &str,
+        now_ms: u64,
+        limit: usize,
+    ) -> Result<Vec<KeyConfig>, StateError> {
+        let (start, end) =
+            (keys::collection(store, 0, &[]), keys::collection(store, now_ms.saturating_add(1), &[]));
+        let rows = self.0.scan(Table::FilesCollections, &start, Some(&end), limit)?;
+        rows.iter().map(|(row, _)| key_of(row.get(start.len()..).unwrap_or_default())).collect()
+    }
+
+    pub fn files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
+        read(&self.0, Table::FilesStores, url.as_bytes())
+    }
+
+    /// Every store that this cluster, or the one of its backup, has owned.
+    pub fn files_stores(&self) -> Result<Vec<(String, FilesStoreRecord)>, StateError> {
+        let rows = self.0.scan(Table::FilesStores, &[], None, FILES_STORES_MAX)?;
+        rows.into_iter().map(|(url, record)| Ok((super::text(url)?, decode(&record)?))).collect()
+    }
+
+    /// The record of a store, unless it came with a backup and has not been taken over.
+    pub fn owned_files_store(&self, url: &str) -> Result<Option<FilesStoreRecord>, StateError> {
+        let cluster_id = self.cluster()?.map(|cluster| cluster.cluster_id);
+        Ok(self.files_store(url)?.filter(|store| Some(&store.cluster_id) == cluster_id.as_ref()))
+    }
+
+    /// The drone of a home, if it still runs on that data directory.
+    pub fn home_drone(&self, home: &Home) -> Result<Option<(i32, DroneRecord)>, StateError> {
+        let drone = self.drone_by_name(&home.cluster, &home.drone)?;
+        Ok(drone.filter(|(_, drone)| drone.data_id.as_ref() == Some(&home.data_id)))
+    }
+
+    pub fn home_state(
+        &self,
+        record: &FilesRecord,
+        ttl_ms: u64,
+        now_ms: u64,
+    ) -> Result<HomeState, StateError> {
+        let Some(home) = &record.home else { return Ok(HomeState::Gone) };
+        let lost = self.lost_drone(&home.cluster, &home.drone)?.filter(|lost| lost.at_ms >= home.since_ms);
+        // A drone that was declared lost may have been restarted since, with its files or without.
+        let has_returned = |drone: &DroneRecord| {
+            !record.has_trouble(TroubleKind::Missing)
+                && lost.as_ref().is_some_and(|lost| !lost.names(&drone.incarnation))
+        };
+        let is_present = |drone: &DroneRecord| {
+            // One that was restarted without the store can neither start the key nor close the record.
+            let has_store = drone.standing().condition.files_store() == Some(&record.store);
+            now_ms.saturating_sub(if has_store { drone.heard_at_ms() } else { drone.registered_at_ms })
+                < ttl_ms
+        };
+        Ok(match self.home_drone(home)? {
+            drone if lost.is_some() && !drone.as_ref().is_some_and(|(_, drone)| has_returned(drone)) => {
+                HomeState::Declared
+            }
+            Some((_, drone)) if is_present(&drone) => HomeState::Present,
+            _ => HomeState::Gone,
+        })
+    }
+
+    /// Adds what the key's files need, if the start has any. Returns [`Refusal::FilesUnavailable`] if it may start nowhere.
+    pub fn need_files(
+        &self,
+        key: &KeyConfig,
+        need: &mut Need,
+        wanted: Wanted<'_>,
+        now_ms: u64,
+    ) -> Result<Option<Refusal>, StateError> {
+        let Some(on_loss) = OnLoss::of_executable(wanted.executable_json) else { return Ok(None) };
+        if self.format_level()? < FORMAT_LEVEL_FILES {
+            return Ok(Some(Refusal::LevelTooLow));
+        }
+        need.start.files = Some(on_loss);
+        let Some(record) = self.files(key)?.filter(|record| !record.is_deleted()) else {
+            need.files = Some(FilesNeed::default());
+            return Ok(None);
+        };
+        if self.owned_files_store(&record.store)?.is_none() {
+            let cause =
+                format!("{} belongs to another cluster; see `holdfast files take-over`", record.store);
+            return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: false }));
+        }
+        let home = record.home.as_ref().map(|home| self.home_drone(home)).transpose()?.flatten();
+        let files = FilesNeed {
+            store: Some(record.store.clone()),
+            home: home.as_ref().map(|(id, _)| *id),
+            is_only_at_home: false,
+        };
+        need.files = Some(files.clone());
+        let can_start = home.as_ref().is_some_and(|(id, drone)| {
+            wanted.fits(drone)
+                && need
+                    .rank(*id, drone, now_ms)
+                    .and(is_eligible(drone, now_ms, wanted.demand, None))
+                    .is_some()
+        });
+        let has_failed = files.home.is_some() && need.start.failed_on.last() == files.home.as_ref();
+        let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
+        let whereabouts = record.whereabouts(on_loss, state, can_start, has_failed);
+        need.files = Some(FilesNeed { is_only_at_home: whereabouts == Whereabouts::OnlyAtHome, ..files });
+        Ok((whereabouts == Whereabouts::Unavailable).then(|| unavailable(&record, on_loss, state)))
+    }
+}
+
+fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refusal {
+    let drone = record.home.as_ref().map_or("", |home| &home.drone);
+    let remedy =
+        format!("`holdfast drones lost {drone}` or `holdfast files restore` goes on from the last save");
+    let (why, is_brief) = match &record.trouble {
+        _ if state != HomeState::Present => (format!("is lost; the key waits for it, and {remedy}"), false),
+        Some(trouble) => {
+            (format!("can neither start the key nor save them: {}; {remedy}", trouble.message), false)
+        }
+        None if on_loss == OnLoss::Wait => ("has not saved them yet".to_owned(), true),
+        None => ("has not saved them yet, and is not counted as lost yet".to_owned(), true),
+    };
+    Refusal::FilesUnavailable { cause: format!("they are on drone {drone}, which {why}"), is_brief }
+}
