@@ -1,5 +1,6 @@
 //! Messages on the drone socket: text frames of JSON, the handshake first, then externally tagged messages.
 
+use crate::files_socket::{FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered};
 pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
     BackendState, Build, Deadlines, DroneCondition, KeyConfig, LeaseConfig, Offer, TerminationKind,
@@ -95,6 +96,9 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows [`MessageFromDrone::Condition`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub conditions: bool,
+    /// Ours: the controller knows the messages about files. A drone announces that by `files` in its condition.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub files: bool,
 }
 
 /// From the drone.
@@ -127,6 +131,10 @@ pub enum MessageFromDrone {
     Logs(LogLines),
     /// Ours: the drone's own checks have other results than in its handshake or its last such message. It is not acknowledged.
     Condition(DroneCondition),
+    /// Ours: answered by [`MessageToDrone::FilesReply`].
+    FilesQuery(Numbered<FilesQuery>),
+    /// Ours: the answer to [`MessageToDrone::FilesJob`].
+    FilesJobDone(Numbered<JobResult>),
 }
 
 /// See [`MessageFromDrone::Heartbeat`].
@@ -292,6 +300,10 @@ pub enum MessageToDrone {
     /// Ours: the ports of the drone's address to which proxies may still route. A drone asks by giving its `ip` in the URL of its
     /// socket, and gets this before any action of that session.
     RoutedPorts(RoutedPorts),
+    /// Ours: the answer to [`MessageFromDrone::FilesQuery`].
+    FilesReply(Numbered<Result<FilesReply, FilesFailure>>),
+    /// Ours: answered by [`MessageFromDrone::FilesJobDone`].
+    FilesJob(Numbered<FilesJob>),
 }
 
 /// See [`MessageToDrone::RoutedPorts`].

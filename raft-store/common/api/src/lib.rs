@@ -22,6 +22,8 @@ pub mod drone;
 pub mod error;
 mod executable;
 mod field_schemas;
+pub mod files;
+pub mod files_socket;
 pub mod headers;
 pub mod health;
 pub mod http;
@@ -39,8 +41,9 @@ pub mod watch;
 pub mod whole_numbers;
 
 pub use error::{ApiError, ApiErrorKind};
+pub use holdfast_types::files as files_record;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
-    DroneCondition, FieldError, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind, TerminationReason,
-    address, backend, backoff, boot_clock, lease, names, offer, written,
+    DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
+    TerminationReason, address, backend, backoff, boot_clock, lease, names, offer, written,
 };

@@ -1,6 +1,7 @@
 //! How a drone watches and ends a backend: what `spawn_config` says beside the executable.
 
 use crate::builders::builders;
+use crate::files::FilesConfig;
 use crate::limits::{
     GRACE_SECONDS_MAX, LIVE_EVERY_SECONDS_MAX, LIVE_FAILURES_MAX, READY_PATH_BYTES_MAX,
     READY_TIMEOUT_SECONDS_MAX,
@@ -45,6 +46,9 @@ pub struct RunOptions {
     /// The key's own timeline. Without one, the key has that of the controller's handshake.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lease: Option<LeaseConfig>,
+    /// Set if the key has files. Only drones with a store get such a backend.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<FilesConfig>,
 }
 
 /// The readiness check of a backend.

@@ -2,6 +2,7 @@
 
 use crate::builders::builders;
 use crate::executable::Executable;
+use crate::files::{FilesConfig, FilesSetting};
 use crate::limits::{USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
 use crate::run_options::{LiveCheck, ReadyCheck, RunOptions};
 use crate::schemas;
@@ -179,6 +180,10 @@ pub struct SpawnConfig {
     /// Ours: a ready backend that fails this check is terminated. Drones of version 0.2 ignore it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
+    /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`. Needs format level 3.
+    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "FilesConfig::read")]
+    #[schema(value_type = Option<FilesSetting>)]
+    pub files: Option<FilesConfig>,
 }
 
 impl SpawnConfig {
@@ -201,6 +206,7 @@ impl SpawnConfig {
         with_ready(ready: ReadyCheck) = Some(ready);
         with_ttl_ms(ttl_ms: u64) = Some(ttl_ms);
         with_live(live: LiveCheck) = Some(live);
+        with_files(files: FilesConfig) = Some(files);
     }
 
     /// How the drone watches and ends the backend.
@@ -212,6 +218,7 @@ impl SpawnConfig {
             live: self.live.clone(),
             request_id: None,
             lease: None,
+            files: self.files,
         }
     }
 
@@ -241,6 +248,14 @@ impl SpawnConfig {
         }
         check_labels("spawn_config.labels", &self.labels)?;
         self.run_options().check()?;
+        if self.files.is_some()
+            && !matches!(self.executable.get("mount"), None | Some(Value::Null | Value::Bool(false)))
+        {
+            return Err(FieldError::new(
+                "spawn_config.files",
+                "cannot be given together with executable.mount",
+            ));
+        }
         Executable::parse(&self.executable).map(|_| ())
     }
 }
@@ -295,6 +310,9 @@ pub struct ConnectResponse {
     /// Ours: when the key URL expires, in milliseconds of cluster time.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub key_url_expires_at: Option<u64>,
+    /// Ours: set if the backend has the key's files. Controllers before version 0.4 ignore `files` in a request, and omit this.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<FilesConfig>,
 }
 
 #[cfg(test)]

@@ -1,0 +1,240 @@
+//! A key's files: `spawn_config.files`, and the bodies of `/ctrl/files` and `/ctrl/key/files`.
+
+use crate::builders::builders;
+use crate::schemas;
+pub use holdfast_types::files::{OnLoss, Save, SaveId, SaveKind};
+use holdfast_types::{FieldError, LeaseConfig};
+use serde::de::Error;
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::Value;
+use utoipa::ToSchema;
+
+/// Longest URL of a store, in bytes.
+pub const STORE_URL_BYTES_MAX: usize = 512;
+
+/// Gives a key a directory that follows it from drone to drone.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FilesConfig {
+    /// What happens when the machine with unsaved files is lost; by default `resume`.
+    #[serde(default)]
+    pub on_loss: OnLoss,
+}
+
+impl FilesConfig {
+    builders! {
+        with_on_loss(on_loss: OnLoss) = on_loss;
+    }
+
+    /// Reads `true`, `false`, `null` or an object. An unknown field is refused, since it may ask for a guarantee.
+    pub(crate) fn read<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Self>, D::Error> {
+        match Value::deserialize(from)? {
+            Value::Null | Value::Bool(false) => Ok(None),
+            Value::Bool(true) => Ok(Some(Self::default())),
+            Value::Object(fields) => match fields.keys().find(|name| *name != "on_loss") {
+                Some(name) => Err(D::Error::custom(format!("files has no field {name:?}, only \"on_loss\""))),
+                None => Self::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom),
+            },
+            _ => Err(D::Error::custom("files must be true, false or an object")),
+        }
+    }
+}
+
+/// `true` stands for an object with the defaults.
+#[derive(Debug, Serialize, ToSchema)]
+#[serde(untagged)]
+pub enum FilesSetting {
+    /// Whether the key has files.
+    Enabled(bool),
+    /// It has files, with these settings.
+    Config(FilesConfig),
+}
+
+/// How far a key's files are saved.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum FilesState {
+    /// The store has everything, and the key can start on any of its drones.
+    Saved,
+    /// A backend is using them. They are saved when it ends.
+    Running,
+    /// The backend has ended, and its drone is saving them.
+    Saving,
+    /// The drone that has them cannot save them; see `problem`.
+    Unsaved,
+    /// The drone that has unsaved changes is lost.
+    Lost,
+    /// An operator has deleted them.
+    Deleted,
+}
+
+/// GET `/ctrl/key/files`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesInfo {
+    /// The key's name.
+    pub name: String,
+    /// The key's namespace.
+    pub namespace: String,
+    /// The URL of the store.
+    pub store: String,
+    /// How far they are saved.
+    pub state: FilesState,
+    /// The drone on which they were written last.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub drone: Option<String>,
+    /// The last save; absent before the first.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub head: Option<Save>,
+    /// What is wrong, in human-readable form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+    /// The last time that the key went on without unsaved changes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub loss: Option<FilesLoss>,
+}
+
+/// A key has gone on from its last save, since its drone was lost.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesLoss {
+    /// When, in milliseconds of cluster time.
+    pub at_ms: u64,
+    /// The drone that had the unsaved changes.
+    pub drone: String,
+    /// The save that the key went on from; absent if there was none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_from: Option<Save>,
+}
+
+/// GET `/ctrl/files`: one page.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesPage {
+    /// The rows, in the order of namespaces and names.
+    pub files: Vec<FilesInfo>,
+    /// Pass as `cursor` for the next page; absent on the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub next_cursor: Option<String>,
+}
+
+/// GET `/ctrl/key/files/history`.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesHistory {
+    /// The saves that can be restored, newest first.
+    pub saves: Vec<Save>,
+}
+
+/// The body of the POST requests below `/ctrl/key/files`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+#[non_exhaustive]
+pub struct FilesRequest {
+    /// The key's name.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// The key's namespace.
+    #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// For `restore`: the id of the save; by default the last one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub save: Option<SaveId>,
+    /// The URL of the store, for a key without files in a cluster with several stores. Required for `import`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<String>,
+}
+
+impl FilesRequest {
+    /// A request for this key.
+    pub fn new(name: impl Into<String>, namespace: impl Into<String>) -> Self {
+        Self { name: name.into(), namespace: namespace.into(), ..Self::default() }
+    }
+
+    builders! {
+        with_save(save: SaveId) = Some(save);
+        with_store(store: impl Into<String>) = Some(store.into());
+    }
+}
+
+/// The response to POST `/ctrl/key/files/import`. The key is locked: renew and release it as any lock.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesImport {
+    /// The store must name this cluster as its owner.
+    pub cluster_id: String,
+    /// The epoch of the store.
+    pub epoch: u64,
+    /// The fencing token of the lock, under which the save is written.
+    pub token: u64,
+    /// The timeline of the lock.
+    pub lease: LeaseConfig,
+    /// The last save that the cluster knows of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub head: Option<Save>,
+    /// Whether that is certain to be the last one. Otherwise a larger one in the store is the parent.
+    pub is_checked: bool,
+}
+
+/// POST `/ctrl/key/files/import/commit`.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+pub struct FilesCommit {
+    /// The key's name.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// The key's namespace.
+    #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// The URL of the store.
+    pub store: String,
+    /// The id of the save that it replaces.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<String>)]
+    pub parent: Option<SaveId>,
+    /// The save that was written.
+    pub save: Save,
+}
+
+/// A store that a drone offers, or in which a key has files.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesStoreInfo {
+    /// Its URL.
+    pub url: String,
+    /// The epoch in which this cluster owns it; absent if it does not.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub epoch: Option<u64>,
+    /// The number of connected drones that offer it.
+    pub drones: u64,
+    /// The number of keys that have had files in it.
+    pub keys: u64,
+    /// The size of their last saves together.
+    pub bytes: u64,
+    /// What a drone reports about it, in human-readable form.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub problem: Option<String>,
+}
+
+/// GET `/ctrl/files/stores`.
+#[derive(Debug, Clone, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesStores {
+    /// In the order of their URLs.
+    pub stores: Vec<FilesStoreInfo>,
+}
+
+/// POST `/ctrl/files/take-over`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, ToSchema)]
+pub struct TakeOver {
+    /// The URL of the store; not needed if there is only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub store: Option<String>,
+}
+
+/// Checks the length and the characters of a store's URL.
+pub fn check_store(field: &'static str, url: &str) -> Result<(), FieldError> {
+    holdfast_types::names::check_text(field, url, STORE_URL_BYTES_MAX)
+}

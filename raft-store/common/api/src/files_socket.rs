@@ -1,0 +1,135 @@
+//! The messages about keys' files on the drone socket. They are sent only if both handshakes announce files.
+//!
+//! Each side asks and the other responds, under a number of the asker's choice. Nothing outlives a session: the asker repeats what it
+//! still needs, which is always safe.
+
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{FilesChange, FilesRecord, Save, SaveId, Verdict};
+use serde::{Deserialize, Serialize};
+
+/// Most keys in one [`FilesReply`].
+pub const KEYS_PER_REPLY_MAX: usize = 64;
+/// Most queries of one session that may be without a reply.
+pub const QUERIES_MAX: usize = 64;
+
+/// A message with the number that its response repeats.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Numbered<T> {
+    /// The asker's number.
+    pub id: u64,
+    /// The message.
+    pub body: T,
+}
+
+/// What a drone asks. It is about the store in the drone's `condition`.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum FilesQuery {
+    /// The record of a key, by a linearizable read.
+    Read {
+        /// The key.
+        key: KeyConfig,
+    },
+    /// A log entry. The reply has the record after it.
+    Change {
+        /// The key.
+        key: KeyConfig,
+        /// The epoch in the reply from which the drone decided.
+        epoch: u64,
+        /// The change.
+        change: FilesChange,
+    },
+    /// A random choice of the keys that are open or damaged at this drone, and not held by the token that opened them.
+    Unsaved {},
+    /// A random choice of the store's keys whose collection is due.
+    Collections {},
+    /// The store names this cluster as its owner in this epoch.
+    Own {
+        /// The epoch.
+        epoch: u64,
+    },
+    /// The drone has reopened the records of all its unsaved files from earlier epochs.
+    Listed {
+        /// The present epoch.
+        epoch: u64,
+    },
+}
+
+/// The reply to any [`FilesQuery`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct FilesReply {
+    /// [`Verdict::Done`] for a query that changes no record.
+    pub verdict: Verdict,
+    /// The cluster's id.
+    pub cluster_id: String,
+    /// The last epoch of the store that the log knows of; 0 if there is none.
+    pub epoch: u64,
+    /// Whether this cluster owns the store in that epoch. If not, nothing may be decided from the records.
+    pub is_owner: bool,
+    /// Whether the log waits for this drone's [`FilesQuery::Listed`].
+    pub is_awaited: bool,
+    /// The time of day as the cluster has it, in milliseconds since 1970.
+    pub wall_ms: u64,
+    /// The keys that were asked for. One without a record has the default.
+    pub keys: Vec<KeyFiles>,
+}
+
+/// One key of a [`FilesReply`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct KeyFiles {
+    /// The key, without a tag.
+    pub key: KeyConfig,
+    /// Its record.
+    pub record: FilesRecord,
+    /// The token that holds the key. In the reply to a change it may be out of date.
+    pub held_by: Option<u64>,
+}
+
+/// What a controller asks of a drone, since only drones have the store's credentials.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum FilesJob {
+    /// Compare the copy of this key with its record now, and save or remove it. Done after one attempt.
+    Look {
+        /// The key.
+        key: KeyConfig,
+    },
+    /// List the saves that can be restored, newest first.
+    History {
+        /// The key.
+        key: KeyConfig,
+    },
+    /// Write and commit a copy of a save. The result has the new one.
+    Restore {
+        /// The key.
+        key: KeyConfig,
+        /// The token of the lock that the controller holds.
+        token: u64,
+        /// The head if absent.
+        save: Option<SaveId>,
+    },
+    /// Write and commit a tombstone. The result has it.
+    Delete {
+        /// The key.
+        key: KeyConfig,
+        /// The token of the lock that the controller holds.
+        token: u64,
+    },
+    /// Make this cluster the owner of the store in a new epoch, in the store and then in the log, unless it is the owner.
+    TakeOver {},
+}
+
+/// Why a query or a job has no result.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
+pub enum FilesFailure {
+    /// What it names does not exist, and nothing was done.
+    #[error("{0}")]
+    NotFound(String),
+    /// It may or may not have taken effect. Another attempt, or another drone, may succeed.
+    #[error("{0}")]
+    Failed(String),
+    /// Another attempt would fail too: the format level is too low, or a limit is reached.
+    #[error("{0}")]
+    Refused(String),
+}
+
+/// The response to a [`FilesJob`].
+pub type JobResult = Result<Vec<Save>, FilesFailure>;
