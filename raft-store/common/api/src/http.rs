@@ -175,7 +175,7 @@ pub struct LostRequest {
 pub struct DrainResult {
     /// Whether anything changed.
     pub updated: bool,
-    /// Ours: for a drain, the number of the drone's backends that have not terminated.
+    /// Ours: for a drain, the number of the drone's backends that have not terminated, plus its `unsaved_files`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub remaining: Option<u64>,
 }
@@ -427,6 +427,9 @@ pub struct DroneInfo {
     /// Whether it measures memory pressure.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub short_of_memory: bool,
+    /// Number of keys whose backends have ended on it, and whose files it has still to save; absent if it has no store for files.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub unsaved_files: Option<u64>,
 }
 
 /// One page of a listing.
