@@ -86,6 +86,7 @@ impl Proposal {
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[expect(clippy::large_enum_variant, reason = "commands are encoded at once, and never stored in bulk")]
 pub enum Command {
     /// Forms the cluster. Until then all other commands are refused; a second one changes nothing.
     FormCluster(FormCluster),

@@ -241,6 +241,7 @@ fn condition() -> DroneCondition {
         limits_memory: true,
         is_short_of_memory: true,
         ip: Some([10, 0, 0, 1].into()),
+        files: None,
     }
 }
 
@@ -483,6 +484,7 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         never_ready: 1,
         crashes: 2,
         is_evidence: true,
+        files: None,
     };
     line(out, "record", "backend-with-start", &BackendRecord { start: Some(start), ..backend() });
     let workload = Workload::Template(text("t"));

@@ -2,14 +2,15 @@
 
 use crate::common::Replica;
 use crate::show::{
-    seconds, show_action, show_backend, show_drone, show_key, show_key_event, show_outcome, show_pair,
-    show_rules,
+    seconds, show_action, show_backend, show_drone, show_files, show_key, show_key_event, show_outcome,
+    show_pair, show_rules,
 };
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
-    AccessTokenRecord, CertificateRecord, IdempotencyRecord, KeyRevocation, LeasePage, LostDroneRecord,
-    MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord, TemplateVersion, Trial,
+    AccessTokenRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, KeyRevocation, LeasePage,
+    LostDroneRecord, MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord,
+    TemplateVersion, Trial,
 };
 use std::error::Error;
 use std::fmt::Write as _;
@@ -183,6 +184,25 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{of} before #{index} until {}", seconds(forget_at_ms))
             }
             Table::KeyEvents => show_key_event(&decode(&value)?),
+            Table::Files => format!("{} {}", show_pair(&key), show_files(&decode(&value)?)),
+            Table::FilesHomes => {
+                let (data_id, pair) = keys::split_pair(&key).ok_or("an entry")?;
+                format!("{data_id} {}", show_pair(pair.as_bytes()))
+            }
+            Table::FilesCollections => {
+                let (store, timed) = key.split_at(key.iter().position(|byte| *byte == 0).ok_or("a store")?);
+                let (at, pair) = keys::split_timed(&timed[1..]).ok_or("an entry")?;
+                format!("{} {} {}", String::from_utf8_lossy(store), seconds(at), show_pair(pair))
+            }
+            Table::FilesStores => {
+                let FilesStoreRecord { cluster_id, epoch, awaited, awaited_until_ms, keys, bytes, losses } =
+                    decode(&value)?;
+                format!(
+                    "{} of {cluster_id} epoch={epoch} awaits {awaited:?} until {} keys={keys} bytes={bytes} losses={losses}",
+                    String::from_utf8_lossy(&key),
+                    seconds(awaited_until_ms)
+                )
+            }
         };
         writeln!(out, "{line}")?;
     }

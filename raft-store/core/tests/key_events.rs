@@ -215,6 +215,7 @@ impl Reader {
                 assert_eq!(event.token, event.at.0);
                 self.held.insert(event.name.clone(), event.token).is_none()
             }
+            KeyChange::FilesResumed { .. } => self.held.get(&event.name) == Some(&event.token),
             KeyChange::Released | KeyChange::Expired => self.held.remove(&event.name) == Some(event.token),
         };
         assert!(was, "an event before {event:?} is missing, or it came twice");

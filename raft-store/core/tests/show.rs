@@ -7,6 +7,7 @@ use holdfast_core::records::{
     PendingAction, Presence, SpawnTarget,
 };
 use holdfast_types::BackendState;
+use holdfast_types::files::{FilesRecord, Generation, Save};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
@@ -177,8 +178,41 @@ pub fn show_outcome(outcome: &Outcome) -> String {
         Outcome::Leaving(holder) => format!("leaving {}", show_holder(holder)),
         Outcome::Refused(refusal) => format!("refused: {refusal}"),
         Outcome::Locked { token, lease } => format!("locked token={token} {lease}"),
+        Outcome::Files(verdict, record) => format!("{verdict:?}: {}", show_files(record)),
         other => format!("{other:?}"),
     }
+}
+
+fn show_save(save: Option<Save>) -> String {
+    save.map_or("nothing".to_owned(), |save| format!("{}({:?})", save.id, save.kind))
+}
+
+pub fn show_files(record: &FilesRecord) -> String {
+    let Generation { epoch, token } = record.generation;
+    let state = if record.is_open { "open" } else { "closed" };
+    let mut out = format!("{state} generation={epoch}-{token} head={}", show_save(record.head));
+    if let Some(home) = &record.home {
+        write!(out, " home={}", home.drone).unwrap();
+    }
+    if record.abandoned.token > 0 {
+        write!(out, " abandoned={}-{}", record.abandoned.epoch, record.abandoned.token).unwrap();
+    }
+    if record.needs_marker {
+        out.push_str(" needs a marker");
+    }
+    if record.is_damaged {
+        out.push_str(" damaged");
+    }
+    if let Some(trouble) = &record.trouble {
+        write!(out, " trouble={:?}", trouble.kind).unwrap();
+        if let Some((token, since_ms)) = trouble.claim {
+            write!(out, " claimed by {token} since {}", seconds(since_ms)).unwrap();
+        }
+    }
+    if let Some(loss) = &record.loss {
+        write!(out, " lost {} at {}", loss.drone, seconds(loss.at_ms)).unwrap();
+    }
+    out
 }
 
 pub fn show_key_event(event: &KeyEventRecord) -> String {
@@ -193,6 +227,9 @@ pub fn show_key_event(event: &KeyEventRecord) -> String {
         }
         KeyChange::Released => "released".to_owned(),
         KeyChange::Expired => "expired".to_owned(),
+        KeyChange::FilesResumed { drone, from } => {
+            format!("resumed without {drone} from {}", show_save(*from))
+        }
     };
     let key = show_pair(&keys::pair(namespace, name));
     format!("#{index}.{number} {} {key} token={token} {change}", seconds(*time_ms))
