@@ -19,7 +19,7 @@ use holdfast_api::http::{
 };
 use holdfast_api::limits::WAIT_SLICE_MS;
 use holdfast_api::lock::{HeldLock, LockLease};
-use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl, TerminationKind};
+use holdfast_api::{ApiError, ApiErrorKind, BackendStatus, ControllerUrl, TerminationKind};
 use holdfast_tls::ClientTls;
 use reqwest::Method;
 use serde::Serialize;
@@ -72,6 +72,7 @@ impl Client {
     ///
     /// The ttl in the response may differ from the one asked for: it is lowered to the cluster's ceiling, and a held key keeps its
     /// own. A controller that is too old to know a field of the request ignores it, which is a [`ClientError::BadResponse`].
+    /// A request with `files` is refused as `KeyHeld` if the key's backend was started without them.
     pub async fn connect_to(&self, request: &ConnectRequest) -> Result<ConnectResponse, ClientError> {
         // A `Value` sorts the fields, as version 0.3 did. A repetition under one `Idempotency-Key` must have the same bytes.
         let mut call = self.post(["ctrl", "connect"], &serde_json::to_value(request).map_err(not_json)?)?;
@@ -100,8 +101,21 @@ impl Client {
             }
         };
         let connected: ConnectResponse = reply.json()?;
+        let lacks_files =
+            request.spawn_config.as_ref().is_some_and(|it| it.files.is_some()) && connected.files.is_none();
+        if lacks_files && !connected.spawned && !attempts.any_unknown {
+            let message = format!(
+                "the key is held by the backend {0}, which was started without files, so what it writes is not saved. \
+                 Terminate it with `holdfast backends terminate {0}`, or omit files",
+                connected.backend_id
+            );
+            let error = ApiError { id: String::new(), kind: ApiErrorKind::KeyHeld, message };
+            return Err(ClientError::Refused(error, ApiErrorKind::KeyHeld.http_status()));
+        }
         let ignored = if connected.template != request.template {
             Some("template")
+        } else if lacks_files {
+            Some("files")
         } else if request.key_url_ttl_ms.is_some() && connected.key_url.is_none() {
             Some("key_url_ttl_ms")
         } else {
@@ -501,6 +515,7 @@ impl Client {
             last_event_id: None,
             accept: None,
             changes_state: false,
+            is_repeatable: true,
             idempotency_key: None,
             claim: None,
             wait: None,
@@ -530,7 +545,7 @@ pub(crate) fn not_json(error: serde_json::Error) -> ClientError {
     ClientError::BadResponse { url: "this client".to_owned(), detail }
 }
 
-fn key_query(name: &str, namespace: &str) -> Vec<(&'static str, String)> {
+pub(crate) fn key_query(name: &str, namespace: &str) -> Vec<(&'static str, String)> {
     vec![("name", name.to_owned()), ("namespace", namespace.to_owned())]
 }
 

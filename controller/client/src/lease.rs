@@ -114,10 +114,20 @@ impl Lease {
         let lease = client.acquire_lock(request).await?;
         let held =
             HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: lease.token };
-        let deadlines = Deadlines::new(asked_ms, &lease);
+        Ok(Self::start(client, held, Deadlines::new(asked_ms, &lease)))
+    }
+
+    /// Renews a lock that this program holds already, as after [`Client::begin_files_import`], and keeps renewing it.
+    pub async fn adopt(client: &Client, held: HeldLock) -> Result<Self, ClientError> {
+        let asked_ms = boot_ms();
+        let lease = client.renew_lock(&held).await?;
+        Ok(Self::start(client, held, Deadlines::new(asked_ms, &lease)))
+    }
+
+    fn start(client: &Client, held: HeldLock, deadlines: Deadlines) -> Self {
         let (sender, state) = watch::channel(LeaseState::Held(deadlines));
         let renewal = tokio::spawn(renew(client.clone(), held.clone(), sender));
-        Ok(Self { client: client.clone(), held, state, renewal })
+        Self { client: client.clone(), held, state, renewal }
     }
 
     /// The fencing token: larger than that of every earlier holder of the key.

@@ -49,6 +49,8 @@
 //!    invariant 8). After an attempt with an unknown outcome, only a definite answer to a later attempt settles it.
 //! 2. Every request can be repeated safely. A `connect` without a key, the acquisition of a lock, and the changes in `templates`
 //!    have the same id in every attempt: the caller's `Idempotency-Key` or a random one. No other request needs one.
+//!    The exceptions are in `files`: a restore, a deletion, the start of an import and a take-over are not sent again after an
+//!    attempt that may have taken effect.
 //! 3. Retries end: no attempt begins after the deadline of [`RequestOptions`] or the end of a longer wait, and each attempt has
 //!    a timeout. An attempt at a frozen or cut-off controller is given up after about a second, if another one is healthy.
 //! 4. A request does not ask a controller again before the time that its `Retry-After` names. The renewal of a [`Lease`]
@@ -59,6 +61,7 @@
 
 mod client;
 mod error;
+mod files;
 mod health;
 mod lease;
 mod listing;

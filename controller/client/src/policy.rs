@@ -86,6 +86,8 @@ pub(crate) struct Plan {
     retry_no_drone: bool,
     /// Whether the request changes anything: if not, a lost attempt has no outcome that could be unknown.
     changes_state: bool,
+    /// Whether the request may be sent again after an attempt that may have taken effect.
+    pub(crate) is_repeatable: bool,
     /// Whether an attempt may have taken effect.
     pub(crate) maybe_applied: bool,
     /// How often all controllers were asked.
@@ -108,6 +110,7 @@ impl Plan {
             all_unreachable_ms: options.all_unreachable_ms,
             retry_no_drone: options.retry_no_drone,
             changes_state,
+            is_repeatable: true,
             maybe_applied: false,
             round: 0,
             tried: Vec::new(),
@@ -159,6 +162,9 @@ impl Plan {
                     self.not_before_ms.insert(url.to_owned(), until_ms);
                 }
             }
+        }
+        if self.maybe_applied && !self.is_repeatable {
+            return Decision::OutcomeUnknown;
         }
 
         let order = targets.order(now_ms);

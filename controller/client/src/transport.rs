@@ -101,6 +101,8 @@ pub(crate) struct Call {
     pub(crate) accept: Option<&'static str>,
     /// Whether the request changes anything.
     pub(crate) changes_state: bool,
+    /// Whether it may be sent again after an attempt that may have taken effect.
+    pub(crate) is_repeatable: bool,
     pub(crate) idempotency_key: Option<String>,
     pub(crate) claim: Option<String>,
     pub(crate) wait: Option<Wait>,
@@ -253,6 +255,7 @@ impl Transport {
         attempts: &mut Attempts,
     ) -> Result<Reply, ClientError> {
         let mut plan = Plan::new(options, call.changes_state, self.now_ms());
+        plan.is_repeatable = call.is_repeatable;
         let first = self.targets.lock().order(self.now_ms()).into_iter().next();
         let Some(mut url) = first else {
             return Err(ClientError::Unreachable { detail: "no controller is configured".to_owned() });

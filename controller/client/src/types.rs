@@ -4,6 +4,11 @@
 //! assign to its fields.
 
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
+pub use holdfast_api::files::{
+    FilesCommit, FilesConfig, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo,
+    OnLoss, Save, SaveId, SaveKind,
+};
+pub use holdfast_api::files_record::Generation;
 pub use holdfast_api::health::{Finding, Health};
 pub use holdfast_api::http::{
     BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, Checksum, ChecksumAgreement, ClockOffset,

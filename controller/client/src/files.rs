@@ -1,0 +1,89 @@
+//! The files of keys, and their stores. All need format level 3.
+
+use crate::client::{Client, key_query};
+use crate::error::ClientError;
+use crate::listing::KeyFilter;
+use crate::transport::Call;
+use futures::Stream;
+use holdfast_api::files::{
+    FilesCommit, FilesHistory, FilesImport, FilesInfo, FilesRequest, FilesStoreInfo, FilesStores, Save,
+    TakeOver,
+};
+use serde::de::DeserializeOwned;
+
+/// Shortest timeout of an attempt for which the controller waits for a drone and its store, in milliseconds.
+const STORE_ATTEMPT_MS_MIN: u64 = 120_000;
+
+impl Client {
+    /// Gets how far a key's files are saved. If the key has never had files, the request is refused as `NotFound`.
+    pub async fn files(&self, name: &str, namespace: &str) -> Result<FilesInfo, ClientError> {
+        let call = Call { query: key_query(name, namespace), ..self.get(["ctrl", "key", "files"]) };
+        self.run(&call).await?.json()
+    }
+
+    /// Streams the keys that have files, page by page.
+    pub fn list_files(
+        &self,
+        filter: KeyFilter,
+    ) -> impl Stream<Item = Result<FilesInfo, ClientError>> + Send + use<> {
+        let fields = vec![("namespace", filter.namespace), ("prefix", filter.prefix)];
+        self.listing(&["ctrl", "files"], "files", fields, filter.page_rows)
+    }
+
+    /// Gets the saves that can be restored, newest first. It needs a connected drone of the key's store.
+    pub async fn files_history(&self, name: &str, namespace: &str) -> Result<Vec<Save>, ClientError> {
+        let call =
+            Call { query: key_query(name, namespace), ..self.get(["ctrl", "key", "files", "history"]) };
+        Ok(self.ask_store::<FilesHistory>(call).await?.saves)
+    }
+
+    /// Has the drone with a key's unsaved files try to save them now. While a backend runs, the request is refused as `KeyHeld`.
+    pub async fn save_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
+        self.ask_store(self.post(["ctrl", "key", "files", "save"], request)?).await
+    }
+
+    /// Makes a save, by default the last one, the content of a free key's files. Unsaved changes are set aside on their drone.
+    ///
+    /// After an attempt that may have taken effect, the result is [`ClientError::OutcomeUnknown`]: a retry could discard what a
+    /// backend has written since. [`Self::files`] shows what happened.
+    pub async fn restore_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
+        self.ask_store_once(self.post(["ctrl", "key", "files", "restore"], request)?).await
+    }
+
+    /// Empties a free key's files. Like [`Self::restore_files`], it is not retried after an attempt that may have taken effect.
+    pub async fn delete_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
+        self.ask_store_once(self.post(["ctrl", "key", "files", "delete"], request)?).await
+    }
+
+    /// Locks a free key, so that this program can write a save to its store. [`Lease::adopt`](crate::Lease::adopt) renews the lock.
+    /// If the outcome is unknown, the key may stay locked until its lease expires.
+    pub async fn begin_files_import(&self, request: &FilesRequest) -> Result<FilesImport, ClientError> {
+        self.ask_store_once(self.post(["ctrl", "key", "files", "import"], request)?).await
+    }
+
+    /// Makes the save that was written under that lock the key's files, and releases the lock.
+    pub async fn commit_files_import(&self, commit: &FilesCommit) -> Result<FilesInfo, ClientError> {
+        self.ask_store(self.post(["ctrl", "key", "files", "import", "commit"], commit)?).await
+    }
+
+    /// Gets the stores that drones offer, or in which keys have files.
+    pub async fn files_stores(&self) -> Result<Vec<FilesStoreInfo>, ClientError> {
+        Ok(self.run(&self.get(["ctrl", "files", "stores"])).await?.json::<FilesStores>()?.stores)
+    }
+
+    /// Makes this cluster the owner of a store, whose URL is not needed if there is only one. The previous owner must not use the
+    /// store again.
+    pub async fn take_over_files(&self, store: Option<&str>) -> Result<FilesStoreInfo, ClientError> {
+        let request = TakeOver { store: store.map(str::to_owned) };
+        self.ask_store_once(self.post(["ctrl", "files", "take-over"], &request)?).await
+    }
+
+    async fn ask_store<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
+        self.run(&Call { attempt_ms: call.attempt_ms.max(STORE_ATTEMPT_MS_MIN), ..call }).await?.json()
+    }
+
+    /// These requests take several steps, in the log and in the store, so no `Idempotency-Key` makes a repetition harmless.
+    async fn ask_store_once<T: DeserializeOwned>(&self, call: Call) -> Result<T, ClientError> {
+        self.ask_store(Call { is_repeatable: false, ..call }).await
+    }
+}
