@@ -2,6 +2,7 @@
 
 mod images;
 pub(crate) mod page;
+mod races;
 
 use futures::StreamExt;
 use holdfast_api::access_tokens::CreateAccessToken;

@@ -6,6 +6,8 @@ const LOOK_MS = 2000;
 const TROUBLE_LOOK_MS = 500;
 /** Looking takes at most this part of the time, however long the lists are. */
 const LOOK_SHARE = 0.2;
+/** Longest time between two polls. One that has waited for an election says nothing about the length of the lists. */
+const LOOK_MS_MAX = 10000;
 
 const VIEWS = [
   ["overview", "Overview"],
@@ -163,16 +165,17 @@ async function keepLooking() {
     try {
       await load();
     } catch (error) {
-      if (error.status === 401) return signIn(error.message);
       if (!(error instanceof Refused)) console.error(error);
       trouble = error;
     }
+    // A poll from before a sign-out must not clear the sign-in form, or the next access token.
     if (own !== run) return undefined;
+    if (trouble?.status === 401) return signIn(trouble.message);
     if (access.isUnknown && !trouble) return start();
     showTrouble(trouble);
     draw();
     const tookMs = performance.now() - began;
-    const waitMs = trouble ? TROUBLE_LOOK_MS : Math.max(LOOK_MS, tookMs / LOOK_SHARE);
+    const waitMs = trouble ? TROUBLE_LOOK_MS : Math.min(Math.max(LOOK_MS, tookMs / LOOK_SHARE), LOOK_MS_MAX);
     if (isWoken) continue;
     await new Promise((resolve) => {
       const timer = setTimeout(resolve, waitMs);
@@ -249,6 +252,8 @@ async function start() {
       await pause(TROUBLE_LOOK_MS);
     }
   }
+  // The form was submitted again meanwhile, and that start builds the views.
+  if (own !== run) return;
   views = {
     overview: new Overview(),
     keys: keyView(),

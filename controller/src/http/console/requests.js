@@ -78,7 +78,13 @@ async function json(answer) {
   }
 }
 
-const read = async (path) => json(await send(path, { signal: AbortSignal.timeout(READ_MS_MAX) }));
+async function read(path) {
+  const own = token;
+  const body = await json(await send(path, { signal: AbortSignal.timeout(READ_MS_MAX) }));
+  // The next access token may see less, so a response that arrives after a sign-out must not reach the page.
+  if (own !== token) throw new Refused(0, "SignedOut", "the access token has changed");
+  return body;
+}
 
 /** Changes something. While there is no leader it is tried again; its key makes sure that it is done once. */
 async function act(path, body, { waits = () => {} } = {}) {
