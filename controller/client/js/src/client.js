@@ -54,6 +54,12 @@ export class Client extends Management {
       try {
         const text = await this.#run(call, signal, wait.leftMs);
         const connection = parse(text, { backend_id: "string", key: "object" }, "a controller");
+        if (spawnConfig?.files && !connection.files) {
+          throw new BadAnswer(
+            `the backend ${connection.backend_id} does not have the key's files: it was started without them, or the ` +
+              "controller does not support spawn_config.files. Terminate it, and upgrade controllers older than version 0.4",
+          );
+        }
         const ignored =
           (connection.ttl_ms === undefined && added) ||
           (template != null && connection.template !== template && "template") ||
@@ -70,7 +76,8 @@ export class Client extends Management {
           throw new BadAnswer("the controller does not support template. Upgrade the controllers");
         }
         // The controller has waited for one slice. A refusal that waiting cannot change comes at once.
-        const hasWaited = ["KeyHeld", "NoDroneAvailable"].includes(error?.code) && bootMs() - wait.lastSentAtMs >= SLICE_MS / 2;
+        const hasWaited =
+          ["KeyHeld", "NoDroneAvailable", "FilesUnavailable"].includes(error?.code) && bootMs() - wait.lastSentAtMs >= SLICE_MS / 2;
         if (!hasWaited || wait.leftMs === 0) throw error;
       }
     }

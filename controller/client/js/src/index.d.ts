@@ -147,6 +147,26 @@ export class Client {
    * `BadAnswer` if the output breaks off. It is not resumed, since that could repeat or skip lines.
    */
   logs(backendId: string, options?: Cancellable & { tail?: number; follow?: boolean }): AsyncGenerator<string, void>;
+
+  /** Returns how far a key's files are saved. Throws `Refused` with the code `NotFound` if it has none. */
+  files(name: string, options?: InNamespace): Promise<Files>;
+  /** Yields the files of all keys, filtered by `namespace` and by the `prefix` of their names. */
+  listFiles(options?: ListOptions & KeyOptions): AsyncGenerator<Files, void>;
+  /** Returns the saves of a key that can be restored, newest first. */
+  filesHistory(name: string, options?: InNamespace): Promise<Save[]>;
+  /** Has the drone with a key's unsaved files save them now. Refused with `KeyHeld` while a backend runs. */
+  saveFiles(name: string, options?: InNamespace): Promise<Files>;
+  /**
+   * Gives a free key the files of the save with the id `save`, by default the last one. Unsaved changes are abandoned. `store` is
+   * needed only if the cluster has several stores and no record of the key's files.
+   */
+  restoreFiles(name: string, options?: InNamespace & { save?: string; store?: string }): Promise<Files>;
+  /** Deletes the files of a free key with all their saves, permanently. `store` is as for `restoreFiles`. */
+  deleteFiles(name: string, options?: InNamespace & { store?: string }): Promise<Files>;
+  /** Returns the stores that drones offer, or in which keys have files. */
+  filesStores(options?: Cancellable): Promise<FilesStore[]>;
+  /** Makes this cluster the owner of a store, by default the only one. Its former owner can no longer save there. */
+  takeOverFiles(store?: string, options?: Cancellable): Promise<FilesStore>;
 }
 
 /** `namespace` is that of the key, by default the empty one. */
@@ -215,6 +235,8 @@ export interface Connection {
   /** A URL that belongs to the key, and starts the template whenever the key is free; if `keyUrlTtlMs` was given. */
   key_url?: string;
   key_url_expires_at?: number;
+  /** Set if the backend has the key's files. */
+  files?: FilesConfig;
 }
 
 export interface Status {
@@ -325,6 +347,42 @@ export interface KeyStatus extends Omit<Key, "tag"> {
   backends: Backend[];
 }
 
+/** One saved state of a key's directory. `as_of_ms` is when it was captured, in milliseconds since 1970. */
+export interface Save {
+  id: string;
+  kind: "end" | "resume" | "restore" | "import" | "delete";
+  as_of_ms: number;
+  bytes: number;
+  files: number;
+}
+
+/** The files of a key. `head` is the last save, and `drone` is where they were written last. */
+export interface Files extends Omit<Key, "tag"> {
+  store: string;
+  state: "saved" | "running" | "saving" | "unsaved" | "lost" | "deleted";
+  drone?: string;
+  head?: Save;
+  problem?: string;
+  /** The last time that the key went on from a save, since `drone` was lost with unsaved changes. */
+  loss?: { at_ms: number; drone: string; resumed_from?: Save };
+}
+
+/** A store that a drone offers, or in which a key has files. `epoch` is absent unless this cluster owns it. */
+export interface FilesStore {
+  url: string;
+  epoch?: number;
+  drones: number;
+  keys: number;
+  bytes: number;
+  problem?: string;
+}
+
+/** Gives a key a directory that follows it from drone to drone. */
+export interface FilesConfig {
+  /** If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`. */
+  on_loss?: "resume" | "wait";
+}
+
 /** How to start a backend if the key is free. */
 export interface SpawnConfig {
   executable: ProcessExecutable | DockerExecutable;
@@ -346,6 +404,11 @@ export interface SpawnConfig {
    * to the cluster's ceiling, and a held key keeps its own. If the controller is too old to know ttls, `BadAnswer` is thrown.
    */
   ttl_ms?: number;
+  /**
+   * A directory that follows the key, at `$HOLDFAST_FILES_DIR`. Not together with `mount`. If the backend does not have it,
+   * `BadAnswer` is thrown.
+   */
+  files?: boolean | FilesConfig;
 }
 
 /** A program that a drone starts. */

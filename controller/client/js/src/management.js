@@ -1,4 +1,4 @@
-/** The methods of `Client` for templates, kept keys, revocations, backends and their output: see `index.d.ts`. */
+/** The methods of `Client` for templates, kept keys, revocations, backends, their output, and files: see `index.d.ts`. */
 
 import { randomUUID } from "node:crypto";
 
@@ -8,6 +8,9 @@ import { parse } from "./transport.js";
 /** Longest line of output that is read, in UTF-16 units. A drone's lines are far shorter. */
 const LINE_LENGTH_MAX = 16 * 1024 * 1024;
 const TEMPLATE_FIELDS = { name: "string", version: "number" };
+const FILES_FIELDS = { name: "string", state: "string" };
+/** How long an attempt may be silent while a drone works in the store of files. */
+const FILES_ATTEMPT_MS = 120_000;
 
 /** @typedef {import("./index.js").Client} Client */
 /** @typedef {AbortSignal | undefined} Signal */
@@ -144,6 +147,53 @@ export class Management {
     signal?.throwIfAborted();
   }
 
+  /** @type {Client["files"]} */
+  files(name, options = {}) {
+    const query = given({ name, namespace: options.namespace });
+    return this.#json({ path: ["ctrl", "key", "files"], query }, FILES_FIELDS, options.signal);
+  }
+
+  /** @type {Client["listFiles"]} */
+  listFiles(options = {}) {
+    const { namespace, prefix, pageRows, signal } = options;
+    return this.#rows(["ctrl", "files"], "files", { namespace, prefix, limit: pageRows }, signal);
+  }
+
+  /** @type {Client["filesHistory"]} */
+  async filesHistory(name, options = {}) {
+    const query = given({ name, namespace: options.namespace });
+    const call = { path: ["ctrl", "key", "files", "history"], query, attemptMs: FILES_ATTEMPT_MS };
+    return (await this.#json(call, { saves: "object" }, options.signal)).saves;
+  }
+
+  /** @type {Client["saveFiles"]} */
+  saveFiles(name, options = {}) {
+    const call = { ...filesChange(["key", "files", "save"], { name, namespace: options.namespace }), isRepeatable: true };
+    return this.#json(call, FILES_FIELDS, options.signal);
+  }
+
+  /** @type {Client["restoreFiles"]} */
+  restoreFiles(name, options = {}) {
+    const { namespace, save, store, signal } = options;
+    return this.#json(filesChange(["key", "files", "restore"], { name, namespace, save, store }), FILES_FIELDS, signal);
+  }
+
+  /** @type {Client["deleteFiles"]} */
+  deleteFiles(name, options = {}) {
+    const { namespace, store, signal } = options;
+    return this.#json(filesChange(["key", "files", "delete"], { name, namespace, store }), FILES_FIELDS, signal);
+  }
+
+  /** @type {Client["filesStores"]} */
+  async filesStores(options = {}) {
+    return (await this.#json({ path: ["ctrl", "files", "stores"] }, { stores: "object" }, options.signal)).stores;
+  }
+
+  /** @type {Client["takeOverFiles"]} */
+  takeOverFiles(store, options = {}) {
+    return this.#json(filesChange(["files", "take-over"], { store }), { url: "string" }, options.signal);
+  }
+
   /** @param {object} call @param {Signal} signal @returns {Promise<any>} */
   #run(call, signal) {
     return this.#transport.run({ method: "GET", ...call }, this.#deadlineMs, signal);
@@ -179,6 +229,15 @@ export class Management {
  */
 function once(method, path, body) {
   return { method, path, body, headers: { "idempotency-key": randomUUID() } };
+}
+
+/**
+ * These take several steps, which no `Idempotency-Key` covers. A retry could discard what a backend has written since.
+ *
+ * @param {string[]} path @param {object} body
+ */
+function filesChange(path, body) {
+  return { method: "POST", path: ["ctrl", ...path], body, attemptMs: FILES_ATTEMPT_MS, isRepeatable: false };
 }
 
 /** @param {object} fields */

@@ -60,7 +60,7 @@ class Failure {
 /**
  * Sends requests to whichever controller can answer.
  *
- * A call is `{ method, path, query?, body?, headers?, attemptMs?, wait?, isStream? }`, where `path` holds the segments, not
+ * A call is `{ method, path, query?, body?, headers?, attemptMs?, wait?, isStream?, isRepeatable? }`, where `path` holds the segments, not
  * escaped. Each attempt is recorded in `wait`.
  */
 export class Transport {
@@ -90,7 +90,7 @@ export class Transport {
       const { message } = answer.error;
       if (next === Verdict.DONE) throw answer.error;
       if (next === Verdict.UNREACHABLE) throw new Unreachable(`no controller could be reached: ${url}: ${message}`);
-      if (next === Verdict.OUTCOME_UNKNOWN) {
+      if (next === Verdict.OUTCOME_UNKNOWN || (call.isRepeatable === false && answer.outcome === Outcome.UNKNOWN)) {
         throw new OutcomeUnknown(`the request may or may not have taken effect: ${url}: ${message}`);
       }
       await pause(next.delayMs, signal);

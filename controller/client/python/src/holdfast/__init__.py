@@ -18,8 +18,8 @@ from .errors import (
     Refused,
     Unreachable,
 )
-from .records import Backend, KeptKey, KeyStatus, Template, TemplateHistory, TemplateVersion
-from .types import Connection, HeldKey, Key, KeyEvent, KeyList, SpawnConfig, Status
+from .records import Backend, Files, FilesLoss, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory, TemplateVersion
+from .types import Connection, FilesConfig, HeldKey, Key, KeyEvent, KeyList, SpawnConfig, Status
 
 __all__ = [
     "Backend",
@@ -28,6 +28,10 @@ __all__ = [
     "Cancelled",
     "Client",
     "Connection",
+    "Files",
+    "FilesConfig",
+    "FilesLoss",
+    "FilesStore",
     "HeldKey",
     "HistoryGone",
     "HoldfastError",
@@ -41,6 +45,7 @@ __all__ = [
     "Lost",
     "OutcomeUnknown",
     "Refused",
+    "Save",
     "SpawnConfig",
     "Status",
     "Template",

@@ -1,4 +1,4 @@
-"""The methods of `Client` for templates, kept keys, revocations, backends and their output."""
+"""The methods of `Client` for templates, kept keys, revocations, backends, their output, and files."""
 
 from __future__ import annotations
 
@@ -10,9 +10,12 @@ from typing import Any, TypeVar
 
 from ._transport import ANSWER_BYTES_MAX, Answer, Call, Cancellation
 from .errors import BadAnswer, Refused
-from .records import Backend, KeptKey, KeyStatus, Template, TemplateHistory
+from .records import Backend, Files, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory
 
 T = TypeVar("T")
+
+#: How long an attempt may be silent while a drone works in the store of files, in seconds.
+FILES_ATTEMPT_S = 120.0
 
 
 class Management:
@@ -116,6 +119,43 @@ class Management:
         if answer.broken_by or rest:
             raise BadAnswer(f"the output of {backend_id} broke off: {answer.broken_by or 'its last line is incomplete'}")
 
+    def files(self, name: str, *, namespace: str = "") -> Files:
+        """Returns how far a key's files are saved. Raises `Refused` with the code `NotFound` if it has none."""
+        return self._run(Call("GET", ("ctrl", "key", "files"), {"name": name, "namespace": namespace})).read(Files.of)
+
+    def list_files(self, *, namespace: str | None = None, prefix: str = "", page_rows: int | None = None) -> Iterator[Files]:
+        """Yields the files of all keys, filtered by `namespace` and by the `prefix` of their names."""
+        return self._rows(("ctrl", "files"), "files", Files.of, namespace=namespace, prefix=prefix, limit=page_rows)
+
+    def files_history(self, name: str, *, namespace: str = "") -> list[Save]:
+        """Returns the saves of a key that can be restored, newest first."""
+        call = Call("GET", ("ctrl", "key", "files", "history"), {"name": name, "namespace": namespace}, attempt_s=FILES_ATTEMPT_S)
+        return self._run(call).read(lambda history: [Save.of(row) for row in history["saves"]])
+
+    def save_files(self, name: str, *, namespace: str = "") -> Files:
+        """Has the drone with a key's unsaved files save them now. Refused with `KeyHeld` while a backend runs."""
+        call = Call("POST", ("ctrl", "key", "files", "save"), body={"name": name, "namespace": namespace}, attempt_s=FILES_ATTEMPT_S)
+        return self._run(call).read(Files.of)
+
+    def restore_files(self, name: str, *, namespace: str = "", save: str | None = None, store: str | None = None) -> Files:
+        """Gives a free key the files of the save with the id `save`, by default the last one. Unsaved changes are abandoned.
+
+        `store` is needed only if the cluster has several stores and no record of the key's files.
+        """
+        return self._change_files("key", "files", "restore", name=name, namespace=namespace, save=save, store=store).read(Files.of)
+
+    def delete_files(self, name: str, *, namespace: str = "", store: str | None = None) -> Files:
+        """Deletes the files of a free key with all their saves, permanently. `store` is as for `restore_files`."""
+        return self._change_files("key", "files", "delete", name=name, namespace=namespace, store=store).read(Files.of)
+
+    def files_stores(self) -> list[FilesStore]:
+        """Returns the stores that drones offer, or in which keys have files."""
+        return self._run(Call("GET", ("ctrl", "files", "stores"))).read(lambda page: [FilesStore.of(row) for row in page["stores"]])
+
+    def take_over_files(self, store: str | None = None) -> FilesStore:
+        """Makes this cluster the owner of a store, by default the only one. Its former owner can no longer save there."""
+        return self._change_files("files", "take-over", store=store).read(FilesStore.of)
+
     def _run(self, call: Call) -> Answer:
         raise NotImplementedError
 
@@ -125,6 +165,10 @@ class Management:
 
     def _change_key(self, verb: str, **body: str | None) -> bool:
         return self._change_once("POST", ("ctrl", "key", verb), _given(body)).read(lambda done: bool(done["updated"]))
+
+    def _change_files(self, *path: str, **body: str | None) -> Answer:
+        """These take several steps, which no `Idempotency-Key` covers. A retry could discard what a backend has written since."""
+        return self._run(Call("POST", ("ctrl", *path), body=_given(body), attempt_s=FILES_ATTEMPT_S, is_repeatable=False))
 
     def _rows(self, path: tuple[str, ...], field: str, convert: Callable[[Any], T], **filters: str | int | None) -> Iterator[T]:
         query = _given(filters)

@@ -126,6 +126,8 @@ class Call:
     stream: bool = False
     #: The wait for a key that all attempts share. It replaces `attempt_s`.
     wait: Wait | None = None
+    #: Whether it may be sent again after an attempt that may have taken effect.
+    is_repeatable: bool = True
 
     def target(self, prefix: str) -> str:
         """Path and query below the path of a controller's URL."""
@@ -239,6 +241,8 @@ class Transport:
                 cancel.check()
                 decision = self._decide(retries, url, attempt)
                 attempts.any_unknown |= retries.maybe_applied
+                if retries.maybe_applied and not call.is_repeatable:
+                    decision = Verdict.OUTCOME_UNKNOWN
                 if decision is Verdict.DONE:
                     raise attempt.error from None
                 if decision is Verdict.UNREACHABLE:

@@ -45,7 +45,8 @@ def run_waiting(
             if call.path[-1] == "connect" and code not in (None, "NoLeader"):
                 # A refusal that waiting cannot change comes at once, and not at the end of a slice.
                 may_pass = False
-                is_held = code in ("KeyHeld", "NoDroneAvailable") and boot_s() - attempts.last_sent_s >= SLICE_S / 2
+                has_waited = boot_s() - attempts.last_sent_s >= SLICE_S / 2
+                is_held = has_waited and code in ("KeyHeld", "NoDroneAvailable", "FilesUnavailable")
             if wait.left_s() == 0 or not (may_pass or is_held):
                 if may_pass and attempts.any_unknown and not isinstance(error, OutcomeUnknown):
                     raise OutcomeUnknown(f"the request may or may not have taken effect: {error}") from None

@@ -75,7 +75,8 @@ class Client(Management):
         a `key_url`, which starts the key again whenever it is free.
 
         `ttl_ms` of the result may differ from that of `spawn_config`: it is lowered to the cluster's ceiling, and a held key
-        keeps its own. Raises `BadAnswer` if the controller is too old to know `ttl_ms`, `live`, `token_ttl_s` or `template`.
+        keeps its own. Raises `BadAnswer` if the controller is too old to know `ttl_ms`, `live`, `token_ttl_s` or `template`,
+        or if `files` was asked for and the backend does not have them.
         """
         wait = Wait(min(wait_s, WAIT_S_MAX))
         body: dict[str, Any] = {"auth": auth or {}, "wait_ms": wait.whole_ms}
@@ -97,6 +98,11 @@ class Client(Management):
             if template is not None and error.code == "KeyUnheldNoSpawnConfig":
                 raise BadAnswer("the controller does not support template. Upgrade the controllers") from None
             raise
+        if (spawn_config or {}).get("files") not in (None, False) and connection.files is None:
+            raise BadAnswer(
+                f"the backend {connection.backend_id} does not have the key's files: it was started without them, or the "
+                "controller does not support spawn_config.files. Terminate it, and upgrade controllers older than version 0.4"
+            )
         added = [f"spawn_config.{name}" for name in ("ttl_ms", "live") if (spawn_config or {}).get(name) is not None]
         added += [] if token_ttl_s is None else ["token_ttl_ms"]
         ignored = added if connection.ttl_ms is None else []

@@ -1,4 +1,4 @@
-"""Templates, kept keys and backends as the service reports them. The HTTP reference describes each field."""
+"""Templates, kept keys, backends and files as the service reports them. The HTTP reference describes each field."""
 
 from __future__ import annotations
 
@@ -105,3 +105,59 @@ class KeyStatus(_Json):
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:
         return super().of({**json, "backends": [Backend.of(row) for row in json["backends"]]})
+
+
+@dataclass(frozen=True)
+class Save(_Json):
+    """One saved state of a key's directory. `as_of_ms` is when it was captured, in milliseconds since 1970."""
+
+    id: str
+    kind: Literal["end", "resume", "restore", "import", "delete"]
+    as_of_ms: int
+    bytes: int
+    files: int
+
+
+@dataclass(frozen=True)
+class FilesLoss(_Json):
+    """A key has gone on from the save `resumed_from`, since `drone` was lost with unsaved changes."""
+
+    at_ms: int
+    drone: str
+    resumed_from: Save | None = None
+
+    @classmethod
+    def of(cls, json: Mapping[str, Any]) -> Self:
+        save = json.get("resumed_from")
+        return super().of({**json, "resumed_from": save and Save.of(save)})
+
+
+@dataclass(frozen=True)
+class Files(_Json):
+    """The files of a key. `head` is the last save, and `drone` is where they were written last."""
+
+    name: str
+    namespace: str
+    store: str
+    state: Literal["saved", "running", "saving", "unsaved", "lost", "deleted"]
+    drone: str | None = None
+    head: Save | None = None
+    problem: str | None = None
+    loss: FilesLoss | None = None
+
+    @classmethod
+    def of(cls, json: Mapping[str, Any]) -> Self:
+        head, loss = json.get("head"), json.get("loss")
+        return super().of({**json, "head": head and Save.of(head), "loss": loss and FilesLoss.of(loss)})
+
+
+@dataclass(frozen=True)
+class FilesStore(_Json):
+    """A store that a drone offers, or in which a key has files. `epoch` is None unless this cluster owns it."""
+
+    url: str
+    drones: int
+    keys: int
+    bytes: int
+    epoch: int | None = None
+    problem: str | None = None

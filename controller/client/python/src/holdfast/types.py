@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from typing import Any, Literal, Self, TypedDict
 
 BackendStatus = Literal[
@@ -46,6 +46,13 @@ class Key(_Json):
     tag: str = ""
 
 
+class FilesConfig(TypedDict, total=False):
+    """Gives a key a directory that follows it from drone to drone."""
+
+    #: If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`.
+    on_loss: Literal["resume", "wait"]
+
+
 @dataclass(frozen=True)
 class Connection(_Json):
     """The backend that holds a key."""
@@ -75,6 +82,8 @@ class Connection(_Json):
     #: A URL that belongs to the key, and starts the template whenever the key is free; if `key_url_ttl_s` was given.
     key_url: str | None = None
     key_url_expires_at: int | None = None
+    #: Set if the backend has the key's files.
+    files: FilesConfig | None = field(default=None, hash=False)
 
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:
@@ -191,3 +200,5 @@ class SpawnConfig(TypedDict, total=False):
     ttl_ms: int
     ready: Literal["tcp", "none"] | dict[Literal["http"], str]
     live: LiveCheck
+    #: A directory that follows the key, at `$HOLDFAST_FILES_DIR`. Not together with `mount`.
+    files: bool | FilesConfig
