@@ -1,5 +1,6 @@
 //! The console of the controllers, in a real browser.
 
+mod files;
 mod images;
 pub(crate) mod page;
 mod races;
@@ -217,6 +218,7 @@ async fn fits_a_phone_in_light_and_dark(page: &mut Page) {
         ("keys", "of 1 key"),
         ("backends", "of 1 backend"),
         ("drones", "of 1 drone"),
+        ("files", "No key has files"),
     ] {
         page.visit(view, text).await;
         page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;

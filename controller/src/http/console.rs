@@ -26,6 +26,7 @@ const SCRIPT: &str = concat!(
     include_str!("console/details.js"),
     include_str!("console/health.js"),
     include_str!("console/views.js"),
+    include_str!("console/files.js"),
     include_str!("console/main.js"),
 );
 

@@ -65,7 +65,7 @@ class Actions {
 
 class KeyDetails {
   constructor(namespace, name) {
-    this.path = `/ctrl/key?namespace=${encodeURIComponent(namespace)}&name=${encodeURIComponent(name)}`;
+    this.query = `namespace=${encodeURIComponent(namespace)}&name=${encodeURIComponent(name)}`;
     this.title = keyLabel(namespace, name);
     this.line = h("div");
     this.words = h("p", { class: "words" });
@@ -74,16 +74,21 @@ class KeyDetails {
     this.marks = leaseMarks();
     this.large = h("div", { class: "large" }, this.line, this.marks);
     this.steps = new LeaseSteps();
-    this.elements = [this.words, this.large, this.steps.element, this.facts.element, ...this.actions.elements];
+    // Files outlast the key's holder, whose facts are hidden while there is none.
+    this.files = new Facts();
+    this.elements = [this.words, this.large, this.steps.element, this.facts.element, this.files.element, ...this.actions.elements];
   }
 
   async load() {
     try {
-      this.key = { ...(await read(this.path)), seenAt: performance.now() };
+      this.key = { ...(await read(`/ctrl/key?${this.query}`)), seenAt: performance.now() };
     } catch (error) {
       if (error.status !== 404) throw error;
       this.key = null;
     }
+    // The link is optional, and an access token may be allowed to see the key only.
+    const files = await readFiles(this.query).catch(() => null);
+    this.files.set([["Files", files && { href: filesLink(files.namespace, files.name), text: files.state }]]);
   }
 
   draw() {

@@ -47,8 +47,8 @@ function setLink(element, href, text) {
 }
 
 /** As `setLink`, with the namespace of a key less prominent than its name. */
-function setKeyLink(element, { namespace, name }) {
-  const link = setLink(element, keyLink(namespace, name), keyLabel(namespace, name));
+function setKeyLink(element, { namespace, name }, linkOf = keyLink) {
+  const link = setLink(element, linkOf(namespace, name), keyLabel(namespace, name));
   if (!namespace || link.children.length) return link;
   const label = link.textContent;
   const start = clean(namespace).length + 1;

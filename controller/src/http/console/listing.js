@@ -8,7 +8,7 @@ class Listing {
    * `filters`: `{name, keeps(row), order?}`; the first is chosen at the beginning.
    * `id(row)` is unique, `words(row)` is what a search looks through, `link(row)` leads to the details.
    */
-  constructor({ noun, columns, filters, id, words, link, tools = [], empty }) {
+  constructor({ noun, title = `${noun}s`, columns, filters, id, words, link, tools = [], empty }) {
     Object.assign(this, { noun, columns, filters, id, words, link, empty });
     this.rows = [];
     this.isWhole = true;
@@ -44,15 +44,15 @@ class Listing {
     this.body = h("tbody", { role: "rowgroup", onclick: (event) => this.clicked(event) });
     this.table = h(
       "table",
-      { role: "table", class: `${noun}s`, "aria-label": `${noun}s` },
+      { role: "table", class: title, "aria-label": title },
       h("thead", { role: "rowgroup" }, h("tr", { role: "row" }, this.heads)),
       this.body,
     );
     this.nothing = h("p", { class: "nothing" });
     this.element = h(
       "section",
-      { class: "listing", "aria-label": `${noun}s` },
-      h("h1", { class: "unseen" }, `${noun[0].toUpperCase()}${noun.slice(1)}s`),
+      { class: "listing", "aria-label": title },
+      h("h1", { class: "unseen" }, `${title[0].toUpperCase()}${title.slice(1)}`),
       h(
         "div",
         { class: "tools" },

@@ -16,6 +16,7 @@ const VIEWS = [
   ["drones", "Drones"],
   ["templates", "Templates"],
   ["kept", "Kept keys"],
+  ["files", "Files"],
 ];
 
 /** What the cluster has said last. It stays on the page while the cluster says nothing. */
@@ -35,6 +36,9 @@ const data = {
   since(time) {
     const offsetAt = (ms) => (this.offsets.findLast(({ from }) => from <= ms) ?? this.offsets[0])?.offset_ms ?? 0;
     return this.clusterTime() - time + offsetAt(Infinity) - offsetAt(time);
+  },
+  formatLevel() {
+    return this.cluster.format_level;
   },
   /** Cluster time now, in milliseconds. */
   clusterTime() {
@@ -261,6 +265,7 @@ async function start() {
     drones: droneView(),
     templates: templateView(),
     kept: keptView(),
+    files: new FilesView(),
   };
   showWho();
   showRoute();

@@ -78,22 +78,28 @@ async function json(answer) {
   }
 }
 
-async function read(path) {
+async function read(path, msMax = READ_MS_MAX) {
   const own = token;
-  const body = await json(await send(path, { signal: AbortSignal.timeout(READ_MS_MAX) }));
+  const body = await json(await send(path, { signal: AbortSignal.timeout(msMax) }));
   // The next access token may see less, so a response that arrives after a sign-out must not reach the page.
   if (own !== token) throw new Refused(0, "SignedOut", "the access token has changed");
   return body;
 }
 
-/** Changes something. While there is no leader it is tried again; its key makes sure that it is done once. */
-async function act(path, body, { waits = () => {} } = {}) {
+/**
+ * Changes something. While there is no leader it is tried again; its key makes sure that it is done once. A change of several
+ * steps, which no key covers, is not `isRepeatable` after an attempt that may have taken effect.
+ */
+async function act(path, body, { waits = () => {}, isRepeatable = true } = {}) {
   const headers = { "idempotency-key": newId() };
   const until = performance.now() + ACTION_MS_MAX;
   for (;;) {
     try {
       return await json(await send(path, { method: "POST", body, headers, signal: AbortSignal.timeout(ACTION_MS_MAX) }));
     } catch (error) {
+      if (!isRepeatable && (error.status === 0 || error.code === "OutcomeUnknown")) {
+        throw new Error(`It may or may not have been done, so check before you try again: ${error.message}`);
+      }
       if (!(error instanceof Refused && error.passes) || performance.now() > until) throw error;
       waits(error.message);
       await pause(RETRY_MS);

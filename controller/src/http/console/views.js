@@ -387,7 +387,7 @@ const keptView = () =>
       ],
       empty: "No keys are kept or suspended.",
       columns: [
-        { name: "Key", kind: "title", order: byText((kept) => `${kept.namespace}/${kept.name}`), set: setKeyLink },
+        { name: "Key", kind: "title", order: byText((kept) => `${kept.namespace}/${kept.name}`), set: (cell, kept) => setKeyLink(cell, kept) },
         {
           name: "State",
           kind: "status",

@@ -1,0 +1,72 @@
+//! The view of keys' files, and its dialog.
+
+use super::page::Page;
+use super::{LEASE, PHONE_WIDTH, close_dialogs, sign_in};
+use holdfast_api::files::{FilesConfig, FilesState, SaveKind};
+use holdfast_api::http::SpawnConfig;
+use holdfast_api::{AccessRole, BackendStatus};
+use holdfast_tests::harness::{Cluster, LONG, wait_until};
+use serde_json::json;
+
+/// HTML, which must be shown as text.
+const KEY: &str = "<img src=x onerror=alert(1)> and a name wider than a phone";
+
+/// Runs a backend that adds four bytes to the key's files, and waits until they are saved.
+async fn add_row(cluster: &Cluster) {
+    let command = json!({"command": ["sh", "-c", "echo row >> \"$HOLDFAST_FILES_DIR/rows\""]});
+    let config = SpawnConfig::new(command).with_files(FilesConfig::default());
+    let request = cluster.backend().request(KEY).with_spawn_config(config);
+    let backend = cluster.client().connect_to(&request).await.unwrap().backend_id;
+    cluster.wait_status(&backend, BackendStatus::Terminated).await;
+    cluster.wait_free(KEY).await;
+    wait_until("the files are saved", LONG, async || match cluster.client().files(KEY, "").await {
+        Ok(files) if files.state == FilesState::Saved => Ok(()),
+        other => Err(other),
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn an_operator_restores_and_deletes_files_by_keyboard_on_a_phone() {
+    let cluster = Cluster::builder().controllers(1).lease(LEASE).tokens().files().start().await;
+    add_row(&cluster).await;
+    add_row(&cluster).await;
+    let Some(mut page) = Page::open(&cluster, &format!("{}/#/files", cluster.url(0))).await else { return };
+    let phone = json!({"width": PHONE_WIDTH, "height": 740, "deviceScaleFactor": 1, "mobile": true});
+    page.ask("Emulation.setDeviceMetricsOverride", phone).await;
+    sign_in(&mut page, &cluster.create_token("alice", AccessRole::Read, None).await).await;
+    page.wait_text("8 B").await;
+    page.wait(&format!("document.documentElement.scrollWidth === {PHONE_WIDTH}")).await;
+    page.choose(KEY).await;
+    page.wait_text("has the role read, which may not: save now, restore, delete").await;
+    close_dialogs(&mut page).await;
+    page.choose("Sign out").await;
+    sign_in(&mut page, cluster.token.as_ref().unwrap()).await;
+
+    // The dialog of a free key leads to its files too.
+    page.wait_text("8 B").await;
+    page.run(&format!("location.hash = '#/keys//' + encodeURIComponent({})", json!(KEY))).await;
+    page.wait_text("No one holds this key").await;
+    page.choose("saved").await;
+    page.wait_text("a backend ended, 4 B in").await;
+    page.choose("Save now…").await;
+    page.choose("Save files").await;
+    page.wait_text("phone are saved").await;
+
+    page.choose("Restore…").await;
+    page.assert_controls_are_named().await;
+    page.wait("[...document.querySelectorAll('dialog')].every((it) => it.scrollWidth <= it.clientWidth)")
+        .await;
+    page.run("document.querySelector('select').selectedIndex = 1").await;
+    page.choose("Restore files").await;
+    page.wait("!document.querySelector('dialog.question')").await;
+    let head = cluster.client().files(KEY, "").await.unwrap().head.unwrap();
+    assert_eq!((head.kind, head.bytes), (SaveKind::Restore, 4));
+    page.wait_text(&head.id.to_string()).await;
+
+    page.choose("Delete…").await;
+    page.choose("Delete files").await;
+    page.wait_text("The files were deleted").await;
+    assert_eq!(cluster.client().files(KEY, "").await.unwrap().state, FilesState::Deleted);
+    assert!(page.complaints.is_empty(), "{:#?}", page.complaints);
+}
