@@ -147,6 +147,32 @@ groups:
         annotations:
           summary: Kept keys are not running.
 
+  - name: holdfast-files
+    rules:
+      - alert: HoldfastFilesUnsaved
+        expr: max(holdfast_files_unsaved) > 0
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: The files of {{ $value }} keys cannot be saved, so their changes are on one machine at most.
+      - alert: HoldfastFilesResumed
+        # This counter is in the replicated state, so every controller shows the same.
+        expr: max(increase(holdfast_files_resumed_total[1h])) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: A key has gone on from its last save, because the drone with its unsaved changes was lost.
+      - alert: HoldfastFilesStoreUnusable
+        expr: holdfast_drone_files_store_usable == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Drone {{ $labels.instance }} cannot use its store for files.
+      - alert: HoldfastFilesSetAside
+        expr: holdfast_drone_files_set_aside > 0
+        labels: {severity: warning}
+        annotations:
+          summary: Drone {{ $labels.instance }} has set aside {{ $value }} copies of files with unsaved changes.
+
   - name: holdfast-proxies
     rules:
       - alert: HoldfastProxyDown

@@ -127,3 +127,52 @@ tests:
         exp_alerts:
           - exp_labels: {severity: warning, kind: crash_loop}
             exp_annotations: {summary: The cluster has a problem of the kind crash_loop.}
+
+  - name: Files that are saved after four minutes are no problem. Those that stay unsaved are.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_files_unsaved{instance="a"}', values: '1x3 0 2x7'}
+      - {series: 'holdfast_files_unsaved{instance="b"}', values: '1x3 0 2x7'}
+    alert_rule_test:
+      - {eval_time: 239s, alertname: HoldfastFilesUnsaved}
+      - {eval_time: 9m, alertname: HoldfastFilesUnsaved}
+      - eval_time: 10m
+        alertname: HoldfastFilesUnsaved
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "The files of 2 keys cannot be saved, so their changes are on one machine at most."}
+
+  - name: A single loss of unsaved changes is seen, also across a gap in the scrapes. Earlier losses are not.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_files_resumed_total{instance="a"}', values: '3 3 _ 4x5'}
+      - {series: 'holdfast_files_resumed_total{instance="b"}', values: '3 3 stale'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: HoldfastFilesResumed}
+      - &resumed
+        eval_time: 3m
+        alertname: HoldfastFilesResumed
+        exp_alerts:
+          - exp_labels: {severity: critical}
+            exp_annotations: {summary: "A key has gone on from its last save, because the drone with its unsaved changes was lost."}
+      - {<<: *resumed, eval_time: 8m}
+
+  - name: A store that fails for a minute is no problem. A copy that is set aside is one until it is removed.
+    interval: 1m
+    input_series:
+      - {series: 'holdfast_drone_files_store_usable{instance="down"}', values: '1 0x4'}
+      - {series: 'holdfast_drone_files_store_usable{instance="brief"}', values: '1 1 0 1 1'}
+      - {series: 'holdfast_drone_files_set_aside{instance="back"}', values: '0 2 2 0'}
+    alert_rule_test:
+      - {eval_time: 150s, alertname: HoldfastFilesStoreUnusable}
+      - eval_time: 4m
+        alertname: HoldfastFilesStoreUnusable
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: down}
+            exp_annotations: {summary: Drone down cannot use its store for files.}
+      - eval_time: 1m
+        alertname: HoldfastFilesSetAside
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: back}
+            exp_annotations: {summary: Drone back has set aside 2 copies of files with unsaved changes.}
+      - {eval_time: 3m, alertname: HoldfastFilesSetAside}

@@ -180,8 +180,9 @@ async fn check_metrics(http: &reqwest::Client, url: &str) {
 
 #[tokio::test]
 async fn alerts_and_dashboard_show_a_failover() {
-    // Keys are renewed in this test, and survive a failover on a slow machine.
-    let mut cluster = Cluster::builder().lease("renew=10s,soft=40s,hard=45s,expiry=60s").start().await;
+    // Keys are renewed in this test, and survive a failover on a slow machine. Only a drone with a store has all metrics.
+    let mut cluster =
+        Cluster::builder().files().lease("renew=10s,soft=40s,hard=45s,expiry=60s").start().await;
     let http = cluster.http.raw.clone();
     let dir = tempfile::tempdir().unwrap();
     copy_dir(&repository().join("deploy/monitoring"), dir.path());
