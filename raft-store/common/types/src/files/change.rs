@@ -18,10 +18,11 @@ pub enum FilesChange {
     /// otherwise it equals the head. Before a copy that does not continue takes the place of an open one, the drone must have shown
     /// that it can write to the store.
     Open { token: u64, head: Option<Save>, continues: bool },
-    /// All objects of a save are in the store. One of [`SaveKind::End`] closes the record.
+    /// All objects of a save are in the store. One of [`SaveKind::End`] closes the record. The home of an open record that is
+    /// not current passes on, in the same way, a save from the store that [`Save::outdates`] that record.
     Commit { parent: Option<SaveId>, save: Save },
     /// Makes the drone the open home, under a new token and without a backend: it has unsaved files from an earlier epoch, or a good
-    /// copy of a damaged head.
+    /// copy of the damaged head of a current record.
     Reopen { head: Option<Save> },
     /// The home cannot close the record.
     Trouble { generation: Generation, kind: TroubleKind, message: String },
@@ -86,8 +87,16 @@ impl FilesRecord {
             {
                 Verdict::Done
             }
+            FilesChange::Commit { save, .. } if !self.is_current(now.epoch) => {
+                if !is_home || !save.outdates(self.generation) || Some(save.id) < self.head_id() {
+                    return Verdict::Fenced;
+                }
+                // The record stays in its epoch, since another drone may still bring newer files.
+                (self.head, self.is_open, self.needs_marker, self.trouble) = (Some(save), false, false, None);
+                Verdict::Done
+            }
             FilesChange::Commit { parent, save } => {
-                if !is_home || !self.is_current(now.epoch) || save.id.generation != self.generation {
+                if !is_home || save.id.generation != self.generation {
                     return Verdict::Fenced;
                 }
                 if parent != self.head_id() || Some(save.id) <= parent {
@@ -113,6 +122,10 @@ impl FilesRecord {
             FilesChange::Trouble { generation, kind, message: ref text } => {
                 if !is_home || generation != self.generation {
                     return Verdict::Fenced;
+                }
+                // A late report of a failed save must not make a download pass for the copy that is missing.
+                if self.has_trouble(TroubleKind::Missing) {
+                    return Verdict::Done;
                 }
                 let (since_ms, claim) =
                     self.trouble.as_ref().map_or((now.now_ms, None), |it| (it.since_ms, it.claim));
@@ -153,7 +166,10 @@ impl FilesRecord {
             return Verdict::Fenced;
         };
         if self.generation >= generation {
-            return if self.generation == generation && is_home { Verdict::Done } else { Verdict::Fenced };
+            // A copy that has gone missing since the first attempt is a loss, which only a later token can record.
+            let is_repeated =
+                self.generation == generation && is_home && !self.has_trouble(TroubleKind::Missing);
+            return if is_repeated { Verdict::Done } else { Verdict::Fenced };
         }
         let is_current = self.is_current(now.epoch);
         if !self.follows(head.map(|it| it.id), now) || (continues && is_current && !is_home) {
@@ -199,6 +215,8 @@ impl FilesRecord {
         }
         self.enter(save.id.generation);
         (self.is_open, self.is_damaged, self.home) = (false, false, None);
+        // A restore needs the objects of an old save, which an earlier anchor keeps only until that save expires.
+        self.collection = None;
         self.set_head(save, now);
         Verdict::Done
     }
@@ -212,7 +230,7 @@ impl FilesRecord {
         if !self.is_current(generation.epoch) {
             // What became of the generations since the backup is not known.
             self.abandoned = Generation { epoch: generation.epoch, token: 0 };
-            self.collection = None;
+            (self.collection, self.trouble) = (None, None);
         }
         self.generation = generation;
     }
@@ -227,5 +245,90 @@ impl FilesRecord {
         let at_ms = now.now_ms.saturating_add(COLLECTION_DELAY_MS);
         self.collection.take_if(|due| due.at_ms > at_ms);
         self.collection.get_or_insert(Collection { at_ms, anchor: save.id });
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn save(token: u64, kind: SaveKind) -> Save {
+        let id = SaveId { generation: Generation { epoch: 1, token }, sequence: 0 };
+        Save { id, kind, as_of_ms: 0, bytes: 0, files: 0 }
+    }
+
+    /// The backend with this token asks, on the drone with this data id.
+    fn asks(data_id: &str, epoch: u64, token: u64) -> Circumstances {
+        Circumstances {
+            now_ms: 0,
+            index: token,
+            epoch,
+            is_settled: true,
+            caller: Some(Home { data_id: data_id.to_owned(), ..Home::default() }),
+            is_held: true,
+            holding: Some(Holding { token, on_loss: Some(OnLoss::Resume), ttl_ms: 0 }),
+            home: HomeState::Present,
+        }
+    }
+
+    const OPEN: FilesChange = FilesChange::Open { token: 5, head: None, continues: false };
+
+    /// It is open at `a` under token 5 of epoch 1.
+    fn open() -> FilesRecord {
+        let mut record = FilesRecord::default();
+        assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Done);
+        record
+    }
+
+    fn report(record: &mut FilesRecord, kind: TroubleKind) {
+        let trouble = FilesChange::Trouble { generation: record.generation, kind, message: String::new() };
+        assert_eq!(record.change(&trouble, &asks("a", 1, 5)), Verdict::Done);
+    }
+
+    #[test]
+    fn a_late_report_of_a_failed_save_leaves_a_copy_missing() {
+        let mut record = open();
+        report(&mut record, TroubleKind::Missing);
+        report(&mut record, TroubleKind::Failing);
+        assert!(record.has_trouble(TroubleKind::Missing));
+    }
+
+    #[test]
+    fn an_open_is_not_repeated_once_the_copy_is_missing() {
+        let mut record = open();
+        assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Done);
+        report(&mut record, TroubleKind::Missing);
+        assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Fenced);
+    }
+
+    #[test]
+    fn a_new_epoch_forgets_the_trouble_of_the_home_in_the_backup() {
+        let mut record = open();
+        report(&mut record, TroubleKind::Missing);
+        assert_eq!(record.change(&FilesChange::Reopen { head: None }, &asks("b", 2, 9)), Verdict::Done);
+        assert_eq!(record.trouble, None);
+    }
+
+    #[test]
+    fn a_record_from_a_backup_is_closed_by_a_save_that_outdates_it_and_can_still_be_reopened() {
+        let mut record = open();
+        let commit = |token, kind| FilesChange::Commit { parent: None, save: save(token, kind) };
+        assert_eq!(record.change(&commit(5, SaveKind::Resume), &asks("a", 2, 9)), Verdict::Fenced);
+        assert_eq!(record.change(&commit(5, SaveKind::End), &asks("b", 2, 9)), Verdict::Fenced);
+        assert_eq!(record.change(&commit(5, SaveKind::End), &asks("a", 2, 9)), Verdict::Done);
+        assert!(!record.is_open && !record.is_current(2));
+        let reopen = FilesChange::Reopen { head: record.head };
+        assert_eq!(record.change(&reopen, &asks("b", 2, 9)), Verdict::Done);
+    }
+
+    #[test]
+    fn a_restore_becomes_the_anchor_of_the_next_collection() {
+        let (mut record, end, restore) = (open(), save(5, SaveKind::End), save(7, SaveKind::Restore));
+        record.change(&FilesChange::Commit { parent: None, save: end }, &asks("a", 1, 5));
+        let holding = Some(Holding { token: 7, on_loss: None, ttl_ms: 0 });
+        let operator = Circumstances { caller: None, holding, ..asks("a", 1, 7) };
+        let replace = FilesChange::Replace { parent: Some(end.id), save: restore };
+        assert_eq!(record.change(&replace, &operator), Verdict::Done);
+        assert_eq!(record.collection.map(|due| due.anchor), Some(restore.id));
     }
 }
