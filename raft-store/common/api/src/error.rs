@@ -3,6 +3,10 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+/// The `code` of a rejection because a key's files are unavailable. [`ApiErrorKind`] gains no variants, so Rust reads it as its
+/// `kind`, [`ApiErrorKind::NoDroneAvailable`].
+pub const FILES_UNAVAILABLE: &str = "FilesUnavailable";
+
 /// The machine-readable reason why a request was rejected: `code` in JSON.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 pub enum ApiErrorKind {
@@ -129,6 +133,8 @@ impl From<ApiError> for ErrorJson {
 
 impl From<ErrorJson> for ApiError {
     fn from(ErrorJson { id, kind, code, message }: ErrorJson) -> Self {
+        // An unknown code is read as `Other`, and the kind may then say more.
+        let code = code.filter(|code| *code != ApiErrorKind::Other);
         Self { id, kind: code.or(kind).unwrap_or(ApiErrorKind::Other), message }
     }
 }

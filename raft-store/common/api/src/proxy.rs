@@ -165,6 +165,8 @@ pub enum NoRoute {
     Ending,
     /// Its key's last backend has failed, and the next start follows a short back-off.
     BacksOff,
+    /// Its key's files are not saved yet, or the key waits for the drone that has them.
+    FilesUnavailable,
     /// A reason that a newer controller has added.
     #[serde(other)]
     Other,

@@ -3,6 +3,7 @@
 //! The type of an event is its [`KeyEventKind`], its data is a [`KeyEvent`], and its id the position after which a watch
 //! continues. An id without data tells how far the watch has come without an event.
 
+use crate::files::Save;
 use crate::schemas;
 use holdfast_types::FieldError;
 use serde::{Deserialize, Serialize};
@@ -93,6 +94,34 @@ impl KeyEventKind {
             Self::Renewed => "renewed",
         }
     }
+}
+
+/// The type of a [`FilesResumed`] event.
+pub const FILES_RESUMED: &str = "files_resumed";
+
+/// A watch event: a key has gone on from its last save, since the drone with its unsaved files was lost. Only a watch with
+/// `files=true` gets it, because released clients fail on a type that they do not know.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct FilesResumed {
+    /// Always `files_resumed`.
+    pub kind: String,
+    /// A watch from this position returns the events after this one.
+    #[schema(value_type = schemas::Position)]
+    pub id: KeyPosition,
+    /// Name of the key.
+    pub name: String,
+    /// The key's namespace.
+    pub namespace: String,
+    /// Fencing token of the holder that has gone on.
+    pub token: u64,
+    /// When it happened, in milliseconds of cluster time.
+    pub time: u64,
+    /// The drone that had the unsaved changes.
+    pub drone: String,
+    /// The save that the key went on from; absent if there was none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumed_from: Option<Save>,
 }
 
 /// A watch event.
