@@ -1,14 +1,16 @@
 //! Backups of running replicas, and new clusters made from them.
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
-use holdfast_core::command::{Command, FromDrone, Renew, RenewKey, Start, Starter};
+use holdfast_core::command::{
+    Command, FilesAction, FilesCommand, FromDrone, Renew, RenewKey, Start, Starter,
+};
 use holdfast_core::kv::Table;
 use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::{SubdomainRecord, Template, TemplateCounts, Trial};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
-use holdfast_types::{AccessGrant, AccessRole, BackendStatus, KeyConfig};
+use holdfast_types::{AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::sync::Arc;
@@ -504,4 +506,32 @@ async fn what_is_damaged_unfinished_or_in_use_is_not_restored_and_says_so() {
             files.extend(std::fs::read_dir(path).unwrap().map(|entry| entry.unwrap().path()));
         }
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restored_cluster_knows_its_stores_and_their_drones_but_owns_none() {
+    const STORE: &str = "s3://bucket/files";
+    let mut old = Cluster::start(10_000).await;
+    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let drone_id = drone(old.store(1), "s1").await;
+    let files = Box::new(FilesCondition { store: STORE.into(), ..FilesCondition::default() });
+    let condition = DroneCondition { files: Some(files), ..DroneCondition::default() };
+    propose(old.store(1), Command::DroneCondition { drone_id, session: "s1".into(), condition }).await;
+    let own =
+        FilesCommand { store: STORE.into(), epoch: 1, action: FilesAction::Own { awaited: Vec::new() } };
+    propose(old.store(1), Command::Files(Box::new(own))).await;
+    old.store(1).linearizable(DEADLINE).await.unwrap();
+    let file = old.dir.path().join("backup");
+    save(old.store(1), &file).await;
+    old.stop_all().await;
+
+    let mut new = Cluster::plan(10_000);
+    new.lease = old.lease;
+    assert_eq!(restore(&options(&file, &new)).await.unwrap().files_stores, [STORE]);
+    new.open(1).await;
+    let view = new.store(1).local().view;
+    assert_eq!(view.owned_files_store(STORE).unwrap(), None);
+    assert_eq!(view.drone(drone_id).unwrap().unwrap().standing().condition.files_store(), Some(STORE));
+    drop(view);
+    new.stop_all().await;
 }

@@ -43,7 +43,7 @@ use holdfast_core::records::{
 };
 use holdfast_types::address::check_host_port;
 use holdfast_types::planted::{Bug, planted};
-use holdfast_types::{AccessGrant, AccessRole, BackendState, BackendStatus, LeaseConfig};
+use holdfast_types::{AccessGrant, AccessRole, BackendState, BackendStatus, FilesCondition, LeaseConfig};
 use openraft::Membership;
 use openraft::storage::RaftLogStorage;
 use std::collections::{BTreeMap, BTreeSet};
@@ -103,6 +103,8 @@ pub struct Restored {
     pub access_tokens: Vec<String>,
     /// How many kept keys are started once the quarantine is over.
     pub kept_keys: u64,
+    /// The URLs of the stores for files that the old cluster owned. The new one must take them over.
+    pub files_stores: Vec<String>,
 }
 
 /// Why nothing was restored.
@@ -150,7 +152,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
     format_file::remove(dir).map_err(wrote)?;
     format_file::note(dir, plan.format_level).map_err(wrote)?;
     let identity = plan.write_log(dir).await.map_err(wrote)?;
-    let (access_tokens, kept_keys) = plan.write_state(options, identity)?;
+    let (access_tokens, kept_keys, files_stores) = plan.write_state(options, identity)?;
     owner.take(dir).and_then(|()| sync_dir(dir)).map_err(wrote)?;
     std::fs::remove_file(dir.join(RESTORING)).and_then(|()| sync_dir(dir)).map_err(wrote)?;
     Ok(Restored {
@@ -161,6 +163,7 @@ pub async fn restore(options: &RestoreOptions) -> Result<Restored, RestoreError>
         quarantine_ms: plan.quarantine_ms,
         access_tokens,
         kept_keys,
+        files_stores,
         backup: plan.backup,
     })
 }
@@ -245,12 +248,12 @@ impl Plan {
         })
     }
 
-    /// Returns the names of the access tokens that were carried over, and the number of kept keys to start.
+    /// Returns the names of the access tokens that were carried over, the number of kept keys to start, and the stores for files.
     fn write_state(
         &self,
         options: &RestoreOptions,
         identity: DiskIdentity,
-    ) -> Result<(Vec<String>, u64), RestoreError> {
+    ) -> Result<(Vec<String>, u64, Vec<String>), RestoreError> {
         let dir = options.data_dir.join("state");
         let wrote = |error| RestoreError::Write { dir: dir.clone(), error };
         let bad = |error| bad(&options.file, error);
@@ -269,7 +272,8 @@ impl Plan {
         if hex::encode(sha256) != self.backup.sha256 {
             return Err(bad(BackupError::Content("it changed while it was read".to_owned())));
         }
-        let carried = (std::mem::take(&mut carry.access_tokens), carry.counts.due_starts);
+        let files_stores = std::mem::take(&mut carry.files_stores);
+        let carried = (std::mem::take(&mut carry.access_tokens), carry.counts.due_starts, files_stores);
         state.load(carry.meta(self).map_err(content)?).map_err(wrote)?;
         let member = Member { peer_addr: options.peer_addr.clone(), identity };
         let membership = Membership::new(
@@ -324,7 +328,7 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 /// Which rows a new cluster gets, and what becomes of them.
 ///
 /// - Kept: terminated backends, supplied ids and subdomains, drones' names and numbers, draining, lost drones, access
-///   tokens but those of administrators, templates, kept and suspended keys.
+///   tokens but those of administrators, templates, kept and suspended keys, the records of files and their stores.
 /// - Changed: live backends are `terminated` (`lost`) as of the backup. Drones have no session, heartbeat or backends.
 /// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency records, cluster
 ///   id, token secret, revocations of keys' tokens.
@@ -336,6 +340,7 @@ struct Carry<'a> {
     options: &'a RestoreOptions,
     /// Names of those that are carried over.
     access_tokens: Vec<String>,
+    files_stores: Vec<String>,
     now_ms: u64,
     format_level: u32,
     cluster: Option<ClusterRecord>,
@@ -349,6 +354,7 @@ impl<'a> Carry<'a> {
         Self {
             options,
             access_tokens: Vec::new(),
+            files_stores: Vec::new(),
             now_ms,
             format_level,
             cluster: None,
@@ -389,6 +395,10 @@ impl<'a> Carry<'a> {
             | Table::KeyEvents => {}
             Table::Templates => {
                 self.counts.templates += 1;
+                kept.push((table, key, value));
+            }
+            Table::FilesStores => {
+                self.files_stores.push(String::from_utf8_lossy(&key).into_owned());
                 kept.push((table, key, value));
             }
             Table::Trials => {
@@ -434,7 +444,13 @@ impl<'a> Carry<'a> {
                 drone.heartbeat = None;
                 drone.backend_count = 0;
                 drone.backends_digest = None;
+                // A take-over of its store must wait for it, since it may have unsaved files.
+                let store = drone.standing().condition.files_store().map(str::to_owned);
                 drone.standing = None;
+                if let Some(store) = store {
+                    let files = FilesCondition { store, ..FilesCondition::default() };
+                    drone.change_standing(|standing| standing.condition.files = Some(Box::new(files)));
+                }
                 // No backend is left on it.
                 drone.drain_deadline_ms = None;
                 drone.stopping = false;
@@ -454,7 +470,6 @@ impl<'a> Carry<'a> {
             | Table::Files
             | Table::FilesHomes
             | Table::FilesCollections
-            | Table::FilesStores
             | Table::DroneNames
             | Table::LostDrones => kept.push((table, key, value)),
             Table::AccessTokens => {

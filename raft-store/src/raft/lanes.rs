@@ -14,7 +14,7 @@ pub enum Lane {
     Renewals,
     /// What decides whether a drone gets backends: its list of backends, and that it is stopping.
     Lists,
-    /// States and activity of backends, and acknowledgements of actions.
+    /// States and activity of backends, acknowledgements of actions, and changes of keys' files.
     Reports,
     /// Renewals of keys without a drone. Clients can flood them, so they are kept apart from those of drones.
     LockRenewals,
@@ -41,6 +41,7 @@ impl Lane {
             | Command::Withdraw { .. }
             | Command::Unlock(_)
             | Command::Terminate { .. } => Self::Requests,
+            Command::Files(_) => Self::Reports,
             Command::RenewLock(_) => Self::LockRenewals,
             Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
             _ => Self::Renewals,
