@@ -43,6 +43,10 @@ pub(crate) enum Own {
     #[error("no drone can take this key at present")]
     NoDrone,
     #[error(
+        "this key's files are unavailable: they are still being saved, or wait for a machine or an operator"
+    )]
+    FilesUnavailable,
+    #[error(
         "no key can be started at present: the cluster was just restored, or its replicas' checksums differ"
     )]
     Frozen,
@@ -100,6 +104,7 @@ impl From<Option<NoRoute>> for Own {
             Some(NoRoute::Failing) => Self::Failing,
             Some(NoRoute::Exited) => Self::Exited,
             Some(NoRoute::NoDrone) => Self::NoDrone,
+            Some(NoRoute::FilesUnavailable) => Self::FilesUnavailable,
             Some(NoRoute::Frozen) => Self::Frozen,
             Some(NoRoute::Starting) => Self::Starting,
             Some(NoRoute::Ending) => Self::Ending,
@@ -116,7 +121,9 @@ impl Own {
             Self::NoToken => StatusCode::UNAUTHORIZED,
             Self::WrongHost | Self::Foreign => StatusCode::FORBIDDEN,
             Self::Held => StatusCode::CONFLICT,
-            Self::Suspended | Self::Failing | Self::NotReplaced => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Suspended | Self::Failing | Self::NotReplaced | Self::FilesUnavailable => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::Exited | Self::NoDrone | Self::Frozen | Self::Ending | Self::BacksOff => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
@@ -163,6 +170,9 @@ impl Own {
                 ("Your session cannot be reached right now", KEEPS_TRYING, turning)
             }
             Self::NoDrone => ("No machine can take your session right now", KEEPS_TRYING, turning),
+            Self::FilesUnavailable => {
+                ("Your session's files are not available right now", KEEPS_TRYING, turning)
+            }
             Self::Frozen => ("No session can start while the service recovers", KEEPS_TRYING, turning),
             Self::Ending => ("Your previous session is still ending", KEEPS_TRYING, turning),
             Self::BacksOff => ("Your session has failed and will start again", KEEPS_TRYING, turning),

@@ -177,6 +177,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         resumed: false,
         parts: false,
         conditions: false,
+        files: false,
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();
     socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.unwrap();
