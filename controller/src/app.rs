@@ -39,6 +39,8 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 const LIST_COMPARISONS_MAX: usize = 2;
 /// Most readers of output that a client may have on one drone, which has 16 for all.
 const LOG_READERS_MAX: usize = 4;
+/// Most lists of saves that a client may wait for. Each makes a drone read from its store.
+const HISTORY_READERS_MAX: usize = 16;
 /// Most watches with renewals that a client may have. Each can cost tens of thousands of events a second.
 const RENEWAL_WATCHES_MAX: usize = 32;
 /// How long a linearizable read may take before it is answered with `NoLeader`.
@@ -85,6 +87,8 @@ pub struct Shared {
     pub renewal_watches: ClientLimit,
     /// Readers of output of each client on each drone.
     pub log_readers: ClientLimit,
+    /// Requests of each client for the history of a key's files.
+    pub history_readers: ClientLimit,
     /// Programs that wait for keys.
     pub turns: Turns,
     /// See [`LIST_COMPARISONS_MAX`].
@@ -172,6 +176,7 @@ impl App {
                 LOG_READERS_MAX,
                 ("readers of output", "a quarter of what the drone has"),
             ),
+            history_readers: ClientLimit::new(HISTORY_READERS_MAX, ("requests for lists of saves", "fixed")),
             store,
             settings,
             wakeups,

@@ -11,6 +11,7 @@
 //! This replica's own state, which may lag, only chooses the cheaper of the two ways. Answers come from the outcome of
 //! the proposal or from a linearizable read.
 
+mod files;
 mod idle;
 mod placement;
 mod template;
@@ -19,13 +20,16 @@ mod visitor;
 use crate::app::{App, Consistency};
 use crate::drones::schedule::TimedView;
 use crate::drones::shortage::Shortage;
-use crate::error::Failure;
+use crate::error::{Failure, Outage};
 use crate::secrets::ids;
 use crate::wakeups::{Subscription, Topic};
+use holdfast_api::files_record::OnLoss;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
-use holdfast_core::codec::{FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TENANTS};
+use holdfast_core::codec::{
+    FORMAT_LEVEL_FILES, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TENANTS,
+};
 use holdfast_core::command::{Idempotency, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
@@ -125,6 +129,13 @@ impl Plan {
 
     fn topic(&self) -> Topic {
         Topic::Key { namespace: self.key.namespace.clone(), name: self.key.name.clone() }
+    }
+
+    /// Whether a backend that it starts would have files.
+    fn may_have_files(&self) -> bool {
+        let has_files = |from: &PlannedTemplate| OnLoss::of_executable(&from.record.template.executable_json);
+        self.spawn.as_ref().is_some_and(|spawn| spawn.config.files.is_some())
+            || self.template.as_ref().and_then(has_files).is_some()
     }
 
     fn starter(&self) -> Starter {
@@ -275,6 +286,9 @@ pub async fn connect(
         app.require_level(FORMAT_LEVEL_OWN_LEASES).await?;
         plan.own_ttl_ms = app.cluster().await?.own_ttl_ms(Some(ttl_ms));
     }
+    if plan.may_have_files() {
+        app.require_level(FORMAT_LEVEL_FILES).await?;
+    }
     let deadline = Instant::now() + plan.wait;
     if !plan.key_is_generated {
         idle::restart(app, &plan.key).await?;
@@ -284,13 +298,22 @@ pub async fn connect(
         if let Some(name) = template_name.clone() {
             plan.read_template(app, name, key_url_ttl_ms, issuer).await?;
         }
-        match round(app, &plan, idempotency.as_ref(), deadline).await? {
+        let step = match round(app, &plan, idempotency.as_ref(), deadline).await {
+            Err(Failure { files: Some(Outage::Brief), .. }) if Instant::now() < deadline => {
+                Box::pin(files::wait(app, &plan, deadline)).await?;
+                continue;
+            }
+            step => step?,
+        };
+        match step {
             Step::Done { holder, spawned, own_ttl_ms, as_of, replayed } => {
                 let cluster = app.cluster().await?;
                 let issued = plan.visitor.issue_token(&cluster.token_secret, &holder, spawned, as_of)?;
                 let url_as_of = AsOf { index: as_of.index.max(holder.token), ..as_of };
                 let ttl_ms = own_ttl_ms.unwrap_or(cluster.lease.expiry_ms);
+                let files = files::of_holder(app, &plan, &holder, spawned && !replayed).await?;
                 let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
+                body.files = files;
                 if let Some(template) = plan.template {
                     let secret = body.secret_token.clone().unwrap_or_default();
                     // A replay has the key that was generated for the first attempt.
@@ -421,7 +444,7 @@ async fn propose(
             }
             // Without a drone, a proposal could only find the recorded answer of an earlier request.
             if let Some(shortage) = placed.as_ref().err().filter(|_| idempotency.is_none() || refusals > 0) {
-                placed = Ok(wait_for_drone(app, plan, *shortage, own_term, deadline).await?);
+                placed = Ok(wait_for_drone(app, plan, shortage.clone(), own_term, deadline).await?);
             }
         }
         let command = plan.acquire(placed.clone().unwrap_or_default());
@@ -480,7 +503,7 @@ async fn wait_for_drone(
             Err(newer) => shortage = newer,
         }
     }
-    Err(Failure::new(ApiErrorKind::NoDroneAvailable, format!("{}: {shortage}", Refusal::NoDrone)))
+    Err(shortage.into())
 }
 
 fn respond(
@@ -512,6 +535,7 @@ fn respond(
         template: None,
         key_url: None,
         key_url_expires_at: None,
+        files: None,
     }
 }
 

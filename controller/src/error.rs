@@ -4,11 +4,13 @@ use crate::secrets::ids;
 use axum::Json;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
+use holdfast_api::error::FILES_UNAVAILABLE;
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_raft_store::BackupRefused;
 use holdfast_raft_store::{InitError, MemberError, ProposeError, ReadError};
+use serde_json::json;
 
 /// `Retry-After` of the kinds that it helps to retry, in seconds.
 const RETRY_AFTER_S: HeaderValue = HeaderValue::from_static("1");
@@ -32,11 +34,26 @@ pub struct Failure {
     pub message: String,
     /// `Retry-After` in seconds, where it is not [`RETRY_AFTER_S`].
     pub retry_after_s: Option<u64>,
+    /// Set if its `code` is [`FILES_UNAVAILABLE`].
+    pub files: Option<Outage>,
+}
+
+/// How long a key's files are expected to be unavailable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Outage {
+    /// Until a save ends or a lease expires, which a request can wait for.
+    Brief,
+    Lasting,
 }
 
 impl Failure {
     pub fn new(kind: ApiErrorKind, message: impl Into<String>) -> Self {
-        Self { kind, status: None, message: message.into(), retry_after_s: None }
+        Self { kind, status: None, message: message.into(), retry_after_s: None, files: None }
+    }
+
+    /// A request about a key's files that only a drone, a store or an operator can help.
+    pub fn files_unavailable(cause: impl Into<String>) -> Self {
+        Refusal::FilesUnavailable { cause: cause.into(), is_brief: false }.into()
     }
 
     /// A field that breaks a rule.
@@ -129,7 +146,7 @@ impl From<Refusal> for Failure {
             Refusal::NotHolder => ApiErrorKind::NotHolder,
             Refusal::RenewalPrevented | Refusal::Suspended => ApiErrorKind::RenewalPrevented,
             Refusal::NoSpawnConfig => ApiErrorKind::KeyUnheldNoSpawnConfig,
-            Refusal::NoDrone => ApiErrorKind::NoDroneAvailable,
+            Refusal::NoDrone | Refusal::FilesUnavailable { .. } => ApiErrorKind::NoDroneAvailable,
             Refusal::BacksOff { .. } => ApiErrorKind::BackendFailing,
             Refusal::BackendIdUsed(_) => ApiErrorKind::BackendIdUsed,
             Refusal::SubdomainTaken(_) | Refusal::UrlExpired | Refusal::UrlRevoked => ApiErrorKind::Forbidden,
@@ -163,7 +180,12 @@ impl From<Refusal> for Failure {
             Refusal::Restored { wait_ms } | Refusal::BacksOff { wait_ms, .. } => Some(wait_ms.div_ceil(1000)),
             _ => None,
         };
-        Self { retry_after_s, ..Self::new(kind, refusal.to_string()) }
+        let files = match refusal {
+            Refusal::FilesUnavailable { is_brief: true, .. } => Some(Outage::Brief),
+            Refusal::FilesUnavailable { .. } => Some(Outage::Lasting),
+            _ => None,
+        };
+        Self { retry_after_s, files, ..Self::new(kind, refusal.to_string()) }
     }
 }
 
@@ -219,7 +241,13 @@ impl IntoResponse for Failure {
         } else {
             tracing::debug!(id = %body.id, kind = ?body.kind, message = %body.message, "request refused");
         }
-        let mut response = (status, Json(body)).into_response();
+        let mut response = if self.files.is_some() {
+            let ApiError { id, kind, message } = body;
+            let body = json!({"id": id, "kind": kind, "code": FILES_UNAVAILABLE, "message": message});
+            (status, Json(body)).into_response()
+        } else {
+            (status, Json(body)).into_response()
+        };
         // For the audit log.
         response.extensions_mut().insert(self.kind);
         if matches!(

@@ -1,6 +1,8 @@
 //! Why a key is not running. Every place that tells an operator so gets its text from here.
 
 use crate::drones::schedule::{DroneList, DronePresence};
+use crate::drones::shortage::Shortage;
+use crate::files::status::why_unavailable;
 use crate::starts::{Placer, are_frozen};
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::command::Starter;
@@ -75,15 +77,18 @@ fn why_free<R: ReadState>(
     };
     let key = KeyConfig { tag, ..key.clone() };
     let refusal = match template {
-        None => view.backs_off(&key, now_ms)?,
+        None => why_unavailable(view, &key, now_ms)?.or(view.backs_off(&key, now_ms)?),
         Some(name) => match view.prospect(&key, &name, &Starter::Connect { is_generated: false }, now_ms)? {
             Prospect::Free(record) => {
                 let presence = DronePresence { now_ms, has_closed: |_: i32| false };
                 let placer = Placer { view, drones, presence: &presence, own_term: None };
-                if let Some(shortage) = placer.place(&key, &name, &record, &mut rand::rng())?.shortage {
-                    return Ok(format!("waiting for a drone: {shortage}"));
+                match placer.place(&key, &name, &record, &mut rand::rng())?.shortage {
+                    Some(Shortage::Files { cause, is_brief }) => {
+                        Some(Refusal::FilesUnavailable { cause, is_brief })
+                    }
+                    Some(shortage) => return Ok(format!("waiting for a drone: {shortage}")),
+                    None => None,
                 }
-                None
             }
             Prospect::Settled(Outcome::Refused(refusal)) => Some(refusal),
             Prospect::Settled(_) => None,
@@ -96,6 +101,7 @@ fn why_free<R: ReadState>(
                 wait_ms.div_ceil(1000)
             )
         }
+        Some(Refusal::FilesUnavailable { cause, .. }) => format!("waiting for its files: {cause}"),
         _ if is_kept => "free, and due to be started".to_owned(),
         _ => "free: it is not kept, so only a request starts it".to_owned(),
     })

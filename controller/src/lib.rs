@@ -11,11 +11,11 @@
 //!                          └── actions ◀── wakeups ◀── effects of applied entries ◀─────────────┘
 //! ```
 //!
-//! Every controller serves every path. Writes reach the leader as proposals. A few reads that only another controller can
+//! Every controller serves every path. Writes reach the leader as proposals. A few requests that only another controller can
 //! answer are forwarded to it over HTTP (`http/passed_on.rs`). No type of openraft or RocksDB appears here.
 //!
 //! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
-//! request shares; `websocket`, `starts`, `key_status`, `health`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks
+//! request shares; `websocket`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks
 //! that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
@@ -34,6 +34,7 @@ mod connected_proxies;
 mod cut_off;
 mod drones;
 mod error;
+mod files;
 mod health;
 mod http;
 mod key_feed;
@@ -59,7 +60,7 @@ pub mod simulated {
     pub use crate::drones::name_owner::is_owned_elsewhere;
     pub use crate::drones::schedule::{DroneList, DronePresence};
     pub use crate::session::decisions::*;
-    pub use crate::starts::{PlacedStart, Placer, ROUND, are_frozen, due_starts, passed_trials};
+    pub use crate::starts::{PlacedStart, Placer, ROUND, Rounds, are_frozen, due_starts, passed_trials};
 }
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
 #[doc(hidden)]

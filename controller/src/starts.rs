@@ -4,8 +4,9 @@
 //! stale replica does no harm.
 
 use crate::app::App;
+use crate::drones::kept_files::KeptFiles;
 use crate::drones::reserved::declared_memory;
-use crate::drones::schedule::{DroneList, DronePresence, TimedView};
+use crate::drones::schedule::{DroneList, DronePresence, TimedView, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use crate::reporting::metrics::HolderKind;
@@ -118,12 +119,15 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         let need = view.need(key, Workload::Template(name.to_owned()), Some(version), memory_bytes)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
         let is_kept = view.key_rules(&key.namespace, &key.name)?.keep.is_some();
-        let suitable = drones.having(labels, own_ttl_ms).needing(&need, is_kept);
-        let candidates = suitable.pick_present(cluster, pool, *own_term, presence, rng);
+        let wanted = WantedStart { key, cluster, pool, labels, executable_json, own_ttl_ms, is_kept };
+        let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
+            Ok(candidates) => (candidates, None),
+            Err(shortage) => (Vec::new(), Some(shortage)),
+        };
         Ok(PlacedStart {
             key: key.clone(),
             template: name.to_owned(),
-            shortage: candidates.is_empty().then(|| suitable.shortage(cluster, pool)),
+            shortage,
             candidates,
             memory_bytes,
             trial_version: None,
@@ -151,13 +155,21 @@ fn in_flight<R: ReadState>(
     Ok(load)
 }
 
+/// What one round of starts leaves to the next.
+#[derive(Debug, Default)]
+pub struct Rounds {
+    /// The keys of recent starts.
+    started: Vec<KeyConfig>,
+    /// By template; see [`KeptFiles::next_due`].
+    cursors: BTreeMap<String, Vec<u8>>,
+}
+
 /// The starts of one round. Templates take turns at random, so one without a drone, or with many failing keys, blocks no other.
-/// `started` carries the keys of recent starts from round to round.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
     presence: &DronePresence<impl Fn(i32) -> bool>,
-    started: &mut Vec<KeyConfig>,
+    Rounds { started, cursors }: &mut Rounds,
     rng: &mut impl Rng,
 ) -> Result<Vec<PlacedStart>, StateError> {
     let now_ms = presence.now_ms;
@@ -165,12 +177,22 @@ pub fn due_starts<R: ReadState>(
     let mut templates = if are_frozen(view, now_ms)? { Vec::new() } else { view.awaited_templates()? };
     let placer = Placer { view, drones, presence, own_term: None };
     templates.shuffle(rng);
+    let mut last_cursors = std::mem::take(cursors);
     for template in templates {
         let Some(record) = view.template(&template)? else { continue };
-        for key in view.due_keys(&template, record.version, now_ms, STARTS_PER_ROUND_MAX - starts.len())? {
+        let limit = STARTS_PER_ROUND_MAX - starts.len();
+        let files = KeptFiles::of(view, &template, &record.template, now_ms)?;
+        let due = match &files {
+            Some(files) => {
+                let cursor = last_cursors.remove(&template).unwrap_or_default();
+                files.next_due(record.version, cursors.entry(template.clone()).or_insert(cursor), limit)?
+            }
+            None => view.due_keys(&template, record.version, now_ms, limit)?,
+        };
+        for key in due {
             let mut placed = placer.place(&key, &template, &record, rng)?;
-            // The template's other keys need the same, unless one of them is to try a version that needs something else.
-            if placed.shortage.is_some() && view.trial(&template)?.is_none() {
+            // The template's other keys need the same, unless they have files or one of them is to try another version.
+            if placed.shortage.is_some() && files.is_none() && view.trial(&template)?.is_none() {
                 break;
             }
             placed.candidates.retain(|drone| {
@@ -202,35 +224,35 @@ pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, State
 pub async fn keep_keys(app: App) {
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let (mut leader, mut started) = (app.store.leader(), Vec::new());
+    let (mut leader, mut carried) = (app.store.leader(), Rounds::default());
     while leader
         .wait_for(|leader| leader.as_ref().is_some_and(|leader| leader.id == app.store.id()))
         .await
         .is_ok()
     {
-        started = round(&app, started).await.unwrap_or_else(|error| {
+        carried = round(&app, carried).await.unwrap_or_else(|error| {
             tracing::warn!(%error, "kept keys cannot be started");
-            Vec::new()
+            Rounds::default()
         });
         rounds.tick().await;
     }
 }
 
-async fn round(app: &App, mut started: Vec<KeyConfig>) -> Result<Vec<KeyConfig>, StateError> {
+async fn round(app: &App, mut carried: Rounds) -> Result<Rounds, StateError> {
     let local = app.store.local();
     // What is not released now is found again in the next round.
     join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
     if local.view.template_counts()?.due_starts == 0 {
-        return Ok(started);
+        return Ok(carried);
     }
     let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
     let closed = app.closed_sessions.clone();
     let due = tokio::task::spawn_blocking(move || {
         let presence = DronePresence { now_ms: local.now_ms, has_closed: |id| closed.contains(id) };
-        due_starts(&local.view, &drones, &presence, &mut started, &mut rand::rng()).map(|due| (due, started))
+        due_starts(&local.view, &drones, &presence, &mut carried, &mut rand::rng()).map(|due| (due, carried))
     });
-    let (due, started) = due.await.map_err(|error| StateError::Read(error.to_string()))??;
+    let (due, carried) = due.await.map_err(|error| StateError::Read(error.to_string()))??;
     // A key that is not started stays due.
     join_all(due.into_iter().map(|due| propose(app, due.command(Starter::Leader)))).await;
-    Ok(started)
+    Ok(carried)
 }

@@ -15,6 +15,7 @@ mod common;
 mod connects;
 mod departures;
 mod ends;
+mod files;
 mod lists;
 mod locks;
 mod lost;

@@ -13,13 +13,13 @@ use std::time::Duration;
 /// Longest that an event is waited for.
 const PATIENCE: Duration = Duration::from_secs(10);
 
-struct Watch {
+pub struct Watch {
     answer: Response,
     text: String,
 }
 
 impl Watch {
-    async fn open(server: &Server, token: &str, query: &str) -> Self {
+    pub async fn open(server: &Server, token: &str, query: &str) -> Self {
         let bearer = format!("Bearer {token}");
         let path = format!("/ctrl/keys/watch?{query}");
         let answer = server.answer("GET", &path, &[("authorization", &bearer)], None).await;
@@ -29,7 +29,7 @@ impl Watch {
     }
 
     /// The next event; `None` once the watch has ended.
-    async fn next(&mut self) -> Option<Value> {
+    pub async fn next(&mut self) -> Option<Value> {
         loop {
             if let Some((block, rest)) = self.text.split_once("\n\n") {
                 let data = block.lines().find_map(|line| line.strip_prefix("data: "));

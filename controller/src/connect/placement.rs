@@ -3,7 +3,7 @@
 use super::Plan;
 use crate::app::App;
 use crate::drones::reserved::memory_limit;
-use crate::drones::schedule::{DroneList, DronePresence};
+use crate::drones::schedule::{DroneList, DronePresence, WantedStart};
 use crate::drones::shortage::Shortage;
 use crate::secrets::{connection_token, ids};
 use crate::starts::{PlacedStart, Placer};
@@ -57,13 +57,17 @@ impl Plan {
         }
         let workload = Workload::Program(placement.program.clone());
         let need = local.view.need(&self.key, workload, None, placement.memory_bytes)?;
-        let suitable = drones.having(&config.labels, self.own_ttl_ms).needing(&need, false);
-        placement.candidates = suitable.pick_present(cluster, &config.pool, own_term, presence, rng);
-        Ok(if placement.candidates.is_empty() {
-            Err(suitable.shortage(cluster, &config.pool))
-        } else {
-            Ok(placement)
-        })
+        let wanted = WantedStart {
+            key: &self.key,
+            cluster,
+            pool: &config.pool,
+            labels: &config.labels,
+            executable_json: &spawn.executable_json,
+            own_ttl_ms: self.own_ttl_ms,
+            is_kept: false,
+        };
+        let candidates = drones.candidates(&local.view, wanted, need, own_term, presence, rng)?;
+        Ok(candidates.map(|candidates| Placement { candidates, ..placement }))
     }
 
     /// The command, with fresh random parts.

@@ -3,6 +3,7 @@
 pub mod backend_usage;
 pub mod closed_sessions;
 pub mod drone_clocks;
+pub mod kept_files;
 pub mod live_sessions;
 pub mod name_owner;
 pub mod reserved;

@@ -5,13 +5,15 @@ mod cache;
 
 pub use cache::{DroneCache, TimedView};
 
+use super::kept_files::KeptFiles;
 use super::reserved::{Reserved, declared_memory};
 use super::shortage::Shortage;
-use holdfast_api::Labels;
+use holdfast_api::{KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
+use holdfast_core::outcome::Refusal;
 use holdfast_core::records::DroneRecord;
-use holdfast_core::view::{Demand, Need, Rank, View, is_eligible};
+use holdfast_core::view::{Demand, Need, Rank, View, Wanted, is_eligible};
 use rand::Rng;
 use rand::seq::IndexedRandom;
 use std::collections::HashMap;
@@ -68,6 +70,9 @@ pub struct SuitableDrones<'a> {
     own_ttl_ms: Option<u64>,
     need: Option<&'a Need>,
     is_kept: bool,
+    /// The drone that had the key's files last, as the state has it now. It replaces its entry in the list, which may be older
+    /// than the decision that the key can start nowhere else.
+    home: Option<ListedDrone>,
 }
 
 /// Tells which drones are away at the moment of a pick, which is later than their list was read.
@@ -89,14 +94,61 @@ struct Fit {
     silent_at_ms: u64,
 }
 
-impl DroneList {
-    /// Adds a drone unless it is silent at `now_ms` (cluster time).
-    fn add(&mut self, id: i32, record: DroneRecord, now_ms: u64, demand: &Demand) {
-        let fit = is_eligible(&record, now_ms, demand, None).map(|heartbeat| Fit {
+impl Fit {
+    fn of(record: &DroneRecord, now_ms: u64, demand: &Demand) -> Option<Self> {
+        is_eligible(record, now_ms, demand, None).map(|heartbeat| Self {
             heartbeat_term: heartbeat.term,
             heartbeat_age_ms: now_ms.saturating_sub(heartbeat.at_ms),
             silent_at_ms: heartbeat.at_ms.saturating_add(2 * demand.heartbeat_ms()),
-        });
+        })
+    }
+}
+
+/// One start, and what it asks of its drone.
+pub struct WantedStart<'a> {
+    pub key: &'a KeyConfig,
+    pub cluster: &'a str,
+    pub pool: &'a str,
+    pub labels: &'a Labels,
+    pub executable_json: &'a str,
+    pub own_ttl_ms: Option<u64>,
+    pub is_kept: bool,
+}
+
+impl DroneList {
+    /// The drones to propose for a start, as [`SuitableDrones::pick_present`] picks them once `need` has the key's files.
+    pub fn candidates<R: ReadState>(
+        &self,
+        view: &View<R>,
+        WantedStart { key, cluster, pool, labels, executable_json, own_ttl_ms, is_kept }: WantedStart<'_>,
+        mut need: Need,
+        own_term: Option<u64>,
+        presence: &DronePresence<impl Fn(i32) -> bool>,
+        rng: &mut impl Rng,
+    ) -> Result<Result<Vec<i32>, Shortage>, StateError> {
+        let mut home = None;
+        if let Some(demand) = &self.demand.map(|demand| demand.with_own_ttl(own_ttl_ms)) {
+            let wanted = Wanted { cluster, pool, labels, executable_json, demand };
+            // The only other refusal is that of the format level, which a request has checked by now.
+            if let Some(Refusal::FilesUnavailable { cause, is_brief }) =
+                view.need_files(key, &mut need, wanted, presence.now_ms)?
+            {
+                return Ok(Err(Shortage::Files { cause, is_brief }));
+            }
+            if let Some(id) = need.files.as_ref().and_then(|files| files.home)
+                && let Some(record) = view.drone(id)?.filter(|it| it.cluster == cluster && it.pool == pool)
+            {
+                home = Some(ListedDrone { id, fit: Fit::of(&record, presence.now_ms, demand), record });
+            }
+        }
+        let suitable = SuitableDrones { home, ..self.having(labels, own_ttl_ms).needing(&need, is_kept) };
+        let picked = suitable.pick_present(cluster, pool, own_term, presence, rng);
+        Ok(if picked.is_empty() { Err(suitable.shortage(cluster, pool)) } else { Ok(picked) })
+    }
+
+    /// Adds a drone unless it is silent at `now_ms` (cluster time).
+    fn add(&mut self, id: i32, record: DroneRecord, now_ms: u64, demand: &Demand) {
+        let fit = Fit::of(&record, now_ms, demand);
         if fit.is_none() && demand.is_silent(&record, now_ms) {
             return;
         }
@@ -122,7 +174,7 @@ impl DroneList {
 
     /// The drones that have all of these labels, and can take a key with this ttl of its own.
     pub fn having<'a>(&'a self, labels: &'a Labels, own_ttl_ms: Option<u64>) -> SuitableDrones<'a> {
-        SuitableDrones { list: self, labels, own_ttl_ms, need: None, is_kept: false }
+        SuitableDrones { list: self, labels, own_ttl_ms, need: None, is_kept: false, home: None }
     }
 
     /// Reads only the drones that were heard of lately, so dead drones cost nothing. None is eligible before the
@@ -146,14 +198,23 @@ impl DroneList {
         for name in view.awaited_templates()? {
             let Some(template) = view.template(&name)?.map(|record| record.template) else { continue };
             let bytes = declared_memory(&template.executable_json);
+            let files = KeptFiles::of(view, &name, &template, self.now_ms)?;
             let Some(pool) = self.pools.get_mut(&(template.cluster, template.pool)) else { continue };
             let drones = pool.drones.iter().filter(|drone| drone.record.offer.has(&template.labels));
             // The keys would not go to a drone that has a problem.
             let drones = drones.filter(|drone| drone.record.standing().condition.problem.is_none());
+            let drones =
+                drones.filter(|drone| files.is_none() || drone.record.standing().condition.files.is_some());
             if !drones.clone().all(is_limited) {
                 continue;
             }
-            let mut waiting = view.awaited_keys(&name, RESERVED_PER_TEMPLATE_MAX)?;
+            let is_offered = |store: &str| {
+                drones.clone().any(|drone| drone.record.standing().condition.files_store() == Some(store))
+            };
+            let mut waiting = match &files {
+                Some(files) => files.lacking_room(is_offered)?,
+                None => view.awaited_keys(&name, RESERVED_PER_TEMPLATE_MAX)?,
+            };
             for drone in drones {
                 waiting -= pool.reserved.entry(drone.id).or_default().add(&drone.record, bytes, waiting);
             }
@@ -182,10 +243,26 @@ impl<'a> SuitableDrones<'a> {
         self.labels.iter().map(with).min_by_key(|drones| drones.len()).unwrap_or(&pool.drones)
     }
 
-    /// The rank of a drone of `pool`, or why it does not suit.
-    fn rank(&self, pool: &Pool, ListedDrone { id, record, .. }: &ListedDrone) -> Result<Rank, Shortage> {
+    /// What a drone lacks, however much room it has.
+    fn lack(&self, record: &DroneRecord) -> Option<Shortage> {
         if !record.offer.has(self.labels) {
-            return Err(Shortage::Labels);
+            return Some(Shortage::Labels);
+        }
+        let needed = self.need?.files.as_ref()?.store.as_deref();
+        match record.standing().condition.files_store() {
+            None => Some(Shortage::NoStore),
+            offered => (needed.is_some() && needed != offered).then_some(Shortage::OtherStore),
+        }
+    }
+
+    /// The rank of a drone of `pool`, or why it does not suit.
+    fn rank(
+        &self,
+        pool: Option<&Pool>,
+        ListedDrone { id, record, .. }: &ListedDrone,
+    ) -> Result<Rank, Shortage> {
+        if let Some(lack) = self.lack(record) {
+            return Err(lack);
         }
         if self.own_ttl_ms.is_some() && !record.own_leases {
             return Err(Shortage::OwnLeases);
@@ -193,7 +270,7 @@ impl<'a> SuitableDrones<'a> {
         let rank = self.need.map_or(Some(Rank::default()), |need| need.rank(*id, record, self.list.now_ms));
         let rank = rank.ok_or(Shortage::Memory)?;
         let bytes = self.need.map_or(0, |need| need.start.memory_bytes);
-        match pool.reserved.get(id) {
+        match pool.and_then(|pool| pool.reserved.get(id)) {
             Some(reserved) if !self.is_kept && !reserved.leaves_room(record, bytes) => {
                 Err(Shortage::Reserved)
             }
@@ -218,25 +295,30 @@ impl<'a> SuitableDrones<'a> {
         presence: &DronePresence<impl Fn(i32) -> bool>,
         rng: &mut impl Rng,
     ) -> Vec<i32> {
-        let all = self.among(cluster, pool);
-        let Some(pool) = self.pool(cluster, pool) else { return Vec::new() };
+        let (all, pool) = (self.among(cluster, pool), self.pool(cluster, pool));
         let demand = self.list.demand.map(|demand| demand.with_own_ttl(self.own_ttl_ms));
         let age_ms_max = demand.map_or(u64::MAX, |demand| demand.any_heartbeat_age_ms_max());
         // Whether it is away, and its rank.
-        let ordered = |drone: &Arc<ListedDrone>| {
+        let ordered = |drone: &ListedDrone| {
             let is_of_term = |fit: &Fit| own_term.is_none_or(|term| fit.heartbeat_term >= term);
             let fit = drone.fit.filter(|fit| fit.heartbeat_age_ms <= age_ms_max && is_of_term(fit))?;
             let rank = self.rank(pool, drone).ok()?;
             let is_away = presence.now_ms > fit.silent_at_ms || (presence.has_closed)(drone.id);
             Some(((is_away, rank), drone.id))
         };
-        let sample = all.choose_multiple(rng, SAMPLE_DRONES).filter_map(ordered);
+        let at_home = self.home.as_ref().and_then(ordered);
+        if let Some((_, id)) = at_home.filter(|(order, _)| *order == (false, Rank::default())) {
+            return vec![id];
+        }
+        let home_id = self.home.as_ref().map(|home| home.id);
+        let listed = |drone: &Arc<ListedDrone>| ordered(drone).filter(|(_, id)| Some(*id) != home_id);
+        let sample = all.choose_multiple(rng, SAMPLE_DRONES).filter_map(listed);
         let ideal = sample.filter(|(order, _)| *order == (false, Rank::default()));
         let picked: Vec<i32> = ideal.map(|(_, id)| id).take(CANDIDATES_MAX).collect();
         if picked.len() == CANDIDATES_MAX {
             return picked;
         }
-        let mut usable: Vec<_> = all.iter().filter_map(ordered).collect();
+        let mut usable: Vec<_> = all.iter().filter_map(listed).chain(at_home).collect();
         let best = usable.iter().map(|(order, _)| *order).min();
         usable.retain(|(order, _)| Some(*order) == best);
         usable.choose_multiple(rng, CANDIDATES_MAX).map(|(_, id)| *id).collect()
@@ -246,11 +328,12 @@ impl<'a> SuitableDrones<'a> {
     pub fn shortage(&self, cluster: &str, pool: &str) -> Shortage {
         let Some(pool) = self.pool(cluster, pool) else { return Shortage::NoDrone };
         let open =
-            pool.drones.iter().map(|drone| self.rank(pool, drone).err().unwrap_or(Shortage::Connecting));
-        let closed = pool.closed.iter().map(|drone| match drone {
-            _ if !drone.offer.has(self.labels) => Shortage::Labels,
-            _ if drone.draining || drone.stopping => Shortage::Draining,
-            _ => Shortage::Full,
+            pool.drones.iter().map(Arc::as_ref).chain(self.home.iter().filter(|home| home.fit.is_some()));
+        let open = open.map(|drone| self.rank(Some(pool), drone).err().unwrap_or(Shortage::Connecting));
+        let closed = pool.closed.iter().map(|drone| match self.lack(drone) {
+            Some(lack) => lack,
+            None if drone.draining || drone.stopping => Shortage::Draining,
+            None => Shortage::Full,
         });
         open.chain(closed).max().unwrap_or(Shortage::NoDrone)
     }

@@ -1,7 +1,11 @@
 //! Why no drone can take a backend.
 
+use crate::error::Failure;
+use holdfast_api::ApiErrorKind;
+use holdfast_core::outcome::Refusal;
+
 /// In the order of how close a drone comes to taking it. The text completes "no drone can take the backend: ".
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub enum Shortage {
     #[error("no drone of its cluster and pool is connected")]
     NoDrone,
@@ -9,6 +13,10 @@ pub enum Shortage {
     Labels,
     #[error("the drones of its pool are too old for a ttl_ms")]
     OwnLeases,
+    #[error("the key has `files`, and no suitable drone has a --files-store")]
+    NoStore,
+    #[error("the key's files are in a store that is the --files-store of no suitable drone")]
+    OtherStore,
     #[error("all suitable drones are draining or shutting down")]
     Draining,
     #[error("all suitable drones have reached their --max-backends")]
@@ -19,4 +27,16 @@ pub enum Shortage {
     Reserved,
     #[error("the suitable drones are still connecting")]
     Connecting,
+    /// As in [`Refusal::FilesUnavailable`]. No drone was considered.
+    #[error("{cause}")]
+    Files { cause: String, is_brief: bool },
+}
+
+impl From<Shortage> for Failure {
+    fn from(shortage: Shortage) -> Self {
+        match shortage {
+            Shortage::Files { cause, is_brief } => Refusal::FilesUnavailable { cause, is_brief }.into(),
+            _ => Self::new(ApiErrorKind::NoDroneAvailable, format!("{}: {shortage}", Refusal::NoDrone)),
+        }
+    }
 }

@@ -3,13 +3,14 @@
 use super::NAMED_MAX;
 use super::drone_state::{drone_state, shown_drones};
 use crate::drones::schedule::DroneList;
+use crate::files::status::{each_troubled, info};
 use crate::key_status::why_not_running;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError, keys};
 use holdfast_core::records::{BackendRecord, DroneRecord, Keep, Template};
 use holdfast_core::view::View;
 use serde_json::Value;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// So many failures of a key in a row are no accident.
 const FAILURES_MIN: u32 = 3;
@@ -17,6 +18,8 @@ const FAILURES_MIN: u32 = 3;
 const FREE_MS_MAX: u64 = 10_000;
 /// A kept key is down once its backend has been starting or terminating for this long, in milliseconds.
 const CHANGING_MS_MAX: u64 = 60_000;
+/// A drone has this long after it connects to claim a new store, in milliseconds.
+const CLAIM_MS_MAX: u64 = 15_000;
 /// Rows that one scan reads.
 const SCAN_ROWS: usize = 128;
 
@@ -34,6 +37,10 @@ pub struct Fleet {
     pub quarantine_ms: Option<u64>,
     /// Names of templates, with the version that is on trial.
     pub trials: Vec<(String, u64)>,
+    /// The URLs of stores for files that are in use, and that this cluster does not own.
+    pub foreign_stores: BTreeSet<String>,
+    /// Keys whose home reports trouble or is lost.
+    pub unsaved: KeySample,
 }
 
 #[derive(Debug, Default)]
@@ -45,7 +52,7 @@ pub struct TemplateNeeds {
     pub has_mount: bool,
 }
 
-/// How many kept keys have one fault, and the first few with their reasons.
+/// How many keys have one fault, and the first few with their reasons.
 #[derive(Debug, Default)]
 pub struct KeySample {
     pub count: u64,
@@ -76,6 +83,7 @@ impl Fleet {
         for (id, drone) in shown_drones(view, now_ms)? {
             fleet.drones.insert(id, (drone_state(&drone, now_ms, &demand), drone));
         }
+        fleet.read_files(view)?;
         let mut page = view.templates("", SCAN_ROWS)?;
         while let Some(after) = page.last().map(|(name, _)| name.clone()) {
             for (name, record) in page {
@@ -100,6 +108,28 @@ impl Fleet {
             page = view.ruled_keys(&after, SCAN_ROWS)?;
         }
         Ok(fleet)
+    }
+
+    fn read_files<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
+        let now_ms = self.now_ms;
+        let recorded = view.files_stores()?.into_iter().filter(|(_, store)| store.keys > 0);
+        let mut stores: BTreeSet<String> = recorded.map(|(url, _)| url).collect();
+        for (state, drone) in self.drones.values() {
+            let is_settled =
+                *state != "silent" && now_ms.saturating_sub(drone.registered_at_ms) > CLAIM_MS_MAX;
+            stores.extend(drone.standing().condition.files_store().filter(|_| is_settled).map(str::to_owned));
+        }
+        for url in stores {
+            if view.owned_files_store(&url)?.is_none() {
+                self.foreign_stores.insert(url);
+            }
+        }
+        each_troubled(view, now_ms, |key, record| {
+            self.unsaved.add(&key, || {
+                let info = info(view, key.clone(), record, now_ms)?;
+                Ok(format!("on {}: {}", info.drone.unwrap_or_default(), info.problem.unwrap_or_default()))
+            })
+        })
     }
 
     fn add_kept_key<R: ReadState>(

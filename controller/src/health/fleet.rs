@@ -1,4 +1,4 @@
-//! Judges the drones, the templates and the kept keys.
+//! Judges the drones, the templates, the kept keys and keys' files.
 
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
 use super::facts::{Fleet, KeySample};
@@ -59,6 +59,7 @@ pub fn judge(fleet: &Fleet) -> Health {
         };
         problems.extend(none_ready(&name, pool).into_iter().chain(separate_mount_bases(&name, pool)));
     }
+    judge_files(fleet, &mut problems, &mut notes);
     problems.extend(kept_keys("kept_keys_down", "not running", &fleet.down));
     problems.extend(kept_keys("crash_loop", "crashing repeatedly", &fleet.crashing));
     if fleet.suspended > 0 {
@@ -72,6 +73,42 @@ pub fn judge(fleet: &Fleet) -> Health {
     };
     notes.extend(fleet.trials.iter().map(trial));
     Health::new(first_of_each_kind(problems), first_of_each_kind(notes))
+}
+
+fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Finding>) {
+    for store in &fleet.foreign_stores {
+        let message =
+            format!("this cluster does not own the store {store}, so keys with files there cannot start");
+        let advice = "if this cluster replaces the one that owns it, run `holdfast files take-over`";
+        problems.push(Finding::new("files_store_not_owned", message).with_advice(advice));
+    }
+    for (state, drone) in fleet.drones.values() {
+        let (name, Some(files)) = (&drone.name, &drone.standing().condition.files) else { continue };
+        if let Some(problem) = files.problem.as_ref().filter(|_| *state != "silent") {
+            let message = format!("drone {name} cannot use its store for files: {problem}");
+            problems.push(Finding::new("files_store_failing", message));
+        }
+        if files.set_aside > 0 {
+            let (count, copies) = (files.set_aside, if files.set_aside == 1 { "copy" } else { "copies" });
+            let message = format!(
+                "drone {name} has set aside {count} unsaved {copies} of keys' files in DATA_DIR/files/unsaved"
+            );
+            notes.push(
+                Finding::new("files_set_aside", message)
+                    .with_advice("take what you need from there, and delete the rest"),
+            );
+        }
+    }
+    let KeySample { count, examples } = &fleet.unsaved;
+    if *count > 0 {
+        let (s, which) = (
+            if *count == 1 { "" } else { "s" },
+            if *count > examples.len() as u64 { ", such as" } else { ":" },
+        );
+        let message = format!("the files of {count} key{s} are not saved{which} {}", examples.join(", "));
+        let advice = "repair the drone or the store; `holdfast drones lost` or `holdfast files restore` gives the changes up";
+        problems.push(Finding::new("files_unsaved", message).with_advice(advice));
+    }
 }
 
 /// Only a silent drone may be dead: declaring any other lost would give its keys second backends.

@@ -18,7 +18,7 @@ use holdfast_api::health::{Finding, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [&str; 14] = [
+pub const PROBLEM_KINDS: [&str; 17] = [
     "no_leader",
     "states_differ",
     "member_problem",
@@ -29,6 +29,9 @@ pub const PROBLEM_KINDS: [&str; 14] = [
     "no_drone_ready",
     "drone_silent",
     "drone_failing",
+    "files_store_not_owned",
+    "files_store_failing",
+    "files_unsaved",
     "kept_keys_down",
     "crash_loop",
     "separate_mount_bases",

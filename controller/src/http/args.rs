@@ -108,6 +108,15 @@ impl QueryArgs {
         Ok(Some(value))
     }
 
+    /// A parameter that is `true`, `false` or empty, which counts as true.
+    pub fn flag(&self, name: &'static str) -> Result<bool, Failure> {
+        match self.text(name)? {
+            None | Some("false") => Ok(false),
+            Some("true" | "") => Ok(true),
+            Some(_) => Err(Failure::invalid(name, "must be true or false")),
+        }
+    }
+
     /// `limit`: 1 to [`LIST_LIMIT_MAX`].
     pub fn limit(&self) -> Result<usize, Failure> {
         let Some(text) = self.text("limit")? else { return Ok(LIST_LIMIT_DEFAULT) };

@@ -45,7 +45,8 @@ pub fn routes() -> Vec<Route> {
             .refuses(
                 503,
                 "`NoLeader`, `Overloaded`, `NoDroneAvailable`. `BackendFailing`: the key's most recent backends failed \
-                 to start. Nothing was done.",
+                 to start. `FilesUnavailable`: the key's files are on a drone that is lost, or has not saved them within \
+                 the wait. Nothing was done.",
             )
             .ignores_unknown_parameters()
             .checks_templates()

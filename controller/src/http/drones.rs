@@ -6,9 +6,11 @@ use super::endpoints::Users;
 use super::operation::{Operation, Route, UPDATED};
 use crate::app::{App, Consistency};
 use crate::error::{Failure, shortened};
+use crate::files::status::unsaved_on;
 use crate::health::drone_state::{demotions, drone_problem, drone_state};
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{
     ClusterState, DrainRequest, DrainResult, DroneInfo, DronePage, DroneState, LostRequest, NodeName,
     NodeState,
@@ -74,6 +76,7 @@ fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -
         memory_bytes: standing.condition.memory_bytes,
         declared_memory_bytes: standing.declared_bytes,
         short_of_memory: standing.condition.is_short_of_memory,
+        unsaved_files: None,
         offer: drone.offer,
         draining: drone.draining || drone.stopping,
         stopping: drone.stopping,
@@ -222,7 +225,8 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<DronePage
         let row = |(id, drone): (i32, DroneRecord)| {
             let lost = point.view.lost_drone(&drone.cluster, &drone.name)?;
             let is_lost = lost.is_some_and(|lost| lost.names(&drone.incarnation));
-            Ok(info(id, drone, is_lost, point.now_ms, demand))
+            let unsaved_files = unsaved_on(&point.view, (id, &drone), point.now_ms)?;
+            Ok(DroneInfo { unsaved_files, ..info(id, drone, is_lost, point.now_ms, demand) })
         };
         let drones = rows.into_iter().map(row).collect::<Result<_, Failure>>()?;
         Ok(DronePage { drones, next_cursor: next.map(|id| encode_cursor(&id.to_string())) })
@@ -249,7 +253,18 @@ async fn drain(
     request.check()?;
     check_drone(&cluster, &drone)?;
     let (draining, deadline_in_ms) = (!request.undo, request.deadline_ms);
-    update(&app, Command::Drain { cluster, drone, draining, deadline_in_ms }, write).await
+    let command = Command::Drain { cluster: cluster.clone(), drone: drone.clone(), draining, deadline_in_ms };
+    let mut drained = update(&app, command, write).await?;
+    // The keys are counted after the backends, so that a backend that ends in between is not missed.
+    let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
+    let point = app.read(Consistency::Linearizable).await.map_err(unknown)?;
+    let unsaved = scan(move || match point.view.drone_by_name(&cluster, &drone)? {
+        Some((id, drone)) => Ok(unsaved_on(&point.view, (id, &drone), point.now_ms)?),
+        None => Ok(None),
+    });
+    let unsaved = unsaved.await?.unwrap_or(0);
+    drained.body.remaining = drained.body.remaining.map(|backends| backends + unsaved);
+    Ok(drained)
 }
 
 /// POST `/ctrl/c/{cluster}/d/{drone}/lost`: the operator's word that the drone's machine is dead.

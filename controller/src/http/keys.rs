@@ -178,7 +178,7 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
 }
 
 /// Namespace and name of the key that the query names.
-fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
+pub fn key_in_query(query: &QueryArgs) -> Result<(String, String), Failure> {
     let name = query.text("name")?.ok_or_else(|| Failure::invalid("name", "is missing"))?;
     let namespace = query.text("namespace")?.unwrap_or_default();
     check_key(name, namespace)?;

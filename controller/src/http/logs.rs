@@ -79,11 +79,7 @@ async fn logs(
         Some(Ok(tail)) if tail <= TAIL_MAX => tail,
         Some(_) => return Err(Failure::invalid("tail", format!("must be a number from 0 to {TAIL_MAX}"))),
     };
-    let follow = match query.text("follow")? {
-        None | Some("false") => false,
-        Some("true" | "") => true,
-        Some(_) => return Err(Failure::invalid("follow", "must be true or false")),
-    };
+    let follow = query.flag("follow")?;
     let point = app.read(Consistency::Linearizable).await?;
     let backend = point.view.backend(id)?.ok_or_else(|| Failure::unknown_backend(id))?;
     caller.check_namespace(&backend.key.namespace)?;

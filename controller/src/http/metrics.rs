@@ -8,6 +8,7 @@ use super::operation::{Operation, Route};
 use crate::app::App;
 use crate::drones::drone_clocks::SHOWN_MAX;
 use crate::error::Failure;
+use crate::files::status::each_troubled;
 use crate::health::PROBLEM_KINDS;
 use crate::health::drone_state::{DRONE_STATES, drone_state, shown_drones};
 use crate::limits::open_requests::Places;
@@ -17,8 +18,8 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::health::Health;
 use holdfast_api::schemas::of_type;
 use holdfast_core::kv::{ReadState, StateError};
-use holdfast_core::records::DroneRecord;
 use holdfast_core::records::TemplateCounts;
+use holdfast_core::records::{DroneRecord, FilesStoreRecord};
 use holdfast_core::view::{Demand, View};
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
@@ -239,6 +240,8 @@ struct StateCounts {
     silent_s: Vec<(u64, String, String)>,
     /// Backends of drones that have not renewed a key when it was due.
     leases_expiring: u64,
+    files_stores: Vec<FilesStoreRecord>,
+    files_unsaved: u64,
 }
 
 impl StateCounts {
@@ -247,6 +250,11 @@ impl StateCounts {
         let mut counts =
             Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
         let Some(demand) = view.demand()? else { return Ok(counts) };
+        counts.files_stores = view.files_stores()?.into_iter().map(|(_, store)| store).collect();
+        each_troubled(view, now_ms, |_, _| {
+            counts.files_unsaved += 1;
+            Ok(())
+        })?;
         let mut reads_left = TTLS_READ_MAX;
         for (id, drone) in shown_drones(view, now_ms)? {
             let silent_ms = now_ms.saturating_sub(drone.heard_at_ms());
@@ -276,6 +284,18 @@ impl StateCounts {
             self.templates.key_revocations,
         );
         scrape.gauge("backends", "Backends that have not terminated", self.backends);
+        let sum =
+            |of: fn(&FilesStoreRecord) -> u64| self.files_stores.iter().map(of).fold(0, u64::saturating_add);
+        scrape.gauge("files_keys", "Keys that have had files, deleted ones included", sum(|it| it.keys));
+        let bytes = i64::try_from(sum(|it| it.bytes)).unwrap_or(i64::MAX);
+        scrape.gauge("files_bytes", "Size of the last saves of all keys together", bytes);
+        scrape.gauge(
+            "files_unsaved",
+            "Keys whose drone cannot save their files, or is lost",
+            self.files_unsaved,
+        );
+        let help = "How often a key has gone on from its last save, without a lost drone's changes";
+        scrape.counter("files_resumed", help, sum(|it| it.losses));
         let drones = DRONE_STATES.map(|state| {
             let count = self.drones.get(state).copied().unwrap_or(0);
             (vec![("state", state.to_owned())], count)

@@ -1,7 +1,7 @@
 //! The HTTP API: one file for each area, all refusals through [`Failure`].
 //!
 //! Every controller serves every path: reads from its own replica once that has caught up, writes by a proposal that
-//! the store takes to the leader. Only a few reads are forwarded as HTTP (`passed_on.rs`).
+//! the store takes to the leader. Only a few requests are forwarded as HTTP (`passed_on.rs`).
 
 pub mod access;
 mod answers;
@@ -16,6 +16,8 @@ mod connect;
 pub mod console;
 mod drones;
 pub mod endpoints;
+mod files;
+mod files_jobs;
 mod health;
 mod key_rules;
 mod keys;
@@ -65,12 +67,13 @@ pub fn public_router(app: App) -> Router {
 }
 
 /// All routes, under the titles of their sections in the reference.
-fn sections() -> [(&'static str, Vec<Route>); 9] {
+fn sections() -> [(&'static str, Vec<Route>); 10] {
     let of = |files: &[fn() -> Vec<Route>]| files.iter().flat_map(|routes| routes()).collect();
     [
         ("Backends", of(&[connect::routes, backends::routes, sse::routes, logs::routes])),
         ("Keys", of(&[keys::routes, watch::routes])),
         ("Templates and kept keys", of(&[templates::routes, template_versions::routes, key_rules::routes])),
+        ("Files", of(&[files::routes, files_jobs::routes])),
         ("Keys without drones", locks::routes()),
         ("Drones", drones::routes()),
         (

@@ -2,8 +2,8 @@
 
 use super::browsers::FETCH_SITE;
 use crate::app::App;
-use axum::body::Body;
-use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri, header};
+use axum::body::{Body, Bytes};
+use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
 use axum::response::Response;
 use holdfast_api::headers::remove_connection_headers;
 use std::time::Duration;
@@ -42,6 +42,18 @@ pub async fn pass_on(
     headers: &HeaderMap,
     within: Duration,
 ) -> Option<Response> {
+    pass_on_with(app, member, (Method::GET, uri), headers, Bytes::new(), within).await
+}
+
+/// As [`pass_on`], for any request. Without an answer, it may have taken effect.
+pub async fn pass_on_with(
+    app: &App,
+    member: u64,
+    (method, uri): (Method, &Uri),
+    headers: &HeaderMap,
+    body: Bytes,
+    within: Duration,
+) -> Option<Response> {
     let members = app.store.status().members;
     let url = members.into_iter().find(|other| other.id == member)?.url?;
     let path = uri.path_and_query()?;
@@ -49,7 +61,9 @@ pub async fn pass_on(
         tracing::warn!(member, url, "a request is not passed on without TLS: it holds a secret");
         return None;
     }
-    let request = app.http.get(format!("{}{path}", url.trim_end_matches('/'))).headers(passed_on(headers));
+    let request = app.http.request(method, format!("{}{path}", url.trim_end_matches('/')));
+    let request = request.headers(passed_on(headers));
+    let request = if body.is_empty() { request } else { request.body(body) };
     let answer = match timeout(within, request.send()).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => {
@@ -60,8 +74,10 @@ pub async fn pass_on(
     };
     let mut response = Response::new(Body::empty());
     *response.status_mut() = answer.status();
-    if let Some(kind) = answer.headers().get(header::CONTENT_TYPE) {
-        response.headers_mut().insert(header::CONTENT_TYPE, kind.clone());
+    for name in [header::CONTENT_TYPE, header::RETRY_AFTER] {
+        if let Some(value) = answer.headers().get(&name) {
+            response.headers_mut().insert(name, value.clone());
+        }
     }
     *response.body_mut() = Body::from_stream(answer.bytes_stream());
     Some(response)

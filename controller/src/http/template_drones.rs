@@ -5,6 +5,7 @@ use crate::app::App;
 use crate::drones::reserved::declared_memory;
 use crate::error::Failure;
 use crate::health::drone_state::{mount_base, mount_bases_differ};
+use holdfast_api::files_record::OnLoss;
 use holdfast_core::records::{DroneRecord, Template};
 use serde_json::Value;
 
@@ -38,7 +39,16 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
     if drones.is_empty() {
         return Some("no connected drone has its cluster, pool and labels");
     }
-    drones.iter().all(is_too_small).then_some("its memory limit exceeds the --max-memory of every drone")
+    let too_small =
+        drones.iter().all(is_too_small).then_some("its memory limit exceeds the --max-memory of every drone");
+    too_small.or_else(|| lacks_store(template, drones))
+}
+
+/// Says so if the template has `files`, and there are drones, but none with a store.
+pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
+    OnLoss::of_executable(&template.executable_json)?;
+    (!drones.is_empty() && drones.iter().all(|drone| drone.standing().condition.files.is_none()))
+        .then_some("it has `files`, and no drone with its cluster, pool and labels has a --files-store")
 }
 
 /// Why a template's `mount` would not keep its files on these drones.

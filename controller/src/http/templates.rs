@@ -4,7 +4,7 @@ use super::answers::{Replayable, scan, update};
 use super::args::{PathArgs, QueryArgs, Write, encode_cursor, parse_object};
 use super::caller::Caller;
 use super::endpoints::Users;
-use super::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route};
+use super::operation::{NO_TEMPLATE, Operation, Route};
 use super::template_schema::TemplateConfig;
 use super::{template_drones, template_fields};
 use crate::app::App;
@@ -13,13 +13,14 @@ use crate::error::{Failure, shortened};
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::files_record::OnLoss;
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateInfo, TemplatePage};
 use holdfast_api::{AccessRole, ApiErrorKind};
-use holdfast_core::codec::FORMAT_LEVEL_TEMPLATES;
+use holdfast_core::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_TEMPLATES};
 use holdfast_core::command::Command;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{DroneRecord, Template, TemplateRecord};
@@ -32,7 +33,7 @@ use std::fmt;
 /// Most templates on a page, which bounds its size.
 const PAGE_MAX: usize = 100;
 /// The fields of a template. Any other is refused: a misspelt limit would be missing from every backend.
-const FIELDS: [&str; 12] = [
+const FIELDS: [&str; 13] = [
     "executable",
     "cluster",
     "pool",
@@ -45,6 +46,7 @@ const FIELDS: [&str; 12] = [
     "ready_timeout_seconds",
     "ready",
     "live",
+    "files",
 ];
 
 #[derive(Deserialize)]
@@ -148,7 +150,8 @@ impl Draft {
     pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
         check_name("name", name)?;
         let template = parse(body, &app.settings)?;
-        app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
+        let has_files = OnLoss::of_executable(&template.executable_json).is_some();
+        app.require_level(if has_files { FORMAT_LEVEL_FILES } else { FORMAT_LEVEL_TEMPLATES }).await?;
         if let Some(domain) = template.key_domain.clone() {
             let mut clusters = BTreeSet::from([template.cluster.clone()]);
             clusters.extend(app.settings.default_cluster.clone());
@@ -174,6 +177,7 @@ impl Draft {
     pub fn warnings(&self) -> Vec<String> {
         let mut warnings = template_fields::ignored(&self.spawn_config);
         warnings.extend(template_drones::mount_warning(&self.spawn_config, &self.drones));
+        warnings.extend(template_drones::lacks_store(&self.template, &self.drones).map(str::to_owned));
         warnings
     }
 }
@@ -217,7 +221,7 @@ pub fn routes() -> Vec<Route> {
             .answers::<StoredTemplate>("New backends get this version. Running ones keep theirs.")
             .recorded()
             .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
-            .refuses(409, LEVEL_1)
+            .refuses(409, "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files`.")
             .serve(Users::Admins, put),
         Operation::delete(ONE, "deleteTemplate", "Delete a template")
             .of_template()

@@ -11,7 +11,7 @@ use super::operation::{Operation, Route};
 use super::sse::UNBUFFERED;
 use crate::app::{App, Consistency};
 use crate::error::Failure;
-use crate::key_feed::{FeedError, FeedReader, KeyFilter};
+use crate::key_feed::{FeedError, FeedEvent, FeedReader, KeyFilter};
 use crate::limits::client_limits::ClientPlace;
 use axum::extract::State;
 use axum::http::HeaderMap;
@@ -23,7 +23,7 @@ use holdfast_api::ApiErrorKind;
 use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::{Position, of_type};
-use holdfast_api::watch::{KeyEvent, KeyPosition};
+use holdfast_api::watch::{FILES_RESUMED, KeyEvent, KeyPosition};
 use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -39,6 +39,7 @@ const POSITION_EVERY: Duration = Duration::from_secs(5);
 
 struct Watch {
     reader: FeedReader,
+    with_files: bool,
     due: VecDeque<Sent>,
     positions: Interval,
     /// See [`interruption`].
@@ -48,7 +49,7 @@ struct Watch {
 
 /// What a watch sends.
 enum Sent {
-    Event(Arc<KeyEvent>),
+    Event(Arc<FeedEvent>),
     /// How far it has come.
     Position(KeyPosition),
     /// Why it ends, for people. Programs ask again, and get the reason as a status.
@@ -61,13 +62,16 @@ impl From<Sent> for Event {
             Sent::End(why) => Event::default().comment(why),
             Sent::Position(at) => Event::default().id(at.to_string()),
             Sent::Event(event) => {
-                let named = Event::default().event(event.kind.as_str());
-                let named = match event.id {
-                    Some(id) => named.id(id.to_string()),
-                    None => named,
+                let named = |kind: &str| match event.id() {
+                    Some(id) => Event::default().event(kind).id(id.to_string()),
+                    None => Event::default().event(kind),
+                };
+                let sent = match &*event {
+                    FeedEvent::Key(event) => named(event.kind.as_str()).json_data(event),
+                    FeedEvent::Files(event) => named(FILES_RESUMED).json_data(event),
                 };
                 // Such a record has only texts and numbers, which JSON can always write.
-                named.json_data(&*event).unwrap_or_default()
+                sent.unwrap_or_default()
             }
         }
     }
@@ -88,7 +92,10 @@ impl Watch {
                 () = self.reader.ready() => false,
             };
             match self.reader.take() {
-                Ok(events) => self.due.extend(events.into_iter().map(Sent::Event)),
+                Ok(mut events) => {
+                    events.retain(|event| self.with_files || matches!(**event, FeedEvent::Key(_)));
+                    self.due.extend(events.into_iter().map(Sent::Event));
+                }
                 Err(FeedError::Overtaken) => {
                     return Sent::End("this watch is too slow and has missed events: list the keys");
                 }
@@ -133,6 +140,7 @@ pub fn routes() -> Vec<Route> {
                 "Start after this listing `index` or event id; by default now.",
             )
             .query("renewals", of_type(Type::Boolean), "Include renewals (no id, and not retained).")
+            .query("files", of_type(Type::Boolean), "Include events of type `files_resumed`, whose data is a `FilesResumed`.")
             .header("Last-Event-ID", Position::schema(), "Overrides `from`.")
             .streams::<KeyEvent>(
                 "The type of an event is its `kind`. An id without data reports the watch's current position.",
@@ -157,11 +165,7 @@ async fn watch(
     }
     let prefix = query.text("prefix")?.unwrap_or_default().to_owned();
     check_text("prefix", &prefix, KEY_NAME_BYTES_MAX)?;
-    let with_renewals = match query.text("renewals")? {
-        None | Some("false") => false,
-        Some("true" | "") => true,
-        Some(_) => return Err(Failure::invalid("renewals", "must be true or false")),
-    };
+    let (with_renewals, with_files) = (query.flag("renewals")?, query.flag("files")?);
     let from = start(&query, &headers)?;
     let mut client_places = app.key_watches.begin(client.clone())?;
     client_places.extend(app.renewal_watches.begin(client.filter(|_| with_renewals))?);
@@ -183,6 +187,7 @@ async fn watch(
     positions.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let watch = Watch {
         reader: app.key_feed.reader(KeyFilter { namespace, prefix }, at, next, with_renewals),
+        with_files,
         due: VecDeque::new(),
         positions,
         interruption: interruption(app, caller).boxed(),

@@ -1,13 +1,38 @@
 //! Converts stored events and renewals to the events of the API.
 
-use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
+use holdfast_api::watch::{FILES_RESUMED, FilesResumed, KeyEvent, KeyEventKind, KeyPosition};
 use holdfast_core::outcome::Renewal;
 use holdfast_core::records::{KeyChange, KeyEventRecord, KeyHolder};
 
-pub fn key_event(record: KeyEventRecord) -> KeyEvent {
+/// What a watch can get.
+#[derive(Debug, PartialEq, Eq)]
+pub enum FeedEvent {
+    Key(KeyEvent),
+    Files(FilesResumed),
+}
+
+impl FeedEvent {
+    /// Namespace and name.
+    pub fn key(&self) -> (&str, &str) {
+        match self {
+            Self::Key(KeyEvent { namespace, name, .. })
+            | Self::Files(FilesResumed { namespace, name, .. }) => (namespace, name),
+        }
+    }
+
+    pub fn id(&self) -> Option<KeyPosition> {
+        match self {
+            Self::Key(event) => event.id,
+            Self::Files(event) => Some(event.id),
+        }
+    }
+}
+
+pub fn key_event(record: KeyEventRecord) -> FeedEvent {
+    let id = KeyPosition { index: record.at.0, sub: record.at.1 };
     let mut event = KeyEvent {
         kind: KeyEventKind::Released,
-        id: Some(KeyPosition { index: record.at.0, sub: record.at.1 }),
+        id: Some(id),
         name: record.name,
         namespace: record.namespace,
         token: record.token,
@@ -28,12 +53,25 @@ pub fn key_event(record: KeyEventRecord) -> KeyEvent {
                 KeyHolder::Program { name, .. } => event.holder = Some(name),
             }
         }
+        KeyChange::FilesResumed { drone, from: resumed_from } => {
+            let (KeyEvent { name, namespace, token, time, .. }, kind) = (event, FILES_RESUMED.to_owned());
+            return FeedEvent::Files(FilesResumed {
+                kind,
+                id,
+                name,
+                namespace,
+                token,
+                time,
+                drone,
+                resumed_from,
+            });
+        }
     }
-    event
+    FeedEvent::Key(event)
 }
 
-pub fn renewal_event(renewal: &Renewal, namespace: String, name: String) -> KeyEvent {
-    KeyEvent {
+pub fn renewal_event(renewal: &Renewal, namespace: String, name: String) -> FeedEvent {
+    FeedEvent::Key(KeyEvent {
         kind: KeyEventKind::Renewed,
         id: None,
         name,
@@ -44,5 +82,5 @@ pub fn renewal_event(renewal: &Renewal, namespace: String, name: String) -> KeyE
         backend: None,
         holder: None,
         expires_at: Some(renewal.expires_at_ms),
-    }
+    })
 }

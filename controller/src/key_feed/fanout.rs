@@ -3,7 +3,8 @@
 //! A reader is only a cursor, so memory does not depend on how slow it is. It is woken by the events that match its filter, and
 //! skips all others without looking at them: the reader of a quiet namespace never falls behind.
 
-use holdfast_api::watch::{KeyEvent, KeyPosition};
+use super::events::FeedEvent;
+use holdfast_api::watch::KeyPosition;
 use parking_lot::Mutex;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
@@ -22,9 +23,9 @@ pub struct KeyFilter {
 }
 
 impl KeyFilter {
-    pub fn matches(&self, event: &KeyEvent) -> bool {
-        self.namespace.as_ref().is_none_or(|own| *own == event.namespace)
-            && event.name.starts_with(&self.prefix)
+    pub fn matches(&self, event: &FeedEvent) -> bool {
+        let (namespace, name) = event.key();
+        self.namespace.as_ref().is_none_or(|own| own == namespace) && name.starts_with(&self.prefix)
     }
 }
 
@@ -52,7 +53,7 @@ impl Cursor {
 struct Ring {
     /// Number of the first of `events`.
     first: u64,
-    events: VecDeque<Arc<KeyEvent>>,
+    events: VecDeque<Arc<FeedEvent>>,
     /// By the namespace of the filter, then by the id of the reader.
     cursors: HashMap<Option<String>, HashMap<u64, Cursor>>,
     last_id: u64,
@@ -79,12 +80,13 @@ impl Fanout {
     }
 
     /// Appends an event, keeps the last `capacity`, and wakes the readers that it matches.
-    pub fn push(&self, event: KeyEvent, capacity: usize) {
+    pub fn push(&self, event: FeedEvent, capacity: usize) {
         let mut ring = self.0.lock();
         let number = ring.end();
-        for namespace in [None, Some(event.namespace.clone())] {
+        let (namespace, name) = event.key();
+        for namespace in [None, Some(namespace.to_owned())] {
             let cursors = ring.cursors.get_mut(&namespace).into_iter().flat_map(HashMap::values_mut);
-            cursors.filter(|cursor| event.name.starts_with(&cursor.prefix)).for_each(|c| c.make_due(number));
+            cursors.filter(|cursor| name.starts_with(&cursor.prefix)).for_each(|c| c.make_due(number));
         }
         if ring.events.len() >= capacity && ring.events.pop_front().is_some() {
             ring.first += 1;
@@ -122,7 +124,7 @@ impl Fanout {
 #[derive(Debug, PartialEq, Eq)]
 pub enum Taken {
     Events {
-        matching: Vec<Arc<KeyEvent>>,
+        matching: Vec<Arc<FeedEvent>>,
         /// Id of the last event that the reader has passed, whether it matched or not.
         passed: Option<KeyPosition>,
         is_at_end: bool,
@@ -174,7 +176,7 @@ impl FanoutReader {
         if cursor.is_due {
             cursor.wake.notify_one();
         }
-        let passed = offset.checked_sub(1).and_then(|last| events.get(last)?.id);
+        let passed = offset.checked_sub(1).and_then(|last| events.get(last)?.id());
         Taken::Events { matching, passed, is_at_end: !cursor.is_due }
     }
 
@@ -239,7 +241,7 @@ mod tests {
             let mut numbers = Vec::new();
             while self.is_woken() {
                 let Taken::Events { matching, .. } = self.0.take() else { panic!("no events") };
-                numbers.extend(matching.iter().map(|event| event.token));
+                numbers.extend(matching.iter().map(|event| event.id().unwrap().index));
             }
             numbers
         }

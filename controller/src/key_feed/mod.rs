@@ -12,12 +12,13 @@
 mod events;
 mod fanout;
 
+pub use events::FeedEvent;
 pub use fanout::KeyFilter;
 
 use crate::wakeups::{Topic, Wakeups};
 use events::{key_event, renewal_event};
 use fanout::{Fanout, FanoutReader, TAKEN_MAX, Taken};
-use holdfast_api::watch::{KeyEvent, KeyPosition};
+use holdfast_api::watch::KeyPosition;
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Renewal, RenewedKey};
 use holdfast_raft_store::{RenewalsWanted, Store};
@@ -174,7 +175,7 @@ impl FeedReader {
     }
 
     /// Takes the next few events, if any, and advances the position.
-    pub fn take(&mut self) -> Result<Vec<Arc<KeyEvent>>, FeedError> {
+    pub fn take(&mut self) -> Result<Vec<Arc<FeedEvent>>, FeedError> {
         let (mut taken, passed, is_at_end) = match self.events.take() {
             Taken::Events { matching, passed, is_at_end } => (matching, passed, is_at_end),
             Taken::Behind { next, .. } => return self.take_stored(next),
@@ -191,14 +192,14 @@ impl FeedReader {
         Ok(taken)
     }
 
-    fn take_stored(&mut self, next: u64) -> Result<Vec<Arc<KeyEvent>>, FeedError> {
+    fn take_stored(&mut self, next: u64) -> Result<Vec<Arc<FeedEvent>>, FeedError> {
         let records = self.store.local().view.key_events(next, TAKEN_MAX).map_err(|error| {
             tracing::error!(%error, "reading the state failed; a watch of keys has ended");
             FeedError::Unreadable
         })?;
         let events: Vec<_> = records.ok_or(FeedError::Overtaken)?.into_iter().map(key_event).collect();
         self.events.seek(next + events.len() as u64);
-        self.position = events.last().and_then(|last| last.id).unwrap_or(self.position);
+        self.position = events.last().and_then(FeedEvent::id).unwrap_or(self.position);
         Ok(events.into_iter().filter(|event| self.events.filter.matches(event)).map(Arc::new).collect())
     }
 }

@@ -126,6 +126,7 @@ fn as_json(options: &RestoreOptions, restored: &Restored) -> String {
         "quarantine_ms": restored.quarantine_ms,
         "access_tokens": restored.access_tokens,
         "kept_keys": restored.kept_keys,
+        "files_stores": restored.files_stores,
     })
     .to_string()
 }
@@ -146,6 +147,13 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
             format!("{count} kept keys are then started again, even those unkept after the backup was made\n")
         }
     };
+    let take_over = |store: &String| {
+        format!(
+            "\nkeys with files in {store} do not start until you run `holdfast files take-over`. Run it only if this cluster \
+             replaces the old one, which can then no longer use that store"
+        )
+    };
+    let files: String = restored.files_stores.iter().map(take_over).collect();
     let ahead = match restored.is_ahead_of_clock {
         true => ", which is ahead of this machine's clock: pass --above-token to the next restore",
         false => "",
@@ -157,7 +165,7 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
          {kept_keys}key URLs and connection tokens of the old cluster are void\n\
          {access_tokens}\n\
          stop every controller of the old cluster before you start this one, then start the others with empty data \
-         directories and add them: holdfast cluster add HOST:PORT",
+         directories and add them: holdfast cluster add HOST:PORT{files}",
         restored.member_id,
         restored.cluster_id,
         options.data_dir.display(),

@@ -65,9 +65,9 @@ pub struct Search {
 
 impl Search {
     /// Whether the grace is over. A drone that is connecting is waited for however long that takes.
-    fn gives_up_on(&mut self, shortage: Shortage, now: Instant) -> bool {
+    fn gives_up_on(&mut self, shortage: &Shortage, now: Instant) -> bool {
         let since = self.no_drone_since.unwrap_or(now);
-        self.no_drone_since = (shortage != Shortage::Connecting).then_some(since);
+        self.no_drone_since = (*shortage != Shortage::Connecting).then_some(since);
         self.no_drone_since.take_if(|since| now >= *since + NO_DRONE_GRACE).is_some()
     }
 }
@@ -128,7 +128,11 @@ async fn follow(
                 match placed.shortage {
                     None if is_repetition => return Ok(Found::Route(Err(NoRoute::Failing))),
                     None => (start(app, &token, placed).await, NoRoute::Starting),
-                    Some(shortage) if search.gives_up_on(shortage, Instant::now()) => {
+                    Some(Shortage::Files { is_brief: false, .. }) if !is_old_proxy => {
+                        return Ok(Found::Route(Err(NoRoute::FilesUnavailable)));
+                    }
+                    Some(Shortage::Files { .. }) => (None, NoRoute::FilesUnavailable),
+                    Some(shortage) if search.gives_up_on(&shortage, Instant::now()) => {
                         return Ok(Found::NoDrone { template: placed.template, shortage });
                     }
                     Some(_) => (None, NoRoute::NoDrone),
@@ -153,7 +157,10 @@ async fn follow(
                 () = freed.changed() => {}
                 _ = OptionFuture::from(awaited.as_mut().map(|(_, backend)| backend.changed())) => {}
             },
-            None => sleep(starts::ROUND).await,
+            None => tokio::select! {
+                () = freed.changed() => {}
+                () = sleep(starts::ROUND) => {}
+            },
         }
         point = app.store.local();
     }
@@ -311,6 +318,7 @@ mod tests {
             never_ready,
             crashes: 0,
             is_evidence: false,
+            files: None,
         };
         let template = BackendTemplate { name: "app".into(), version, has_urls: true, drains_until_ms: None };
         BackendRecord {
@@ -344,7 +352,7 @@ mod tests {
         let (mut search, begun) = (Search::default(), Instant::now());
         let rounds =
             [(0, Shortage::Full), (2, Shortage::Connecting), (4, Shortage::Full), (5, Shortage::Full)];
-        let gave_up = rounds.map(|(at, shortage)| search.gives_up_on(shortage, begun + NO_DRONE_GRACE * at));
+        let gave_up = rounds.map(|(at, shortage)| search.gives_up_on(&shortage, begun + NO_DRONE_GRACE * at));
         assert_eq!(gave_up, [false, false, false, true]);
     }
 }

@@ -6,6 +6,7 @@
 use super::drone::Drone;
 use crate::websocket::End;
 use holdfast_api::backend::MESSAGE_BYTES_MAX;
+use holdfast_api::files::check_store;
 use holdfast_api::names::check_text;
 use holdfast_api::{DroneCondition, FieldError};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
@@ -20,7 +21,13 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub type Proposed = Result<Outcome, ProposeError>;
 
 pub fn check(condition: &DroneCondition) -> Result<(), FieldError> {
-    check_text("condition.problem", condition.problem.as_deref().unwrap_or_default(), MESSAGE_BYTES_MAX)
+    check_text("condition.problem", condition.problem.as_deref().unwrap_or_default(), MESSAGE_BYTES_MAX)?;
+    let Some(files) = &condition.files else { return Ok(()) };
+    if files.store.is_empty() {
+        return Err(FieldError::new("condition.files.store", "must not be empty"));
+    }
+    check_store("condition.files.store", &files.store)?;
+    check_text("condition.files.problem", files.problem.as_deref().unwrap_or_default(), MESSAGE_BYTES_MAX)
 }
 
 #[derive(Debug, Default)]
@@ -41,6 +48,11 @@ impl Condition {
 
     pub fn set(&mut self, condition: DroneCondition) {
         (self.latest, self.is_due) = (Some(condition), true);
+    }
+
+    /// The URL of the drone's store for files.
+    pub fn files_store(&self) -> Option<&str> {
+        self.latest.as_ref()?.files_store()
     }
 
     /// `compares`: the record is to be read even if nothing has changed.

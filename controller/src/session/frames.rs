@@ -2,6 +2,7 @@
 
 use crate::websocket::truncated;
 use holdfast_api::drone::{BackendActivity, BackendsPage, LogLines, MessageFromDrone};
+use holdfast_api::files_socket::FilesQuery;
 use holdfast_api::limits::{
     ACTIVITIES_MAX, BACKENDS_PER_PAGE_MAX, BODY_BYTES_MAX, LOGS_BYTES_MAX, RENEW_KEYS_MAX,
 };
@@ -9,7 +10,7 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 11] = [
+const KINDS: [&str; 13] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
@@ -21,6 +22,8 @@ const KINDS: [&str; 11] = [
     "Backends",
     "Logs",
     "Condition",
+    "FilesQuery",
+    "FilesJobDone",
 ];
 /// Longest action id that can be acknowledged, in bytes. Ours are shorter.
 const ACTION_ID_BYTES_MAX: usize = 64;
@@ -67,7 +70,14 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
     match message {
         MessageFromDrone::Heartbeat(_)
         | MessageFromDrone::BackendMetrics(_)
+        | MessageFromDrone::FilesJobDone(_)
         | MessageFromDrone::Draining {} => Ok(()),
+        MessageFromDrone::FilesQuery(query) => match &query.body {
+            FilesQuery::Read { key } | FilesQuery::Change { key, .. } => {
+                key.check().map_err(|error| format!("FilesQuery.{error}"))
+            }
+            _ => Ok(()),
+        },
         // Some of them wait for each slow reader.
         MessageFromDrone::Logs(LogLines { lines, problem, .. }) => {
             match lines.iter().chain(problem).map(|line| line.len() + 1).sum::<usize>() {

@@ -34,6 +34,7 @@ mod condition;
 mod drone;
 mod drone_notices;
 mod drone_outbox;
+mod files;
 pub mod frames;
 mod logs;
 pub mod registration;

@@ -147,7 +147,8 @@ pub async fn register(
     tracing::Span::current().record("name", &handshake.name);
     let name = handshake.name.clone();
     let incarnation = handshake.incarnation.clone().unwrap_or_else(ids::session);
-    let is_plane = handshake.data_id.is_none();
+    let data_id = handshake.data_id.clone();
+    let is_plane = data_id.is_none();
     let session = ids::session();
     // The session is entered before it is registered, so that no other controller's question finds it missing.
     let live = app.sessions.enter(&session);
@@ -182,6 +183,7 @@ pub async fn register(
         id,
         session,
         incarnation,
+        data_id,
         lease,
         awaits_level,
         takes_parts: own_leases,

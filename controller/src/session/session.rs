@@ -6,6 +6,7 @@ use super::backend_list::{BackendList, Compared};
 use super::condition::{self, Condition};
 use super::drone::Drone;
 use super::drone_notices::{self, Notices};
+use super::files::{self, Files};
 use super::frames::{self, Frame};
 use super::logs::Logs;
 use super::renewals::{self, Renewals};
@@ -90,6 +91,7 @@ pub struct Session {
     list: BackendList,
     actions: Actions,
     logs: Logs,
+    files: Files,
     usage: SessionUsage,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
 }
@@ -101,6 +103,7 @@ enum Done {
     Acknowledgements(acknowledgements::Proposed),
     Notice(drone_notices::Proposed),
     Condition(condition::Proposed),
+    Files(files::Replied),
     Page(Result<Compared, End>),
 }
 
@@ -139,6 +142,7 @@ impl Session {
             list,
             actions: Actions::default(),
             logs: Logs::default(),
+            files: Files::default(),
             in_flight: FuturesUnordered::new(),
         }
     }
@@ -209,6 +213,7 @@ impl Session {
                 () = self.subscription.changed() => self.actions.send_new(&mut self.drone),
                 asked = self.live.asked() => match asked {
                     Asked::Logs(wanted) => self.logs.begin(wanted, &mut self.drone),
+                    Asked::Files(job, to) => self.files.send_job(job, to, &mut self.drone),
                     Asked::Ping => {
                         self.ping();
                         Ok(())
@@ -310,6 +315,8 @@ impl Session {
             MessageFromDrone::BackendMetrics(metrics) => self.usage.record(metrics),
             MessageFromDrone::Logs(logs) => self.logs.take(logs),
             MessageFromDrone::Condition(condition) => self.condition.set(condition),
+            MessageFromDrone::FilesQuery(query) => self.files.push(query),
+            MessageFromDrone::FilesJobDone(done) => self.files.job_done(done),
             MessageFromDrone::Draining {} => self.notices.stopping(),
             MessageFromDrone::BackendActivity(activity) => self.notices.activity(activity),
             MessageFromDrone::Backends(page) => return self.list.push(page),
@@ -338,6 +345,9 @@ impl Session {
         self.begin_records()?;
         if let Some(condition) = self.condition.next(&self.drone)? {
             self.in_flight.push(condition.map(Done::Condition).boxed());
+        }
+        while let Some(reply) = self.files.next(&self.drone, self.condition.files_store()) {
+            self.in_flight.push(reply.map(Done::Files).boxed());
         }
         if let Some(page) = self.list.next(&self.drone) {
             self.in_flight.push(page.map(Done::Page).boxed());
@@ -370,6 +380,7 @@ impl Session {
             Done::Acknowledgements(proposed) => return self.acknowledgements.finish(proposed, drone),
             Done::Notice(proposed) => return self.notices.finish(proposed, drone),
             Done::Condition(proposed) => return self.condition.finish(proposed, drone),
+            Done::Files(reply) => return self.files.finish(reply, drone),
             Done::Page(compared) => {
                 let unheld = self.list.finish(compared, drone)?;
                 if self.list.is_in_effect() {

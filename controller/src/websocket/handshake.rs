@@ -74,6 +74,7 @@ pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
         resumed,
         parts: true,
         conditions: true,
+        files: true,
     };
     let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;
     Ok(Message::Text(text.into()))

@@ -6,9 +6,12 @@
 use super::endpoints::Users;
 use super::operation::{ACCESS_TOKEN, COMMON_REFUSALS, JSON, Operation, Route, object_with, refusal};
 use axum::Json;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::error::FILES_UNAVAILABLE;
 use holdfast_api::http::ReadyCheck;
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::schemas::{ErrorJson, words};
+use holdfast_api::watch::FilesResumed;
 use std::sync::LazyLock;
 use utoipa::ToSchema;
 use utoipa::openapi::schema::AdditionalProperties;
@@ -78,6 +81,10 @@ fn document() -> OpenApi {
     for (alias, name) in SCHEMA_ALIASES {
         components.schemas.insert(alias.to_owned(), Ref::from_schema_name(name).into());
     }
+    if let Some(RefOr::T(Schema::Object(codes))) = components.schemas.get_mut(ApiErrorKind::name().as_ref()) {
+        codes.enum_values.get_or_insert_default().push(FILES_UNAVAILABLE.into());
+    }
+    components.schemas.extend(super::operation::schemas_of::<FilesResumed>());
     close_variants::<ReadyCheck>(&mut components);
     super::template_schema::describe_stored(&mut components);
     let mut document = OpenApi::new(Info::new("Holdfast", env!("CARGO_PKG_VERSION")), paths);

@@ -9,7 +9,7 @@ use crate::runtime::{SimRuntime, random};
 use futures::future::join_all;
 use holdfast_api::KeyConfig;
 use holdfast_controller::simulated::{
-    DroneList, DronePresence, PlacedStart, Placer, ROUND, due_starts, passed_trials,
+    DroneList, DronePresence, PlacedStart, Placer, ROUND, Rounds, due_starts, passed_trials,
 };
 use holdfast_core::command::Starter;
 use holdfast_core::kv::StateError;
@@ -26,7 +26,7 @@ const FOLLOWER_POLL: Duration = Duration::from_millis(500);
 
 /// Starts kept keys, and releases versions that have passed their trials, while this member leads.
 pub async fn keep_keys(controller: Arc<Controller>) {
-    let mut started = Vec::new();
+    let mut rounds = Rounds::default();
     loop {
         if !controller.leads() {
             SimRuntime::sleep(FOLLOWER_POLL).await;
@@ -44,7 +44,7 @@ pub async fn keep_keys(controller: Arc<Controller>) {
                 view,
                 &DroneList::read(view, now_ms)?,
                 &DronePresence { now_ms, has_closed: |_| false },
-                &mut started,
+                &mut rounds,
                 &mut Dice::new(random()),
             )
         });

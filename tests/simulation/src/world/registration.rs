@@ -177,6 +177,7 @@ impl World {
             resumed,
             parts: false,
             conditions: false,
+            files: false,
         };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));
         let (now_ns, to) = (self.now_ns(), self.hosts.len() + machine);

@@ -220,6 +220,8 @@ impl World {
             }
             MessageFromDrone::BackendMetrics(_)
             | MessageFromDrone::Logs(_)
+            | MessageFromDrone::FilesQuery(_)
+            | MessageFromDrone::FilesJobDone(_)
             | MessageFromDrone::Condition(_) => {}
             MessageFromDrone::Draining {} => {
                 let command = FromDrone::Stopping { drone_id, session: name };

@@ -1,0 +1,60 @@
+//! What a connect does for a key with files.
+
+use super::Plan;
+use crate::app::App;
+use crate::drones::schedule::TimedView;
+use crate::drones::shortage::Shortage;
+use crate::error::Failure;
+use holdfast_api::ApiErrorKind;
+use holdfast_api::files::FilesConfig;
+use holdfast_core::outcome::Holder;
+use std::time::Duration;
+use tokio::time::{Instant, sleep_until};
+
+/// How often a waiting connect checks whether the key's home counts as lost, which no log entry announces.
+const POLL: Duration = Duration::from_millis(100);
+/// How long this replica may take to apply the entry that has started the key's backend.
+const APPLY_DEADLINE: Duration = Duration::from_secs(2);
+
+/// Waits until another attempt may get another response than that the files are briefly unavailable, or until the deadline.
+pub(super) async fn wait(app: &App, plan: &Plan, deadline: Instant) -> Result<(), Failure> {
+    let _place = app.open.waiting_connects.take()?;
+    let mut changes = app.wakeups.subscribe(plan.topic());
+    let mut interrupted = std::pin::pin!(app.interrupted());
+    while Instant::now() < deadline {
+        tokio::select! {
+            () = changes.changed() => {}
+            () = sleep_until(deadline.min(Instant::now() + POLL)) => {}
+            failure = &mut interrupted => return Err(failure),
+        }
+        let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;
+        if app.store.local().view.key(&plan.key.namespace, &plan.key.name)?.is_some()
+            || !matches!(plan.place(app, &drones, None)?, Err(Shortage::Files { is_brief: true, .. }))
+        {
+            break;
+        }
+    }
+    Ok(())
+}
+
+/// The `files` with which the holder was started. `is_new`: this very request has started it.
+pub(super) async fn of_holder(
+    app: &App,
+    plan: &Plan,
+    holder: &Holder,
+    is_new: bool,
+) -> Result<Option<FilesConfig>, Failure> {
+    if let Some(spawn) = plan.spawn.as_ref().filter(|_| is_new) {
+        return Ok(spawn.config.files);
+    }
+    let view = app.store.local().view;
+    let mut backend = view.backend(&holder.backend_id)?;
+    // A follower gets the leader's response before it applies the entry. Only a cluster that uses files waits for that.
+    if backend.is_none() && (plan.may_have_files() || !view.files_stores()?.is_empty()) {
+        let applied = app.store.wait_applied(holder.token, APPLY_DEADLINE).await;
+        applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;
+        backend = view.backend(&holder.backend_id)?;
+    }
+    let on_loss = backend.and_then(|backend| backend.start?.files);
+    Ok(on_loss.map(|on_loss| FilesConfig::default().with_on_loss(on_loss)))
+}

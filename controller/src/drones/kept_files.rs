@@ -1,0 +1,118 @@
+//! Free kept keys with files. Any number of them may wait for a lost drone, and must hold up neither starts nor room.
+
+use holdfast_api::KeyConfig;
+use holdfast_api::files_record::{OnLoss, Whereabouts};
+use holdfast_core::kv::{ReadState, StateError, Table, keys};
+use holdfast_core::records::Template;
+use holdfast_core::view::View;
+
+/// Most keys of one template that one call examines.
+const EXAMINED_MAX: usize = 1024;
+
+/// The kept keys of a template that has files.
+pub struct KeptFiles<'a, R: ReadState> {
+    view: &'a View<R>,
+    name: &'a str,
+    on_loss: OnLoss,
+    ttl_ms: u64,
+    now_ms: u64,
+}
+
+impl<'a, R: ReadState> KeptFiles<'a, R> {
+    /// `None` if the template has no files.
+    pub fn of(
+        view: &'a View<R>,
+        name: &'a str,
+        template: &Template,
+        now_ms: u64,
+    ) -> Result<Option<Self>, StateError> {
+        let Some(on_loss) = OnLoss::of_executable(&template.executable_json) else { return Ok(None) };
+        Ok(view.cluster()?.map(|cluster| {
+            let ttl_ms = cluster.lease.or_ttl(cluster.own_ttl_ms(template.ttl_ms)).expiry_ms;
+            Self { view, name, on_loss, ttl_ms, now_ms }
+        }))
+    }
+
+    /// Whether the key's files let it start on a drone whose store `is_offered`. It is much cheaper than placing the key.
+    fn may_start(&self, key: &KeyConfig, is_offered: impl Fn(&str) -> bool) -> Result<bool, StateError> {
+        let Some(record) = self.view.files(key)?.filter(|record| !record.is_deleted()) else {
+            return Ok(true);
+        };
+        let home = self.view.home_state(&record, self.ttl_ms, self.now_ms)?;
+        Ok(record.whereabouts(self.on_loss, home, true, false) != Whereabouts::Unavailable
+            && is_offered(&record.store)
+            && self.view.owned_files_store(&record.store)?.is_some())
+    }
+
+    /// How many of the free keys lack nothing but room on a drone whose store `is_offered`.
+    pub fn lacking_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
+        let free = self.view.due_keys(self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
+        free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()
+    }
+
+    /// As [`View::due_keys`], without the keys that wait for their files. Successive calls with the same `cursor` go round all
+    /// due keys, so those that cannot be placed do not stay in front of the others.
+    pub fn next_due(
+        &self,
+        version: u64,
+        cursor: &mut Vec<u8>,
+        limit: usize,
+    ) -> Result<Vec<KeyConfig>, StateError> {
+        let start = std::mem::take(cursor).max(keys::pair(self.name, ""));
+        let end = keys::due_start(self.name, version, self.now_ms.saturating_add(1), &[]);
+        let mut found = Vec::new();
+        if start >= end {
+            return Ok(found);
+        }
+        let entries = self.view.0.scan(Table::DueStarts, &start, Some(&end), EXAMINED_MAX + 1)?;
+        for (examined, (entry, _)) in entries.into_iter().enumerate() {
+            if examined == EXAMINED_MAX || found.len() == limit {
+                *cursor = entry;
+                break;
+            }
+            let Some((_, (namespace, name))) = keys::split_due_start(&entry) else { continue };
+            let key =
+                KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
+            if self.may_start(&key, |_| true)?
+                && let Some(keep) = self.view.key_rules(namespace, name)?.keep
+            {
+                found.push(KeyConfig { tag: keep.tag, ..key });
+            }
+        }
+        Ok(found)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_api::files_record::FilesRecord;
+    use holdfast_core::codec::encode;
+    use holdfast_core::kv::{MemState, Writes};
+    use holdfast_core::records::{Keep, KeyRules};
+
+    #[test]
+    fn every_due_key_gets_its_turn_however_many_wait_in_front_of_it() {
+        let (waiting, mut writes) = (2 * EXAMINED_MAX, Writes::new());
+        for number in 0..waiting + 3 {
+            let row = keys::pair("", &number.to_string());
+            let rules = KeyRules { keep: Some(Keep::default()), ..KeyRules::default() };
+            writes.insert((Table::DueStarts, keys::due_start("t", 1, number as u64, &row)), Some(Vec::new()));
+            writes.insert((Table::KeyRules, row.clone()), Some(encode(&rules)));
+            if number < waiting {
+                writes.insert(
+                    (Table::Files, row),
+                    Some(encode(&FilesRecord { is_open: true, ..FilesRecord::default() })),
+                );
+            }
+        }
+        let mut state = MemState::default();
+        state.commit(writes);
+        let files =
+            KeptFiles { view: &View(state), name: "t", on_loss: OnLoss::Wait, ttl_ms: 1, now_ms: 1 << 20 };
+        let mut cursor = Vec::new();
+        let found = [(); 5].map(|()| files.next_due(1, &mut cursor, 2).unwrap().len());
+        assert_eq!(found, [0, 0, 2, 1, 0]);
+        assert_eq!(files.lacking_room(|_| true).unwrap(), 0);
+    }
+}

@@ -1,0 +1,11 @@
+//! Keys' files, as far as a controller deals with them. It never touches a store: only drones have the credentials.
+//!
+//! ```text
+//!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics
+//!   drone ◀──job──── jobs ◀── replace ◀── an operator's request
+//! ```
+
+pub mod jobs;
+pub mod queries;
+pub mod replace;
+pub mod status;

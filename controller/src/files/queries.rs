@@ -1,0 +1,219 @@
+//! Replies to a drone's queries. The drone names neither itself nor its store, so it can act only as itself and in its own store.
+
+use super::status::held_by;
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use crate::wall_clock::wall_ms;
+use holdfast_api::KeyConfig;
+use holdfast_api::backend::message;
+use holdfast_api::files_record::{FilesChange, FilesRecord, Verdict};
+use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles};
+use holdfast_core::codec::FORMAT_LEVEL_FILES;
+use holdfast_core::command::{Command, FilesAction, FilesCommand};
+use holdfast_core::kv::StateError;
+use holdfast_core::limits::FILES_AWAITED_MAX;
+use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_raft_store::{Answer, ReadPoint};
+use rand::seq::SliceRandom;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::sync::Semaphore;
+
+/// Keys among which a reply chooses, besides those of running backends. Keys that can never be saved then block no others.
+const CHOICE_MAX: usize = 4096;
+/// How long this replica may take to apply an entry that it has proposed.
+const APPLY_DEADLINE: Duration = Duration::from_secs(2);
+/// Scans that run at once, for all drones together.
+static SCANS: Semaphore = Semaphore::const_new(2);
+
+/// The drone of a session.
+#[derive(Clone)]
+pub struct Asker {
+    pub app: App,
+    pub drone_id: i32,
+    pub data_id: String,
+    /// The URL of its store.
+    pub store: String,
+}
+
+fn failed(error: impl Into<Failure>) -> FilesFailure {
+    FilesFailure::Failed(error.into().message)
+}
+
+impl Asker {
+    pub async fn reply(self, query: FilesQuery) -> Result<FilesReply, FilesFailure> {
+        // A session begins only after this replica has caught up, and the drone asks again after the level is raised.
+        if self.app.store.local().view.format_level().map_err(failed)? < FORMAT_LEVEL_FILES {
+            return Err(FilesFailure::Refused(Refusal::LevelTooLow.to_string()));
+        }
+        let (mut verdict, mut keys) = (Verdict::Done, Vec::new());
+        match query {
+            FilesQuery::Read { key } => {
+                let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
+                let record = point.view.files(&key).map_err(failed)?.unwrap_or_default();
+                keys.push(self.key_files(&point, key, record)?);
+            }
+            FilesQuery::Change { key, epoch, change } => {
+                let key = KeyConfig { tag: String::new(), ..key };
+                let record;
+                (verdict, record) = self.change(&key, epoch, change).await?;
+                keys.push(self.key_files(&self.app.store.local(), key, record)?);
+            }
+            FilesQuery::Unsaved {} => keys = self.scan(Self::unsaved).await?,
+            FilesQuery::Collections {} => keys = self.scan(Self::collections).await?,
+            FilesQuery::Own { epoch } => {
+                let awaited = if epoch > 1 { self.scan(Self::data_ids).await? } else { Vec::new() };
+                self.apply(&self.propose(epoch, FilesAction::Own { awaited }).await?).await?;
+            }
+            FilesQuery::Listed { epoch } => {
+                let listed = FilesAction::Listed { data_id: self.data_id.clone() };
+                self.apply(&self.propose(epoch, listed).await?).await?;
+            }
+        }
+        self.with_store(verdict, keys).await.map_err(failed)
+    }
+
+    async fn with_store(&self, verdict: Verdict, keys: Vec<KeyFiles>) -> Result<FilesReply, Failure> {
+        let cluster_id = self.app.cluster().await?.cluster_id.clone();
+        let ReadPoint { view, now_ms, .. } = self.app.store.local();
+        let store = view.files_store(&self.store)?.unwrap_or_default();
+        let is_owner = store.cluster_id == cluster_id;
+        let offset_ms = view.wall_clock()?.offsets.last().map(|(_, offset_ms)| *offset_ms);
+        Ok(FilesReply {
+            verdict,
+            cluster_id,
+            epoch: store.epoch,
+            is_owner,
+            is_awaited: is_owner && store.awaited.contains(&self.data_id),
+            wall_ms: offset_ms.map_or_else(wall_ms, |offset_ms| now_ms.saturating_add_signed(offset_ms)),
+            keys,
+        })
+    }
+
+    fn key_files(
+        &self,
+        point: &ReadPoint,
+        key: KeyConfig,
+        record: FilesRecord,
+    ) -> Result<KeyFiles, FilesFailure> {
+        let record = if record.store == self.store {
+            record
+        } else if record.store.is_empty() || record.is_deleted() {
+            FilesRecord::default()
+        } else {
+            return Err(FilesFailure::Refused(format!(
+                "the key's files are in another store, {}",
+                record.store
+            )));
+        };
+        let held_by = held_by(&point.view, &key, point.now_ms).map_err(failed)?;
+        Ok(KeyFiles { key: KeyConfig { tag: String::new(), ..key }, record, held_by })
+    }
+
+    async fn propose(&self, epoch: u64, action: FilesAction) -> Result<Answer, FilesFailure> {
+        let command = Command::Files(Box::new(FilesCommand { store: self.store.clone(), epoch, action }));
+        match self.app.propose(command, None).await.map_err(failed)? {
+            Answer { outcome: Outcome::Refused(refusal), .. } => {
+                Err(FilesFailure::Refused(refusal.to_string()))
+            }
+            answer => Ok(answer),
+        }
+    }
+
+    /// Waits until this replica has the entry.
+    async fn apply(&self, answer: &Answer) -> Result<(), FilesFailure> {
+        self.app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(failed)
+    }
+
+    async fn change(
+        &self,
+        key: &KeyConfig,
+        epoch: u64,
+        mut change: FilesChange,
+    ) -> Result<(Verdict, FilesRecord), FilesFailure> {
+        if let FilesChange::Trouble { message: text, .. } = &mut change {
+            *text = message(text);
+        }
+        let (opens, drone) =
+            (matches!(change, FilesChange::Open { .. }), Some((self.drone_id, self.data_id.clone())));
+        let answer = self.propose(epoch, FilesAction::Change { key: key.clone(), drone, change }).await?;
+        let Outcome::Files(verdict, record) = &answer.outcome else {
+            return Err(failed(Failure::unexpected(&answer.outcome)));
+        };
+        if let Some(loss) = record.loss.as_ref().filter(|loss| opens && loss.at_ms == answer.cluster_time_ms)
+        {
+            let save = loss.resumed_from.map_or_else(|| "none".to_owned(), |save| save.id.to_string());
+            let (namespace, key, lost) = (&key.namespace, &key.name, &loss.drone);
+            tracing::warn!(
+                namespace,
+                key,
+                lost,
+                save,
+                "a key goes on without the unsaved files of a lost drone"
+            );
+        }
+        // The reply's epoch comes from this replica. A start waits for it only if it may be out of date.
+        let store = self.app.store.local().view.owned_files_store(&self.store).map_err(failed)?;
+        if *verdict != Verdict::Done || store.is_none_or(|store| store.epoch != epoch) {
+            self.apply(&answer).await?;
+        }
+        Ok((*verdict, FilesRecord::clone(record)))
+    }
+
+    /// Reads this replica's state on a thread that may wait for a disk.
+    async fn scan<T: Send + 'static>(
+        &self,
+        read: fn(&Self, &ReadPoint) -> Result<T, StateError>,
+    ) -> Result<T, FilesFailure> {
+        let (permit, asker) = (SCANS.acquire().await, self.clone());
+        let scanned = tokio::task::spawn_blocking(move || {
+            let _permit = permit;
+            read(&asker, &asker.app.store.local())
+        });
+        scanned.await.unwrap_or_else(|error| Err(StateError::Read(error.to_string()))).map_err(failed)
+    }
+
+    fn unsaved(&self, point: &ReadPoint) -> Result<Vec<KeyFiles>, StateError> {
+        let running = point.view.drone(self.drone_id)?.map_or(0, |drone| drone.backend_count);
+        let open =
+            point.view.unsaved_files(Some(&self.data_id), CHOICE_MAX.saturating_add(running as usize))?;
+        let keys = open.into_iter().map(|(_, key)| key).collect();
+        self.choose(point, keys, |it| it.held_by != Some(it.record.generation.token))
+    }
+
+    fn collections(&self, point: &ReadPoint) -> Result<Vec<KeyFiles>, StateError> {
+        self.choose(point, point.view.due_collections(&self.store, point.now_ms, CHOICE_MAX)?, |_| true)
+    }
+
+    fn choose(
+        &self,
+        ReadPoint { view, now_ms, .. }: &ReadPoint,
+        mut keys: Vec<KeyConfig>,
+        is_wanted: impl Fn(&KeyFiles) -> bool,
+    ) -> Result<Vec<KeyFiles>, StateError> {
+        keys.shuffle(&mut rand::rng());
+        let mut chosen = Vec::new();
+        while let Some(key) = keys.pop().filter(|_| chosen.len() < KEYS_PER_REPLY_MAX) {
+            let Some(record) = view.files(&key)?.filter(|record| record.store == self.store) else {
+                continue;
+            };
+            let held_by = held_by(view, &key, *now_ms)?;
+            chosen.extend(Some(KeyFiles { key, record, held_by }).filter(&is_wanted));
+        }
+        Ok(chosen)
+    }
+
+    /// The data ids of all drones on record that offer the store, connected or not.
+    fn data_ids(&self, point: &ReadPoint) -> Result<Vec<String>, StateError> {
+        // The asker's condition may not be recorded yet.
+        let mut found = BTreeSet::from([self.data_id.clone()]);
+        point.view.each_drone_heard(0, |_, drone| {
+            if drone.standing().condition.files_store() == Some(&self.store)
+                && found.len() < FILES_AWAITED_MAX
+            {
+                found.extend(drone.data_id);
+            }
+        })?;
+        Ok(found.into_iter().collect())
+    }
+}

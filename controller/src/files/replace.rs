@@ -1,0 +1,126 @@
+//! An operator replaces a key's files, under a lock on the key. The lock's token outdates every copy.
+
+use super::jobs::{Crew, suggest};
+use crate::app::{App, Consistency};
+use crate::error::Failure;
+use holdfast_api::files::FilesCommit;
+use holdfast_api::files_record::{FilesChange, Home, Verdict};
+use holdfast_api::files_socket::FilesJob;
+use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
+use holdfast_core::command::{Command, FilesAction, FilesCommand, LockToken};
+use holdfast_core::outcome::{Outcome, Refusal};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How long the release of a lock is repeated. After that the lock expires.
+const UNLOCK_DEADLINE: Duration = Duration::from_secs(5);
+
+fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
+    Command::Files(Box::new(FilesCommand { store: store.to_owned(), epoch, action }))
+}
+
+fn lock(key: &KeyConfig, token: u64) -> LockToken {
+    LockToken { namespace: key.namespace.clone(), name: key.name.clone(), token }
+}
+
+/// Locks the key, and returns the token and its timeline.
+pub async fn reserve(
+    app: &App,
+    key: &KeyConfig,
+    store: &str,
+    epoch: u64,
+) -> Result<(u64, LeaseConfig), Failure> {
+    match app.propose(command(store, epoch, FilesAction::Reserve { key: key.clone() }), None).await?.outcome {
+        Outcome::Locked { token, lease } => Ok((token, lease)),
+        Outcome::Refused(Refusal::Held { holder }) => Err(Failure::new(
+            ApiErrorKind::KeyHeld,
+            format!(
+                "the key is held by, or kept for, {holder}. Terminate its backend first; if the key is kept, run \
+                 `holdfast keys prevent-renewal` before that"
+            ),
+        )),
+        other => Err(Failure::unexpected(&other)),
+    }
+}
+
+pub async fn unlock(app: &App, key: &KeyConfig, token: u64) {
+    let unlock = Command::Unlock(lock(key, token));
+    if !matches!(
+        timeout(UNLOCK_DEADLINE, app.proposals.proposer.propose_until_known(&unlock)).await,
+        Ok(Ok(_))
+    ) {
+        tracing::warn!(
+            key = key.name,
+            "the lock of `holdfast files` was not released, and is held until it expires"
+        );
+    }
+}
+
+/// Has the drone whose copy is outdated now delete it or set it aside. Otherwise it finds out by itself, later.
+fn tell_home(app: &App, key: &KeyConfig, home: Option<Home>) {
+    if let Some(Ok(Some((_, drone)))) = home.map(|home| app.store.local().view.home_drone(&home)) {
+        suggest(app, drone, FilesJob::Look { key: key.clone() });
+    }
+}
+
+/// Has a drone restore or delete the files. `job` gets the token of the lock.
+pub async fn by_drone(
+    app: &App,
+    key: &KeyConfig,
+    (store, epoch): (&str, u64),
+    crew: &Crew,
+    job: impl FnOnce(u64) -> FilesJob,
+) -> Result<(), Failure> {
+    let home = app.store.local().view.files(key)?.and_then(|record| record.home);
+    let (token, lease) = reserve(app, key, store, epoch).await?;
+    let renewals = async {
+        loop {
+            sleep(Duration::from_millis(lease.renew_ms)).await;
+            // If the lock is lost, the log refuses the drone's save.
+            let _ = app.propose(Command::RenewLock(lock(key, token)), None).await;
+        }
+    };
+    let job = job(token);
+    let done = tokio::select! {
+        done = crew.run(app, &job) => done,
+        never = renewals => never,
+    };
+    unlock(app, key, token).await;
+    if let Err(failure) = done {
+        // Only the drone's response may have been lost.
+        let record = app.read(Consistency::Linearizable).await.ok().and_then(|it| it.view.files(key).ok()?);
+        if record.and_then(|record| record.head).is_none_or(|head| head.id.generation.token != token) {
+            return Err(failure);
+        }
+    }
+    tell_home(app, key, home);
+    Ok(())
+}
+
+/// Makes a save that the operator has written the head, and releases the lock.
+pub async fn commit(
+    app: &App,
+    key: &KeyConfig,
+    FilesCommit { store, parent, save, .. }: FilesCommit,
+) -> Result<(), Failure> {
+    let id = save.id;
+    let home = app.store.local().view.files(key)?.and_then(|record| record.home);
+    let change =
+        FilesAction::Change { key: key.clone(), drone: None, change: FilesChange::Replace { parent, save } };
+    match app.propose(command(&store, id.generation.epoch, change), None).await?.outcome {
+        Outcome::Files(Verdict::Done, _) => {
+            unlock(app, key, id.generation.token).await;
+            tell_home(app, key, home);
+            Ok(())
+        }
+        Outcome::Files(Verdict::Fenced, _) => Err(Failure::new(
+            ApiErrorKind::NotHolder,
+            "the token of this save does not hold the lock of an import into this store, or no longer; import again",
+        )),
+        Outcome::Files(..) => Err(Failure::new(
+            ApiErrorKind::ChangeUnsafe,
+            "the key's last save is not this save's parent, or this cluster does not own the store in its epoch; import again",
+        )),
+        other => Err(Failure::unexpected(&other)),
+    }
+}

@@ -1,0 +1,180 @@
+//! What the state says about keys' files and their stores, for people.
+
+use holdfast_api::KeyConfig;
+use holdfast_api::files::{FilesInfo, FilesLoss, FilesState, FilesStoreInfo};
+use holdfast_api::files_record::{FilesRecord, HomeState, TroubleKind};
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::outcome::Refusal;
+use holdfast_core::records::{DroneRecord, KeyHolder};
+use holdfast_core::view::{View, Wanted};
+use std::collections::BTreeMap;
+
+/// Most open records that the verdict or a scrape reads, and most unsaved keys that are counted for one drone.
+const COUNTED_MAX: usize = 50_000;
+
+/// The token that holds a key.
+pub fn held_by<R: ReadState>(
+    view: &View<R>,
+    key: &KeyConfig,
+    now_ms: u64,
+) -> Result<Option<u64>, StateError> {
+    let held = view.key(&key.namespace, &key.name)?;
+    Ok(held.filter(|held| held.expires_at_ms > now_ms).map(|held| held.token))
+}
+
+/// The state of an open record's home, by the ttl of the key's last backend. `None` while that backend holds the key.
+fn ended_at<R: ReadState>(
+    view: &View<R>,
+    key: &KeyConfig,
+    record: &FilesRecord,
+    now_ms: u64,
+) -> Result<Option<HomeState>, StateError> {
+    if held_by(view, key, now_ms)? == Some(record.generation.token) {
+        return Ok(None);
+    }
+    let own_ttl_ms = view.last_backend(key)?.and_then(|(_, last)| last.ttl_ms);
+    let ttl_ms = own_ttl_ms.or(view.cluster()?.map(|cluster| cluster.lease.expiry_ms));
+    view.home_state(record, ttl_ms.unwrap_or(0), now_ms).map(Some)
+}
+
+pub fn info<R: ReadState>(
+    view: &View<R>,
+    key: KeyConfig,
+    record: FilesRecord,
+    now_ms: u64,
+) -> Result<FilesInfo, StateError> {
+    let state = match record.is_open.then(|| ended_at(view, &key, &record, now_ms)).transpose()? {
+        None if record.is_deleted() => FilesState::Deleted,
+        None => FilesState::Saved,
+        Some(None) => FilesState::Running,
+        Some(Some(HomeState::Gone | HomeState::Declared)) => FilesState::Lost,
+        Some(_) if record.has_trouble(TroubleKind::Missing) => FilesState::Lost,
+        Some(_) if record.trouble.is_some() => FilesState::Unsaved,
+        Some(_) => FilesState::Saving,
+    };
+    let problem = match record.trouble {
+        _ if view.owned_files_store(&record.store)?.is_none() => Some(not_owned(&record.store)),
+        Some(trouble) => Some(trouble.message),
+        None if state == FilesState::Lost => Some("the drone that has the unsaved changes is lost".to_owned()),
+        None => record.is_damaged.then(|| {
+            "an object of the last save is missing or corrupt; see `holdfast files history` for earlier saves".to_owned()
+        }),
+    };
+    let loss =
+        record.loss.map(|it| FilesLoss { at_ms: it.at_ms, drone: it.drone, resumed_from: it.resumed_from });
+    let (KeyConfig { name, namespace, .. }, drone) = (key, record.home.map(|home| home.drone));
+    Ok(FilesInfo { name, namespace, store: record.store, state, drone, head: record.head, problem, loss })
+}
+
+pub fn not_owned(store: &str) -> String {
+    format!("this cluster does not own the store {store}; see `holdfast files take-over`")
+}
+
+/// Why the files of a free key would not let it start again as its last backend was started, in the pool of its home.
+pub fn why_unavailable<R: ReadState>(
+    view: &View<R>,
+    key: &KeyConfig,
+    now_ms: u64,
+) -> Result<Option<Refusal>, StateError> {
+    let (Some(record), Some(demand)) = (view.files(key)?, view.demand()?) else { return Ok(None) };
+    let Some((_, last)) = view.last_backend(key)? else { return Ok(None) };
+    let Some((workload, on_loss)) = last.start.and_then(|start| Some((start.workload, start.files?))) else {
+        return Ok(None);
+    };
+    let home = record.home.map(|home| view.home_drone(&home)).transpose()?.flatten();
+    let wanted = Wanted {
+        cluster: &last.cluster,
+        pool: home.as_ref().map_or("", |(_, drone)| &drone.pool),
+        labels: &Default::default(),
+        executable_json: &serde_json::json!({"run_options": {"files": {"on_loss": on_loss}}}).to_string(),
+        demand: &demand.with_own_ttl(last.ttl_ms),
+    };
+    view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)
+}
+
+/// Calls `each` for the keys whose home reports trouble or is lost, and for which no operator has declared that drone lost.
+pub fn each_troubled<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+    mut each: impl FnMut(KeyConfig, FilesRecord) -> Result<(), StateError>,
+) -> Result<(), StateError> {
+    for (_, key) in view.unsaved_files(None, COUNTED_MAX)? {
+        let Some(record) = view.files(&key)?.filter(|record| record.is_open) else { continue };
+        let home = ended_at(view, &key, &record, now_ms)?;
+        if home == Some(HomeState::Gone) || (record.trouble.is_some() && home != Some(HomeState::Declared)) {
+            each(key, record)?;
+        }
+    }
+    Ok(())
+}
+
+/// How many keys a drone has still to save, besides those of its backends. A drain does not wait for files that are gone: those
+/// that it reports missing, and all once it is declared lost.
+pub fn unsaved_on<R: ReadState>(
+    view: &View<R>,
+    (id, drone): (i32, &DroneRecord),
+    now_ms: u64,
+) -> Result<Option<u64>, StateError> {
+    let Some(data_id) = &drone.data_id else { return Ok(None) };
+    let mut count = 0;
+    for (_, key) in
+        view.unsaved_files(Some(data_id), COUNTED_MAX.saturating_add(drone.backend_count as usize))?
+    {
+        let holder = view.key(&key.namespace, &key.name)?.map(|held| held.holder);
+        if !matches!(holder, Some(KeyHolder::Backend { drone_id, .. }) if drone_id == id)
+            && let Some(record) = view.files(&key)?.filter(|record| record.is_open_at(data_id))
+        {
+            let is_gone = record.has_trouble(TroubleKind::Missing)
+                || view.home_state(&record, u64::MAX, now_ms)? == HomeState::Declared;
+            count += u64::from(!is_gone);
+        }
+    }
+    Ok((count > 0 || drone.standing().condition.files.is_some()).then_some(count))
+}
+
+/// The drones with a store that are heard from, by id.
+pub fn store_drones<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+) -> Result<Vec<(i32, DroneRecord)>, StateError> {
+    let mut found = Vec::new();
+    let Some(demand) = view.demand()? else { return Ok(found) };
+    view.each_drone_heard(now_ms.saturating_sub(demand.any_heartbeat_age_ms_max()), |id, drone| {
+        // A drone that came with a backup has no session.
+        let is_heard = !drone.session.id.is_empty() && !demand.is_silent(&drone, now_ms);
+        if is_heard && drone.standing().condition.files.is_some() {
+            found.push((id, drone));
+        }
+    })?;
+    Ok(found)
+}
+
+/// The stores that are on record or offered by one of these [`store_drones`], in the order of their URLs.
+pub fn stores<R: ReadState>(
+    view: &View<R>,
+    drones: &[(i32, DroneRecord)],
+) -> Result<Vec<FilesStoreInfo>, StateError> {
+    let unknown = |url: &str| FilesStoreInfo {
+        url: url.to_owned(),
+        epoch: None,
+        drones: 0,
+        keys: 0,
+        bytes: 0,
+        problem: None,
+    };
+    let mut found = BTreeMap::new();
+    for (url, store) in view.files_stores()? {
+        let epoch = view.owned_files_store(&url)?.map(|store| store.epoch);
+        let info = FilesStoreInfo { epoch, keys: store.keys, bytes: store.bytes, ..unknown(&url) };
+        found.insert(url, info);
+    }
+    for (_, drone) in drones {
+        let Some(files) = &drone.standing().condition.files else { continue };
+        let store = found.entry(files.store.clone()).or_insert_with(|| unknown(&files.store));
+        store.drones += 1;
+        if let Some(problem) = &files.problem {
+            store.problem.get_or_insert_with(|| format!("drone {}: {problem}", drone.name));
+        }
+    }
+    Ok(found.into_values().collect())
+}

@@ -1,0 +1,93 @@
+//! The messages about keys' files: the drone's queries, which are served side by side, and the jobs that it gets.
+
+use super::drone::Drone;
+use crate::files::queries::Asker;
+use crate::websocket::End;
+use holdfast_api::drone::MessageToDrone;
+use holdfast_api::files_socket::{
+    FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered, QUERIES_MAX,
+};
+use holdfast_program::link::Lane;
+use std::collections::{BTreeMap, VecDeque};
+use tokio::sync::oneshot;
+
+/// Most jobs of one session that may be without a result.
+const JOBS_MAX: usize = 256;
+/// About the size of one key in a reply, in bytes.
+const KEY_BYTES: usize = 1024;
+
+pub type Replied = Numbered<Result<FilesReply, FilesFailure>>;
+
+#[derive(Debug, Default)]
+pub struct Files {
+    /// Queries that wait for room in the outbox.
+    waiting: VecDeque<Numbered<FilesQuery>>,
+    in_flight: usize,
+    last_job: u64,
+    jobs: BTreeMap<u64, oneshot::Sender<JobResult>>,
+}
+
+impl Files {
+    /// A query beyond [`QUERIES_MAX`] is left unanswered.
+    pub fn push(&mut self, query: Numbered<FilesQuery>) {
+        if self.waiting.len() + self.in_flight < QUERIES_MAX {
+            self.waiting.push_back(query);
+        }
+    }
+
+    /// The next query's work, if it can begin now. `store` is the one in the drone's condition.
+    pub fn next(
+        &mut self,
+        drone: &Drone,
+        store: Option<&str>,
+    ) -> Option<impl Future<Output = Replied> + Send + use<>> {
+        let Numbered { id, body } = self.waiting.pop_front_if(|_| !drone.outbox.is_busy())?;
+        self.in_flight += 1;
+        let asker = store.zip(drone.data_id.clone()).map(|(store, data_id)| Asker {
+            app: drone.app.clone(),
+            drone_id: drone.id,
+            data_id,
+            store: store.to_owned(),
+        });
+        Some(async move {
+            let body = match asker {
+                Some(asker) => asker.reply(body).await,
+                None => Err(FilesFailure::Refused("this drone has announced no store for files".to_owned())),
+            };
+            Numbered { id, body }
+        })
+    }
+
+    pub fn finish(&mut self, replied: Replied, drone: &mut Drone) -> Result<(), End> {
+        self.in_flight -= 1;
+        // A start waits for a reply with one key, which must not queue behind long lists or spawns.
+        let lane = match replied.body.as_ref().map_or(0, |reply| reply.keys.len()) {
+            0 | 1 => Lane::FIRST,
+            keys => Lane::of_size(keys * KEY_BYTES),
+        };
+        drone.send_in(lane, None, &MessageToDrone::FilesReply(replied))
+    }
+
+    pub fn send_job(
+        &mut self,
+        job: FilesJob,
+        to: oneshot::Sender<JobResult>,
+        drone: &mut Drone,
+    ) -> Result<(), End> {
+        self.jobs.retain(|_, to| !to.is_closed());
+        if self.jobs.len() >= JOBS_MAX {
+            // Here and below, the request may have given up.
+            let _ = to.send(Err(FilesFailure::Failed(format!("it has {JOBS_MAX} jobs already"))));
+            return Ok(());
+        }
+        self.last_job += 1;
+        self.jobs.insert(self.last_job, to);
+        drone.send(&MessageToDrone::FilesJob(Numbered { id: self.last_job, body: job }))
+    }
+
+    pub fn job_done(&mut self, done: Numbered<JobResult>) {
+        if let Some(to) = self.jobs.remove(&done.id) {
+            let _ = to.send(done.body);
+        }
+    }
+}

@@ -1,0 +1,205 @@
+//! Keys with files, with scripted drones that have no store but say what one would.
+
+mod placement;
+mod routes;
+mod socket;
+
+use crate::common::{ADMIN, CLUSTER, Client, LOCAL_TIME_MS, Server, wait_until};
+use holdfast_core::records::KeyHolder;
+use serde_json::{Value, json};
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+const STORE: &str = "s3://bucket/one";
+const OTHER_STORE: &str = "s3://bucket/two";
+const PATIENCE: Duration = Duration::from_secs(20);
+
+fn key(name: &str) -> Value {
+    json!({"name": name, "namespace": "", "tag": ""})
+}
+
+fn save(token: u64, kind: &str) -> Value {
+    json!({"id": format!("1-{token}-1"), "kind": kind, "as_of_ms": 1, "bytes": 10, "files": 1})
+}
+
+fn with_files(files: Value) -> Value {
+    json!({"cluster": CLUSTER, "key_domain": "keys.example", "executable": {"command": ["true"]}, "files": files})
+}
+
+async fn ask(server: &Server, token: &str, line: &str, body: Value) -> (u16, Value) {
+    let (method, path) = line.split_once(' ').unwrap();
+    let (status, body) = server.ask(token, method, path, Some(&body).filter(|body| !body.is_null())).await;
+    (status.as_u16(), body)
+}
+
+async fn ok(server: &Server, line: &str, body: Value) -> Value {
+    let (status, body) = ask(server, ADMIN, line, body).await;
+    assert_eq!(status, 200, "{line}: {body}");
+    body
+}
+
+async fn get(server: &Server, path: &str) -> Value {
+    ok(server, &format!("GET {path}"), Value::Null).await
+}
+
+async fn connect(server: &Server, name: &str, files: Value, wait_ms: u64) -> (u16, Value) {
+    let request = json!({"key": key(name), "spawn_config": with_files(files), "wait_ms": wait_ms});
+    ask(server, ADMIN, "POST /ctrl/connect", request).await
+}
+
+/// Returns the name of the drone that has got the key.
+async fn start(server: &Server, name: &str, files: Value) -> Value {
+    let (status, mut connected) = connect(server, name, files, 20_000).await;
+    assert_eq!(status, 200, "{connected}");
+    connected["drone"].take()
+}
+
+/// Id and token of the backend that holds a key.
+fn holder(server: &Server, name: &str) -> Option<(String, u64)> {
+    let held = server.store.local().view.key("", name).unwrap()?;
+    let KeyHolder::Backend { id, .. } = held.holder else { return None };
+    Some((id, held.token))
+}
+
+/// A drone whose socket is served by a task, so that it stays connected while the test does something else.
+struct FilesDrone {
+    server: Server,
+    name: &'static str,
+    to: UnboundedSender<Value>,
+    from: UnboundedReceiver<Value>,
+    /// Messages that have come while the test waited for another kind.
+    passed: Vec<Value>,
+    last_id: u64,
+}
+
+impl FilesDrone {
+    async fn connect(server: &Server, name: &'static str, store: Option<&str>) -> Self {
+        let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": name, "incarnation": "one",
+            "data_id": format!("disk-{name}"), "condition": {"files": store.map(|store| json!({"store": store}))}});
+        let path = format!("/ctrl/c/{CLUSTER}/drone-socket");
+        let mut client = Client::open_with_token(server, &path, ADMIN, Some(handshake)).await.unwrap();
+        assert_eq!(client.read().await["files"], true);
+        let ((to, mut outgoing), (incoming, from)) = (unbounded_channel(), unbounded_channel());
+        tokio::spawn(async move {
+            let (began, mut heartbeats) = (Instant::now(), tokio::time::interval(Duration::from_secs(1)));
+            loop {
+                let message = tokio::select! {
+                    message = outgoing.recv() => message,
+                    _ = heartbeats.tick() => {
+                        Some(json!({"Heartbeat": {"local_time": LOCAL_TIME_MS + began.elapsed().as_millis() as i64}}))
+                    }
+                    message = client.read_while_open() => match message.map(|message| incoming.send(message)) {
+                        Some(Ok(())) => continue,
+                        _ => None,
+                    },
+                };
+                let Some(message) = message else { return };
+                client.send(&message).await;
+            }
+        });
+        let mut drone = Self { server: server.clone(), name, to, from, passed: Vec::new(), last_id: 0 };
+        drone.send(json!({"Backends": {"backends": [], "last": true}}));
+        drone.next("AckBackends").await;
+        server.wait_for_drone(name).await;
+        drone
+    }
+
+    /// The first drone of a store, which has claimed it.
+    async fn owner(server: &Server, name: &'static str, store: &str) -> Self {
+        let mut drone = Self::connect(server, name, Some(store)).await;
+        assert_eq!(drone.query(json!({"Own": {"epoch": 1}})).await["Ok"]["is_owner"], true);
+        drone
+    }
+
+    fn send(&self, message: Value) {
+        self.to.send(message).unwrap();
+    }
+
+    async fn next(&mut self, kind: &str) -> Value {
+        loop {
+            if let Some(at) = self.passed.iter().position(|message| message.get(kind).is_some()) {
+                return self.passed.remove(at)[kind].take();
+            }
+            self.passed.push(tokio::time::timeout(PATIENCE, self.from.recv()).await.expect(kind).unwrap());
+        }
+    }
+
+    async fn query(&mut self, query: Value) -> Value {
+        self.last_id += 1;
+        self.send(json!({"FilesQuery": {"id": self.last_id, "body": query}}));
+        let mut reply = self.next("FilesReply").await;
+        assert_eq!(reply["id"], self.last_id);
+        reply["body"].take()
+    }
+
+    /// Returns the verdict.
+    async fn change(&mut self, name: &str, change: Value) -> Value {
+        let mut reply = self.query(json!({"Change": {"key": key(name), "epoch": 1, "change": change}})).await;
+        reply["Ok"]["verdict"].take()
+    }
+
+    /// Opens the record for the backend that holds the key, and returns its token.
+    async fn open(&mut self, name: &str, head: Value, continues: bool) -> u64 {
+        let (_, token) = holder(&self.server, name).unwrap();
+        let open = json!({"Open": {"token": token, "head": head, "continues": continues}});
+        assert_eq!(self.change(name, open).await, "Done");
+        token
+    }
+
+    /// Ends the backend that holds the key, as an operator's request does, so that its drone is not blamed.
+    async fn end(&mut self, name: &str) {
+        let (id, token) = holder(&self.server, name).unwrap();
+        let terminated = json!({"status": "terminated", "last_status": "ready", "termination": "soft", "reason": "external"});
+        for state in [json!({"status": "ready", "address": "127.0.0.1:4000"}), terminated] {
+            self.last_id += 1;
+            self.send(json!({"BackendEvent": {"event_id": self.last_id, "backend_id": id, "state": state,
+                "timestamp": LOCAL_TIME_MS, "token": token}}));
+            self.next("AckEvent").await;
+        }
+    }
+
+    /// Starts a new key, which only this drone can take, and ends it without a save. Returns its token.
+    async fn leave_unsaved(&mut self, name: &str, files: Value) -> u64 {
+        assert_eq!(start(&self.server, name, files).await, self.name);
+        let token = self.open(name, Value::Null, false).await;
+        self.end(name).await;
+        token
+    }
+
+    /// Commits the first save of a key.
+    async fn close(&mut self, name: &str, token: u64) {
+        assert_eq!(
+            self.change(name, json!({"Commit": {"parent": null, "save": save(token, "end")}})).await,
+            "Done"
+        );
+    }
+
+    async fn fail_to_save(&mut self, name: &str, token: u64) {
+        let trouble = json!({"generation": {"epoch": 1, "token": token}, "kind": "TooLarge", "message": "too many files"});
+        assert_eq!(self.change(name, json!({"Trouble": trouble})).await, "Done");
+    }
+
+    /// Returns `remaining`.
+    async fn drain(&self) -> Value {
+        ok(&self.server, &format!("POST /ctrl/c/{CLUSTER}/d/{}/drain", self.name), json!({})).await["remaining"].take()
+    }
+
+    async fn report(&self, files: Value) {
+        self.send(json!({"Condition": {"files": files}}));
+        wait_until("the condition", || {
+            let (_, drone) =
+                self.server.store.local().view.drone_by_name(CLUSTER, self.name).unwrap().unwrap();
+            json!(drone.standing().condition.files) == files
+        })
+        .await;
+    }
+
+    fn finish(&self, job: &Value, result: Value) {
+        self.send(json!({"FilesJobDone": {"id": job["id"], "body": result}}));
+    }
+}
+
+fn assert_refused((status, body): (u16, Value), expected: u16, code: &str, says: &str) {
+    assert_eq!((status, body["code"].as_str()), (expected, Some(code)), "{body}");
+    assert!(body["message"].as_str().unwrap().contains(says), "{body}");
+}

@@ -1,0 +1,139 @@
+//! Where a key with files starts, and what its callers see while it cannot.
+
+use super::*;
+use crate::watch::Watch;
+
+#[tokio::test]
+async fn a_key_starts_only_on_drones_of_its_store_and_at_home_if_it_can() {
+    let server = Server::start_with_tokens().await;
+    let _plain = FilesDrone::connect(&server, "dr-plain", None).await;
+    assert_refused(
+        connect(&server, "k", json!(true), 0).await,
+        503,
+        "NoDroneAvailable",
+        "has a --files-store",
+    );
+    let stored = ok(&server, "PUT /ctrl/templates/app", with_files(json!(true))).await;
+    assert!(stored["warnings"][0].as_str().unwrap().contains("--files-store"), "{stored}");
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    home.leave_unsaved("k", json!(true)).await;
+    // With more backends than any other drone, the home would otherwise be the last choice.
+    assert_eq!(start(&server, "load", json!(true)).await, "dr-a");
+    let _foreign = FilesDrone::owner(&server, "dr-foreign", OTHER_STORE).await;
+    let neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
+
+    assert_eq!(start(&server, "k", json!({"on_loss": "wait"})).await, "dr-a");
+    let found = ok(&server, "POST /ctrl/connect", json!({"key": key("k")})).await;
+    assert_eq!(found["files"], json!({"on_loss": "wait"}));
+    let token = home.open("k", Value::Null, true).await;
+    home.end("k").await;
+    home.close("k", token).await;
+    assert_eq!(start(&server, "k", json!(true)).await, "dr-a");
+    home.end("k").await;
+
+    neighbour.report(json!({"store": OTHER_STORE, "set_aside": 0})).await;
+    home.drain().await;
+    assert_refused(connect(&server, "k", json!(true), 0).await, 503, "NoDroneAvailable", "draining");
+    neighbour.report(json!({"store": STORE, "set_aside": 0})).await;
+    assert_eq!(start(&server, "k", json!(true)).await, "dr-b");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_connect_and_a_drain_wait_for_the_save() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let token = home.leave_unsaved("k", json!(true)).await;
+    let _neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
+    assert_eq!(home.drain().await, 1);
+    assert_eq!(get(&server, "/ctrl/drones").await["drones"][0]["unsaved_files"], 1);
+    assert_eq!(get(&server, "/ctrl/key/files?name=k").await["state"], "saving");
+    let reason = get(&server, "/ctrl/key/status?name=k").await["reason"].take();
+    assert!(
+        reason.as_str().unwrap().starts_with("waiting for its files: they are on drone dr-a"),
+        "{reason}"
+    );
+    let (status, refusal) = connect(&server, "k", json!(true), 0).await;
+    let read: holdfast_api::ApiError = serde_json::from_value(refusal.clone()).unwrap();
+    assert_eq!(read.kind, holdfast_api::ApiErrorKind::NoDroneAvailable);
+    assert_refused((status, refusal), 503, "FilesUnavailable", "dr-a");
+
+    let saved = async {
+        let is_waiting = |line: &str| line.contains("requests that wait for a key") && line.ends_with(" 1");
+        while !server.text("/metrics", &[]).await.lines().any(is_waiting) {}
+        home.close("k", token).await;
+    };
+    let (drone, ()) = tokio::join!(start(&server, "k", json!(true)), saved);
+    assert_eq!(drone, "dr-b");
+    assert_eq!(home.drain().await, 0);
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_key_waits_for_a_home_that_cannot_save_until_that_is_declared_lost() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    ok(&server, "PUT /ctrl/templates/app", with_files(json!({"on_loss": "wait"}))).await;
+    let request = json!({"key": key("k"), "template": "app", "key_url_ttl_ms": 600_000});
+    let connected = ok(&server, "POST /ctrl/connect", request.clone()).await;
+    assert_eq!(connected["files"]["on_loss"], "wait");
+    let token = home.open("k", Value::Null, false).await;
+    home.end("k").await;
+    home.fail_to_save("k", token).await;
+    home.drain().await;
+    home.report(json!({"store": STORE, "problem": "denied", "set_aside": 2})).await;
+    let mut neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
+    assert_refused(
+        ask(&server, ADMIN, "POST /ctrl/connect", request.clone()).await,
+        503,
+        "FilesUnavailable",
+        "too many files",
+    );
+
+    let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "px-a"});
+    let path = format!("/ctrl/c/{CLUSTER}/proxy-socket");
+    let mut proxy = Client::open_with_token(&server, &path, ADMIN, Some(handshake)).await.unwrap();
+    let question =
+        connected["key_url"].as_str().unwrap().replace("https://", "start/").replace("?holdfast-token=", "");
+    proxy.send(&json!({"RouteInfoRequest": {"token": question}})).await;
+    assert_eq!(proxy.next("RouteInfoResponse").await["reason"], "files_unavailable");
+    let health = get(&server, "/ctrl/health").await.to_string();
+    for kind in ["files_unsaved", "files_store_failing", "files_set_aside"] {
+        assert!(health.contains(kind), "{kind}: {health}");
+    }
+
+    let (mut old, mut new) =
+        (Watch::open(&server, ADMIN, "").await, Watch::open(&server, ADMIN, "files=true").await);
+    // The declaration ends the session.
+    drop(home);
+    ok(&server, &format!("POST /ctrl/c/{CLUSTER}/d/dr-a/lost"), json!({})).await;
+    assert_eq!(ok(&server, "POST /ctrl/connect", request).await["drone"], "dr-b");
+    neighbour.open("k", Value::Null, false).await;
+    neighbour.end("k").await;
+    for kind in ["acquired", "released"] {
+        assert_eq!(old.next().await.unwrap()["kind"], kind);
+    }
+    assert_eq!(new.next().await.unwrap()["kind"], "acquired");
+    let resumed = new.next().await.unwrap();
+    assert_eq!((&resumed["kind"], &resumed["drone"]), (&json!("files_resumed"), &json!("dr-a")));
+    assert_eq!(get(&server, "/ctrl/key/files?name=k").await["loss"]["drone"], "dr-a");
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_kept_key_that_waits_for_its_files_holds_up_no_other() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let token = home.leave_unsaved("first", json!(true)).await;
+    home.drain().await;
+    let _neighbour = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
+    ok(&server, "PUT /ctrl/templates/app", with_files(json!(true))).await;
+    for name in ["first", "second"] {
+        ok(&server, "POST /ctrl/key/keep", json!({"name": name, "template": "app"})).await;
+    }
+    wait_until("the start of the second key", || holder(&server, "second").is_some()).await;
+    assert_eq!(holder(&server, "first"), None);
+    home.close("first", token).await;
+    wait_until("the start of the first key", || holder(&server, "first").is_some()).await;
+    server.stop().await;
+}

@@ -1,0 +1,181 @@
+//! The requests of operators.
+
+use super::*;
+use crate::access_tokens::create;
+
+fn is_free(server: &Server, name: &str) -> bool {
+    server.store.local().view.key("", name).unwrap().is_none()
+}
+
+#[tokio::test]
+async fn a_bad_request_is_refused_by_name_and_locks_nothing() {
+    let server = Server::start_with_tokens().await;
+    let _drones = (
+        FilesDrone::owner(&server, "dr-a", STORE).await,
+        FilesDrone::connect(&server, "dr-b", Some(OTHER_STORE)).await,
+    );
+    for files in [json!("yes"), json!({"on_loss": "never"}), json!({"save": "response"})] {
+        assert_refused(
+            connect(&server, "k", files.clone(), 0).await,
+            400,
+            "InvalidRequest",
+            "spawn_config.files",
+        );
+        assert_refused(
+            ask(&server, ADMIN, "PUT /ctrl/templates/app", with_files(files)).await,
+            400,
+            "InvalidRequest",
+            "files",
+        );
+    }
+    for (line, body, says) in [
+        ("POST /ctrl/key/files/save", json!({"name": ""}), "name"),
+        ("POST /ctrl/key/files/restore", json!({"name": "k", "save": "last"}), "save"),
+        ("POST /ctrl/key/files/restore", json!({"name": "k"}), "must be one of"),
+        ("POST /ctrl/key/files/delete", json!({"name": "k", "store": "s3://none"}), "must be one of"),
+        ("POST /ctrl/key/files/delete", json!({"name": "k", "store": STORE, "save": "1-1-1"}), "save"),
+        ("POST /ctrl/key/files/import", json!({"name": "k"}), "store"),
+        (
+            "POST /ctrl/key/files/import/commit",
+            json!({"name": "k", "store": STORE, "save": save(9, "end")}),
+            "save.kind",
+        ),
+        ("POST /ctrl/files/take-over", json!({}), "must be one of"),
+        ("GET /ctrl/key/files/history", Value::Null, "name"),
+        ("GET /ctrl/files?limit=0", Value::Null, "limit"),
+    ] {
+        assert_refused(ask(&server, ADMIN, line, body).await, 400, "InvalidRequest", says);
+    }
+    let foreign =
+        ask(&server, ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k", "store": OTHER_STORE})).await;
+    assert_refused(foreign, 503, "FilesUnavailable", "take-over");
+    assert_refused(
+        ask(&server, ADMIN, "GET /ctrl/key/files?name=k", Value::Null).await,
+        404,
+        "NotFound",
+        "no files",
+    );
+    assert!(is_free(&server, "k"));
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_listing_has_pages_and_a_tenant_sees_only_its_own_files() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    for name in ["a", "b1", "b2"] {
+        let token = drone.leave_unsaved(name, json!(true)).await;
+        drone.close(name, token).await;
+    }
+    for filter in ["prefix=b", "prefix=b&namespace="] {
+        let first = get(&server, &format!("/ctrl/files?limit=1&{filter}")).await;
+        let cursor = first["next_cursor"].as_str().unwrap();
+        let second = get(&server, &format!("/ctrl/files?limit=1&{filter}&cursor={cursor}")).await;
+        assert_eq!([&first["files"][0]["name"], &second["files"][0]["name"]], ["b1", "b2"]);
+        assert_eq!(second["next_cursor"], Value::Null);
+    }
+    let stores = get(&server, "/ctrl/files/stores").await;
+    assert_eq!(stores["stores"], json!([{"url": STORE, "epoch": 1, "drones": 1, "keys": 3, "bytes": 30}]));
+    let tenant = create(&server, json!({"name": "own", "role": "connect", "namespace": "own"})).await;
+    assert_eq!(ask(&server, &tenant, "GET /ctrl/files", Value::Null).await, (200, json!({"files": []})));
+    for path in ["files?namespace=", "files/stores", "key/files?name=a", "key/files/history?name=a"] {
+        assert_eq!(ask(&server, &tenant, &format!("GET /ctrl/{path}"), Value::Null).await.0, 403, "{path}");
+    }
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_restore_locks_the_key_and_goes_to_another_drone_if_one_fails() {
+    let server = Server::start_with_tokens().await;
+    let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
+    start(&server, "k", json!(true)).await;
+    let written = home.open("k", Value::Null, false).await;
+    for action in ["save", "restore", "delete"] {
+        let refusal =
+            ask(&server, ADMIN, &format!("POST /ctrl/key/files/{action}"), json!({"name": "k"})).await;
+        assert_refused(refusal, 409, "KeyHeld", "erminate");
+    }
+    home.end("k").await;
+    let saves = async {
+        let job = home.next("FilesJob").await;
+        assert_eq!(job["body"]["Look"]["key"]["name"], "k");
+        home.close("k", written).await;
+        home.finish(&job, json!({"Ok": []}));
+    };
+    let (saved, ()) = tokio::join!(ok(&server, "POST /ctrl/key/files/save", json!({"name": "k"})), saves);
+    assert_eq!(saved["state"], "saved");
+
+    let mut second = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
+    second.report(json!({"store": STORE, "problem": "slow", "set_aside": 0})).await;
+    let restores = async {
+        let job = home.next("FilesJob").await;
+        home.finish(&job, json!({"Err": {"Failed": "the store is down"}}));
+        let job = second.next("FilesJob").await;
+        let token = job["body"]["Restore"]["token"].as_u64().unwrap();
+        assert_refused(connect(&server, "k", json!(true), 0).await, 409, "KeyHeld", "holdfast files");
+        let replace = json!({"Replace": {"parent": saved["head"]["id"], "save": save(token, "restore")}});
+        assert_eq!(second.change("k", replace).await, "Done");
+        // The log shows that it has worked.
+        second.finish(&job, json!({"Err": {"Failed": "no reply to the commit"}}));
+    };
+    let (restored, ()) =
+        tokio::join!(ok(&server, "POST /ctrl/key/files/restore", json!({"name": "k"})), restores);
+    assert_eq!(restored["head"]["kind"], "restore");
+    assert!(is_free(&server, "k"));
+    assert!(home.next("FilesJob").await["body"]["Look"].is_object());
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn a_job_that_fails_says_whether_it_may_have_taken_effect_and_frees_the_key() {
+    let servers = Server::start_cluster_with_tokens(3).await;
+    let mut drone = FilesDrone::owner(&servers[0], "dr-a", STORE).await;
+    for (result, status, code) in [("NotFound", 404, "NotFound"), ("Failed", 504, "OutcomeUnknown")] {
+        let fails = async {
+            let job = drone.next("FilesJob").await;
+            drone.finish(&job, json!({"Err": {result: "said the drone"}}));
+        };
+        // The drone's session is at another controller.
+        let (refusal, ()) =
+            tokio::join!(ask(&servers[1], ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k"})), fails);
+        assert_refused(refusal, status, code, "said the drone");
+        wait_until("the release", || is_free(&servers[0], "k")).await;
+    }
+    for server in servers {
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
+async fn the_lock_is_released_although_the_client_has_hung_up() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let job = tokio::select! {
+        early = ask(&server, ADMIN, "POST /ctrl/key/files/delete", json!({"name": "k"})) => panic!("{early:?}"),
+        job = drone.next("FilesJob") => job,
+    };
+    assert!(!is_free(&server, "k"));
+    drone.finish(&job, json!({"Err": {"NotFound": "nothing"}}));
+    wait_until("the release", || is_free(&server, "k")).await;
+    server.stop().await;
+}
+
+#[tokio::test]
+async fn an_import_counts_only_under_its_lock() {
+    let server = Server::start_with_tokens().await;
+    let _drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let begun = ok(&server, "POST /ctrl/key/files/import", json!({"name": "k", "store": STORE})).await;
+    assert_eq!((&begun["epoch"], &begun["is_checked"]), (&json!(1), &json!(false)));
+    let token = begun["token"].as_u64().unwrap();
+    let commit = async |token| {
+        let body = json!({"name": "k", "store": STORE, "save": save(token, "import")});
+        ask(&server, ADMIN, "POST /ctrl/key/files/import/commit", body).await
+    };
+    assert_refused(commit(token + 1).await, 409, "NotHolder", "import again");
+    for _ in 0..2 {
+        let (status, imported) = commit(token).await;
+        assert_eq!((status, &imported["head"]), (200, &save(token, "import")), "{imported}");
+    }
+    assert!(is_free(&server, "k"));
+    server.stop().await;
+}
