@@ -12,7 +12,7 @@ use holdfast_api::files::{
 use serde::de::DeserializeOwned;
 
 /// Shortest timeout of an attempt for which the controller waits for a drone and its store, in milliseconds.
-const STORE_ATTEMPT_MS_MIN: u64 = 120_000;
+const STORE_ATTEMPT_MS_MIN: u64 = 60_000;
 
 impl Client {
     /// Gets how far a key's files are saved. If the key has never had files, the request is refused as `NotFound`.
