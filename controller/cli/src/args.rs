@@ -101,6 +101,9 @@ pub(crate) enum Command {
     /// Store the templates from which keys start, and roll out new versions
     #[command(subcommand)]
     Templates(TemplatesCommand),
+    /// Show, restore, export and import the files that follow a key
+    #[command(subcommand)]
+    Files(crate::files::args::FilesCommand),
     /// Hold a key while a command runs on this machine, without a drone
     Run(crate::run::RunArgs),
     /// Hold keys from scripts, without a drone
@@ -415,7 +418,7 @@ pub(crate) struct DrainArgs {
     /// Terminate the remaining backends after this time; by default they keep running
     #[arg(long = "deadline", value_name = "DURATION", value_parser = duration_ms("deadline", ANY_MS))]
     pub(crate) deadline_ms: Option<u64>,
-    /// Wait until no backend is left on the drone
+    /// Wait until no backend is left on the drone, and the files of its keys are saved
     #[arg(long)]
     pub(crate) wait: bool,
     /// Timeout for --wait, counted from the deadline if there is one

@@ -5,10 +5,15 @@ use crate::output::Out;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{ClockOffset, ClockOffsets};
 use holdfast_client::{Client, RequestOptions};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
 /// How long the request for the offsets is retried, in milliseconds.
 const DEADLINE_MS: u64 = 2_000;
+
+/// This machine's time, in milliseconds since 1970.
+pub(crate) fn wall_ms() -> u64 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64
+}
 
 /// The default has no offsets, and prints cluster time as it is.
 #[derive(Debug, Default)]
@@ -26,9 +31,8 @@ impl Clock {
             // Controllers of version 0.3 lack the route. The present offset is right since their last outage.
             Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {
                 let cluster_ms = client.get_cluster().await.ok()?.cluster_time;
-                let wall_ms = SystemTime::now().duration_since(UNIX_EPOCH).ok()?.as_millis() as u64;
                 let mut clock = Self::default();
-                let offset_ms = wall_ms.wrapping_sub(cluster_ms).cast_signed();
+                let offset_ms = wall_ms().wrapping_sub(cluster_ms).cast_signed();
                 clock.0.offsets.push(ClockOffset { from: 0, offset_ms });
                 Some(clock)
             }

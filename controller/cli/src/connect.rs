@@ -236,6 +236,14 @@ mod tests {
     }
 
     #[test]
+    fn files_are_asked_for_only_by_their_flag() {
+        let files = |argv: &[&str]| json!(parsed(argv).unwrap().spawn_config.unwrap().files);
+        assert_eq!(files(&["--", "sh"]), json!(null));
+        assert_eq!(files(&["--files", "--", "sh"]), json!({"on_loss": "resume"}));
+        assert_eq!(files(&["--files", "--on-loss", "wait", "--", "sh"]), json!({"on_loss": "wait"}));
+    }
+
+    #[test]
     fn a_request_holds_what_the_flags_say() {
         let request = parsed(&[
             "--key",

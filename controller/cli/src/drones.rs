@@ -1,16 +1,16 @@
 //! `holdfast drones`.
 
 use crate::args::{DrainArgs, DroneArgs, DronesCommand, LostArgs};
+use crate::confirm::confirm;
 use crate::error::CliError;
 use crate::format::{clean, count, duration};
-use crate::listing;
 use crate::output::{Column, Out};
+use crate::{listing, progress};
 use futures::TryStreamExt;
-use holdfast_api::http::{DrainRequest, DrainResult, DroneInfo, LostRequest};
+use holdfast_api::http::{DrainRequest, DroneInfo, LostRequest};
 use holdfast_api::lease::CLOCK_RATE_TOLERANCE_PERCENT;
 use holdfast_api::limits::LIST_LIMIT_MAX;
 use holdfast_client::{Client, DroneFilter};
-use std::io::IsTerminal;
 use std::time::{Duration, Instant};
 
 /// How often `drain --wait` asks how many backends are left.
@@ -66,7 +66,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
     if !yes {
         let cluster = client.get_cluster().await?;
         let ceiling_ms = cluster.max_ttl_ms.unwrap_or(cluster.lease.unwrap_or_default().expiry_ms);
-        confirm(&risk(&drone, ceiling_ms), out)?;
+        confirm(&risk(&drone, ceiling_ms), "Is the machine dead?", "if the machine is dead", out)?;
     }
     let request = LostRequest { incarnation: Some(drone.incarnation), undo };
     let result = client.declare_lost(&drone.cluster, &name, &request).await?;
@@ -110,21 +110,6 @@ fn risk(drone: &DroneInfo, ceiling_ms: u64) -> String {
     )
 }
 
-/// Asks the operator whether to continue.
-fn confirm(risk: &str, out: &Out) -> Result<(), CliError> {
-    let stdin = std::io::stdin();
-    if !stdin.is_terminal() {
-        return Err(CliError::Usage(format!("{risk}\nAdd --yes if the machine is dead.")));
-    }
-    out.note(&format!("{risk}\nIs the machine dead? Type yes to continue:"));
-    let mut answer = String::new();
-    stdin.read_line(&mut answer).map_err(|error| CliError::io("reading the answer", error))?;
-    match answer.trim() {
-        "yes" => Ok(()),
-        _ => Err(CliError::Failed("nothing was done".to_owned())),
-    }
-}
-
 async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliError> {
     let DrainArgs { drone: DroneArgs { name, cluster }, deadline_ms, wait, wait_timeout_ms } = args;
     let cluster = cluster_of(client, &name, cluster).await?;
@@ -139,38 +124,48 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
         };
         note_kept_keys(client, &cluster, &name, when, out).await;
     }
-    let mut text = drained(&result);
+    let mut text = if result.updated { "accepts no new backends" } else { "was already draining" }.to_owned();
     if wait {
+        let _spinner = progress::spinner("draining");
         let time_ms = wait_timeout_ms.saturating_add(deadline_ms.unwrap_or(0));
         let end = Instant::now().checked_add(Duration::from_millis(time_ms));
-        while let left @ 1.. = backends_of(client, &cluster, &name).await? {
+        loop {
+            let drone = find(client, &name, Some(cluster.clone())).await?;
+            let (backends, unsaved) = (drone.backend_count, drone.unsaved_files.unwrap_or(0));
+            if backends == 0 && unsaved == 0 {
+                break;
+            }
             if end.is_some_and(|end| Instant::now() >= end) {
-                let left = count(left, "backend");
+                let left = left(backends, unsaved);
+                let or = match backends {
+                    0 => "see `holdfast files list`",
+                    _ => "terminate its backends with --deadline",
+                };
                 return Err(CliError::Failed(format!(
-                    "{name} still has {left}; wait longer with --wait-timeout, or terminate them with --deadline"
+                    "{name} still has {left}; wait longer with --wait-timeout, or {or}"
                 )));
             }
             tokio::time::sleep(POLL).await;
         }
         result.remaining = Some(0);
         text = "accepts no new backends and has none".to_owned();
+    } else if let Some(remaining) = result.remaining {
+        // It counts keys with unsaved files too. The drain is done, so a failed listing must not fail the command.
+        let drone = if remaining > 0 { find(client, &name, Some(cluster)).await.ok() } else { None };
+        let unsaved = drone.and_then(|drone| drone.unsaved_files).unwrap_or(0);
+        text += &format!(" and has {}", left(remaining.saturating_sub(unsaved), unsaved));
     }
     out.result(&result, &format!("{name} {text}"))
 }
 
-fn drained(result: &DrainResult) -> String {
-    let text = if result.updated { "accepts no new backends" } else { "was already draining" };
-    match result.remaining {
-        // An older controller does not say it.
-        None => text.to_owned(),
-        Some(0) => format!("{text} and has none"),
-        Some(left) => format!("{text} and has {}", count(left, "backend")),
+/// What keeps a drone from being switched off.
+fn left(backends: u64, unsaved: u64) -> String {
+    match (backends, unsaved) {
+        (0, 0) => "none".to_owned(),
+        (_, 0) => count(backends, "backend"),
+        (0, _) => format!("{} with unsaved files", count(unsaved, "key")),
+        _ => format!("{} and {}", left(backends, 0), left(0, unsaved)),
     }
-}
-
-/// How many backends a drone has.
-async fn backends_of(client: &Client, cluster: &str, name: &str) -> Result<u64, CliError> {
-    find(client, name, Some(cluster.to_owned())).await.map(|drone| drone.backend_count)
 }
 
 fn unknown(name: &str) -> CliError {
@@ -212,12 +207,13 @@ fn state(drone: &DroneInfo) -> &str {
     }
 }
 
-/// Why the drone gets fewer backends than others.
+/// Why the drone gets fewer backends than others, or must not be switched off yet.
 fn remarks(drone: &DroneInfo) -> String {
     let short = drone.short_of_memory.then(|| "short of memory".to_owned());
     let demoted =
         (!drone.demotions.is_empty()).then(|| format!("demoted for {}", drone.demotions.join(", ")));
-    [drone.problem.clone(), short, demoted].into_iter().flatten().collect::<Vec<_>>().join("; ")
+    let unsaved = drone.unsaved_files.filter(|keys| *keys > 0).map(|keys| left(0, keys));
+    [drone.problem.clone(), short, demoted, unsaved].into_iter().flatten().collect::<Vec<_>>().join("; ")
 }
 
 /// How fast the drone's clock runs; empty if the lease allows for it.
@@ -258,10 +254,13 @@ mod tests {
     fn a_row_says_why_a_drone_is_avoided() {
         let drone = json!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": false, "draining": false,
             "backend_count": 1, "version": "1", "state": "failing", "problem": "its disk is full", "short_of_memory": true,
-            "demotions": ["template db"], "memory_bytes": 1 << 30, "declared_memory_bytes": 1 << 28});
+            "unsaved_files": 2, "demotions": ["template db"], "memory_bytes": 1 << 30, "declared_memory_bytes": 1 << 28});
         let row = row(&serde_json::from_value(drone).unwrap());
         assert_eq!(row.len(), COLUMNS.len());
         assert_eq!(row[3..6], ["failing", "1", "256 of 1024 MiB"]);
-        assert_eq!(row[9], "its disk is full; short of memory; demoted for template db");
+        assert_eq!(
+            row[9],
+            "its disk is full; short of memory; demoted for template db; 2 keys with unsaved files"
+        );
     }
 }

@@ -5,7 +5,7 @@ use crate::clock::Clock;
 use crate::error::CliError;
 use crate::format::{clean, duration, key, outcome, started_from, time_left, yes_no};
 use crate::output::{Column, Out, fields, table};
-use crate::{kept, listing, logs};
+use crate::{files, kept, listing, logs};
 use futures::StreamExt;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{BackendInfo, KeyInfo, KeyStatus};
@@ -117,7 +117,7 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
         Err(error) if out.json || error.kind() != Some(ApiErrorKind::NotFound) => return Err(error.into()),
         held => held,
     };
-    // Controllers of version 0.3 lack the route.
+    // Controllers of version 0.3 lack this route, and that of files.
     let status = client.key_status(name, namespace).await.ok();
     let clock = Clock::read(client, out).await.unwrap_or_default();
     let mut lines = match &held {
@@ -125,6 +125,9 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
         Err(_) => vec![("name", name.clone()), ("namespace", namespace.clone())],
     };
     lines.extend(status.iter().flat_map(status_fields));
+    if let Ok(info) = client.files(name, namespace).await {
+        lines.extend(files::text::state_fields("files", &info, &clock));
+    }
     out.text(&fields(&lines))?;
     if let Some(status) = status.filter(|status| !status.backends.is_empty()) {
         let rows: Vec<_> = status.backends.iter().map(|backend| backend_row(backend, &clock)).collect();

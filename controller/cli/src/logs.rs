@@ -5,21 +5,39 @@ use crate::error::CliError;
 use crate::format::{clean, key, outcome};
 use crate::listing::newest_backends;
 use crate::output::Out;
-use holdfast_api::BackendStatus;
 use holdfast_api::http::BackendInfo;
+use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{BackendQuery, Client, ClientError, OutputStream, RequestOptions};
 use std::time::Duration;
 
 /// The most lines that a controller gives.
 const TAIL_MAX: usize = 10_000;
-/// Time between two polls for a key's next backend.
+/// Time between two polls for a key's next backend, or for a backend's start.
 const POLL: Duration = Duration::from_millis(500);
 /// How long a drone is waited for before the key is polled again, in milliseconds. The key may have moved to another.
 const DRONE_DEADLINE_MS: u64 = 2_000;
 
 pub(crate) async fn run(client: &Client, args: LogsArgs, out: &Out) -> Result<(), CliError> {
     let tail = if args.data_dir.is_empty() { args.tail } else { TAIL_MAX };
-    print(client.logs(&args.id, tail, args.follow).await, out).await
+    let mut output = client.logs(&args.id, tail, args.follow).await;
+    if args.follow && output.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::NotFound)) {
+        // All the output of a backend that starts after this command is new.
+        let tail = if wait_for_start(client, &args.id, out).await? { TAIL_MAX } else { tail };
+        output = client.logs(&args.id, tail, true).await;
+    }
+    print(output, out).await
+}
+
+/// Waits, like `--follow` itself without a limit, until a backend has started or ended. Returns whether it had to wait.
+async fn wait_for_start(client: &Client, id: &str, out: &Out) -> Result<bool, CliError> {
+    let mut has_waited = false;
+    while let Some(backend) = client.get_backend(id).await?.filter(|backend| !has_started(backend)) {
+        if !std::mem::replace(&mut has_waited, true) {
+            announce(&backend, out);
+        }
+        tokio::time::sleep(POLL).await;
+    }
+    Ok(has_waited)
 }
 
 pub(crate) async fn of_key(

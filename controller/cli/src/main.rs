@@ -25,6 +25,7 @@ mod certs;
 mod clock;
 mod cluster;
 mod cluster_status;
+mod confirm;
 mod connect;
 mod deploy;
 mod dev;
@@ -34,8 +35,10 @@ mod documented;
 mod drones;
 mod env_file;
 mod error;
+mod files;
 mod format;
 mod history;
+mod interrupt;
 mod kept;
 mod keys;
 mod listing;
@@ -82,10 +85,10 @@ fn main() -> ExitCode {
         Ok(runtime) => runtime,
         Err(error) => return CliError::io("starting", error).report(),
     };
-    match runtime.block_on(run(cli)) {
-        Ok(code) => code,
-        Err(error) => error.report(),
-    }
+    let ended = runtime.block_on(run(cli));
+    // An interrupted import or export leaves a thread that may wait for its pipe forever.
+    runtime.shutdown_background();
+    ended.unwrap_or_else(|error| error.report())
 }
 
 async fn run(cli: Cli) -> Result<ExitCode, CliError> {
@@ -106,6 +109,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
         Command::Templates(command) => templates::run(&client()?, command, &out).await,
+        Command::Files(command) => files::run(client, command, &out).await,
         Command::Run(args) => return run::run(&client()?, args, &out).await,
         Command::Lock(command) => return lock::run(&client()?, command, &out).await,
         Command::Backends(command) => backends::run(&client()?, command, &out).await,

@@ -29,6 +29,12 @@ pub(crate) fn spinner(doing: &str) -> ProgressBar {
     start(doing, 0, "{msg} {spinner} {elapsed}")
 }
 
+/// Shows a spinner until `work` is done.
+pub(crate) async fn until<T>(doing: &str, work: impl Future<Output = T>) -> T {
+    let _spinner = spinner(doing);
+    work.await
+}
+
 fn start(doing: &str, total: u64, template: &str) -> ProgressBar {
     let style = ProgressStyle::with_template(template).unwrap_or_else(|_| ProgressStyle::default_bar());
     let bar = ProgressBar::new(total).with_style(style).with_finish(ProgressFinish::AndClear);

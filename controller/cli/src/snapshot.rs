@@ -7,7 +7,7 @@ use crate::error::CliError;
 use crate::format::{duration, time};
 use crate::output::{Out, fields};
 use crate::programs::beside_this;
-use crate::{progress, retention};
+use crate::{interrupt, progress, retention};
 use clap::{Args, Subcommand};
 use holdfast_api::address::check_host_port;
 use holdfast_backup::{Summary, inspect};
@@ -20,12 +20,15 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use tempfile::NamedTempFile;
-use tokio::signal::unix::{SignalKind, signal};
 
 /// Size of one read from a backup, in bytes.
 const READ_BYTES: usize = 1 << 20;
 /// Values of `--keep`.
 const KEEP: RangeInclusive<usize> = 1..=100_000;
+/// Printed after every restore, since a backup may be older than the cluster's first use of a store.
+const TAKE_OVER_STEP: &str = "\
+If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
+Do not run it on a test cluster that uses the store of a cluster in production.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SnapshotCommand {
@@ -113,17 +116,14 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
         Some(dir) if dir != Path::new("") => dir,
         _ => Path::new("."),
     };
-    let listen = |kind| signal(kind).map_err(|error| CliError::io("listening for signals", error));
-    let (mut terminate, mut interrupt) = (listen(SignalKind::terminate())?, listen(SignalKind::interrupt())?);
-    let interrupted = || Err(CliError::Failed("interrupted: no backup was saved".to_owned()));
+    let interrupted = interrupt::catch()?;
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
     // Removed when it is dropped without being renamed.
     let mut partial =
         tempfile::Builder::new().prefix(".holdfast-").suffix(".part").tempfile_in(dir).map_err(failed)?;
     let summary = tokio::select! {
         summary = download(client, &mut partial, failed) => summary?,
-        _ = terminate.recv() => return interrupted(),
-        _ = interrupt.recv() => return interrupted(),
+        () = interrupted => return Err(CliError::Failed("interrupted: no backup was saved".to_owned())),
     };
     let name = retention::name(&summary.cluster_id, summary.made_at);
     let file = if keep.is_some() { dir.join(&name) } else { target.to_owned() };
@@ -228,7 +228,12 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
         .map_err(|error| CliError::io(format!("starting {}", program.display()), error))?;
     drop(bar);
     if output.status.success() {
-        return out.bytes(&output.stdout);
+        out.bytes(&output.stdout)?;
+        if out.json {
+            out.note(TAKE_OVER_STEP);
+            return Ok(());
+        }
+        return out.text(TAKE_OVER_STEP);
     }
     let said = String::from_utf8_lossy(&output.stderr);
     let problem = said.trim().trim_start_matches("holdfast-controller: ").to_owned();

@@ -4,6 +4,7 @@ use crate::env_file;
 use crate::error::CliError;
 use clap::{ArgGroup, Args};
 use holdfast_api::FieldError;
+use holdfast_api::files::{FilesConfig, OnLoss};
 use holdfast_api::http::{LiveCheck, ReadyCheck, SpawnConfig};
 use holdfast_api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
 use holdfast_api::limits::BODY_BYTES_MAX;
@@ -52,6 +53,12 @@ struct How {
     /// PATH, even "true", and keys with the same PATH share it
     #[arg(long, value_name = "PATH", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     mount: Option<String>,
+    /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved when the backend ends and follows the key to other drones
+    #[arg(long, conflicts_with = "mount")]
+    files: bool,
+    /// If the machine with unsaved --files is lost: go on from the last save, or wait for the machine; by default resume
+    #[arg(long, value_name = "resume|wait", value_parser = on_loss, requires = "files")]
+    on_loss: Option<OnLoss>,
     /// Terminate the backend after this long without a connection
     #[arg(long = "max-idle", value_name = "DURATION", value_parser = seconds("max-idle"))]
     max_idle_seconds: Option<i32>,
@@ -167,6 +174,8 @@ impl SpawnArgs {
         config.grace_seconds = how.grace_seconds.map(i32::unsigned_abs);
         config.ready_timeout_seconds = how.ready_timeout_seconds.map(i32::unsigned_abs);
         config.ttl_ms = how.ttl_ms;
+        config.files =
+            how.files.then(|| FilesConfig::default().with_on_loss(how.on_loss.unwrap_or_default()));
         config.live = how.live.as_deref().map(|path| {
             let mut live = LiveCheck::new(path);
             live.every_seconds = how.live_every_seconds.map(i32::unsigned_abs);
@@ -220,6 +229,10 @@ fn ready_check(text: &str) -> Result<ReadyCheck, String> {
         path if path.starts_with('/') => Ok(ReadyCheck::Http(path.to_owned())),
         _ => Err("must be a path that begins with '/', tcp or none".to_owned()),
     }
+}
+
+fn on_loss(text: &str) -> Result<OnLoss, String> {
+    serde_json::from_value(text.into()).map_err(|_| "must be resume or wait".to_owned())
 }
 
 fn name_and_value(text: &str) -> Result<(String, String), String> {

@@ -93,3 +93,19 @@ async fn keep_names_the_remedy_for_a_worker_without_http() {
         assert_eq!(stderr(&kept).contains(r#""ready": "none""#), is_named, "{kept:?}");
     }
 }
+
+#[tokio::test]
+async fn following_a_backend_waits_for_its_start() {
+    let controller = Fake::start(|number, _| {
+        let mut backend = crashed(1);
+        backend["status"] = if number == 1 { "scheduled" } else { "ready" }.into();
+        match number {
+            0 => refusal(NotFound),
+            1 | 2 => json(&value!({"backends": [backend]}).to_string()),
+            _ => sse("its first line\n"),
+        }
+    })
+    .await;
+    let followed = run(&controller.url, &["backends", "logs", "ba-1", "--follow"]).await;
+    assert_eq!((followed.status.code(), stdout(&followed)), (Some(0), "its first line\n"), "{followed:?}");
+}

@@ -235,6 +235,7 @@ async fn dev_runs_until_a_signal_and_leaves_no_process() {
             "controller-3.log",
             "drone-1",
             "drone-1.log",
+            "files-store",
             "mounts",
             "proxy.log"
         ]

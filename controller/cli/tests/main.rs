@@ -12,6 +12,7 @@
 mod by_key;
 mod commands;
 mod dev;
+mod files;
 mod lost;
 mod printed;
 mod templates;

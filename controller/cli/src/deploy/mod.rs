@@ -3,6 +3,7 @@
 //! The cluster judges a trial, and what is left to restart follows from the versions that backends run. So both commands can be
 //! interrupted, and `deploy` continues where either has stopped.
 
+mod files;
 mod trial;
 
 use crate::error::CliError;
@@ -77,14 +78,24 @@ pub(crate) async fn run(client: &Client, args: DeployArgs, out: &Out) -> Result<
         return spread(&restarter, Change::Unchanged).await;
     }
     let try_key = try_key.map(|name| KeyConfig { name, namespace, tag: String::new() });
-    match trial::run(&restarter, &history, config, pending, try_key).await? {
-        trial::Tried::Released => spread(&restarter, Change::Released { previous: history.current }).await,
-        trial::Tried::Later(version) => {
+    let mut files = None;
+    let deployed = match trial::run(&restarter, &history, config, pending, try_key, &mut files).await {
+        Err(error) => Err(error),
+        Ok(trial::Tried::Released) => {
+            spread(&restarter, Change::Released { previous: history.current }).await
+        }
+        Ok(trial::Tried::Later(version)) => {
             let text =
                 "on trial: no key is ready to try it, so the next start does. --try-key starts a key now";
             report(version, "on_trial", text)
         }
+    };
+    if let (Err(CliError::Failed(text)), Some(files)) = (&deployed, files)
+        && let Some(advice) = files.advice(&restarter).await
+    {
+        return Err(CliError::Failed(format!("{text}\n{advice}")));
     }
+    deployed
 }
 
 pub(crate) async fn roll_back(client: &Client, args: RollbackArgs, out: &Out) -> Result<(), CliError> {

@@ -1,5 +1,6 @@
 //! Has one key try a new version. The cluster gives the verdict; this only restarts the key, and checks whether it is to blame.
 
+use super::files::TrialFiles;
 use crate::error::CliError;
 use crate::format::{cause, clean, duration, named};
 use crate::progress;
@@ -21,13 +22,14 @@ pub(super) enum Tried {
     Later(u64),
 }
 
-/// `pending` is a trial of the same content, which an earlier run has left.
+/// `pending` is a trial of the same content, which an earlier run has left. `last_files` gets those of the last key that tried it.
 pub(super) async fn run(
     restarter: &Restarter<'_>,
     history: &TemplateHistory,
     config: Value,
     mut pending: Option<TrialInfo>,
     try_key: Option<KeyConfig>,
+    last_files: &mut Option<TrialFiles>,
 ) -> Result<Tried, CliError> {
     let Restarter { client, name, out, .. } = restarter;
     let known = restarter.keys(history, None).await?;
@@ -54,7 +56,8 @@ pub(super) async fn run(
         out.note(&format!(
             "trying version {version} of {name} on {named}, which must stay ready for {watch}; the trial outlasts this command"
         ));
-        let Some(verdict) = verdict(restarter, &key.key, &trial).await? else {
+        let files = last_files.insert(TrialFiles::new(key.key.clone(), version));
+        let Some(verdict) = verdict(restarter, &key.key, &trial, files).await? else {
             out.note(&format!(
                 "{named} has not run it: no drone has room for it, or that key fails with both versions"
             ));
@@ -84,6 +87,12 @@ pub(super) async fn run(
                     "{named} fails with version {old} too, so the new one is not to blame: {}",
                     cause(&ended)
                 ));
+                // The new version may have left files that the old one cannot read.
+                if let Some(files) = last_files.take()
+                    && let Some(advice) = files.advice(restarter).await
+                {
+                    out.note(&advice);
+                }
                 continue;
             }
         };
@@ -128,6 +137,7 @@ async fn verdict(
     restarter: &Restarter<'_>,
     key: &KeyConfig,
     trial: &TrialInfo,
+    files: &mut TrialFiles,
 ) -> Result<Option<TemplateVersionInfo>, CliError> {
     let Restarter { client, name, .. } = restarter;
     let (version, limit_ms, began) = (trial.version, restarter.limit_ms(trial.watch_ms), Instant::now());
@@ -149,6 +159,7 @@ async fn verdict(
                     // The first holder with another version makes room. A second one shows that the key was passed over.
                     if terminated.is_none() {
                         client.terminate(&id, TerminationKind::Soft).await?;
+                        files.wait_for_save(client, &id).await;
                         terminated = Some(id);
                     } else if terminated != Some(id) && client.withdraw_trial(name).await? {
                         return Ok(None);

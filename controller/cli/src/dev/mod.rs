@@ -92,7 +92,8 @@ impl DataDir {
             Some(path) => {
                 let failed = |error| CliError::io(format!("making {}", path.display()), error);
                 std::fs::create_dir_all(path).map_err(failed)?;
-                Ok(Self { path: std::path::absolute(path).map_err(failed)?, temporary: None })
+                // Keys name their store by its URL, which must not depend on how the directory was spelt.
+                Ok(Self { path: std::fs::canonicalize(path).map_err(failed)?, temporary: None })
             }
             None => {
                 let temporary = tempfile::Builder::new()
@@ -106,7 +107,9 @@ impl DataDir {
 
     fn remove(self) -> Result<(), CliError> {
         let doing = format!("removing {}", self.path.display());
-        self.temporary.map_or(Ok(()), TempDir::close).map_err(|error| CliError::io(doing, error))
+        // A backend may have left directories without write permission.
+        let removed = self.temporary.map_or(Ok(()), |dir| holdfast_files::remove_tree(dir.path()));
+        removed.map_err(|error| CliError::io(doing, error))
     }
 }
 
@@ -129,8 +132,10 @@ pub(crate) async fn run(args: DevArgs, out: &Out) -> Result<(), CliError> {
     let dir = DataDir::new(args.data_dir.as_deref())?;
     let plan = Plan::new(&args, &dir.path)?;
     check_ports(&plan)?;
-    std::fs::create_dir_all(&plan.mount_base)
-        .map_err(|error| CliError::io(format!("making {}", plan.mount_base.display()), error))?;
+    for path in [&plan.mount_base, &plan.store_dir] {
+        std::fs::create_dir_all(path)
+            .map_err(|error| CliError::io(format!("making {}", path.display()), error))?;
+    }
     let mut signals = Signals::new()?;
     let mut cluster = Cluster::default();
     let lived = live(&plan, &programs, &dir, &mut cluster, &mut signals, out).await;

@@ -54,6 +54,9 @@ pub(crate) struct Plan {
     pub(crate) proxy: Proxy,
     /// The drones' `--mount-base`, which they do not create.
     pub(crate) mount_base: PathBuf,
+    /// The directory of the drones' store, and its URL for `--files-store`.
+    pub(crate) store_dir: PathBuf,
+    pub(crate) store_url: String,
     lease: Option<LeaseConfig>,
     max_ttl_ms: Option<u64>,
 }
@@ -98,6 +101,8 @@ impl Plan {
             .collect();
         let urls = controllers.iter().map(|c| c.url.as_str()).collect::<Vec<_>>().join(",");
         let mount_base = dir.join("mounts");
+        let store_dir = dir.join("files-store");
+        let store_url = file_url(&store_dir);
         let drones = (1..=args.drones)
             .zip('a'..='z')
             .map(|(number, letter)| {
@@ -108,6 +113,7 @@ impl Plan {
                     ("--cluster", cluster.clone()),
                     ("--data-dir", path(&directory)),
                     ("--mount-base", mount_base.display().to_string()),
+                    ("--files-store", store_url.clone()),
                     ("--runtime", "process".to_owned()),
                     ("--ip", Ipv4Addr::LOCALHOST.to_string()),
                     // It starts without root too.
@@ -126,7 +132,7 @@ impl Plan {
         let process = Process { label: "proxy".to_owned(), args: words(flags), log: dir.join("proxy.log") };
         let proxy = Proxy { url: format!("http://{cluster}"), listen: proxy_listen, process };
         let (lease, max_ttl_ms) = (args.lease, args.max_ttl_ms);
-        Ok(Self { cluster, controllers, drones, proxy, mount_base, lease, max_ttl_ms })
+        Ok(Self { cluster, controllers, drones, proxy, mount_base, store_dir, store_url, lease, max_ttl_ms })
     }
 
     /// The request that forms the cluster.
@@ -141,6 +147,15 @@ impl Plan {
     pub(crate) fn urls(&self) -> Vec<String> {
         self.controllers.iter().map(|controller| controller.url.clone()).collect()
     }
+}
+
+/// Percent-encodes the path, which may have a space, `%`, `?` or `#`.
+fn file_url(path: &Path) -> String {
+    let escaped = path.as_os_str().as_encoded_bytes().iter().map(|&byte| match byte {
+        b'/' | b'-' | b'_' | b'.' | b'0'..=b'9' | b'a'..=b'z' | b'A'..=b'Z' => char::from(byte).to_string(),
+        _ => format!("%{byte:02X}"),
+    });
+    format!("file://{}", escaped.collect::<String>())
 }
 
 fn words(flags: Vec<(&str, String)>) -> Vec<String> {
@@ -169,8 +184,8 @@ mod tests {
         assert_eq!(
             plan.drones[1].process.args.join(" "),
             "--name dr-b --controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
-             --cluster localhost:7100 --data-dir /d/drone-2 --mount-base /d/mounts --runtime process \
-             --ip 127.0.0.1 --shared-user true"
+             --cluster localhost:7100 --data-dir /d/drone-2 --mount-base /d/mounts \
+             --files-store file:///d/files-store --runtime process --ip 127.0.0.1 --shared-user true"
         );
         assert_eq!(plan.drones[1].process.log, Path::new("/d/drone-2.log"));
         assert_eq!(
@@ -178,6 +193,13 @@ mod tests {
             "--controller http://127.0.0.1:7101,http://127.0.0.1:7102,http://127.0.0.1:7103 \
              --cluster localhost:7100 --listen 127.0.0.1:7100"
         );
+    }
+
+    #[test]
+    fn any_directory_gives_a_valid_store_url() {
+        let plan = Plan::new(&args(7100), Path::new("/a b#1")).unwrap();
+        assert_eq!(plan.store_url, "file:///a%20b%231/files-store");
+        holdfast_files::Store::open(&plan.store_url).unwrap();
     }
 
     #[test]

@@ -39,7 +39,8 @@ impl Summary<'_> {
         let pid = self.children.last().map(|running| running.pid);
         let proxy = json!({ "url": plan.proxy.url, "pid": pid, "log": plan.proxy.process.log });
         json!({
-            "cluster": plan.cluster, "data_dir": dir, "controllers": controllers, "drones": drones, "proxy": proxy
+            "cluster": plan.cluster, "data_dir": dir, "controllers": controllers, "drones": drones, "proxy": proxy,
+            "files_store": plan.store_url
         })
     }
 
@@ -63,6 +64,7 @@ impl Summary<'_> {
         lines.push(String::new());
         lines.extend(plan.controllers.first().map(|first| format!("  the console is at {}/", first.url)));
         lines.push(format!("  data and logs in {}{end}", self.dir.display()));
+        lines.push(format!("  the files of keys (connect --files) are saved in {}", plan.store_url));
         lines.push(String::new());
         lines.push("Try, in another terminal:".to_owned());
         lines.push(String::new());

@@ -1,0 +1,124 @@
+//! The files of the key that tries a version. Going back restores none, so a failed deploy names the save from before the trial.
+
+use crate::files::text::described;
+use crate::format::{named, shell_word};
+use crate::restart::{POLL, Restarter};
+use holdfast_api::KeyConfig;
+use holdfast_api::files::{FilesState, Save, SaveId, SaveKind};
+use holdfast_api::http::BackendInfo;
+use holdfast_client::Client;
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// How long a trial waits for the old backend to end and be saved.
+const SAVE_WAIT: Duration = Duration::from_secs(120);
+
+pub(super) struct TrialFiles {
+    key: KeyConfig,
+    version: u64,
+    /// The saves that were seen as the key's last. A backend that keeps crashing can push them out of the history.
+    saves: BTreeMap<SaveId, Save>,
+}
+
+impl TrialFiles {
+    pub(super) fn new(key: KeyConfig, version: u64) -> Self {
+        Self { key, version, saves: BTreeMap::new() }
+    }
+
+    /// Records the last save. `None` if the key has no files; no trial fails because they cannot be read.
+    async fn poll(&mut self, client: &Client) -> Option<FilesState> {
+        let info = client.files(&self.key.name, &self.key.namespace).await.ok()?;
+        self.saves.extend(info.head.map(|head| (head.id, head)));
+        Some(info.state)
+    }
+
+    /// Waits for the save of the terminated backend `old`, which the next start would abort. The leader starts a kept key without
+    /// waiting, and so does a request to a key URL.
+    pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
+        let began = Instant::now();
+        while began.elapsed() < SAVE_WAIT
+            && matches!(self.poll(client).await, Some(FilesState::Running | FilesState::Saving))
+            && !client
+                .get_key(&self.key.name, &self.key.namespace)
+                .await
+                .is_ok_and(|held| held.backend != old)
+        {
+            tokio::time::sleep(POLL).await;
+        }
+    }
+
+    /// How to get the files from before the trial back. `None` if the key has no files, or has not run the version.
+    pub(super) async fn advice(mut self, restarter: &Restarter<'_>) -> Option<String> {
+        self.poll(&restarter.client).await?;
+        let kept = restarter.client.files_history(&self.key.name, &self.key.namespace).await;
+        self.saves.extend(kept.unwrap_or_default().into_iter().map(|save| (save.id, save)));
+        self.text(&restarter.backends().await.ok()?)
+    }
+
+    fn text(&self, backends: &[BackendInfo]) -> Option<String> {
+        let KeyConfig { name, namespace, .. } = &self.key;
+        let own = backends.iter().filter(|it| it.key.name == *name && it.key.namespace == *namespace);
+        let tried = own.clone().filter(|it| it.template_version == Some(self.version));
+        let first_token = tried.map(|it| it.fencing_token).min()?;
+        let old_token = own.map(|it| it.fencing_token).filter(|token| *token < first_token).max();
+        let kept = format!(
+            "No files are restored: {} keeps what version {} has written.",
+            named(&self.key),
+            self.version
+        );
+        let Some(save) = self.saves.values().rfind(|save| save.id.generation.token < first_token) else {
+            return Some(format!("{kept} No save from before the trial is known."));
+        };
+        let token = save.id.generation.token;
+        let lacks = match old_token {
+            Some(old) if token < old || (token == old && save.kind != SaveKind::End) => {
+                " It lacks what was written after that time: the trial started before the previous backend was saved."
+            }
+            _ => "",
+        };
+        let mut key = shell_word(name);
+        if !namespace.is_empty() {
+            key += &format!(" --namespace {}", shell_word(namespace));
+        }
+        Some(format!(
+            "{kept} Its last save from before the trial is {}.{lacks}\n\
+             To restore it while the store still has it, which discards all later changes:\n  \
+             holdfast keys prevent-renewal {key}    # then wait until `holdfast keys show` says that the key is free\n  \
+             holdfast files restore {key} --save {}\n  \
+             holdfast keys allow-renewal {key}",
+            described(save),
+            save.id
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    /// Backends 10 and 40 run version 1. Backends 20 and 30 try version 2.
+    fn advice(saved_tokens: &[u64]) -> String {
+        let backends = [(10, 1), (20, 2), (30, 2), (40, 1)].map(|(token, version)| {
+            let backend = json!({"id": "ba", "key": {"name": "k", "namespace": "n"}, "cluster": "c", "drone": "dr-a",
+                "status": "terminated", "fencing_token": token, "created_at": 0, "status_at": 0, "template_version": version});
+            serde_json::from_value::<BackendInfo>(backend).unwrap()
+        });
+        let mut files = TrialFiles::new(backends[0].key.clone(), 2);
+        for token in saved_tokens {
+            let id = format!("1-{token}-7").parse().unwrap();
+            files.saves.insert(id, Save { id, kind: SaveKind::End, as_of_ms: 0, bytes: 1, files: 1 });
+        }
+        files.text(&backends).unwrap()
+    }
+
+    #[test]
+    fn the_save_from_before_the_first_start_of_the_trial_is_named() {
+        let whole = advice(&[5, 10, 20, 30]);
+        assert!(whole.contains("holdfast files restore k --namespace n --save 1-10-7\n"), "{whole}");
+        assert!(!whole.contains("It lacks"), "{whole}");
+        let aborted = advice(&[5, 20]);
+        assert!(aborted.contains("--save 1-5-7\n") && aborted.contains("It lacks"), "{aborted}");
+        assert!(advice(&[20]).ends_with("No save from before the trial is known."));
+    }
+}

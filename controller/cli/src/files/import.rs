@@ -1,0 +1,91 @@
+//! `holdfast files import`: uploads a save under a lock of the key, and has the cluster commit it.
+
+use super::args::ImportArgs;
+use super::store;
+use super::text::described;
+use crate::clock::wall_ms;
+use crate::error::CliError;
+use crate::format::key;
+use crate::output::Out;
+use crate::{interrupt, progress};
+use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Save, SaveId, SaveKind};
+use holdfast_api::files_record::Generation;
+use holdfast_api::lock::HeldLock;
+use holdfast_client::{Client, Lease};
+use holdfast_files::{KEEP_MS_DEFAULT, NewSave, Progress, Store};
+use std::fs::File;
+use std::io::IsTerminal;
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How long the release of the lock is tried after a failure. If that fails too, the lock expires.
+const RELEASE_MAX: Duration = Duration::from_secs(10);
+
+pub(super) async fn run(client: &Client, args: ImportArgs, out: &Out) -> Result<(), CliError> {
+    let (store, archive) = (store::open(&args.files_store)?, open(&args.file)?);
+    let request = FilesRequest::new(args.key.name, args.key.namespace).with_store(store.url());
+    let named = key(&request.namespace, &request.name);
+    let (interrupted, mut lock) = (interrupt::catch()?, None);
+    let import = async {
+        let begun = progress::until("locking", client.begin_files_import(&request)).await?;
+        let held =
+            HeldLock { name: request.name.clone(), namespace: request.namespace.clone(), token: begun.token };
+        let lease = Lease::adopt(client, lock.insert(held).clone()).await?;
+        let (parent, save) = tokio::select! {
+            uploaded = upload(&store, &request, &begun, archive) => uploaded?,
+            _ = lease.lost() => return Err(CliError::Failed(format!(
+                "the lock of {named} could not be renewed, so nothing was imported; see `holdfast cluster status`, and try again"
+            ))),
+        };
+        let (name, namespace) = (request.name.clone(), request.namespace.clone());
+        let commit = FilesCommit { name, namespace, store: store.url().to_owned(), parent, save };
+        let info = progress::until("committing", client.commit_files_import(&commit)).await?;
+        Ok::<(FilesInfo, Save), CliError>((info, save))
+    };
+    let imported = tokio::select! {
+        imported = import => imported,
+        () = interrupted => Err(CliError::Failed("interrupted; `holdfast files show` shows the key's last save".to_owned())),
+    };
+    if let (Err(_), Some(held)) = (&imported, &lock)
+        && !matches!(timeout(RELEASE_MAX, client.release_lock(held)).await, Ok(Ok(_)))
+    {
+        out.note(&format!("{named} stays locked until its lease expires"));
+    }
+    let (info, save) = imported?;
+    out.result(&info, &format!("imported the save {} of {named}", described(&save)))
+}
+
+fn open(path: &Path) -> Result<File, CliError> {
+    let stdin = std::io::stdin();
+    let opened = match path == Path::new("-") {
+        true if stdin.is_terminal() => {
+            return Err(CliError::Usage("name a tar archive, or pipe one into this command".to_owned()));
+        }
+        true => stdin.as_fd().try_clone_to_owned().map(File::from),
+        false => File::open(path),
+    };
+    opened.map_err(|error| CliError::io(format!("reading {}", path.display()), error))
+}
+
+/// Returns the parent and the new save.
+async fn upload(
+    store: &Store,
+    request: &FilesRequest,
+    begun: &FilesImport,
+    archive: File,
+) -> Result<(Option<SaveId>, Save), CliError> {
+    progress::until("reading the store", store.check_owner(&begun.cluster_id, begun.epoch)).await?;
+    let files = store.key(&request.namespace, &request.name);
+    let largest = if begun.is_checked { None } else { files.largest().await? };
+    let parent = begun.head.into_iter().chain(largest).map(|save| save.id).max();
+    let now_ms = wall_ms();
+    let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
+    // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
+    let new = NewSave { id, kind: SaveKind::Import, parent, reuses: false, now_ms, keep_ms: KEEP_MS_DEFAULT };
+    let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
+    let progress = Progress::default();
+    let import = files.import(std::io::BufReader::new(archive), new, &progress);
+    Ok((parent, store::with_bar("importing", total, &progress, import).await?))
+}
