@@ -511,7 +511,8 @@ async fn what_is_damaged_unfinished_or_in_use_is_not_restored_and_says_so() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restored_cluster_knows_its_stores_and_their_drones_but_owns_none() {
     const STORE: &str = "s3://bucket/files";
-    let mut old = Cluster::start(10_000).await;
+    let mut old = Cluster::plan_members(1, 10_000);
+    old.form().await;
     old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
     let drone_id = drone(old.store(1), "s1").await;
     let files = Box::new(FilesCondition { store: STORE.into(), ..FilesCondition::default() });
