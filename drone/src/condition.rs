@@ -91,6 +91,11 @@ impl Checks {
         self.condition.subscribe()
     }
 
+    /// For the part of the condition that is not checked here.
+    pub fn publisher(&self) -> watch::Sender<DroneCondition> {
+        self.condition.clone()
+    }
+
     /// Repeats the checks without waiting for their interval, because a start has failed.
     pub fn hurry(&self) {
         self.asked.send_replace(());

@@ -20,6 +20,9 @@ const CONFIG_VARIABLE: &str = "HOLDFAST_DRONE_CONFIG";
 /// Ages at which containers and images can be removed, in milliseconds: an hour to a year.
 const PRUNE_AFTER_MS: RangeInclusive<u64> = 3_600_000..=31_536_000_000;
 
+/// Values of `--files-keep`, in milliseconds: up to ten years.
+const FILES_KEEP_MS: RangeInclusive<u64> = 0..=315_360_000_000;
+
 /// Values of `--max-backends`.
 const MAX_BACKENDS: RangeInclusive<u32> = 1..=20_000;
 
@@ -78,6 +81,18 @@ pub struct Config {
     /// disabled
     #[arg(long, value_name = "DIR", value_parser = |path: &str| absolute("mount-base", path))]
     pub mount_base: Option<PathBuf>,
+    /// Store in which keys' `files` are saved: s3://BUCKET/PREFIX with the AWS_* variables, or file:///PATH on storage that all
+    /// drones share. By default this drone gets no keys with files
+    #[arg(long, value_name = "URL")]
+    pub files_store: Option<String>,
+    /// With --files-store: keep one save a day of each key for this time; the last save is always kept
+    #[arg(
+        long = "files-keep",
+        value_name = "DURATION",
+        default_value = "7d",
+        value_parser = duration_ms("files-keep", FILES_KEEP_MS)
+    )]
+    pub files_keep_ms: u64,
     /// Run every backend as this user of this machine, by name or number; a request cannot choose another
     #[arg(long, value_name = "USER[:GROUP]")]
     pub backend_user: Option<String>,
@@ -249,6 +264,7 @@ mod tests {
             ("docker-socket", "/var/run/docker.sock", config.docker_socket.ends_with("docker.sock")),
             ("shared-user", "false", !config.shared_user),
             ("engine-kills", "false", !config.engine_kills),
+            ("files-keep", "7d", config.files_keep_ms == holdfast_files::KEEP_MS_DEFAULT),
             ("output-bytes-max", "4GiB", config.output_bytes_max == 4 << 30),
         ] {
             let (_, rest) = help.split_once(&format!("--{flag} ")).unwrap();

@@ -3,6 +3,7 @@
 //! ```text
 //!   DIR/lock                           held by the running drone
 //!   DIR/cluster_id                     the cluster whose keys the backends here hold
+//!   DIR/files/                         with `--files-store`: the copies of keys' files, see `files/copies.rs`
 //!   DIR/images/<id>                    with `--prune-after`: modified when a container last had that image
 //!   DIR/backends/<id>/output.log       what the backend wrote last
 //!   DIR/backends/<id>/output.log.1     what it wrote before that

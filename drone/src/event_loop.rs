@@ -10,6 +10,7 @@ use crate::connections::{LOOK_EVERY, Polled, poll};
 use crate::data_dir::{BackendsDir, DataDir};
 use crate::disk_tasks::DiskTasks;
 use crate::event::{Event, SessionEvent};
+use crate::files::{BackendWatch, FilesKeeper};
 use crate::log_readers::LogReaders;
 use crate::ports::Ports;
 use crate::runtime::{BackendSpec, Runtime};
@@ -32,7 +33,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::AbortHandle;
-use tracing::{debug, warn};
+use tracing::{debug, info, warn};
 
 /// Events that wait for the loop; the sender of one more waits.
 pub const EVENTS_MAX: usize = 1_024;
@@ -40,6 +41,10 @@ pub const EVENTS_MAX: usize = 1_024;
 const TIDY_INTERVAL: Duration = Duration::from_secs(10);
 /// Observations of one backend that wait for being passed on.
 const OBSERVATIONS_MAX: usize = 16;
+/// Longest wait for files to be saved once the backends have ended, which takes up to 36 s. The systemd unit allows 90 s for both.
+const STOP_SAVE_MAX: Duration = Duration::from_secs(50);
+/// How often a stopping drone checks whether they are saved.
+const STOP_SAVE_POLL: Duration = Duration::from_millis(25);
 
 /// Why a drone gives up.
 #[derive(Debug, thiserror::Error)]
@@ -100,6 +105,12 @@ pub struct EventLoop {
     log_readers: LogReaders,
     /// Held while the directories are being tidied.
     tidying: Arc<Mutex<()>>,
+    files: Option<Arc<FilesKeeper>>,
+    /// Backends of earlier drones that the runtime has not been given yet. One may be running although its guard has died.
+    unexamined: HashMap<String, BackendWatch>,
+    is_stopping: bool,
+    /// After a reload or a second signal the drone does not wait for saves.
+    is_hurried: bool,
 }
 
 impl EventLoop {
@@ -148,7 +159,16 @@ impl EventLoop {
             places: BTreeMap::new(),
             looking: false,
             tidying: Arc::default(),
+            files: None,
+            unexamined: HashMap::new(),
+            is_stopping: false,
+            is_hurried: false,
         })
+    }
+
+    /// Passes the messages about files to their keeper, if the drone has a store.
+    pub fn with_files(self, files: Option<Arc<FilesKeeper>>) -> Self {
+        Self { files, ..self }
     }
 
     /// Always the latest, for the session.
@@ -174,6 +194,7 @@ impl EventLoop {
         loop {
             self.step(Input::Tick);
             if self.agent.has_stopped(self.clock.now_ms()) {
+                self.wait_for_saves(&mut events).await;
                 return Ok(());
             }
             timer.arm(self.agent.next_wake().map(|at| self.clock.to_boot_ms(at)))?;
@@ -194,6 +215,27 @@ impl EventLoop {
         }
     }
 
+    /// Keeps the session until the files of the backends that have ended are saved.
+    async fn wait_for_saves(&mut self, events: &mut mpsc::Receiver<Event>) {
+        let Some(files) = self.files.clone().filter(|files| !self.is_hurried && !files.has_saved_all())
+        else {
+            return;
+        };
+        info!("waiting up to {STOP_SAVE_MAX:?} for files to be saved; another signal ends the wait");
+        let saved = async {
+            while !self.is_hurried && !files.has_saved_all() {
+                if let Ok(Some(event)) = tokio::time::timeout(STOP_SAVE_POLL, events.recv()).await {
+                    self.take(event);
+                }
+                self.step(Input::Tick);
+            }
+        };
+        let _ = tokio::time::timeout(STOP_SAVE_MAX, saved).await;
+        if !files.has_saved_all() {
+            warn!("some keys' files are not saved: start this drone again, and it saves them");
+        }
+    }
+
     fn step(&mut self, input: Input) {
         let effects = self.agent.step(input, self.clock.now_ms());
         let (renewal_room_ms, digest) = (self.agent.renewal_room_ms(), self.agent.backends_digest());
@@ -207,6 +249,9 @@ impl EventLoop {
         let input = match event {
             Event::Session(SessionEvent::Connected { session, handshake, sender, output }) => {
                 self.log_readers.begin_session(output);
+                if let Some(files) = &self.files {
+                    files.set_session(handshake.files.then_some(&sender));
+                }
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
@@ -216,17 +261,32 @@ impl EventLoop {
             Event::Session(SessionEvent::Message { message: MessageToDrone::ReadLogs(request), .. }) => {
                 return self.read_logs(request);
             }
+            Event::Session(SessionEvent::Message { message: MessageToDrone::FilesReply(reply), .. }) => {
+                return self.files.as_ref().map_or((), |files| files.take_reply(reply));
+            }
+            Event::Session(SessionEvent::Message { message: MessageToDrone::FilesJob(job), .. }) => {
+                return self.files.as_ref().map_or((), |files| files.take_job(job));
+            }
             Event::Session(SessionEvent::Message { session, message }) => {
                 Input::Message { session, message: Box::new(message) }
             }
             Event::Session(SessionEvent::Lost { session }) => {
                 self.session = None;
                 self.log_readers.end_all();
+                if let Some(files) = &self.files {
+                    files.set_session(None);
+                }
                 Input::Lost { session }
             }
             Event::RoutedPorts(routed) => return self.ports.rest_routed(routed),
-            Event::Stop => Input::Stop,
-            Event::Leave => Input::Leave,
+            Event::Stop => {
+                self.is_hurried |= std::mem::replace(&mut self.is_stopping, true);
+                Input::Stop
+            }
+            Event::Leave => {
+                self.is_hurried = true;
+                Input::Leave
+            }
             Event::Greeted(backend, link) => {
                 self.connecting.remove(&backend);
                 let told = link.hello.update;
@@ -234,6 +294,7 @@ impl EventLoop {
                 self.step(Input::Greeted { backend: backend.clone(), told });
                 // Unless it was adopted: another connection commands the guard, or none.
                 self.links.remove(&backend);
+                self.unexamined.remove(&backend);
                 return;
             }
             Event::Looked { backend, judged, last } => {
@@ -241,7 +302,12 @@ impl EventLoop {
                     // When it ended is not known, so its port rests from now. The agent has those of running ones kept.
                     self.ports.rest(record.address, record.lease);
                 }
-                Input::Looked { backend, judged }
+                let is_read = judged.is_some();
+                self.step(Input::Looked { backend: backend.clone(), judged });
+                if is_read && !self.connecting.contains_key(&backend) {
+                    self.unexamined.remove(&backend);
+                }
+                return;
             }
             Event::NotCreated(backend, address, failure) => {
                 self.ports.release(address, None);
@@ -252,8 +318,10 @@ impl EventLoop {
                 return;
             }
             Event::Learned(input) => {
-                if let Input::Connections(_) = input {
-                    self.looking = false;
+                match &input {
+                    Input::Connections(_) => self.looking = false,
+                    Input::GuardEnded { backend } => drop(self.connecting.remove(backend)),
+                    _ => {}
                 }
                 input
             }
@@ -412,7 +480,10 @@ impl EventLoop {
         self.ask_disk(work, failed);
     }
 
-    fn look(&self, backend: String) {
+    fn look(&mut self, backend: String) {
+        if let Some(files) = &self.files {
+            self.unexamined.insert(backend.clone(), BackendWatch::new(files, &backend));
+        }
         let boot = self.boot.clone();
         let failed = Event::Looked { backend: backend.clone(), judged: None, last: None };
         let work = move |dirs: BackendsDir| {
@@ -459,6 +530,7 @@ impl EventLoop {
             connecting.abort();
         }
         let (events, end_left) = (self.events.clone(), self.runtime.end_left(backend.clone()));
+        self.unexamined.remove(&backend);
         tokio::spawn(async move {
             let left = end_left.await;
             let _ = events.send(Event::Learned(Input::LeftEnded { backend, left })).await;
@@ -470,6 +542,7 @@ impl EventLoop {
         let running =
             Running { address, lease: spawn.options.lease, live: spawn.options.live.clone(), prober: None };
         self.running.insert(backend.clone(), running);
+        let needs_files = spawn.options.files.is_some();
         let watched = (address, spawn.options);
         let spec = BackendSpec {
             id: spawn.backend,
@@ -478,6 +551,8 @@ impl EventLoop {
             token: spawn.token,
             static_token: spawn.static_token,
             address,
+            needs_files,
+            files: None,
         };
         let (desired_sender, desired) = watch::channel(desired);
         let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);

@@ -12,7 +12,7 @@
 //!
 //! `holdfast-agent` decides everything and does no IO; `event_loop` carries its effects out. `holdfast-guard` is the process
 //! above each backend that outlives the drone: the next drone finds the backend by its journal and adopts it through its
-//! guard.
+//! guard. `files` wraps the runtime: it brings a key's files before a start, and saves them after an end.
 //!
 //! Invariants (numbers in brackets are those of the design):
 //!
@@ -44,6 +44,7 @@ mod disk_tasks;
 mod earlier_guards;
 mod event;
 mod event_loop;
+mod files;
 mod liveness;
 mod log_readers;
 mod memory;
@@ -61,6 +62,7 @@ mod usage;
 
 pub use check::{CHECK_ARGUMENT, check};
 pub use config::Config;
+pub use files::StoreVariables;
 pub use holdfast_agent::DroneClock;
 pub use run::run;
 
@@ -71,5 +73,5 @@ pub use event::{Event, SessionEvent};
 pub use holdfast_program::discovery::Discovery;
 pub use runtime::process::ProcessRuntime;
 pub use runtime::supervised::Supervised;
-pub use runtime::{BackendSpec, Runtime};
+pub use runtime::{BackendSpec, FilesDir, Runtime};
 pub use session::{Holdings, Identity, Session, random_id};

@@ -1,7 +1,7 @@
 //! `holdfast-drone`: the program of one drone, and of the guards that it starts.
 
 use holdfast_api::Build;
-use holdfast_drone::{CHECK_ARGUMENT, Config, DroneClock};
+use holdfast_drone::{CHECK_ARGUMENT, Config, DroneClock, StoreVariables};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
 
@@ -14,7 +14,9 @@ fn main() -> ExitCode {
     if std::env::args_os().nth(1).is_some_and(|argument| argument == CHECK_ARGUMENT) {
         return holdfast_drone::check();
     }
-    // The only time that the wall clock is read.
+    // SAFETY: no thread has been started, and nothing has changed the environment.
+    let store_variables = unsafe { StoreVariables::take() };
+    // The only time that the wall clock is read for leases.
     let clock = DroneClock::start();
     let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {
         Ok(config) => config,
@@ -22,5 +24,5 @@ fn main() -> ExitCode {
     };
     holdfast_logging::start(&config.log, config.log_format);
     tracing::info!("holdfast-drone {}", Build::current());
-    holdfast_drone::run(config, clock)
+    holdfast_drone::run(config, store_variables, clock)
 }

@@ -1,6 +1,7 @@
 //! What a drone shows to Prometheus.
 
 use crate::event::Event;
+use crate::files::FilesKeeper;
 use holdfast_agent::Load;
 use holdfast_api::{BackendStatus, DroneCondition};
 use holdfast_program::metrics::Report;
@@ -8,6 +9,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
@@ -18,18 +20,26 @@ pub async fn serve(
     address: SocketAddr,
     events: mpsc::Sender<Event>,
     condition: watch::Receiver<DroneCondition>,
+    files: Option<Arc<FilesKeeper>>,
 ) {
     match TcpListener::bind(address).await {
         Ok(listener) => {
             info!(%address, "serves metrics");
-            holdfast_program::metrics::serve(listener, || report(events.clone(), condition.clone())).await;
+            holdfast_program::metrics::serve(listener, || {
+                report(events.clone(), condition.clone(), files.clone())
+            })
+            .await;
         }
         Err(error) => warn!("cannot serve metrics: --metrics-listen {address}: {error}"),
     }
 }
 
 /// Asks the event loop. If it has ended, so has the drone.
-async fn report(events: mpsc::Sender<Event>, condition: watch::Receiver<DroneCondition>) -> Report {
+async fn report(
+    events: mpsc::Sender<Event>,
+    condition: watch::Receiver<DroneCondition>,
+    files: Option<Arc<FilesKeeper>>,
+) -> Report {
     let (answer, load) = oneshot::channel();
     let _ = events.send(Event::Measure(answer)).await;
     let mut metrics = Registry::with_prefix("holdfast_drone");
@@ -38,7 +48,10 @@ async fn report(events: mpsc::Sender<Event>, condition: watch::Receiver<DroneCon
     };
     let help = "Whether there is a session with a controller";
     metrics.register("connected", help, ConstGauge::new(i64::from(is_connected)));
-    let DroneCondition { problem, is_short_of_memory, .. } = condition.borrow().clone();
+    let DroneCondition { problem, is_short_of_memory, files: store, .. } = condition.borrow().clone();
+    if let Some((files, store)) = files.zip(store) {
+        files.measure(&mut metrics, &store);
+    }
     let help = "Whether the drone cannot write to its disks or reach its container engine";
     metrics.register("checks_failing", help, ConstGauge::new(i64::from(problem.is_some())));
     let help = "Whether the drone measures that its memory is running out";

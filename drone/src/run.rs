@@ -7,6 +7,7 @@ use crate::data_id::{self, Machine};
 use crate::earlier_guards::EarlierGuards;
 use crate::event::Event;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
+use crate::files::{FilesKeeper, FilesSettings, StoreVariables, WithFiles};
 use crate::memory::MemoryPool;
 use crate::metrics;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
@@ -51,7 +52,7 @@ const NAME_DIGITS: usize = 12;
 const EXIT_USAGE: u8 = 2;
 
 /// Runs a drone until a signal ends it, or it fails. `clock` is that of this process.
-pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
+pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneClock) -> ExitCode {
     let data_dir = match DataDir::open(&config.data_dir) {
         Ok(data_dir) => data_dir.with_output_bytes_max(config.output_bytes_max),
         Err(e) => return usage(&e),
@@ -117,6 +118,10 @@ pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
               and CAP_CHOWN, or omit the flag",
         );
     }
+    let files = match FilesSettings::read(&config, store_variables, data_dir.path()) {
+        Ok(files) => files,
+        Err(e) => return usage(&e),
+    };
     if let Err(e) = examine_mount_base(&mut config, &data_dir) {
         return usage(&e);
     }
@@ -170,6 +175,7 @@ pub fn run(mut config: Config, clock: DroneClock) -> ExitCode {
         (hides_data_dir, can_hide),
         backends_open_files,
         docker,
+        files,
     ));
     // Threads that wait for the disk or for a name server are not waited for.
     runtime.shutdown_background();
@@ -251,6 +257,7 @@ async fn run_on(
     (hides_data_dir, can_hide): (bool, bool),
     backends_open_files: Option<OpenFiles>,
     docker: Option<DockerConfig>,
+    files: Option<FilesSettings>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let boot_id = data_id::boot_id()?;
     let new_data_id = random_id();
@@ -299,7 +306,6 @@ async fn run_on(
             Arc::new(DockerRuntime::start(clock, data_dir.backends(), owner, docker).await?)
         }
     };
-    let backends: Arc<dyn Runtime> = Arc::new(Supervised::new(backends));
     let stay_in_cgroup = config.runtime == RuntimeKind::Process && !config.sibling_cgroups;
     let memory = MemoryPool { cgroups: if stay_in_cgroup { own_memory_cgroups() } else { Vec::new() } };
     let condition = DroneCondition {
@@ -315,10 +321,15 @@ async fn run_on(
         config.mount_base,
         Arc::clone(&backends),
     );
+    let files =
+        files.map(|settings| FilesKeeper::start(settings, &data_dir, boot.clone(), checks.publisher()));
+    let backends =
+        Arc::new(Supervised::new(Arc::new(WithFiles { inner: backends, keeper: files.clone(), clock })));
     let event_loop =
-        EventLoop::new(clock, data_dir, backends, config.ip, inputs.clone(), &identity.incarnation, boot)?;
+        EventLoop::new(clock, data_dir, backends, config.ip, inputs.clone(), &identity.incarnation, boot)?
+            .with_files(files.clone());
     if let Some(address) = config.metrics_listen {
-        tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition()));
+        tokio::spawn(metrics::serve(address, inputs.clone(), checks.condition(), files));
     }
     let controllers = config.access.authorise(config.controllers)?;
     let discovery = Discovery::new(controllers, config.access.tls()?)?;

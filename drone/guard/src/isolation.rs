@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   DATA_DIR (tmpfs, read-only)/backends/<id>/work ──▶ the real one, writable
+//!                              /files/…/data       ──▶ the real one, writable
 //!   MOUNT_BASE (tmpfs, read-only)/<its mount>      ──▶ the real one, writable
 //! ```
 //!
@@ -119,18 +120,20 @@ impl Shown {
 
 impl Isolation {
     /// Hides `data_dir` but for `work`, which is below it, and likewise `base` but for `mount`. `base` must not contain
-    /// `data_dir`.
+    /// `data_dir`. `files` is below `data_dir`, and takes the place of `mount`.
     pub(super) fn new(
         data_dir: &Path,
         work: &Path,
         base: Option<&Path>,
         mount: Option<&Path>,
+        files: Option<&Path>,
     ) -> io::Result<Self> {
+        let own = files.map(|files| (data_dir, files)).or(base.zip(mount));
         Ok(Self {
             data_dir: text(data_dir)?,
             work: Shown::new(data_dir, work)?,
             mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
-            mount: base.zip(mount).map(|(base, mount)| Shown::new(base, mount)).transpose()?,
+            mount: own.map(|(hidden, own)| Shown::new(hidden, own)).transpose()?,
         })
     }
 
@@ -258,7 +261,7 @@ fn check(rc: libc::c_long) -> io::Result<libc::c_long> {
 /// Whether backends can be kept from the drone's files below `data_dir`: tries it, in a process that ends at once. `shown` is
 /// any directory below it. Nothing is written, since the disk may be full.
 pub fn probe(data_dir: &Path, shown: &Path) -> io::Result<()> {
-    let isolation = Isolation::new(data_dir, shown, None, None)?;
+    let isolation = Isolation::new(data_dir, shown, None, None, None)?;
     let mut command = Command::new("/proc/self/exe");
     // A guard without anything to do.
     command.arg(crate::GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null());

@@ -146,6 +146,9 @@ pub struct Arm {
     pub mount_base: Option<PathBuf>,
     /// The backend's directory below `mount_base`.
     pub mount: Option<PathBuf>,
+    /// The directory of its key's files, below `hide`. It stays visible in place of a `mount`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub files: Option<PathBuf>,
     /// Its limit of open files, if not the guard's.
     #[serde(default)]
     pub open_files: Option<OpenFiles>,

@@ -263,7 +263,8 @@ impl Guard {
         let isolation = match (&self.arm.hide, &work) {
             (Some(hidden), Some(work)) => {
                 let (base, mount) = (self.arm.mount_base.as_deref(), self.arm.mount.as_deref());
-                Some(Isolation::new(hidden, work, base, mount).map_err(NotStarted::from_io)?)
+                let files = self.arm.files.as_deref();
+                Some(Isolation::new(hidden, work, base, mount, files).map_err(NotStarted::from_io)?)
             }
             (Some(_), None) => {
                 return Err(NotStarted::from_io(io::Error::other(
@@ -274,8 +275,18 @@ impl Guard {
         };
         // Isolation leaves the guard's working directory, at which a relative path starts.
         let cwd = std::path::absolute(&self.arm.cwd).unwrap_or_default();
-        let starts_in_own = work.as_ref() == Some(&cwd);
-        let cwd = CString::new(cwd.as_os_str().as_bytes()).map_err(|e| NotStarted::from_io(e.into()))?;
+        // The backend's own directory is entered before the user changes, and the rest of the way after.
+        let own = work
+            .iter()
+            .chain(&self.arm.files)
+            .find_map(|own| Some((own.as_path(), cwd.strip_prefix(own).ok()?)));
+        let rest =
+            own.map_or(Some(cwd.as_path()), |(_, rest)| Some(rest).filter(|it| !it.as_os_str().is_empty()));
+        let text = |path: Option<&std::path::Path>| {
+            let text = path.map(|path| CString::new(path.as_os_str().as_bytes()));
+            text.transpose().map_err(|e| NotStarted::from_io(e.into()))
+        };
+        let (own, rest) = (text(own.map(|(own, _)| own))?, text(rest)?);
         let is_user_forced = self.arm.is_user_forced;
         let user = match &self.arm.user {
             Some(user) => {
@@ -300,8 +311,8 @@ impl Guard {
                     None => {}
                 }
                 // Where the data directory is not hidden, another user cannot pass through it.
-                if starts_in_own {
-                    start_error::Step::WorkingDirectory.mark(change_dir(&cwd))?;
+                if let Some(own) = &own {
+                    start_error::Step::WorkingDirectory.mark(change_dir(own))?;
                 }
                 if let Some(user) = &user {
                     start_error::Step::User.mark(user.enter())?;
@@ -311,8 +322,8 @@ impl Guard {
                 if is_user_forced {
                     start_error::Step::User.mark(give_up_privileges())?;
                 }
-                if !starts_in_own {
-                    start_error::Step::WorkingDirectory.mark(change_dir(&cwd))?;
+                if let Some(rest) = &rest {
+                    start_error::Step::WorkingDirectory.mark(change_dir(rest))?;
                 }
                 for number in 1..=libc::SIGRTMAX() {
                     libc::signal(number, libc::SIG_DFL);

@@ -56,6 +56,16 @@ impl Credentials {
         std::os::unix::fs::chown(work, Some(self.uid.as_raw()), Some(self.gid.as_raw()))
     }
 
+    /// The number of the user.
+    pub fn uid(&self) -> u32 {
+        self.uid.as_raw()
+    }
+
+    /// The number of its primary group.
+    pub fn gid(&self) -> u32 {
+        self.gid.as_raw()
+    }
+
     /// `UID:GID`.
     pub fn numbers(&self) -> String {
         format!("{}:{}", self.uid, self.gid)

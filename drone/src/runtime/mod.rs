@@ -8,7 +8,7 @@ pub mod mount_base;
 pub mod process;
 mod proof;
 pub mod supervised;
-mod watcher;
+pub(crate) mod watcher;
 
 use crate::adopt::Link;
 use crate::output_reader::Output;
@@ -16,9 +16,12 @@ use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
 use holdfast_api::KeyConfig;
 use holdfast_api::http::Executable;
+use holdfast_guard::Credentials;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener};
-use tokio::sync::{mpsc, watch};
+use std::path::PathBuf;
+use std::sync::Arc;
+use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 
 /// A backend to run.
 #[derive(Debug, Clone)]
@@ -35,6 +38,40 @@ pub struct BackendSpec {
     pub static_token: Option<String>,
     /// Where it has to listen.
     pub address: SocketAddr,
+    /// Whether it must not start without its key's files.
+    pub needs_files: bool,
+    /// Those files, once they are prepared.
+    pub files: Option<FilesDir>,
+}
+
+/// The directory with a key's files. It is not saved, nor given to another backend, while a clone of this exists.
+#[derive(Debug, Clone)]
+pub struct FilesDir {
+    pub(crate) path: PathBuf,
+    /// The time of the save that the key goes on from, if its home was lost.
+    pub(crate) as_of: Option<String>,
+    pub(crate) _turn: Arc<OwnedMutexGuard<()>>,
+}
+
+impl FilesDir {
+    /// The variables for a backend that sees the directory at `seen_at`.
+    fn env(&self, seen_at: &str) -> impl Iterator<Item = (String, String)> + use<> {
+        let as_of = self.as_of.clone().map(|time| ("HOLDFAST_FILES_AS_OF".to_owned(), time));
+        as_of.into_iter().chain([("HOLDFAST_FILES_DIR".to_owned(), seen_at.to_owned())])
+    }
+
+    /// Gives the files to `USER[:GROUP]`, whose number may differ from that on the drone that has saved them.
+    async fn hand_over(&self, user: &str) -> io::Result<()> {
+        let (files, name) = (self.clone(), user.to_owned());
+        let given = tokio::task::spawn_blocking(move || {
+            let given = Credentials::find(&name)
+                .and_then(|user| holdfast_files::hand_over(&files.path, user.uid(), user.gid()));
+            // The start may have been cancelled, and a save must still wait for this.
+            drop(files);
+            given
+        });
+        given.await?.map_err(|e| io::Error::other(format!("cannot give the key's files to user {user}: {e}")))
+    }
 }
 
 impl BackendSpec {

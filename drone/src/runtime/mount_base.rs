@@ -42,7 +42,10 @@ pub fn label(id: io::Result<String>) -> String {
 }
 
 /// Does `work` on a thread that is left behind if it takes longer than `wait`.
-fn within<T: Send + 'static>(wait: Duration, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+pub(crate) fn within<T: Send + 'static>(
+    wait: Duration,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> io::Result<T> {
     let (sender, done) = mpsc::channel();
     thread::Builder::new().spawn(move || sender.send(work()).is_ok())?;
     done.recv_timeout(wait).map_err(|_| io::Error::other(format!("no response within {wait:?}")))

@@ -5,6 +5,7 @@ use super::guard_process::{Guard, GuardProcess, Unsent};
 use holdfast_agent::{Desired, DroneClock, Observation};
 use holdfast_api::TerminationKind;
 use holdfast_guard::{Report, line};
+use std::convert::Infallible;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt;
@@ -193,14 +194,27 @@ pub(super) fn holds(desired: Desired, clock: DroneClock) -> Observation {
     Observation::Holds(desired.update(clock).hard_boot_ms)
 }
 
+/// Keeps a backend's key renewed before it has a guard. The caller must bound the time.
+pub(crate) async fn acknowledge_renewals(
+    mut desired: watch::Receiver<Desired>,
+    clock: DroneClock,
+    observations: &mpsc::Sender<Observation>,
+) -> Infallible {
+    while desired.changed().await.is_ok() {
+        let latest = *desired.borrow_and_update();
+        tell(observations, holds(latest, clock)).await;
+    }
+    std::future::pending().await
+}
+
 /// Waits until an end is desired; forever if no one can ask for one any more.
-pub(super) async fn end_desired(mut desired: watch::Receiver<Desired>) {
+pub(crate) async fn end_desired(mut desired: watch::Receiver<Desired>) {
     if desired.wait_for(|desired| desired.end.is_some()).await.is_err() {
         std::future::pending::<()>().await;
     }
 }
 
-pub(super) async fn tell(observations: &mpsc::Sender<Observation>, observation: Observation) {
+pub(crate) async fn tell(observations: &mpsc::Sender<Observation>, observation: Observation) {
     // Without a listener the drone is ending; the guard continues.
     let _ = observations.send(observation).await;
 }

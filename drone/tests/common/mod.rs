@@ -164,6 +164,7 @@ async fn talk(
         resumed: false,
         parts: false,
         conditions: true,
+        files: false,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {
         return;

@@ -182,7 +182,10 @@ impl Agent {
             }
             MessageToDrone::AckBackends {} => self.page_acknowledged(),
             // There is nothing to decide: the loop handles them.
-            MessageToDrone::ReadLogs(_) | MessageToDrone::RoutedPorts(_) => {}
+            MessageToDrone::ReadLogs(_)
+            | MessageToDrone::RoutedPorts(_)
+            | MessageToDrone::FilesReply(_)
+            | MessageToDrone::FilesJob(_) => {}
         }
     }
 

@@ -29,6 +29,8 @@ pub(super) const CONTAINER_PORT: u16 = 8080;
 const CONTAINER_HOST: &str = "0.0.0.0";
 /// Where its directory is mounted, as Plane has it.
 const MOUNT_TARGET: &str = "/plane-data";
+/// Where its key's files are mounted.
+const FILES_TARGET: &str = "/data";
 /// Where the permit is mounted: see the guard.
 const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Longest time for a pull. The key is renewed meanwhile.
@@ -208,6 +210,9 @@ pub(super) async fn container(
     if let Some(mount) = mount {
         mounts.push(bind(mount, MOUNT_TARGET, false)?);
     }
+    if let Some(files) = &spec.files {
+        mounts.push(bind(&files.path, FILES_TARGET, false)?);
+    }
     let port = format!("{CONTAINER_PORT}/tcp");
     let binding = PortBinding {
         host_ip: Some(own_ip(spec.address.ip()).to_string()),
@@ -288,6 +293,7 @@ fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateErr
 fn environment(spec: &BackendSpec, fields: &ContainerFields) -> Vec<String> {
     let mut env = fields.env.clone();
     env.extend(spec.session_env());
+    env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
     env.insert("HOST".to_owned(), CONTAINER_HOST.to_owned());
     env.insert("PORT".to_owned(), CONTAINER_PORT.to_string());
     env.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
@@ -334,6 +340,8 @@ mod tests {
             token: 42,
             static_token: None,
             address: "127.0.0.1:23456".parse().unwrap(),
+            needs_files: false,
+            files: None,
         };
         let expected = [
             "A=b=c",
@@ -350,7 +358,12 @@ mod tests {
         assert_eq!(host.storage_opt.unwrap()["size"], "5");
 
         // The manual lists exactly the variables that a container can get from us.
-        let mut ours = environment(&BackendSpec { static_token: Some("st".to_owned()), ..spec }, &fields);
+        let turn = std::sync::Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
+        let files =
+            crate::runtime::FilesDir { path: "/copy".into(), as_of: Some("then".into()), _turn: turn.into() };
+        let spec = BackendSpec { static_token: Some("st".to_owned()), files: Some(files), ..spec };
+        let mut ours = environment(&spec, &fields);
+        assert!(ours.contains(&"HOLDFAST_FILES_DIR=/data".to_owned()), "{ours:?}");
         ours.retain(|variable| variable != "A=b=c");
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/backend-variables.md");
         let page = std::fs::read_to_string(page).unwrap();

@@ -39,7 +39,7 @@ pub use labels::Owner;
 use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
 use super::proof::{note_container, prove_end};
-use super::watcher::{GUARD_DIED, Watcher, end_desired, holds, tell};
+use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime, mount};
 use crate::adopt::Link;
 use crate::data_dir::BackendsDir;
@@ -230,17 +230,10 @@ impl DockerRuntime {
     /// Keeps the key renewed while the container is being made, for at most [`MAKE_MAX`]. An image may take longer than a lease.
     async fn stand_in_for_guard(
         &self,
-        mut desired: watch::Receiver<Desired>,
+        desired: watch::Receiver<Desired>,
         observations: &mpsc::Sender<Observation>,
     ) {
-        let acknowledge = async {
-            while desired.changed().await.is_ok() {
-                let latest = *desired.borrow_and_update();
-                tell(observations, holds(latest, self.clock)).await;
-            }
-            std::future::pending::<()>().await;
-        };
-        let _ = tokio::time::timeout(MAKE_MAX, acknowledge).await;
+        let _ = tokio::time::timeout(MAKE_MAX, acknowledge_renewals(desired, self.clock, observations)).await;
         tell(observations, Observation::Failed("the engine has not made its container in time".to_owned()))
             .await;
     }
@@ -357,6 +350,16 @@ impl DockerRuntime {
             && let Err(e) = self.give_mount_to_image_user(&docker, &container, spec, &fields).await
         {
             warn!(backend = spec.id, "the user of its image may be unable to write to its mount: {e}");
+        }
+        if let Some(files) = &spec.files {
+            let user = match user {
+                Some(user) => Some(user.to_owned()),
+                None => image_user::numbers(&docker, &container).await?,
+            };
+            // A container that starts as root finds the owners that it has left, and may change them itself.
+            if let Some(user) = user {
+                files.hand_over(&user).await?;
+            }
         }
         Ok(Some(container))
     }

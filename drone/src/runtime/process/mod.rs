@@ -7,7 +7,7 @@ use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
 use super::leftovers::{Family, end_left};
 use super::mount::{self, MountField};
 use super::proof::prove_end;
-use super::watcher::{GUARD_DIED, Watcher, end_desired, tell};
+use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
 use crate::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
@@ -24,6 +24,7 @@ use std::fs::File;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::io;
 use std::path::PathBuf;
+use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
@@ -31,6 +32,8 @@ use tracing::warn;
 const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Names the directory of a backend's `mount` in its environment.
 const ENV_MOUNT_DIR: &str = "HOLDFAST_MOUNT_DIR";
+/// Longest time for which a key is renewed while its files are given to the backend's user.
+const HAND_OVER_MAX: Duration = Duration::from_secs(600);
 
 /// A backend's [`Arm::mount_base`] and [`Arm::mount`].
 #[derive(Default)]
@@ -145,9 +148,11 @@ impl ProcessRuntime {
         env.insert(ENV_BACKEND_DIR.to_owned(), paths.work.to_string_lossy().into_owned());
         let mount = &mounts.own;
         env.extend(mount.iter().map(|dir| (ENV_MOUNT_DIR.to_owned(), dir.to_string_lossy().into_owned())));
-        let cwd = match (mount, &process.cwd) {
-            (Some(mount), Some(cwd)) => mount.join(cwd),
-            (Some(mount), None) => mount.clone(),
+        env.extend(spec.files.iter().flat_map(|files| files.env(&files.path.to_string_lossy())));
+        let files = spec.files.as_ref().map(|files| files.path.clone());
+        let cwd = match (files.as_ref().or(mount.as_ref()), &process.cwd) {
+            (Some(own), Some(cwd)) => own.join(cwd),
+            (Some(own), None) => own.clone(),
             (None, Some(cwd)) => cwd.into(),
             (None, None) => paths.work,
         };
@@ -162,6 +167,7 @@ impl ProcessRuntime {
             hide: self.hidden.clone(),
             mount_base: mounts.hidden_base,
             mount: mounts.own,
+            files,
             open_files: self.open_files,
             limits: Some(ResourceLimits {
                 group: self.group(&spec.id),
@@ -200,6 +206,15 @@ impl ProcessRuntime {
         let no_guard = |e: io::Error| format!("the drone cannot start a guard: {e}");
         let prepared = async {
             let mounts = self.prepare(&mut process, &spec).await?;
+            if let Some((files, user)) = spec.files.as_ref().zip(process.user.as_deref()) {
+                let renewals = acknowledge_renewals(desired.clone(), self.clock, &observations);
+                tokio::select! {
+                    given = files.hand_over(user) => given.map_err(|e| e.to_string())?,
+                    _ = tokio::time::timeout(HAND_OVER_MAX, renewals) => {
+                        return Err(format!("the key's files were not given to user {user} within {HAND_OVER_MAX:?}"));
+                    }
+                }
+            }
             Ok((mounts, open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?))
         };
         let prepared = tokio::select! {

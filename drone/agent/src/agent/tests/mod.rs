@@ -37,6 +37,7 @@ pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
         resumed: false,
         parts: false,
         conditions: false,
+        files: false,
     }
 }
 

@@ -1,0 +1,365 @@
+//! The copies of keys' files on this drone's disk. Everything here blocks.
+//!
+//! ```text
+//!   DIR/files/copies/<hash>/key       whose copy it is; never changed
+//!   DIR/files/copies/<hash>/note      what it is good for; one sector that is overwritten, which works on a full disk
+//!   DIR/files/copies/<hash>/data/     the files, and all that a backend sees
+//!   DIR/files/incoming/<random>/      a copy that is being downloaded or deleted
+//!   DIR/files/unsaved/<hash>-<time>/  a copy that was set aside for the operator
+//! ```
+//!
+//! A copy enters and leaves `copies` by one rename, so its note is never found beside a part of its files.
+
+use crate::session::random_id;
+use crate::small_files::{self, write_synced};
+use holdfast_agent::Content;
+use holdfast_api::KeyConfig;
+use holdfast_api::files_record::{Generation, Note, SaveId};
+use nix::sys::statvfs::statvfs;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
+use std::collections::HashSet;
+use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, FileExt};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use tokio::sync::Notify;
+use tracing::warn;
+
+const COPIES: &str = "copies";
+const INCOMING: &str = "incoming";
+const UNSAVED: &str = "unsaved";
+const KEY: &str = "key";
+pub(super) const NOTE: &str = "note";
+pub(super) const DATA: &str = "data";
+/// A disk writes so many bytes completely or not at all.
+const NOTE_BYTES: usize = 512;
+const KEY_BYTES_MAX: u64 = 64 * 1024;
+/// The disk is short with less than this or a tenth of its size free, whichever is less.
+const FREE_BYTES_MIN: u64 = 1 << 30;
+
+#[derive(Serialize, Deserialize)]
+struct CopyKey {
+    namespace: String,
+    name: String,
+    store: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub(super) struct CopyNote {
+    #[serde(flatten)]
+    pub(super) facts: Note,
+    /// The backend that had the copy last, or for which it was prepared.
+    pub(super) backend: String,
+    /// A sync that begins after this moment makes the copy's base durable.
+    #[serde(skip)]
+    pub(super) unsynced_since: Option<Instant>,
+}
+
+impl CopyNote {
+    pub(super) fn is_open(&self) -> bool {
+        self.facts.opened.is_some()
+    }
+
+    /// Notes that a usable copy has this base, in this boot.
+    pub(super) fn rebase(&mut self, base: Option<SaveId>, opened: Option<Generation>, boot_id: &str) {
+        // Nothing has written to a copy of an earlier boot since, so all of it is on the disk.
+        if base != self.facts.base && boot_id == self.facts.boot_id {
+            (self.facts.is_synced, self.unsynced_since) = (false, Some(Instant::now()));
+        }
+        (self.facts.base, self.facts.opened, self.facts.boot_id) = (base, opened, boot_id.to_owned());
+    }
+
+    fn encode(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = serde_json::to_vec(self)?;
+        if bytes.len() > NOTE_BYTES {
+            return Err(io::Error::other(format!("a note of {} bytes exceeds {NOTE_BYTES}", bytes.len())));
+        }
+        bytes.resize(NOTE_BYTES, b' ');
+        Ok(bytes)
+    }
+
+    /// Durably replaces the note of the copy in `dir`.
+    pub(super) fn overwrite(&self, dir: &Path) -> io::Result<()> {
+        let file = OpenOptions::new().write(true).open(dir.join(NOTE))?;
+        file.write_all_at(&self.encode()?, 0)?;
+        file.sync_data()
+    }
+}
+
+pub(super) struct Copies {
+    pub(super) root: PathBuf,
+    store: String,
+    /// The directories in `incoming` that are not to be deleted.
+    downloads: Mutex<HashSet<PathBuf>>,
+    purging: Mutex<()>,
+    /// There is something to purge or to count.
+    pub(super) changed: Notify,
+}
+
+/// A copy that is being made. It is deleted unless it is installed.
+pub(super) struct Incoming {
+    copies: Arc<Copies>,
+    pub(super) dir: PathBuf,
+}
+
+impl Drop for Incoming {
+    fn drop(&mut self) {
+        self.copies.downloads.lock().remove(&self.dir);
+        self.copies.changed.notify_one();
+    }
+}
+
+impl Incoming {
+    /// The key must have no copy. `is_empty` also creates the directory of the files, and makes everything durable.
+    pub(super) fn install(self, key: &KeyConfig, is_empty: bool) -> io::Result<()> {
+        if is_empty {
+            // PostgreSQL refuses a directory that others can enter.
+            DirBuilder::new().mode(0o700).create(self.dir.join(DATA))?;
+            sync_dir(&self.dir.join(DATA))?;
+            sync_dir(&self.dir)?;
+        }
+        fs::rename(&self.dir, self.copies.dir_of(key))?;
+        if is_empty { sync_dir(&self.copies.root.join(COPIES)) } else { Ok(()) }
+    }
+}
+
+impl Copies {
+    pub(super) fn new(data_dir: &Path, store: &str) -> Self {
+        let (root, store) = (data_dir.join("files"), store.to_owned());
+        Self { root, store, downloads: Mutex::default(), purging: Mutex::default(), changed: Notify::new() }
+    }
+
+    /// The name is short because programs put Unix sockets into their directory, whose paths have at most 107 bytes.
+    pub(super) fn dir_of(&self, key: &KeyConfig) -> PathBuf {
+        let hash = Sha256::digest(format!("{}:{}{}", key.namespace.len(), key.namespace, key.name));
+        self.root.join(COPIES).join(hex::encode(&hash[..16]))
+    }
+
+    /// One of the three directories, which the operator may have deleted.
+    fn place(&self, name: &str) -> io::Result<PathBuf> {
+        let place = self.root.join(name);
+        if !place.is_dir() {
+            fs::create_dir_all(&place)?;
+            place.ancestors().take(3).try_for_each(sync_dir)?;
+        }
+        Ok(place)
+    }
+
+    /// The directories of all copies. It also creates what will be needed on a full disk.
+    pub(super) fn list(&self) -> io::Result<Vec<PathBuf>> {
+        self.place(INCOMING)?;
+        self.place(UNSAVED)?;
+        entries(&self.place(COPIES)?)
+    }
+
+    /// Reads the copy in `dir`, and moves it away if it can never be used. An error says nothing about the copy.
+    pub(super) fn examine(&self, dir: &Path) -> io::Result<Option<(KeyConfig, CopyNote)>> {
+        if !dir.try_exists()? {
+            return Ok(None);
+        }
+        let owner = read_json::<CopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
+        let is_foreign = owner.as_ref().is_some_and(|it| it.store != self.store);
+        let key = owner.map(|it| KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() });
+        let note = read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?;
+        match (key.filter(|key| self.dir_of(key) == dir), note) {
+            _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
+            (Some(key), Some(note)) if !is_foreign => return Ok(Some((key, note))),
+            (Some(_), Some(note)) if !note.is_open() => self.discard(dir)?,
+            (key, Some(_)) if is_foreign => self.set_aside(dir, key.as_ref(), "they are of another store")?,
+            (key, _) => self.set_aside(dir, key.as_ref(), "their key or note cannot be read")?,
+        }
+        Ok(None)
+    }
+
+    /// Both files are synced, so that a power loss does not leave a cached copy that has to be set aside.
+    pub(super) fn begin(self: &Arc<Self>, key: &KeyConfig, note: &CopyNote) -> io::Result<Incoming> {
+        self.place(COPIES)?;
+        let incoming = Incoming { copies: Arc::clone(self), dir: self.place(INCOMING)?.join(random_id()) };
+        self.downloads.lock().insert(incoming.dir.clone());
+        fs::create_dir(&incoming.dir)?;
+        let (namespace, name, store) = (key.namespace.clone(), key.name.clone(), self.store.clone());
+        write_synced(&incoming.dir.join(KEY), &serde_json::to_vec(&CopyKey { namespace, name, store })?)?;
+        write_synced(&incoming.dir.join(NOTE), &note.encode()?)?;
+        Ok(incoming)
+    }
+
+    /// Leaves a copy to [`Self::purge`].
+    pub(super) fn discard(&self, dir: &Path) -> io::Result<()> {
+        fs::rename(dir, self.place(INCOMING)?.join(random_id()))?;
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    pub(super) fn set_aside(&self, dir: &Path, key: Option<&KeyConfig>, why: &str) -> io::Result<()> {
+        let name = format!("{}-{}", dir.file_name().unwrap_or_default().display(), wall_ms());
+        let path = self.place(UNSAVED)?.join(name);
+        fs::rename(dir, &path)?;
+        let (namespace, key) = key.map(|key| (key.namespace.as_str(), key.name.as_str())).unzip();
+        warn!(
+            namespace, key, path = %path.display(),
+            "files that may be unsaved are set aside, because {why}: take what you need, then delete that directory"
+        );
+        self.changed.notify_one();
+        Ok(())
+    }
+
+    pub(super) fn count_set_aside(&self) -> io::Result<usize> {
+        Ok(entries(&self.place(UNSAVED)?)?.len())
+    }
+
+    /// Deletes what was discarded, and downloads that were given up, also by earlier drones.
+    pub(super) fn purge(&self) -> io::Result<()> {
+        let _purging = self.purging.lock();
+        let mut dirs = entries(&self.place(INCOMING)?)?;
+        dirs.retain(|dir| !self.downloads.lock().contains(dir) && dir.exists());
+        if !dirs.is_empty() {
+            // Otherwise a power loss could bring a copy back without some of its files.
+            sync_dir(&self.place(COPIES)?)?;
+        }
+        let results: Vec<_> = dirs.iter().map(|dir| holdfast_files::remove_tree(dir)).collect();
+        results.into_iter().collect()
+    }
+
+    /// Whether the disk would be short after so many more bytes.
+    pub(super) fn is_short(&self, more_bytes: u64) -> io::Result<bool> {
+        let disk = statvfs(&self.place(COPIES)?)?;
+        let bytes = |blocks: u64| blocks.saturating_mul(disk.fragment_size());
+        let reserve = FREE_BYTES_MIN.min(bytes(disk.blocks()) / 10);
+        Ok(bytes(disk.blocks_available()) < reserve.saturating_add(more_bytes))
+    }
+}
+
+/// The time of day in milliseconds since 1970. Unlike leases, the dates of saves follow corrections of the clock.
+pub(super) fn wall_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis() as u64)
+}
+
+fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
+    fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
+}
+
+fn sync_dir(dir: &Path) -> io::Result<()> {
+    File::open(dir)?.sync_all()
+}
+
+/// Returns `None` if the file is at fault, and an error if this process is, which must not cost a key its copy.
+fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Option<T>> {
+    match small_files::read(path, bytes_max) {
+        Ok(Content::Bytes(bytes)) => Ok(serde_json::from_slice(&bytes).ok()),
+        Ok(Content::None | Content::NoFile) => Ok(None),
+        Err(e) if e.kind() == ErrorKind::NotADirectory || e.raw_os_error() == Some(libc::EIO) => Ok(None),
+        Err(e) => Err(e),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::os::unix::fs::MetadataExt;
+
+    const LAST: Generation = Generation { epoch: u64::MAX, token: u64::MAX };
+
+    fn key(name: &str) -> KeyConfig {
+        KeyConfig { namespace: "ns".into(), name: name.into(), tag: String::new() }
+    }
+
+    fn note(opened: Option<Generation>) -> CopyNote {
+        let facts =
+            Note { data_id: random_id(), boot_id: "b".repeat(36), base: None, opened, is_synced: true };
+        CopyNote { facts, backend: "ba-1".into(), unsynced_since: None }
+    }
+
+    fn copies_with(data_dir: &Path, notes: &[(&str, &CopyNote)]) -> Arc<Copies> {
+        let copies = Arc::new(Copies::new(data_dir, "file:///store"));
+        for (name, note) in notes {
+            copies.begin(&key(name), note).unwrap().install(&key(name), true).unwrap();
+            fs::write(copies.dir_of(&key(name)).join("data/file"), name).unwrap();
+        }
+        copies
+    }
+
+    fn files_set_aside(copies: &Copies) -> Vec<String> {
+        let dirs = entries(&copies.root.join(UNSAVED)).unwrap();
+        let mut files: Vec<_> =
+            dirs.iter().map(|dir| fs::read_to_string(dir.join("data/file")).unwrap()).collect();
+        files.sort();
+        files
+    }
+
+    #[test]
+    fn the_longest_note_is_overwritten_in_place_and_read_back() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let copies = copies_with(data_dir.path(), &[("a", &note(None))]);
+        let dir = copies.dir_of(&key("a"));
+        let file = || fs::metadata(dir.join(NOTE)).map(|file| (file.ino(), file.len())).unwrap();
+        let before = file();
+        let mut longest = CopyNote { backend: "b".repeat(128), ..note(Some(LAST)) };
+        longest.facts.base = Some(SaveId { generation: LAST, sequence: u64::MAX });
+        for note in [longest, note(None)] {
+            note.overwrite(&dir).unwrap();
+            assert_eq!(copies.examine(&dir).unwrap(), Some((key("a"), note)));
+            assert_eq!(file(), before);
+        }
+        assert!(CopyNote { backend: "b".repeat(NOTE_BYTES), ..note(None) }.overwrite(&dir).is_err());
+        assert_eq!(fs::metadata(dir.join(DATA)).unwrap().mode() & 0o777, 0o700);
+    }
+
+    #[test]
+    fn a_new_base_needs_a_sync_unless_the_copy_has_come_through_a_reboot() {
+        let (first, base) = (note(None), Some(SaveId { generation: LAST, sequence: 1 }));
+        let same_boot = first.facts.boot_id.as_str();
+        for (base, boot_id, is_synced) in
+            [(None, same_boot, true), (base, same_boot, false), (base, "next", true)]
+        {
+            let mut note = first.clone();
+            note.rebase(base, Some(LAST), boot_id);
+            assert_eq!((note.facts.is_synced, note.unsynced_since.is_none()), (is_synced, is_synced));
+            assert_eq!((note.facts.base, note.facts.boot_id.as_str()), (base, boot_id));
+        }
+    }
+
+    #[test]
+    fn a_copy_whose_key_or_note_is_unreadable_is_set_aside_and_never_purged() {
+        let (data_dir, closed) = (tempfile::tempdir().unwrap(), note(None));
+        let copies = copies_with(data_dir.path(), &[("a", &closed), ("b", &closed), ("c", &closed)]);
+        fs::write(copies.dir_of(&key("a")).join(NOTE), [0; NOTE_BYTES]).unwrap();
+        fs::remove_file(copies.dir_of(&key("b")).join(KEY)).unwrap();
+        fs::rename(copies.dir_of(&key("c")), copies.dir_of(&key("other"))).unwrap();
+        for dir in copies.list().unwrap() {
+            assert_eq!(copies.examine(&dir).unwrap(), None);
+        }
+        copies.purge().unwrap();
+        assert_eq!(files_set_aside(&copies), ["a", "b", "c"]);
+        assert_eq!((copies.count_set_aside().unwrap(), copies.list().unwrap().len()), (3, 0));
+    }
+
+    #[test]
+    fn of_another_store_only_open_copies_are_kept() {
+        let data_dir = tempfile::tempdir().unwrap();
+        copies_with(data_dir.path(), &[("open", &note(Some(LAST))), ("closed", &note(None))]);
+        let copies = Copies::new(data_dir.path(), "file:///other");
+        for dir in copies.list().unwrap() {
+            assert_eq!(copies.examine(&dir).unwrap(), None);
+        }
+        assert_eq!(files_set_aside(&copies), ["open"]);
+        assert!(copies.list().unwrap().is_empty());
+    }
+
+    #[test]
+    fn a_purge_spares_a_download_until_it_is_given_up_and_none_replaces_a_copy() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let copies = copies_with(data_dir.path(), &[("a", &note(None)), ("b", &note(None))]);
+        let incoming = copies.begin(&key("a"), &note(None)).unwrap();
+        copies.discard(&copies.dir_of(&key("b"))).unwrap();
+        let left = || copies.purge().and_then(|()| entries(&copies.root.join(INCOMING))).unwrap();
+        assert_eq!(left(), std::slice::from_ref(&incoming.dir));
+        assert!(incoming.install(&key("a"), true).is_err());
+        assert!(left().is_empty());
+        assert_eq!(fs::read(copies.dir_of(&key("a")).join("data/file")).unwrap(), b"a");
+    }
+}

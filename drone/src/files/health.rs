@@ -1,0 +1,235 @@
+//! Whether the store works and belongs to this cluster. What is wrong with it becomes part of the drone's condition.
+
+use super::failure::{Failure, Result};
+use super::link::ControllerLink;
+use holdfast_api::backend::message;
+use holdfast_api::files_socket::{FilesQuery, FilesReply};
+use holdfast_api::{DroneCondition, FilesCondition};
+use holdfast_files::{FilesError, Owner, Progress, Store};
+use parking_lot::Mutex;
+use std::pin::pin;
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tracing::{info, warn};
+
+/// An operation on the store fails after it has made no progress for so many seconds.
+const STALL_SECONDS_MAX: u32 = 30;
+
+/// The cluster on whose behalf the drone uses the store. Without a controller only the epoch is known, which has one owner.
+#[derive(Clone, Copy)]
+pub(super) struct Tenant<'a> {
+    pub(super) cluster_id: Option<&'a str>,
+    pub(super) epoch: u64,
+}
+
+impl<'a> Tenant<'a> {
+    pub(super) fn of(reply: &'a FilesReply) -> Self {
+        Self { cluster_id: Some(&reply.cluster_id), epoch: reply.epoch }
+    }
+
+    pub(super) fn is(&self, owner: &Owner) -> bool {
+        matches!(owner, Owner::Cluster { id, epoch }
+            if *epoch == self.epoch && self.cluster_id.is_none_or(|ours| ours == id))
+    }
+}
+
+#[derive(Clone)]
+pub(super) struct StoreProblem {
+    text: String,
+    /// The store has responded, and does not name this cluster as its owner.
+    is_disowned: bool,
+}
+
+pub(super) struct StoreHealth {
+    store: Store,
+    data_id: String,
+    condition: watch::Sender<DroneCondition>,
+    pub(super) problem: watch::Sender<Option<StoreProblem>>,
+    /// The latest owner that was as expected, and when it was asked for.
+    confirmed: Mutex<Option<(Owner, Instant)>>,
+    healing: tokio::sync::Mutex<()>,
+}
+
+impl StoreHealth {
+    /// Announces the store in the drone's condition.
+    pub(super) fn new(store: Store, data_id: String, condition: watch::Sender<DroneCondition>) -> Self {
+        let files = FilesCondition { store: store.url().to_owned(), ..FilesCondition::default() };
+        condition.send_modify(|condition| condition.files = Some(Box::new(files)));
+        let (problem, confirmed, healing) = Default::default();
+        Self { store, data_id, condition, problem, confirmed, healing }
+    }
+
+    pub(super) fn announce(&self, change: impl FnOnce(&mut FilesCondition)) {
+        self.condition.send_if_modified(|condition| {
+            let before = condition.files.clone();
+            condition.files.as_deref_mut().map(change);
+            condition.files != before
+        });
+    }
+
+    /// The first failure stands until the store works again, because each change of the condition is a log entry.
+    fn set_problem(&self, new: Option<StoreProblem>) {
+        self.problem.send_if_modified(|problem| {
+            match (&*problem, &new) {
+                (None, None) => return false,
+                (Some(old), Some(new)) if !new.is_disowned || new.text == old.text => return false,
+                (_, Some(new)) => warn!("this drone cannot use its --files-store: {}", new.text),
+                (_, None) => info!("this drone can use its --files-store again"),
+            }
+            self.announce(|files| files.problem = new.as_ref().map(|new| message(&new.text)));
+            *problem = new;
+            true
+        });
+    }
+
+    /// Fails with the known problem, without a request.
+    pub(super) fn usable(&self) -> Result<()> {
+        self.problem.borrow().as_ref().map_or(Ok(()), |problem| Err(Failure::Other(problem.text.clone())))
+    }
+
+    pub(super) fn is_disowned(&self) -> bool {
+        self.problem.borrow().as_ref().is_some_and(|problem| problem.is_disowned)
+    }
+
+    /// Runs an operation on the store for as long as it makes progress.
+    pub(super) async fn transfer<T>(
+        &self,
+        progress: &Progress,
+        operation: impl Future<Output = std::result::Result<T, FilesError>>,
+    ) -> Result<T> {
+        // Ticks are counted instead of time, so that a pause of this process is not taken for a stall.
+        let (mut operation, mut steps, mut stalled) = (pin!(operation), progress.steps(), 0);
+        let error = loop {
+            match timeout(Duration::from_secs(1), &mut operation).await {
+                Ok(Ok(done)) => return Ok(done),
+                Ok(Err(error)) => break error,
+                Err(_) if progress.steps() != steps => (steps, stalled) = (progress.steps(), 0),
+                Err(_) if stalled + 1 < STALL_SECONDS_MAX => stalled += 1,
+                Err(_) => break FilesError::Store(format!("no progress for {STALL_SECONDS_MAX} s")),
+            }
+        };
+        let is_disowned = matches!(error, FilesError::NotOwner(_));
+        if is_disowned || matches!(error, FilesError::Store(_)) {
+            self.set_problem(Some(StoreProblem { text: error.to_string(), is_disowned }));
+        }
+        Err(error.into())
+    }
+
+    /// As [`Self::transfer`], for an operation of a few requests.
+    pub(super) async fn request<T>(
+        &self,
+        operation: impl Future<Output = std::result::Result<T, FilesError>>,
+    ) -> Result<T> {
+        self.transfer(&Progress::default(), operation).await
+    }
+
+    /// Shows that this drone can write to the store.
+    pub(super) async fn probe(&self) -> Result<()> {
+        self.request(self.store.probe(&self.data_id)).await
+    }
+
+    /// Reads the store's owner, unless it was this tenant less than `age_max` ago.
+    pub(super) async fn check_owner(&self, tenant: Tenant<'_>, age_max: Duration) -> Result<()> {
+        if self
+            .confirmed
+            .lock()
+            .as_ref()
+            .is_some_and(|(owner, at)| tenant.is(owner) && at.elapsed() < age_max)
+        {
+            return Ok(());
+        }
+        let (at, owner) = (Instant::now(), self.request(self.store.owner()).await?);
+        if !tenant.is(&owner) {
+            return Err(self.disown(&owner));
+        }
+        *self.confirmed.lock() = Some((owner, at));
+        Ok(())
+    }
+
+    fn disown(&self, owner: &Owner) -> Failure {
+        let text = format!("{} {}", self.store.url(), why_not_ours(owner));
+        *self.confirmed.lock() = None;
+        self.set_problem(Some(StoreProblem { text: text.clone(), is_disowned: true }));
+        Failure::Other(text)
+    }
+
+    /// If the store has a problem, checks whether it is over. Callers that come during a check share its result.
+    pub(super) async fn heal(&self, tenant: Tenant<'_>) -> Result<()> {
+        if self.usable().is_ok() {
+            return Ok(());
+        }
+        let Ok(_healing) = self.healing.try_lock() else {
+            drop(self.healing.lock().await);
+            return self.usable();
+        };
+        self.check_owner(tenant, Duration::ZERO).await?;
+        self.probe().await?;
+        self.set_problem(None);
+        Ok(())
+    }
+
+    /// Tells the log that this cluster owns the store, if it does or if nobody ever has. `takes_over` displaces any other owner.
+    pub(super) async fn acquire(
+        &self,
+        link: &ControllerLink,
+        log: &FilesReply,
+        takes_over: bool,
+    ) -> Result<()> {
+        let mut owner = self.request(self.store.owner()).await?;
+        if log.is_owner && Tenant::of(log).is(&owner) {
+            return Ok(());
+        }
+        if takes_over || (matches!(owner, Owner::Nobody) && log.epoch == 0) {
+            let epoch = owner.epoch().max(log.epoch).saturating_add(1);
+            owner = self.request(self.store.claim(&log.cluster_id, epoch)).await?;
+        }
+        match owner {
+            Owner::Cluster { ref id, epoch } if *id == log.cluster_id && epoch > log.epoch => {
+                link.ask(FilesQuery::Own { epoch }).await.map(drop)
+            }
+            _ => Err(self.disown(&owner)),
+        }
+    }
+}
+
+fn why_not_ours(owner: &Owner) -> String {
+    let remedy = "if this cluster is to use it, run `holdfast files take-over`";
+    match owner {
+        Owner::Nobody => format!(
+            "has no owner any more: it was emptied, or it is not the storage that the other drones use; {remedy}"
+        ),
+        Owner::Cluster { id, epoch } => format!("belongs to cluster {id} since epoch {epoch}; {remedy}"),
+        Owner::Contested { epoch } => format!("was claimed by several clusters in epoch {epoch}; {remedy}"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tenant_is_the_owner_only_in_its_own_epoch() {
+        let owner = Owner::Cluster { id: "a".into(), epoch: 2 };
+        let is = |cluster_id, epoch, owner| Tenant { cluster_id, epoch }.is(owner);
+        assert!(is(Some("a"), 2, &owner) && is(None, 2, &owner));
+        assert!(!is(Some("b"), 2, &owner) && !is(Some("a"), 1, &owner) && !is(None, 3, &owner));
+        assert!(!is(None, 0, &Owner::Nobody) && !is(None, 2, &Owner::Contested { epoch: 2 }));
+    }
+
+    #[tokio::test]
+    async fn the_condition_keeps_the_first_failure_unless_the_store_has_another_owner() {
+        let condition = watch::Sender::new(DroneCondition::default());
+        let store = Store::open_with("file:///nonexistent", []).unwrap();
+        let health = StoreHealth::new(store, "d".into(), condition.clone());
+        let problem = || condition.borrow().files.clone().unwrap().problem.unwrap_or_default();
+        let fail = |error| health.request(std::future::ready(Err::<(), _>(error)));
+        fail(FilesError::Disk("full".into())).await.unwrap_err();
+        assert!(problem().is_empty() && health.usable().is_ok());
+        fail(FilesError::Store("error-1".into())).await.unwrap_err();
+        fail(FilesError::Store("error-2".into())).await.unwrap_err();
+        assert!(problem().contains("error-1") && !health.is_disowned(), "{}", problem());
+        health.disown(&Owner::Cluster { id: "c-2".into(), epoch: 3 });
+        assert!(problem().contains("cluster c-2") && problem().contains("take-over") && health.is_disowned());
+    }
+}

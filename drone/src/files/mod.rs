@@ -1,0 +1,35 @@
+//! The drone's side of a key's files: it prepares a copy before a backend starts, and saves the copy after the backend has ended.
+//!
+//! ```text
+//!   runtime ──▶ start ─┐             ┌─▶ link ────▶ controller (the record)
+//!   duties ───▶ close ─┼─▶ keeper ───┼─▶ health ──▶ store (the saves)
+//!   event loop ─▶ jobs ┘             └─▶ slot ────▶ copies (this drone's disk)
+//! ```
+//!
+//! The agent knows nothing of this: to it, a backend is `loading` for a little longer. `Note::fate` and `FilesRecord::head_by`
+//! decide what a copy is good for, and this module only carries that out.
+//!
+//! Invariants:
+//!
+//! 1. A program starts only after the log has opened the record for its token, and the copy's note durably says so.
+//! 2. A copy is saved only when nothing of its backend is left, and a backend starts only when no save reads the copy.
+//! 3. A copy with an open note is deleted only if it is outdated. Any other that cannot be used is set aside.
+//! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
+//! 5. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two steps.
+
+mod close;
+mod copies;
+mod duties;
+mod failure;
+mod health;
+mod jobs;
+mod keeper;
+mod link;
+mod runtime;
+mod settings;
+mod slot;
+mod start;
+
+pub use keeper::FilesKeeper;
+pub use runtime::{BackendWatch, WithFiles};
+pub use settings::{FilesSettings, StoreVariables};

@@ -1,0 +1,204 @@
+//! A runtime that gives backends their key's files, and has them saved after each end.
+
+use super::failure::Failure;
+use super::keeper::FilesKeeper;
+use super::slot::KeySlot;
+use crate::adopt::Link;
+use crate::output_reader::Output;
+use crate::runtime::watcher::{acknowledge_renewals, end_desired, tell};
+use crate::runtime::{BackendSpec, Runtime};
+use futures::future::BoxFuture;
+use holdfast_agent::{Desired, DroneClock, Left, Observation};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio::time::sleep;
+use tracing::warn;
+
+/// Longest time for which a key is renewed while its files are prepared. A store that stalls fails much sooner; a disk may not.
+const PREPARE_MAX: Duration = Duration::from_secs(3_600);
+
+/// Keeps a copy from being saved or used while a backend of an earlier drone may be running on it, until it is dropped.
+pub struct BackendWatch {
+    keeper: Arc<FilesKeeper>,
+    backend: String,
+    is_gone: bool,
+}
+
+impl BackendWatch {
+    /// The backend need not have files.
+    pub fn new(keeper: &Arc<FilesKeeper>, backend: &str) -> Self {
+        *keeper.watches.lock().entry(backend.to_owned()).or_default() += 1;
+        Self { keeper: Arc::clone(keeper), backend: backend.to_owned(), is_gone: false }
+    }
+
+    fn end(mut self, is_gone: bool) {
+        self.is_gone = is_gone;
+    }
+}
+
+impl Drop for BackendWatch {
+    fn drop(&mut self) {
+        let mut watches = self.keeper.watches.lock();
+        if let Some(count) = watches.remove(&self.backend).filter(|count| *count > 1) {
+            watches.insert(self.backend.clone(), count - 1);
+        }
+        drop(watches);
+        let Some(key) = self.keeper.left_open.lock().get(&self.backend).cloned() else { return };
+        let slot = self.keeper.slot(&key);
+        let mut state = slot.state.lock();
+        state.is_vacant |= self.is_gone && state.note.as_ref().is_some_and(|it| it.backend == self.backend);
+        drop(state);
+        self.keeper.close(&slot);
+    }
+}
+
+/// A backend's use of its key's slot. It aborts a save when it begins, and starts one when it is dropped.
+struct SlotUse {
+    keeper: Arc<FilesKeeper>,
+    slot: Arc<KeySlot>,
+}
+
+impl SlotUse {
+    fn begin(keeper: Arc<FilesKeeper>, spec: &BackendSpec) -> Self {
+        let slot = keeper.slot(&spec.key);
+        let mut state = slot.state.lock();
+        state.backends += 1;
+        state.askers.clear();
+        // The start then waits for the turn, which the closer gives up when it has stopped.
+        state.closer.take().inspect(|closer| closer.abort());
+        drop(state);
+        Self { keeper, slot }
+    }
+}
+
+impl Drop for SlotUse {
+    fn drop(&mut self) {
+        self.slot.state.lock().backends -= 1;
+        if self.slot.state.lock().is_open() {
+            self.keeper.close(&self.slot);
+        }
+    }
+}
+
+/// See the module.
+#[derive(Clone)]
+pub struct WithFiles {
+    /// What runs the backends.
+    pub inner: Arc<dyn Runtime>,
+    /// Absent without `--files-store`.
+    pub keeper: Option<Arc<FilesKeeper>>,
+    /// The clock of the backends' deadlines.
+    pub clock: DroneClock,
+}
+
+impl WithFiles {
+    async fn run_with_files(
+        self,
+        mut spec: BackendSpec,
+        desired: watch::Receiver<Desired>,
+        observations: mpsc::Sender<Observation>,
+    ) {
+        let Some(keeper) = self.keeper else {
+            return fail(&spec.id, "this drone has no --files-store", &observations).await;
+        };
+        let SlotUse { keeper, slot } = &SlotUse::begin(keeper, &spec);
+        let ttl = Duration::from_millis(desired.borrow().expiry_ms);
+        let prepared = tokio::select! {
+            biased;
+            () = end_desired(desired.clone()) => None,
+            never = acknowledge_renewals(desired.clone(), self.clock, &observations) => match never {},
+            prepared = Box::pin(keeper.prepare(slot, &spec, ttl)) => Some(prepared),
+            () = sleep(PREPARE_MAX) => Some(Err(Failure::Other(format!("it took more than {PREPARE_MAX:?}")))),
+        };
+        let files = match prepared {
+            Some(Ok(files)) => files,
+            Some(Err(failure)) => return fail(&spec.id, &failure.to_string(), &observations).await,
+            None => return tell(&observations, Observation::Gone).await,
+        };
+        slot.state.lock().is_vacant = false;
+        // `files` keeps the turn until the slot says what is left, so that this cannot overwrite what a successor has set.
+        spec.files = Some(files.clone());
+        let is_gone = ends_gone(|sender| self.inner.run(spec, desired, sender), &observations).await;
+        slot.state.lock().is_vacant = is_gone;
+        drop(files);
+    }
+}
+
+async fn fail(backend: &str, cause: &str, observations: &mpsc::Sender<Observation>) {
+    let problem = format!("cannot prepare the key's files: {cause}");
+    warn!(backend, "not started: {problem}");
+    tell(observations, Observation::Failed(problem)).await;
+    tell(observations, Observation::Gone).await;
+}
+
+/// Runs a watch over a backend and passes its observations on. Returns whether nothing of the backend is left.
+async fn ends_gone(
+    watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
+    observations: &mpsc::Sender<Observation>,
+) -> bool {
+    let (sender, mut observed) = mpsc::channel(observations.max_capacity());
+    let pass_on = async {
+        while let Some(observation) = observed.recv().await {
+            let is_last = matches!(observation, Observation::Gone | Observation::MayBeLeft);
+            let is_gone = observation == Observation::Gone;
+            tell(observations, observation).await;
+            if is_last {
+                return is_gone;
+            }
+        }
+        false
+    };
+    tokio::join!(watch(sender), pass_on).1
+}
+
+impl Runtime for WithFiles {
+    fn run(
+        &self,
+        spec: BackendSpec,
+        desired: watch::Receiver<Desired>,
+        observations: mpsc::Sender<Observation>,
+    ) -> BoxFuture<'static, ()> {
+        if spec.needs_files {
+            Box::pin(self.clone().run_with_files(spec, desired, observations))
+        } else {
+            self.inner.run(spec, desired, observations)
+        }
+    }
+
+    fn adopt(
+        &self,
+        id: String,
+        link: Link,
+        desired: watch::Receiver<Desired>,
+        observations: mpsc::Sender<Observation>,
+    ) -> BoxFuture<'static, ()> {
+        let Some(keeper) = &self.keeper else { return self.inner.adopt(id, link, desired, observations) };
+        let (inner, watch) = (Arc::clone(&self.inner), BackendWatch::new(keeper, &id));
+        Box::pin(async move {
+            watch.end(ends_gone(|sender| inner.adopt(id, link, desired, sender), &observations).await);
+        })
+    }
+
+    fn contains(&self) -> bool {
+        self.inner.contains()
+    }
+
+    fn ping(&self) -> BoxFuture<'static, std::io::Result<()>> {
+        self.inner.ping()
+    }
+
+    fn output(&self, backend: &str, lines: usize, follow: bool) -> Output {
+        self.inner.output(backend, lines, follow)
+    }
+
+    fn end_left(&self, id: String) -> BoxFuture<'static, Left> {
+        let Some(keeper) = &self.keeper else { return self.inner.end_left(id) };
+        let (watch, ended) = (BackendWatch::new(keeper, &id), self.inner.end_left(id));
+        Box::pin(async move {
+            let left = ended.await;
+            watch.end(left == Left::Nothing);
+            left
+        })
+    }
+}

@@ -1,0 +1,173 @@
+//! Makes a key's copy current and opens its record, before the backend's program starts.
+
+use super::copies::{CopyNote, DATA};
+use super::failure::{Failure, Result, repeat};
+use super::health::Tenant;
+use super::keeper::{FilesKeeper, Logged};
+use super::slot::{KeySlot, Turn};
+use crate::runtime::{BackendSpec, FilesDir};
+use holdfast_api::files_record::{Fate, FilesChange, Generation, Note, Save, SaveKind, Verdict};
+use holdfast_files::{FilesError, Progress};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tracing::warn;
+
+/// A start waits for others for so many ttls of its key, of which the claim to a failing home takes one.
+const PATIENCE_TTLS: u32 = 3;
+/// It waits at least so long, because the drones that list their copies after a take-over have the cluster's ttl for that.
+const PATIENCE_MIN: Duration = Duration::from_secs(90);
+
+impl FilesKeeper {
+    /// Returns the directory for the backend, which keeps the key's turn.
+    pub(super) async fn prepare(
+        &self,
+        slot: &Arc<KeySlot>,
+        spec: &BackendSpec,
+        ttl: Duration,
+    ) -> Result<FilesDir> {
+        let patience = PATIENCE_MIN.max(ttl.saturating_mul(PATIENCE_TTLS));
+        self.loaded.cancelled().await;
+        let turn = slot.turn().await;
+        turn.on_disk(KeySlot::refresh).await?;
+        repeat(patience, || async {
+            let is_occupied = self.is_occupied(slot).await?;
+            if is_occupied {
+                Err(Failure::NotYet("the key's previous backend has not ended"))
+            } else {
+                Ok(())
+            }
+        })
+        .await?;
+        {
+            let mut state = slot.state.lock();
+            // This backend holds the key, so the previous one's lease is over.
+            state.is_vacant = true;
+            (state.uploaded, state.exceeded, state.settled) = (None, None, None);
+        }
+        let Logged { record, .. } = repeat(patience, || self.open(&turn, spec)).await?;
+        let (generation, parent) = (record.generation, record.head_id());
+        self.note(&turn, parent, Some(generation), Some(&spec.id)).await?;
+        if record.needs_marker {
+            let marker = self.new_save(slot, generation, SaveKind::Resume, parent);
+            let save = self.health.request(self.store_of(&slot.key).copy(parent, marker)).await?;
+            repeat(patience, || {
+                self.apply(&slot.key, generation.epoch, FilesChange::Commit { parent, save })
+            })
+            .await?;
+            self.note(&turn, Some(save.id), Some(generation), None).await?;
+        }
+        let as_of = record.needs_marker.then(|| rfc3339(record.head.map_or(0, |head| head.as_of_ms)));
+        if let Some(as_of) = &as_of {
+            warn!(
+                backend = spec.id,
+                key = slot.key.name,
+                "the key's home was lost: going on from its files of {as_of}"
+            );
+        }
+        Ok(FilesDir { path: slot.dir.join(DATA), as_of, _turn: turn.guard })
+    }
+
+    /// Decides once. A copy that it has downloaded is equal to the head the next time, unless the head has moved.
+    async fn open(&self, turn: &Turn, spec: &BackendSpec) -> Result<Logged> {
+        let key = &turn.slot.key;
+        let logged = self.read_owned(key).await?;
+        let head = self.head(key, &logged).await?;
+        let fate = self.judge(turn, &logged, head).await?;
+        if fate.is_none() {
+            self.fetch(turn, &logged, head, &spec.id).await?;
+        }
+        let (continues, token) = (fate == Some(Fate::Home), spec.token);
+        if logged.record.is_open && !continues {
+            self.health.probe().await?;
+        }
+        turn.slot.state.lock().may_be_open = true;
+        let epoch = logged.log.epoch;
+        let (verdict, after) = self.change(key, epoch, FilesChange::Open { token, head, continues }).await?;
+        match verdict {
+            // An earlier attempt that arrives late is `Done` too, and may have named another head.
+            Verdict::Done
+                if (after.record.generation, after.record.head) == (Generation { epoch, token }, head) =>
+            {
+                Ok(after)
+            }
+            Verdict::Done | Verdict::Changed => Err(Failure::Changed),
+            Verdict::Wait => Err(Failure::NotYet("another drone may still have newer files; try again")),
+            Verdict::Fenced => Err(Failure::Other("this backend does not hold the key any more".to_owned())),
+            Verdict::Unavailable => {
+                let home = after.record.home.unwrap_or_default().drone;
+                Err(Failure::Other(format!("drone {home} has not saved them; see `holdfast files show`")))
+            }
+        }
+    }
+
+    /// Gives the key a closed copy that equals `head`.
+    async fn fetch(&self, turn: &Turn, logged: &Logged, head: Option<Save>, backend: &str) -> Result<()> {
+        // It is never closed.
+        let _permit = self.download_permits.acquire().await;
+        let bytes = head.map_or(0, |head| head.bytes);
+        self.make_room(bytes).await?;
+        let mut result = self.download(turn, head, backend).await;
+        // Other writers may have taken the room, and small files need more of it than their size.
+        if let Err(Failure::Disk(_) | Failure::Files(FilesError::Disk(_))) = result
+            && self
+                .make_room(bytes.saturating_mul(2).saturating_add(head.map_or(0, |head| head.files << 12)))
+                .await?
+        {
+            result = self.download(turn, head, backend).await;
+        }
+        if let (Err(failure), Some(head)) = (&result, head) {
+            self.counters.download_failures.inc();
+            if failure.is_damage() {
+                // Storage that is not mounted lacks every object too.
+                self.health.check_owner(Tenant::of(&logged.log), Duration::ZERO).await?;
+                // The next start reports it if this one cannot.
+                let _ = self
+                    .change(&turn.slot.key, logged.log.epoch, FilesChange::Damaged { head: head.id })
+                    .await;
+            }
+        }
+        result
+    }
+
+    async fn download(&self, turn: &Turn, head: Option<Save>, backend: &str) -> Result<()> {
+        let source = head.filter(|head| head.kind != SaveKind::Delete);
+        let is_empty = source.is_none();
+        let (data_id, boot_id) = (self.boot.data_id.clone(), self.boot.id.clone());
+        let facts =
+            Note { data_id, boot_id, base: head.map(|head| head.id), opened: None, is_synced: is_empty };
+        let mut note = CopyNote { facts, backend: backend.to_owned(), unsynced_since: None };
+        let (copies, first) = (Arc::clone(&self.copies), note.clone());
+        let incoming = turn.on_disk(move |slot| copies.begin(&slot.key, &first)).await?;
+        if let Some(save) = source {
+            let (store, dir, progress) =
+                (self.store_of(&turn.slot.key), incoming.dir.join(DATA), Progress::default());
+            self.health.transfer(&progress, store.download(save.id, &dir, &progress)).await?;
+            self.counters.downloads.inc();
+        }
+        let install = move |slot: &KeySlot| {
+            incoming.install(&slot.key, is_empty)?;
+            note.unsynced_since = (!is_empty).then(Instant::now);
+            slot.state.lock().note = Some(note);
+            Ok(())
+        };
+        Ok(turn.on_disk(install).await?)
+    }
+}
+
+fn rfc3339(unix_ms: u64) -> String {
+    let at = time::UtcDateTime::from_unix_timestamp((unix_ms / 1_000).cast_signed());
+    let at = at.unwrap_or(time::UtcDateTime::UNIX_EPOCH);
+    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.as_hms());
+    format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_is_rounded_down_to_the_second() {
+        assert_eq!(rfc3339(0), "1970-01-01T00:00:00Z");
+        assert_eq!(rfc3339(1_709_210_096_999), "2024-02-29T12:34:56Z");
+    }
+}
