@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Runs docs/start/quickstart.md, the watches of docs/guides/locks.md, the installation of the clients, and the Compose commands
-# of docs/operating/containers.md, on this machine. Needs root, the image holdfast:dev, and the ports and addresses that
-# those pages name.
+# Runs docs/start/quickstart.md, docs/guides/files.md, the watches of docs/guides/locks.md, the installation of the clients, and
+# the Compose commands of docs/operating/containers.md, on this machine. Needs root, the image holdfast:dev, and the ports and
+# addresses that those pages name.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
@@ -22,7 +22,7 @@ cleanup() {
     docker-compose -f deploy/compose.yaml --profile monitoring down --volumes --timeout 2 &>/dev/null
     docker ps -aq --filter ancestor=holdfast-hello | xargs -r docker rm -f >/dev/null
     docker image rm -f holdfast-hello "$PROMETHEUS_IMAGE" &>/dev/null
-    rm -rf "$work" deploy/certs target/dr-docker target/dev.json
+    rm -rf "$work" deploy/certs target/dr-docker target/dev.json target/diary.tar
 }
 exec 3>&2
 trap cleanup EXIT
@@ -63,6 +63,8 @@ follow start/quickstart Processes
 said 'room-1 has token \d+'
 follow start/quickstart Processes 2
 said '"spawned": false'
+follow start/quickstart Files
+said 'a start\na start\n'
 follow start/quickstart Containers
 follow start/quickstart Containers 2
 said 'a container holds room-2'
@@ -83,6 +85,23 @@ cp -r --parents controller/client/{js,python} "$work/copy"
     python3 -c 'import holdfast; holdfast.Client().keys()'
 )
 follow start/quickstart Stop
+
+is_free() { holdfast keys list --json | jq -e --arg name "$1" 'all(.name != $name)' >/dev/null; }
+
+follow guides/files "Try it"
+follow guides/files "Try it" 2
+said '(?s)(started with token \d+\n).*\1started with token \d+\n'
+follow guides/files "Stop a key"
+# The save can be committed just before the key is freed.
+wait_until "$WAIT_S" is_free diary || fail "the key diary is still held"
+follow guides/files "Go back to an earlier save"
+said 'are restored from the save'
+follow guides/files "Export and import"
+check "the export has the restored file" "$(tar -xOf target/diary.tar | grep -c 'started with token')" 1
+said 'imported the save'
+follow guides/files Delete
+said '(?s)diary +deleted.*diary-2 +saved'
+kill %?dev && wait
 
 # This machine's Prometheus stands in for the official image, so that no registry is needed.
 mkdir -p "$work/image/data/prometheus"
