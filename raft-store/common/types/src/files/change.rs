@@ -16,7 +16,8 @@ const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
 pub enum FilesChange {
     /// The drone's copy is ready for the backend with this token. If the copy `continues`, it is that of [`super::Fate::Home`];
     /// otherwise it equals the head. Before a copy that does not continue takes the place of an open one, the drone must have shown
-    /// that it can write to the store.
+    /// that it can write to the store. Without `continues`, a record that is not current needs a `head` that was asked for after
+    /// the store was settled: until then a home may still add a save that closes its own note.
     Open { token: u64, head: Option<Save>, continues: bool },
     /// All objects of a save are in the store. One of [`SaveKind::End`] closes the record. The home of an open record that is
     /// not current passes on, in the same way, a save from the store that [`Save::outdates`] that record.
@@ -175,6 +176,10 @@ impl FilesRecord {
         if !self.follows(head.map(|it| it.id), now) || (continues && is_current && !is_home) {
             return Verdict::Changed;
         }
+        if is_current && continues && self.has_trouble(TroubleKind::Missing) {
+            // The request may be older than the report. A copy that has reappeared is saved first, which ends the trouble.
+            return Verdict::Unavailable;
+        }
         if !is_current && !continues && !now.is_settled {
             return Verdict::Wait;
         }
@@ -196,7 +201,7 @@ impl FilesRecord {
             (self.abandoned, self.needs_marker) = (self.generation, true);
         }
         // A home that starts the key and still cannot save it stays in trouble.
-        self.trouble.take_if(|trouble| !continues || trouble.kind == TroubleKind::Missing);
+        self.trouble.take_if(|_| !continues);
         self.open_at(token, head, now);
         Verdict::Done
     }
@@ -251,6 +256,7 @@ impl FilesRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::files::{Fate, Here, Note};
 
     fn save(token: u64, kind: SaveKind) -> Save {
         let id = SaveId { generation: Generation { epoch: 1, token }, sequence: 0 };
@@ -299,6 +305,28 @@ mod tests {
         assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Done);
         report(&mut record, TroubleKind::Missing);
         assert_eq!(record.change(&OPEN, &asks("a", 1, 5)), Verdict::Fenced);
+    }
+
+    #[test]
+    fn a_late_open_does_not_continue_on_a_copy_that_is_missing() {
+        let mut record = open();
+        report(&mut record, TroubleKind::Missing);
+        let continues = FilesChange::Open { token: 7, head: None, continues: true };
+        assert_eq!(record.change(&continues, &asks("a", 1, 7)), Verdict::Unavailable);
+        assert!(record.has_trouble(TroubleKind::Missing));
+    }
+
+    #[test]
+    fn a_closed_copy_is_the_home_of_an_open_record_from_a_backup_unless_the_store_outdates_that() {
+        let here = Here { data_id: "a", boot_id: "1" };
+        let fate = |head: Option<Save>| {
+            let base = head.map(|head| head.id);
+            let note =
+                Note { data_id: "a".into(), boot_id: "1".into(), base, opened: None, is_synced: false };
+            note.fate(&open(), head, 2, here)
+        };
+        assert_eq!(fate(None), Fate::Home);
+        assert_eq!(fate(Some(save(5, SaveKind::End))), Fate::Equal);
     }
 
     #[test]

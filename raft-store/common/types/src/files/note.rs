@@ -42,7 +42,9 @@ impl Note {
     /// `head` is the result of [`FilesRecord::head_by`], and `epoch` that of the store.
     pub fn fate(&self, record: &FilesRecord, head: Option<Save>, epoch: u64, here: Here<'_>) -> Fate {
         let is_current = record.is_current(epoch);
-        let is_home = is_current && record.is_open_at(here.data_id);
+        // No one takes the place of an open home without a save that outdates it, so this holds for a record from a backup too.
+        let is_home =
+            record.is_open_at(here.data_id) && !head.is_some_and(|head| head.outdates(record.generation));
         let has_base = head.map(|head| head.id) == self.base;
         // After a reboot the copy may lack what a capture has read from the page cache.
         let is_whole = |is_durable: bool| {
