@@ -3,27 +3,33 @@
 
 use crate::common::templates::{end_trial, placed, put, revoke_key_tokens, roll_back, start, try_template};
 use crate::common::{
-    LEASE, STATUSES, acquire, confined, form, heartbeat, idempotent, plain, proxy, register, register_from,
-    resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
+    LEASE, STATUSES, acquire, confined, files, form, heartbeat, idempotent, plain, proxy, register,
+    register_from, resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
 use holdfast_core::codec::{
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode_at,
 };
 use holdfast_core::command::{
-    ActivityReport, CertificateRequest, Command, FromDrone, Listed, Lock, LockToken, Proposal, RegisterDrone,
-    Renew, RenewKey, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
+    ActivityReport, CertificateRequest, Command, FilesAction, FromDrone, Listed, Lock, LockToken, Proposal,
+    RegisterDrone, Renew, RenewKey, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey,
+    Withdrawal,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
 use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, BackendAccess, BackendDrone,
     BackendLimits, BackendRecord, BackendTemplate, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim,
-    ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding, Due, HeartbeatRecord,
-    IdempotencyRecord, Keep, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules,
-    LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord,
-    ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget, StartRecord, SubdomainRecord,
-    Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState, Workload,
+    ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding, Due, FilesStoreRecord,
+    HeartbeatRecord, IdempotencyRecord, Keep, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation,
+    KeyRules, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence,
+    ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget, StartRecord,
+    SubdomainRecord, Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState,
+    Workload,
+};
+use holdfast_types::files::{
+    Collection, FilesChange, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId, SaveKind, Trouble,
+    TroubleKind, Verdict,
 };
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, TerminationKind,
@@ -241,7 +247,7 @@ fn condition() -> DroneCondition {
         limits_memory: true,
         is_short_of_memory: true,
         ip: Some([10, 0, 0, 1].into()),
-        files: None,
+        files: files::condition("s3://b/p", Some("denied")).files,
     }
 }
 
@@ -269,7 +275,78 @@ pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
             Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: condition() },
         ),
     ];
-    commands.into_iter().map(|(name, command)| (name, plain(command))).collect()
+    commands.into_iter().chain(files_commands()).map(|(name, command)| (name, plain(command))).collect()
+}
+
+fn save(kind: SaveKind) -> Save {
+    let id = SaveId { generation: Generation { epoch: 2, token: 77 }, sequence: 1000 };
+    Save { id, kind, as_of_ms: 999, bytes: 1 << 30, files: 300 }
+}
+
+fn files_commands() -> impl Iterator<Item = (&'static str, Command)> {
+    let (end, text) = (save(SaveKind::End), str::to_owned);
+    let (head, parent, generation) = (Some(end), Some(end.id), end.id.generation);
+    let by = |drone, change| FilesAction::Change { key: key(), drone, change };
+    let change = |change| by(Some((3, text("m1"))), change);
+    let actions = [
+        ("files_own", FilesAction::Own { awaited: vec![text("m1")] }),
+        ("files_listed", FilesAction::Listed { data_id: text("m1") }),
+        ("files_reserve", FilesAction::Reserve { key: key() }),
+        ("files_open", change(FilesChange::Open { token: 78, head, continues: true })),
+        ("files_commit", change(FilesChange::Commit { parent, save: save(SaveKind::Resume) })),
+        ("files_reopen", change(FilesChange::Reopen { head })),
+        (
+            "files_trouble",
+            change(FilesChange::Trouble { generation, kind: TroubleKind::Failing, message: text("full") }),
+        ),
+        ("files_damaged", change(FilesChange::Damaged { head: end.id })),
+        ("files_collected", change(FilesChange::Collected { anchor: end.id, again_in_ms: Some(60_000) })),
+        ("files_replace", by(None, FilesChange::Replace { parent, save: save(SaveKind::Restore) })),
+    ];
+    actions.into_iter().map(|(name, action)| (name, files::command("s3://b/p", 2, action)))
+}
+
+fn files_records(out: &mut String) {
+    let (end, text) = (save(SaveKind::End), str::to_owned);
+    let record = FilesRecord {
+        store: text("s3://b/p"),
+        generation: Generation { epoch: 2, token: 78 },
+        head: Some(end),
+        home: Some(Home { cluster: text("c"), drone: text("d1"), data_id: text("m1"), since_ms: 1000 }),
+        is_open: true,
+        abandoned: Generation { epoch: 2, token: 70 },
+        needs_marker: false,
+        is_damaged: true,
+        trouble: Some(Trouble {
+            kind: TroubleKind::Failing,
+            message: text("full"),
+            since_ms: 2000,
+            claim: Some((79, 3000)),
+        }),
+        loss: Some(Loss { at_ms: 500, drone: text("d2"), resumed_from: Some(end) }),
+        collection: Some(Collection { at_ms: 3_600_000, anchor: end.id }),
+    };
+    line(out, "record", "files", &record);
+    let store = FilesStoreRecord {
+        cluster_id: text("cluster-1"),
+        epoch: 2,
+        awaited: vec![text("m1")],
+        awaited_until_ms: 60_000,
+        keys: 300,
+        bytes: 1 << 30,
+        losses: 1,
+    };
+    line(out, "record", "files-store", &store);
+    part(out, "outcome", "files", &Outcome::Files(Verdict::Done, Box::default()));
+    let unavailable = Refusal::FilesUnavailable { cause: text("lost"), is_brief: true };
+    part(out, "outcome", "files_unavailable", &Outcome::Refused(unavailable));
+    part(out, "key-change", "files-resumed", &KeyChange::FilesResumed { drone: text("d2"), from: Some(end) });
+    let verdicts = [Verdict::Done, Verdict::Changed, Verdict::Wait, Verdict::Fenced, Verdict::Unavailable];
+    part(out, "files", "verdicts", &verdicts);
+    let kinds = [SaveKind::End, SaveKind::Resume, SaveKind::Restore, SaveKind::Import, SaveKind::Delete];
+    part(out, "files", "save-kinds", &kinds);
+    part(out, "files", "troubles", &[TroubleKind::Failing, TroubleKind::TooLarge, TroubleKind::Missing]);
+    part(out, "files", "on-loss", &[OnLoss::Resume, OnLoss::Wait]);
 }
 
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
@@ -484,7 +561,7 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         never_ready: 1,
         crashes: 2,
         is_evidence: true,
-        files: None,
+        files: Some(OnLoss::Wait),
     };
     line(out, "record", "backend-with-start", &BackendRecord { start: Some(start), ..backend() });
     let workload = Workload::Template(text("t"));
@@ -733,6 +810,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
         line_at(&mut out, "proposal", &format!("extensible_{name}"), &proposal, FORMAT_LEVEL_EXTENSIBLE);
     }
     records_of_level_3(&mut out, drone);
+    files_records(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -14,6 +14,7 @@ mod checksum_split;
 mod codec;
 mod common;
 mod dump;
+mod files_commands;
 mod format_level;
 mod guards;
 mod key_events;

@@ -21,14 +21,17 @@
 //! `start KEY TEMPLATE BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
 //! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
+//! [`files_commands`] has those for keys' files. For them `drone` takes `store=`, and `acquire` and `put` take `files=resume|wait`.
 //!
 //! The rest: `advance TIME` (the leader's clock), `clock TIME`, `leader TERM [own_term_only=]`, `skip ENTRIES`,
-//! `due DRONE [after=ACTION session=]`, `due_keys` (what the leader would start), `published`, `dump TABLE`. TIME is in seconds.
+//! `due DRONE [after=ACTION session=]`, `due_keys` (what the leader would start), `published`, `dump TABLE`,
+//! `disown_stores` (as a restore does). TIME is in seconds.
 
 use crate::common;
 use crate::common::templates;
 use crate::common::{Replica, form, from_drone, idempotent, plain, register, state_of};
 use crate::dump::dump;
+use crate::files_commands;
 use crate::format_level::assert_layouts_agree;
 use crate::show::{seconds, show_action, show_outcome, show_wakeup, show_writes};
 use goldenscript::{ArgumentConsumer, Command as ScriptCommand};
@@ -98,6 +101,10 @@ fn labels_arg(args: &mut ArgumentConsumer<'_>) -> Labels {
     text.split_once(':').map(|(name, value)| (name.to_owned(), value.to_owned())).into_iter().collect()
 }
 
+fn executable_arg(args: &mut ArgumentConsumer<'_>) -> String {
+    args.lookup("files").map_or("{}".to_owned(), |arg| common::files::executable(&arg.value))
+}
+
 fn data_arg(args: &mut ArgumentConsumer<'_>) -> Option<String> {
     args.lookup("data").map(|arg| arg.value.clone())
 }
@@ -156,6 +163,7 @@ fn template_command(name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Comma
                 lifetime_limit_seconds: args.lookup_parse("lifetime")?,
                 max_idle_seconds: args.lookup_parse("max_idle")?,
                 key_domain: args.lookup_parse("domain")?,
+                executable_json: executable_arg(args),
                 ..templates::template()
             };
             templates::put(&next(args, "the template")?, template)
@@ -224,6 +232,7 @@ impl World {
                 let offer =
                     Offer { labels: labels_arg(args), max_backends: args.lookup_parse("max_backends")? };
                 let (data, from) = (data_arg(args), text_arg(args, "from"));
+                let condition = args.lookup("store").map(|arg| common::files::condition(&arg.value, None));
                 let name = next(args, "the name")?;
                 let incarnation = next(args, "the incarnation")?;
                 let mut command = register(&name, &incarnation, &next(args, "the session")?, take_over);
@@ -232,6 +241,7 @@ impl World {
                     register.offer = offer;
                     register.data_id = data;
                     register.address = from;
+                    register.condition = condition.unwrap_or_default();
                 }
                 command
             }
@@ -251,6 +261,7 @@ impl World {
                 let max_idle_seconds = args.lookup_parse("max_idle")?;
                 let subdomain = args.lookup("subdomain").map(|arg| arg.value.clone());
                 let is_confined = args.lookup_parse("confined")?.unwrap_or(false);
+                let executable_json = executable_arg(args);
                 let spawn = match args.next_pos() {
                     None => None,
                     Some(id) => {
@@ -266,6 +277,7 @@ impl World {
                         spawn.lifetime_limit_seconds = lifetime_limit_seconds;
                         spawn.max_idle_seconds = max_idle_seconds;
                         spawn.subdomain = subdomain;
+                        spawn.executable_json = executable_json;
                         Some(spawn)
                     }
                 };
@@ -467,6 +479,9 @@ impl World {
                     rest(args).iter().map(|id| id.parse()).collect::<std::result::Result<_, _>>()?;
                 Command::RaiseFormatLevel { level, members }
             }
+            name if files_commands::NAMES.contains(&name) => {
+                files_commands::command(&self.replica, name, args)?
+            }
             other => template_command(other, args)?,
         })
     }
@@ -541,6 +556,7 @@ impl goldenscript::Runner for World {
                 self.own_term_only = args.lookup_parse("own_term_only")?.unwrap_or(false);
                 self.term = next(&mut args, "the term")?.parse()?;
             }
+            "disown_stores" => files_commands::disown_stores(&mut self.replica)?,
             "skip" => {
                 for _ in 0..next(&mut args, "how many")?.parse()? {
                     self.replica.blank(self.term);

@@ -1,15 +1,16 @@
 //! The history of a template, trials of new versions, and rollbacks.
 
 use crate::common::fleet::{BOTH, Fleet};
-use crate::common::key;
 use crate::common::templates::{
     CONNECT, end_trial, keep, placed, put, roll_back, start, template, try_template,
 };
-use holdfast_core::command::Command;
+use crate::common::{files, key};
+use holdfast_core::command::{Command, FilesAction};
 use holdfast_core::limits::{BACK_OFF_MS_MAX, TEMPLATE_VERSIONS_MAX};
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::VersionState::{Failed, OnTrial, Released, Withdrawn};
 use holdfast_core::records::{Template, Trial, VersionState};
+use holdfast_types::files::FilesChange;
 use holdfast_types::{DroneCondition, TerminationReason};
 
 const WATCH_MS: u64 = 20_000;
@@ -169,6 +170,25 @@ fn failures_on_a_drone_that_reports_a_problem_are_not_blamed_on_the_version() {
     }
     assert_eq!(fleet.trial().map(|trial| (trial.version, trial.strikes)), Some((new, 0)));
     assert!(matches!(fleet.start("k", &[1]), Err(Refusal::BacksOff { failed_starts: 6, .. })));
+}
+
+#[test]
+fn a_start_on_a_drone_that_cannot_use_the_store_is_blamed_on_the_version_only_if_it_got_its_files() {
+    for gets_files in [false, true] {
+        let (mut fleet, _) = Fleet::with_template();
+        fleet.set_condition(1, files::condition(files::STORE, Some("unreachable")));
+        fleet.apply(files::command(files::STORE, 1, FilesAction::Own { awaited: Vec::new() }));
+        let with_files = Template { executable_json: files::executable("resume"), ..named("new") };
+        fleet.store(try_template("t", with_files, Some(key("k", "")), WATCH_MS));
+        let id = fleet.start("k", &[1]).unwrap();
+        if gets_files {
+            let change = FilesChange::Open { token: fleet.backend(&id).token, head: None, continues: false };
+            let open = FilesAction::Change { key: key("k", ""), drone: Some((1, "d1".to_owned())), change };
+            fleet.apply(files::command(files::STORE, 1, open));
+        }
+        fleet.kill(&id, TerminationReason::InternalError);
+        assert_eq!(fleet.trial().unwrap().strikes > 0, gets_files);
+    }
 }
 
 #[test]

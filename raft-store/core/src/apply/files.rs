@@ -89,7 +89,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         let lease = self.cluster()?.lease;
         let holder = KeyHolder::Program { name: RESERVED_BY.to_owned(), expiry_ms: lease.expiry_ms };
-        Ok(Outcome::Locked { token: self.hold(key, held, holder, lease.expiry_ms, None)?, lease })
+        let token = self.hold(key, held, holder, lease.expiry_ms, None)?;
+        // A kept key that is resumed meanwhile must not be due before the lock has ended.
+        self.kept_key_started(key, 0)?;
+        Ok(Outcome::Locked { token, lease })
     }
 
     fn change_files(

@@ -99,8 +99,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(any)
     }
 
-    /// Deletes the records of drones that have been silent for long and have no backends. The others are looked at again a
-    /// day later.
+    /// Deletes the records of drones that have been silent for long and have neither backends nor unsaved files. The others are
+    /// looked at again a day later.
     fn sweep_drones(&mut self) -> Result<(), StateError> {
         let Some(until_ms) = self.now_ms.checked_sub(DRONE_KEEP_MS) else { return Ok(()) };
         let end = keys::after_time(until_ms);
@@ -108,7 +108,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let drone_id = drone_of(Table::DronesHeard, &entry)?;
             let mut drone = self.view().known_drone(drone_id)?;
             let keep_ms = if drone.draining { DRAINED_DRONE_KEEP_MS } else { DRONE_KEEP_MS };
-            if drone.backend_count > 0 || self.now_ms.saturating_sub(drone.heard_at_ms()) < keep_ms {
+            if drone.backend_count > 0
+                || self.now_ms.saturating_sub(drone.heard_at_ms()) < keep_ms
+                || self.view().is_awaited_home(&drone)?
+            {
                 self.file_drone(drone_id, &mut drone);
                 self.put_drone(drone_id, &drone);
             } else {

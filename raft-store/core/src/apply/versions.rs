@@ -140,7 +140,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if !has_failed && backend.was_ready() && (is_done || has_outlived) {
             return self.close_trial(name, VersionState::Released);
         }
-        if has_failed && start.is_evidence && drone.standing().condition.problem.is_none() {
+        if has_failed
+            && start.is_evidence
+            && drone.standing().condition.problem.is_none()
+            && !self.view().lacked_files(backend, drone)?
+        {
             let need = Need { namespace: backend.key.namespace.clone(), start: start.clone(), files: None };
             let is_suspect =
                 need.rank(backend.drone.id, drone, self.now_ms).is_some_and(|rank| rank.is_suspect());

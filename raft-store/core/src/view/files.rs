@@ -5,7 +5,7 @@ use crate::codec::{FORMAT_LEVEL_FILES, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::FILES_STORES_MAX;
 use crate::outcome::Refusal;
-use crate::records::{DroneRecord, FilesStoreRecord};
+use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
 use holdfast_types::files::{FilesRecord, Home, HomeState, OnLoss, TroubleKind, Whereabouts};
 use holdfast_types::{KeyConfig, Labels};
 
@@ -152,11 +152,11 @@ impl<R: ReadState> View<R> {
             need.files = Some(FilesNeed::default());
             return Ok(None);
         };
-        if self.owned_files_store(&record.store)?.is_none() {
+        let Some(store) = self.owned_files_store(&record.store)? else {
             let cause =
                 format!("{} belongs to another cluster; see `holdfast files take-over`", record.store);
             return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: false }));
-        }
+        };
         let home = record.home.as_ref().map(|home| self.home_drone(home)).transpose()?.flatten();
         let files = FilesNeed {
             store: Some(record.store.clone()),
@@ -175,18 +175,48 @@ impl<R: ReadState> View<R> {
         let state = self.home_state(&record, wanted.demand.lease().expiry_ms, now_ms)?;
         let whereabouts = record.whereabouts(on_loss, state, can_start, has_failed);
         need.files = Some(FilesNeed { is_only_at_home: whereabouts == Whereabouts::OnlyAtHome, ..files });
-        Ok((whereabouts == Whereabouts::Unavailable).then(|| unavailable(&record, on_loss, state)))
+        // Only a drone can see whether the store has outdated a record from a backup. If it has not, the start fails there.
+        let is_unavailable = whereabouts == Whereabouts::Unavailable && record.is_current(store.epoch);
+        Ok(is_unavailable.then(|| unavailable(&record, on_loss, state)))
+    }
+
+    /// Whether a backend may have failed for want of its files, and not by a fault of its program.
+    pub(crate) fn lacked_files(
+        &self,
+        backend: &BackendRecord,
+        drone: &DroneRecord,
+    ) -> Result<bool, StateError> {
+        if backend.was_ready() || backend.start.as_ref().is_none_or(|start| start.files.is_none()) {
+            return Ok(false);
+        }
+        let record = self.files(&backend.key)?.unwrap_or_default();
+        if record.generation.token == backend.token && !record.needs_marker {
+            return Ok(false);
+        }
+        let lacks_store = drone.standing().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
+        let is_elsewhere = record.is_open && !drone.data_id.as_ref().is_some_and(|id| record.is_open_at(id));
+        Ok(lacks_store || is_elsewhere || record.is_damaged || record.needs_marker)
+    }
+
+    /// Whether a key may be waiting for this drone, so that an operator may still have to declare it lost.
+    pub(crate) fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
+        let Some(data_id) = &drone.data_id else { return Ok(false) };
+        let lost = self.lost_drone(&drone.cluster, &drone.name)?;
+        Ok(!lost.is_some_and(|lost| lost.names(&drone.incarnation))
+            && !self.unsaved_files(Some(data_id), 1)?.is_empty())
     }
 }
 
 fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refusal {
     let drone = record.home.as_ref().map_or("", |home| &home.drone);
-    let remedy =
-        format!("`holdfast drones lost {drone}` or `holdfast files restore` goes on from the last save");
+    let restore = "`holdfast files restore` goes on from the last save";
     let (why, is_brief) = match &record.trouble {
-        _ if state != HomeState::Present => (format!("is lost; the key waits for it, and {remedy}"), false),
+        _ if state != HomeState::Present => {
+            (format!("is lost; the key waits for it, and `holdfast drones lost {drone}` or {restore}"), false)
+        }
+        // Declaring a drone lost that lives could give each of its other keys a second backend.
         Some(trouble) => {
-            (format!("can neither start the key nor save them: {}; {remedy}", trouble.message), false)
+            (format!("can neither start the key nor save them: {}; {restore}", trouble.message), false)
         }
         None if on_loss == OnLoss::Wait => ("has not saved them yet".to_owned(), true),
         None => ("has not saved them yet, and is not counted as lost yet".to_owned(), true),

@@ -1,0 +1,57 @@
+//! Builders of the commands for keys' files, and the invariants of their tables.
+
+use holdfast_core::codec::FORMAT_LEVEL_FILES;
+use holdfast_core::command::{Command, FilesAction, FilesCommand};
+use holdfast_core::kv::{MemState, ReadState, Table, keys};
+use holdfast_core::view::View;
+use holdfast_types::{DroneCondition, FilesCondition};
+use std::collections::BTreeSet;
+
+pub const STORE: &str = "store";
+
+pub fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
+    Command::Files(Box::new(FilesCommand { store: store.to_owned(), epoch, action }))
+}
+
+/// An executable with files. `on_loss` is `resume` or `wait`.
+pub fn executable(on_loss: &str) -> String {
+    format!(r#"{{"run_options":{{"files":{{"on_loss":"{on_loss}"}}}}}}"#)
+}
+
+pub fn condition(store: &str, problem: Option<&str>) -> DroneCondition {
+    let files = FilesCondition { store: store.to_owned(), problem: problem.map(str::to_owned), set_aside: 0 };
+    DroneCondition { files: Some(Box::new(files)), ..DroneCondition::default() }
+}
+
+/// The indexes have exactly the entries of the records, and each store's counts are those of its records.
+pub(super) fn tables_agree(state: &MemState) {
+    let view = View(state);
+    let (records, stores) = (view.files_from(&[], None, usize::MAX).unwrap(), view.files_stores().unwrap());
+    assert!(stores.is_empty() || view.format_level().unwrap() >= FORMAT_LEVEL_FILES);
+    let (mut homes, mut collections) = (BTreeSet::new(), BTreeSet::new());
+    for (key, record) in &records {
+        let row = keys::pair(&key.namespace, &key.name);
+        let (_, store) = stores.iter().find(|(url, _)| *url == record.store).unwrap();
+        assert!((1..=store.epoch).contains(&record.generation.epoch), "{record:?}");
+        assert!(if record.is_open { record.home.is_some() } else { record.head.is_some() }, "{record:?}");
+        assert!(record.is_open || (record.trouble.is_none() && !record.needs_marker), "{record:?}");
+        if let Some(home) = record.home.as_ref().filter(|_| record.is_open || record.is_damaged) {
+            homes.insert([home.data_id.as_bytes(), &[0], &row].concat());
+        }
+        if let Some(due) = record.collection {
+            assert!(Some(due.anchor) <= record.head_id(), "{record:?}");
+            collections.insert(keys::collection(&record.store, due.at_ms, &row));
+        }
+    }
+    let index = |table| -> BTreeSet<Vec<u8>> {
+        state.scan(table, &[], None, usize::MAX).unwrap().into_iter().map(|(entry, _)| entry).collect()
+    };
+    assert_eq!(index(Table::FilesHomes), homes);
+    assert_eq!(index(Table::FilesCollections), collections);
+    for (url, store) in &stores {
+        let own = records.iter().map(|(_, record)| record).filter(|record| record.store == *url);
+        // A deleted key that has begun again in another store still counts.
+        assert!(store.keys >= own.clone().count() as u64, "{store:?}");
+        assert_eq!(store.bytes, own.filter_map(|record| record.head).map(|head| head.bytes).sum::<u64>());
+    }
+}

@@ -1,0 +1,111 @@
+//! The commands of scripts for keys' files. Each takes `store=` (default `store`) and `epoch=` (default 1).
+//!
+//! `own [DATA_ID…]` (those are awaited) · `notes_listed DATA_ID` · `reserve KEY` · `replace KEY SAVE [parent=]` ·
+//! `open KEY DRONE TOKEN [head= continues=]` · `commit KEY DRONE SAVE [parent=]` · `reopen KEY DRONE [head=]` ·
+//! `trouble KEY DRONE TOKEN failing|too_large|missing` · `damaged KEY DRONE SAVE` · `collected KEY DRONE SAVE [again=SECONDS]`.
+//!
+//! SAVE is `EPOCH-TOKEN-SEQUENCE`, followed by `@resume`, `@restore` or `@delete` unless it was made at an end.
+
+use crate::common::{Replica, files, key};
+use goldenscript::ArgumentConsumer;
+use holdfast_core::codec::encode_at;
+use holdfast_core::command::{Command, FilesAction};
+use holdfast_core::kv::{Table, Txn};
+use holdfast_core::records::FilesStoreRecord;
+use holdfast_types::files::{FilesChange, Generation, Save, SaveKind, TroubleKind};
+use std::error::Error;
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+pub const NAMES: [&str; 10] = [
+    "own",
+    "notes_listed",
+    "reserve",
+    "replace",
+    "open",
+    "commit",
+    "reopen",
+    "trouble",
+    "damaged",
+    "collected",
+];
+
+fn next(args: &mut ArgumentConsumer<'_>) -> Result<String> {
+    Ok(args.next_pos().ok_or("an argument is missing")?.value.clone())
+}
+
+fn save(text: &str) -> Result<Save> {
+    let (id, kind) = text.split_once('@').unwrap_or((text, "end"));
+    let (kind, bytes) = match kind {
+        "end" => (SaveKind::End, 100),
+        "resume" => (SaveKind::Resume, 100),
+        "restore" => (SaveKind::Restore, 50),
+        "delete" => (SaveKind::Delete, 0),
+        other => return Err(format!("{other} is no kind of save").into()),
+    };
+    Ok(Save { id: id.parse()?, kind, as_of_ms: 0, bytes, files: 1 })
+}
+
+fn save_arg(args: &mut ArgumentConsumer<'_>, name: &str) -> Result<Option<Save>> {
+    args.lookup(name).map(|arg| save(&arg.value)).transpose()
+}
+
+fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<FilesChange> {
+    let (head, parent) = (save_arg(args, "head")?, save_arg(args, "parent")?.map(|parent| parent.id));
+    Ok(match name {
+        "open" => {
+            let continues = args.lookup_parse("continues")?.unwrap_or(false);
+            FilesChange::Open { token: next(args)?.parse()?, head, continues }
+        }
+        "commit" => FilesChange::Commit { parent, save: save(&next(args)?)? },
+        "replace" => FilesChange::Replace { parent, save: save(&next(args)?)? },
+        "reopen" => FilesChange::Reopen { head },
+        "damaged" => FilesChange::Damaged { head: save(&next(args)?)?.id },
+        "collected" => {
+            let again_in_ms = args.lookup_parse::<u64>("again")?.map(|seconds| seconds * 1000);
+            FilesChange::Collected { anchor: save(&next(args)?)?.id, again_in_ms }
+        }
+        _ => {
+            let generation = Generation { epoch, token: next(args)?.parse()? };
+            let message = next(args)?;
+            let kind = match message.as_str() {
+                "failing" => TroubleKind::Failing,
+                "too_large" => TroubleKind::TooLarge,
+                "missing" => TroubleKind::Missing,
+                other => return Err(format!("{other} is no trouble").into()),
+            };
+            FilesChange::Trouble { generation, kind, message }
+        }
+    })
+}
+
+/// `name` is one of [`NAMES`].
+pub fn command(replica: &Replica, name: &str, args: &mut ArgumentConsumer<'_>) -> Result<Command> {
+    let store = args.lookup("store").map_or(files::STORE, |arg| &arg.value).to_owned();
+    let epoch = args.lookup_parse("epoch")?.unwrap_or(1);
+    let action = match name {
+        "own" => FilesAction::Own { awaited: args.rest_pos().iter().map(|arg| arg.value.clone()).collect() },
+        "notes_listed" => FilesAction::Listed { data_id: next(args)? },
+        "reserve" => FilesAction::Reserve { key: key(&next(args)?, "") },
+        _ => {
+            let key = key(&next(args)?, "");
+            let id = if name == "replace" { None } else { Some(next(args)?.parse()?) };
+            let drone = id.map(|id| replica.view().drone(id)).transpose()?.flatten();
+            let drone = id.zip(drone.and_then(|drone| drone.data_id));
+            FilesAction::Change { key, drone, change: change(name, epoch, args)? }
+        }
+    };
+    Ok(files::command(&store, epoch, action))
+}
+
+/// Makes the records of the stores those of another cluster, as they are after a restore.
+pub fn disown_stores(replica: &mut Replica) -> Result<()> {
+    let (mut txn, level) = (Txn::new(&replica.state), replica.view().format_level()?);
+    for (url, store) in replica.view().files_stores()? {
+        let store = FilesStoreRecord { cluster_id: "earlier".to_owned(), ..store };
+        txn.put(Table::FilesStores, url.into_bytes(), encode_at(&store, level));
+    }
+    let writes = txn.into_writes();
+    replica.state.commit(writes);
+    Ok(())
+}
