@@ -11,13 +11,13 @@ use std::process::ExitCode;
 use clap::Parser;
 use comfy_table::Table;
 use holdfast_model::scenarios::{self, Scenario};
-use holdfast_model::{Explored, Holdfast, Limits, Outcome, check, leases, levels};
+use holdfast_model::{Explored, Holdfast, Limits, Outcome, check, files, leases, levels};
 
 /// Each step copies a state.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// Explores the models of the membership and of the leases. Without bounds of its own: all scenarios.
+/// Explores the models of the membership, the leases and keys' files. Without bounds of its own: all scenarios.
 #[derive(Parser)]
 struct Options {
     /// Only scenarios whose name contains this.
@@ -86,6 +86,7 @@ fn main() -> ExitCode {
     } else {
         explore(scenarios::all(), &options, &mut table)
             & explore(leases::scenarios::all(), &options, &mut table)
+            & explore(files::scenarios::all(), &options, &mut table)
             & explore(levels::scenarios(), &options, &mut table)
     };
     println!("{table}");

@@ -1,0 +1,185 @@
+//! The bounds of a run, its steps, the rules that it can break, and what must not happen.
+
+use holdfast_types::files::{OnLoss, SaveKind};
+
+/// The bounds of a run.
+#[derive(Clone, Copy, Debug)]
+pub struct Limits {
+    /// The setting of every backend of the key.
+    pub on_loss: OnLoss,
+    /// Acquisitions for a backend.
+    pub starts: u8,
+    /// What may go wrong.
+    pub faults: &'static [Fault],
+    /// How often any of that happens.
+    pub faults_max: u8,
+    /// Restores of the controllers, each followed by a take-over.
+    pub take_overs: u8,
+    /// An operator's `files restore` and `files delete`.
+    pub replacements: u8,
+    /// Collections of objects in the store.
+    pub collections: u8,
+}
+
+/// What can go wrong at a drone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fault {
+    /// Its process is restarted, or gives up what it is doing: a spawn or a request is lost, or a start is aborted.
+    Restart,
+    /// The key expires while the drone is still preparing the files.
+    Expiry,
+    /// The next change is applied, and its reply is lost.
+    LostReply,
+    /// The next change or upload times out, and arrives at any later time or never.
+    Late,
+    /// The next change is applied and answered, and may be applied once more at any later time.
+    Duplicate,
+    /// The machine loses power. What was not synced survives or not, the note and the data independently.
+    Reboot {
+        /// The latest note has reached the disk.
+        keeps_note: bool,
+        /// The latest data have reached the disk.
+        keeps_data: bool,
+    },
+    /// The machine comes back with an empty disk.
+    DiskLost,
+    /// The drone gets another data id, and its directory stays.
+    NewDataId,
+    /// Someone deletes the copy, and the data id stays.
+    CopyDeleted,
+    /// The drone deletes a closed copy to make room.
+    Eviction,
+    /// No controller hears from the drone until [`Step::Recover`].
+    Silence,
+    /// The drone cannot reach the store until [`Step::Recover`].
+    StoreDown,
+    /// An operator runs `drones lost`. The drone may be restarted by [`Step::Recover`].
+    DeclaredLost,
+    /// An object of the head is corrupted.
+    Damage,
+}
+
+/// One event. A number is that of a drone.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Step {
+    /// The key is acquired for a backend on the drone.
+    Acquire(usize),
+    /// The drone takes its next step, or looks for something to do.
+    Work(usize),
+    /// The drone says that it has dealt with its notes of earlier epochs.
+    Listed(usize),
+    /// The drone syncs its file system.
+    Sync(usize),
+    /// The drone reaches the controllers and the store again.
+    Recover(usize),
+    /// Something goes wrong at the drone.
+    Fail(usize, Fault),
+    /// The key is released, or expires.
+    Free,
+    /// The change in flight at this position is applied.
+    Deliver(usize),
+    /// The upload in flight at this position reaches the store.
+    Arrive(usize),
+    /// An operator locks the key and writes a manifest of this kind. The change that commits it is then in flight.
+    Replace(SaveKind),
+    /// The controllers are backed up. Without this step their backup has no record of the key.
+    Backup,
+    /// The controllers are restored from the backup.
+    Restore,
+    /// The restored cluster takes the store over.
+    TakeOver,
+    /// The drones that have not listed their notes, and cannot, count as lost.
+    StopWaiting,
+    /// The time for which the present saves are kept as history runs out.
+    Age,
+    /// A drone decides which objects to delete.
+    Mark,
+    /// It deletes them.
+    Sweep,
+}
+
+/// A rule that is broken on purpose.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Variant {
+    /// The note names a generation before the log has granted it.
+    NoteBeforeEntry,
+    /// The program starts before the note is durable.
+    NoteNotDurable,
+    /// The program starts after a loss without a save of the new generation.
+    NoMarker,
+    /// A home downloads the head in place of its copy without reporting that copy missing.
+    NoMissing,
+    /// A copy counts as synced although it is not.
+    TrustsUnsynced,
+    /// A note stays synced when its base changes.
+    StaysSynced,
+    /// A sync also marks a note of an earlier boot.
+    SyncsEarlierBoot,
+    /// A record from a backup is not checked against the store.
+    NoStoreCheck,
+    /// Starts after a take-over do not wait for the drones' notes.
+    NoWaitForNotes,
+    /// A start builds on what the store had before the drones had listed their notes.
+    ChecksStoreEarly,
+    /// A drone says that it has listed its notes while a start from before the take-over is in progress.
+    ListsDuringStart,
+    /// A drone reopens a damaged record that is not current.
+    HealsOldRecord,
+    /// The home of an open record from a backup does not pass on the save that outdates it.
+    NoCatchUp,
+    /// A drone evicts a closed copy without asking the log.
+    EvictsUnasked,
+    /// A drone evicts an open copy.
+    EvictsOpenCopy,
+    /// The log commits any save that is larger than the head.
+    NoFence,
+    /// A collection keeps what the largest save needs, and not what the anchor needs.
+    CollectsByLargest,
+    /// A late report of a failed save replaces that of a missing copy.
+    ForgetsMissing,
+    /// A repeated `Open` succeeds although the copy has gone missing since the first.
+    RepeatsOpen,
+    /// An `Open` continues on a copy that was reported missing.
+    ContinuesOnMissing,
+    /// A reopened record keeps the trouble that it had in the backup.
+    KeepsOldTrouble,
+    /// A restore leaves the anchor of the next collection as it is.
+    KeepsOldAnchor,
+}
+
+/// What must not happen. A violation ends the path that led to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Violation {
+    /// A backend starts without a write that it must have, or with one that was given up.
+    WrongFiles,
+    /// A backend starts on, or a save is made of, a copy that a power loss has left incomplete.
+    Torn,
+    /// A key that waits for its home goes on although no operator has said so.
+    LossWithoutOperator,
+    /// A home is given up although it is heard, can save, and has its copy.
+    NeedlessLoss,
+    /// A save becomes the head after a backend of a later generation has started.
+    LateSave,
+    /// A drone deletes a copy with a write that no save has.
+    UnsavedDeleted,
+    /// An object that the head or its history needs is deleted.
+    Collected,
+    /// With everything healthy the key cannot start, or its record cannot close.
+    Stuck,
+}
+
+impl Violation {
+    /// The name of the property that it violates.
+    pub fn property(self) -> &'static str {
+        match self {
+            Self::WrongFiles => "a backend starts with the files that the previous one left",
+            Self::Torn => "a torn copy is never used",
+            Self::LossWithoutOperator => "only an operator gives up the home of a key that waits",
+            Self::NeedlessLoss => "a healthy home is never given up",
+            Self::LateSave => "a late save never changes the head",
+            Self::UnsavedDeleted => "a copy with unsaved writes is never deleted",
+            Self::Collected => "the head and its history are never collected",
+            Self::Stuck => "the key can start and its record can close",
+        }
+    }
+}

@@ -1,0 +1,289 @@
+//! What a drone does with a key's files, one step at a time. Any other event may come between two steps.
+
+use std::sync::Arc;
+
+use holdfast_types::files::{
+    Fate, FilesChange, FilesRecord, Generation, Note, Save, SaveKind, TroubleKind, Verdict,
+};
+
+use super::state::{Directory, Job, Request, Stage, State};
+use super::store::{Manifest, writes_of};
+use super::{Fault, Files, Variant, Violation};
+
+fn trouble(generation: Generation, kind: TroubleKind) -> Stage {
+    Stage::Send(FilesChange::Trouble { generation, kind, message: String::new() })
+}
+
+/// One step of one drone. A method that returns `None` ends the job.
+pub(super) struct Worker<'a> {
+    pub model: &'a Files,
+    pub state: &'a mut State,
+    pub drone: usize,
+    /// What goes wrong with the step's request. The step takes it if it has such a request.
+    pub fault: Option<Fault>,
+}
+
+impl Worker<'_> {
+    /// Returns `None` if the fault does not apply to the step.
+    pub fn work(mut self) -> Option<()> {
+        let mut job = self.state.drones[self.drone].job.take().unwrap_or(Job::new(None));
+        self.state.drones[self.drone].job = self.advance(&mut job).map(|next| match next {
+            Stage::Read => Job::new(job.token),
+            next => Job { next, ..job },
+        });
+        self.fault.is_none().then_some(())
+    }
+
+    fn copy(&mut self) -> Option<&mut Directory> {
+        self.state.drones[self.drone].copy.as_mut()
+    }
+
+    fn store(&self) -> Option<()> {
+        (!self.state.drones[self.drone].lacks_store).then_some(())
+    }
+
+    fn advance(&mut self, job: &mut Job) -> Option<Stage> {
+        let parent = job.head.map(|head| head.id);
+        match job.next.clone() {
+            Stage::Read => self.read(job),
+            Stage::CheckStore { record, is_settled } => {
+                self.store()?;
+                let largest =
+                    self.state.store.largest().filter(|_| !self.model.breaks(Variant::NoStoreCheck));
+                job.head = record.head_by(job.epoch, largest);
+                self.state.truth.saved |= writes_of(job.head);
+                let fate = self.model.fate(self.state, self.drone, &record, job.head, job.epoch);
+                let is_early = job.token.is_some() && !is_settled && fate != Some(Fate::Home);
+                if is_early { Some(Stage::Read) } else { self.decide(job, &record) }
+            }
+            Stage::Download => self.download(job),
+            Stage::Send(change) => self.send(job, change),
+            Stage::OpenNote { generation, needs_marker } => {
+                self.write_note(Some(generation), job.head, !self.model.breaks(Variant::NoteNotDurable))?;
+                Some(match job.token {
+                    None => Stage::Save { generation, reuses: false },
+                    Some(_) if needs_marker && !self.model.breaks(Variant::NoMarker) => {
+                        Stage::Marker(generation)
+                    }
+                    Some(_) => Stage::Run,
+                })
+            }
+            Stage::Marker(generation) => {
+                self.store()?;
+                let store = &self.state.store;
+                let from = if let Some(id) = parent { Some(store.get(id)?) } else { None };
+                self.upload(store.copy(generation, SaveKind::Resume, parent, from))
+            }
+            Stage::Save { generation, .. } if self.store().is_none() => {
+                Some(trouble(generation, TroubleKind::Failing))
+            }
+            Stage::Save { generation, reuses } => {
+                let Directory { writes, is_torn, .. } = *self.copy()?;
+                self.state.forbid(Violation::Torn, is_torn);
+                self.upload(self.state.store.capture(generation, parent, writes, reuses))
+            }
+            Stage::Rebase(save) => {
+                let is_marker = save.kind == SaveKind::Resume;
+                self.write_note(is_marker.then_some(save.id.generation), Some(save), false)?;
+                is_marker.then_some(Stage::Run)
+            }
+            Stage::Run => self.run(job),
+            Stage::End => None,
+        }
+    }
+
+    fn read(&mut self, job: &mut Job) -> Option<Stage> {
+        if !self.state.reaches_log(self.drone) {
+            return if job.token.is_some() { Some(Stage::Read) } else { self.save_without_log() };
+        }
+        let record = self.state.log.record.clone();
+        let has_work = job.token.is_some()
+            || record.is_open_at(self.state.caller(self.drone).1)
+            || self.copy().is_some_and(|copy| copy.note.opened.is_some() || record.is_damaged);
+        (job.epoch, job.head) = has_work.then_some((self.state.log.epoch, record.head))?;
+        if record.is_current(job.epoch) {
+            return self.decide(job, &record);
+        }
+        let is_settled = self.model.is_settled(self.state) || self.model.breaks(Variant::ChecksStoreEarly);
+        Some(Stage::CheckStore { record, is_settled })
+    }
+
+    /// Uploads under the note's generation, and commits nothing.
+    fn save_without_log(&mut self) -> Option<Stage> {
+        self.store()?;
+        let (here, copy) = (self.state.here(self.drone), self.copy()?.clone());
+        let Note { data_id, boot_id, base, opened, .. } = &*copy.note;
+        let generation = opened.filter(|_| data_id == here.data_id && boot_id == here.boot_id)?;
+        let store = &self.state.store;
+        // A repeated upload would differ only in its name, and leave the states without bound.
+        if !store.manifests.iter().chain(&store.in_flight).any(|it| it.save.closes(generation)) {
+            self.upload(store.capture(generation, *base, copy.writes, true));
+        }
+        None
+    }
+
+    fn decide(&mut self, job: &Job, record: &FilesRecord) -> Option<Stage> {
+        let fate = self.model.fate(self.state, self.drone, record, job.head, job.epoch);
+        match fate {
+            Some(Fate::Outdated) => self.state.delete_copy(self.drone),
+            // What is set aside is never looked at again.
+            Some(Fate::Unsaved) => self.state.drones[self.drone].copy = None,
+            _ => {}
+        }
+        let is_current = record.is_current(job.epoch);
+        let is_open_here = record.is_open_at(self.state.caller(self.drone).1);
+        let outdating = job.head.filter(|head| !is_current && head.outdates(record.generation));
+        let is_missing =
+            is_open_here && outdating.is_none() && !matches!(fate, Some(Fate::Home | Fate::Equal));
+        let reopen = Stage::Send(FilesChange::Reopen { head: job.head });
+        match (job.token, fate) {
+            (Some(token), Some(Fate::Home | Fate::Equal)) => self.open(job, token, fate == Some(Fate::Home)),
+            _ if is_missing && !self.model.breaks(Variant::NoMissing) => {
+                Some(trouble(record.generation, TroubleKind::Missing))
+            }
+            (Some(_), _) => Some(Stage::Download),
+            (None, Some(Fate::Home)) if !is_current => Some(reopen),
+            (None, Some(Fate::Home)) => {
+                Some(Stage::Save { generation: record.generation, reuses: !record.is_damaged })
+            }
+            (None, Some(Fate::Equal)) if self.copy()?.note.opened.is_some() => {
+                self.write_note(None, job.head, false)?;
+                None
+            }
+            (None, Some(Fate::Equal))
+                if record.is_damaged && (is_current || self.model.breaks(Variant::HealsOldRecord)) =>
+            {
+                Some(reopen)
+            }
+            (None, _) => {
+                let save = outdating.filter(|_| is_open_here && !self.model.breaks(Variant::NoCatchUp))?;
+                Some(Stage::Send(FilesChange::Commit { parent: record.head_id(), save }))
+            }
+        }
+    }
+
+    fn download(&mut self, job: &Job) -> Option<Stage> {
+        self.store()?;
+        let base = job.head.map(|head| head.id);
+        if let Some(head) = base.filter(|id| !self.state.store.can_download(*id)) {
+            return Some(Stage::Send(FilesChange::Damaged { head }));
+        }
+        let here = self.state.here(self.drone);
+        let (data_id, boot_id) = (here.data_id.to_owned(), here.boot_id.to_owned());
+        let note = Arc::new(Note { data_id, boot_id, base, opened: None, is_synced: false });
+        let writes = writes_of(job.head);
+        self.state.drones[self.drone].copy =
+            Some(Directory { note, writes, is_torn: false, synced_note: None, synced_writes: None });
+        self.open(job, job.token?, false)
+    }
+
+    fn open(&mut self, job: &Job, token: u64, continues: bool) -> Option<Stage> {
+        if self.model.breaks(Variant::NoteBeforeEntry) {
+            self.write_note(Some(Generation { epoch: job.epoch, token }), job.head, true)?;
+        }
+        Some(Stage::Send(FilesChange::Open { token, head: job.head, continues }))
+    }
+
+    fn write_note(&mut self, opened: Option<Generation>, base: Option<Save>, is_durable: bool) -> Option<()> {
+        let (here, base) = (self.state.here(self.drone), base.map(|save| save.id));
+        let stays_synced = self.model.breaks(Variant::StaysSynced);
+        let copy = self.copy()?;
+        let is_synced = copy.note.is_synced && (copy.note.base == base || stays_synced);
+        let (data_id, boot_id) = (here.data_id.to_owned(), here.boot_id.to_owned());
+        copy.note = Arc::new(Note { data_id, boot_id, base, opened, is_synced });
+        if is_durable {
+            copy.synced_note = Some(copy.note.clone());
+        }
+        Some(())
+    }
+
+    fn upload(&mut self, manifest: Manifest) -> Option<Stage> {
+        if self.fault.take_if(|fault| *fault == Fault::Late).is_some() {
+            self.state.store.in_flight.push(manifest);
+            return None;
+        }
+        self.state.store.put(manifest);
+        Some(Stage::Send(FilesChange::Commit { parent: manifest.parent, save: manifest.save }))
+    }
+
+    fn send(&mut self, job: &Job, change: FilesChange) -> Option<Stage> {
+        let again = job.token.map(|_| Stage::Read);
+        if !self.state.reaches_log(self.drone) {
+            return again;
+        }
+        let request = Request { caller: Some(self.state.caller(self.drone)), epoch: job.epoch, change };
+        let fault = self.fault.take();
+        if matches!(fault, Some(Fault::Late | Fault::Duplicate)) {
+            self.state.in_flight.push(request.clone());
+        }
+        if fault == Some(Fault::Late) {
+            return again;
+        }
+        let verdict = self.model.apply(self.state, &request);
+        let FilesRecord { generation, needs_marker, .. } = *self.state.log.record;
+        match (verdict, request.change) {
+            _ if fault == Some(Fault::LostReply) => again,
+            (Verdict::Changed | Verdict::Wait, _) | (Verdict::Fenced, FilesChange::Trouble { .. }) => again,
+            (Verdict::Fenced | Verdict::Unavailable, _) => None,
+            (_, FilesChange::Open { .. } | FilesChange::Reopen { .. }) => {
+                Some(Stage::OpenNote { generation, needs_marker })
+            }
+            // A save of an earlier epoch was not made of this copy.
+            (_, FilesChange::Commit { save, .. }) if save.id.generation.epoch == job.epoch => {
+                Some(Stage::Rebase(save))
+            }
+            (_, FilesChange::Trouble { .. }) => job.token.map(|_| Stage::Download),
+            _ => None,
+        }
+    }
+
+    /// The lease keeps a backend from running without its key. Each backend makes one write.
+    fn run(&mut self, job: &Job) -> Option<Stage> {
+        let token = self.state.log.holder.map(|holder| holder.token).filter(|it| Some(*it) == job.token)?;
+        let write = 1 << self.state.truth.runs;
+        let copy = self.copy()?;
+        let (found, is_torn) = (copy.writes, copy.is_torn);
+        copy.writes |= write;
+        let truth = &mut self.state.truth;
+        let is_right = truth.at_least & !found == 0 && found & !truth.at_most == 0;
+        (truth.at_least, truth.at_most, truth.runs) = (found | write, found | write, truth.runs + 1);
+        (truth.writer, truth.is_writer_lost) =
+            (Some((self.drone, Generation { epoch: job.epoch, token })), false);
+        self.state.forbid(Violation::Torn, is_torn);
+        self.state.forbid(Violation::WrongFiles, !is_right);
+        Some(Stage::End)
+    }
+}
+
+impl Files {
+    fn fate(
+        &self,
+        state: &State,
+        drone: usize,
+        record: &FilesRecord,
+        head: Option<Save>,
+        epoch: u64,
+    ) -> Option<Fate> {
+        let mut note = state.drones[drone].copy.as_ref()?.note.clone();
+        if self.breaks(Variant::TrustsUnsynced) {
+            Arc::make_mut(&mut note).is_synced = true;
+        }
+        Some(note.fate(record, head, epoch, state.here(drone)))
+    }
+
+    pub(super) fn listed(&self, state: &mut State, drone: usize) -> Option<()> {
+        let (record, epoch) = (&state.log.record, state.log.epoch);
+        let is_behind = |job: &Job| job.next != Stage::Read && job.epoch != epoch;
+        let may_open = state.drones[drone].job.as_ref().is_some_and(is_behind);
+        let is_open = state.drones[drone].copy.as_ref().is_some_and(|copy| copy.note.opened.is_some());
+        let must_reopen = is_open
+            && !record.is_current(epoch)
+            && (state.drones[drone].lacks_store
+                || self.fate(state, drone, record, state.head(), epoch) == Some(Fate::Home));
+        if must_reopen || (may_open && !self.breaks(Variant::ListsDuringStart)) || !state.reaches_log(drone) {
+            return None;
+        }
+        state.log.awaited[drone] = false;
+        Some(())
+    }
+}

@@ -1,0 +1,213 @@
+//! A model of a key's files: one key, two drones, the log and a store.
+//!
+//! # The question
+//!
+//! Does a backend start with the files that the previous backend of its key left, whatever is lost, late or restored in between?
+//! The decisions are the real functions of [`holdfast_types::files`]. The model adds what surrounds them: the order of a drone's
+//! steps, a disk with a page cache, and the part of `apply` that looks up the holder and the home.
+//!
+//! # The properties
+//!
+//! [`Violation`] lists them, and each [`Variant`] shows that a rule is needed. The content of a directory is a set of writes, one
+//! by each backend. A backend must find exactly what the previous one left, with these exceptions:
+//!
+//! - After a power loss it finds at least what was synced or saved.
+//! - After a recorded loss it finds at least the last committed save.
+//! - After an operator's restore or delete it finds exactly that save.
+//! - After a restore of the controllers it finds at least the last committed save, if the last home has lost its copy or does not
+//!   list it in time. That loss is not recorded, even for a key that waits, unless the backup names that home.
+//! - After a restore of the controllers an operator's manifest counts although it was never committed, unless a later backend's
+//!   files are in the store or on a present drone.
+//!
+//! [`Violation::Stuck`] is checked by running a fair schedule from every state in which no one holds or works on the key.
+//!
+//! # What is left out
+//!
+//! - *Time.* A silent home counts as gone at once, a claim succeeds at once, and a collection is due at once. That only adds
+//!   behaviours. Two assumptions remain: a healthy drone lists its notes before the wait after a take-over ends, and a save does not
+//!   expire from the history between an operator's choice of it and the commit of that restore.
+//! - *Leases*, which [`crate::leases`] checks. Here a backend runs only while its token holds the key, and a spawn starts once.
+//! - *The format of saves.* An upload is atomic, since its manifest is written last.
+//! - *Renames that a power loss undoes.* A copy that was deleted or set aside stays so.
+
+mod config;
+mod drone;
+mod faults;
+mod log;
+mod recovery;
+pub mod scenarios;
+mod state;
+mod store;
+
+use holdfast_types::files::{FilesChange, SaveKind};
+use stateright::{Model, Property};
+
+use crate::Explored;
+pub use config::{Fault, Limits, Step, Variant, Violation};
+use drone::Worker;
+pub use state::State;
+use state::{DRONES, Link};
+
+/// The name of the property which shows that a run is not vacuous.
+const MOVED: &str = "reached: a backend finds an earlier one's write on the second drone";
+
+/// The model: the protocol within bounds, with at most one broken rule.
+#[derive(Clone, Debug)]
+pub struct Files {
+    /// The bounds.
+    pub limits: Limits,
+    /// The rule that is broken.
+    pub variant: Option<Variant>,
+    /// The only violation that is looked for; `None` for all.
+    pub watched: Option<Violation>,
+}
+
+impl Files {
+    fn breaks(&self, variant: Variant) -> bool {
+        self.variant == Some(variant)
+    }
+
+    fn watches(&self, violation: Violation) -> bool {
+        self.watched.is_none_or(|watched| watched == violation)
+    }
+
+    fn may_reboot(&self, state: &State) -> bool {
+        state.used.faults < self.limits.faults_max
+            && self.limits.faults.iter().any(|fault| matches!(fault, Fault::Reboot { .. }))
+    }
+
+    /// Returns `None` if the step is not possible.
+    fn take(&self, state: &mut State, step: Step) -> Option<()> {
+        match step {
+            Step::Acquire(drone) => self.acquire(state, drone)?,
+            Step::Work(drone) => Worker { model: self, state, drone, fault: None }.work()?,
+            Step::Listed(drone) => self.listed(state, drone)?,
+            Step::Sync(drone) => self.sync(state, drone)?,
+            Step::Recover(drone) => {
+                (state.drones[drone].link, state.drones[drone].lacks_store) = (Link::Heard, false)
+            }
+            Step::Fail(drone, fault) => self.fail(state, drone, fault)?,
+            Step::Free if state.working_holder().is_some() => return None,
+            Step::Free => state.log.holder = None,
+            Step::Deliver(at) => {
+                let request = (at < state.in_flight.len()).then(|| state.in_flight.remove(at))?;
+                self.apply(state, &request);
+            }
+            Step::Arrive(at) => {
+                let manifest = state.store.in_flight.remove(at);
+                state.store.put(manifest);
+            }
+            Step::Replace(kind) => self.replace(state, kind)?,
+            Step::Backup => state.backup = Some(state.log.record.clone()),
+            Step::Restore => state.restore(),
+            Step::TakeOver => state.log.is_restored.then(|| state.take_over())?,
+            Step::StopWaiting => state.stop_waiting()?,
+            Step::Age => state.store.manifests.iter_mut().for_each(|it| it.parent = None),
+            Step::Mark => self.mark(state)?,
+            Step::Sweep => self.sweep(state)?,
+        }
+        Some(())
+    }
+
+    fn drone_steps(&self, state: &State, drone: usize, steps: &mut Vec<Step>) {
+        // The drones are alike, so the first start is on the first one.
+        if state.used.starts == 0 && drone > 0 && state.used.take_overs == 0 {
+            return;
+        }
+        let own = &state.drones[drone];
+        let possible = [
+            (Step::Work(drone), true),
+            (Step::Acquire(drone), state.used.starts < self.limits.starts && state.log.holder.is_none()),
+            (Step::Listed(drone), state.log.awaited[drone]),
+            (Step::Sync(drone), self.may_reboot(state) || self.breaks(Variant::SyncsEarlierBoot)),
+            (Step::Recover(drone), own.link != Link::Heard || own.lacks_store),
+        ];
+        steps.extend(possible.into_iter().filter_map(|(step, is_possible)| is_possible.then_some(step)));
+        if state.used.faults < self.limits.faults_max {
+            steps.extend(self.limits.faults.iter().map(|fault| Step::Fail(drone, *fault)));
+        }
+    }
+
+    fn is_stuck(&self, state: &State) -> bool {
+        let is_quiet = state.log.holder.is_none() && state.drones.iter().all(|drone| drone.job.is_none());
+        is_quiet && state.violation.is_none() && !self.recovers(state)
+    }
+}
+
+impl Explored for Files {
+    const STATES_MAX: usize = 40_000_000;
+}
+
+impl Model for Files {
+    type State = State;
+    type Action = Step;
+
+    fn init_states(&self) -> Vec<State> {
+        let mut state = State::default();
+        state.log.epoch = 1;
+        vec![state]
+    }
+
+    fn actions(&self, state: &State, steps: &mut Vec<Step>) {
+        if state.violation.is_some() {
+            return;
+        }
+        for drone in 0..DRONES {
+            self.drone_steps(state, drone, steps);
+        }
+        steps.extend((0..state.in_flight.len()).map(Step::Deliver));
+        steps.extend((0..state.store.in_flight.len()).map(Step::Arrive));
+        let (used, limits, log) = (state.used, &self.limits, &state.log);
+        let may_restore = used.take_overs < limits.take_overs && used.starts > 0 && !log.is_restored;
+        let may_replace = used.replacements < limits.replacements && used.starts > 0;
+        let may_collect = used.collections < limits.collections && !log.is_restored;
+        let is_replacing = state.in_flight.iter().any(|it| matches!(it.change, FilesChange::Replace { .. }));
+        let possible = [
+            (Step::Free, log.holder.is_some()),
+            (Step::Replace(SaveKind::Restore), may_replace),
+            (Step::Replace(SaveKind::Delete), may_replace),
+            (Step::Backup, may_restore && state.backup.is_none() && log.record.generation.epoch > 0),
+            (Step::Restore, may_restore),
+            (Step::TakeOver, log.is_restored),
+            (Step::StopWaiting, log.awaited != [false; DRONES]),
+            (Step::Age, may_collect && !(is_replacing && log.holder.is_some())),
+            (Step::Mark, may_collect && state.marked.is_none()),
+            (Step::Sweep, state.marked.is_some()),
+        ];
+        steps.extend(possible.into_iter().filter_map(|(step, is_possible)| is_possible.then_some(step)));
+    }
+
+    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+        let mut next = state.clone();
+        self.take(&mut next, step)?;
+        if let Some(head) = next.head().filter(|_| next.used.collections > 0 && !next.log.is_restored) {
+            let is_whole = next.store.needed_by(head.id).iter().all(|id| next.store.get(*id).is_some());
+            next.forbid(Violation::Collected, !is_whole);
+        }
+        next.violation.take_if(|violation| !self.watches(*violation));
+        if !self.may_reboot(&next) {
+            // What the disk has no longer matters, and without it more states are equal.
+            next.drones.iter_mut().filter_map(|drone| drone.copy.as_mut()).for_each(|copy| copy.flush());
+        }
+        (next != *state).then_some(next)
+    }
+
+    fn properties(&self) -> Vec<Property<Self>> {
+        macro_rules! never {
+            ($($violation:ident),*) => {
+                vec![$(Property::always(Violation::$violation.property(), |_, state: &State| {
+                    state.violation != Some(Violation::$violation)
+                })),*]
+            };
+        }
+        let mut properties =
+            never![WrongFiles, Torn, LossWithoutOperator, NeedlessLoss, LateSave, UnsavedDeleted, Collected];
+        properties.push(Property::always(Violation::Stuck.property(), |model: &Self, state| {
+            !model.watches(Violation::Stuck) || !model.is_stuck(state)
+        }));
+        properties.push(Property::sometimes(MOVED, |_, state: &State| {
+            state.is_writer(1) && state.truth.at_least.count_ones() > 1
+        }));
+        properties
+    }
+}

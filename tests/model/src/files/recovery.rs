@@ -1,0 +1,83 @@
+//! Whether a state is stuck: a fair schedule without further faults must start the key and close its record.
+
+use holdfast_types::files::{OnLoss, SaveKind, TroubleKind};
+
+use super::state::{DRONES, Link, State};
+use super::{Files, Step};
+
+/// More steps than a start or a save takes if nothing interferes.
+const STEPS_MAX: usize = 16;
+/// A start may fail once for each of: a lost copy, a damaged head, and the repair of either.
+const ATTEMPTS_MAX: usize = 4;
+
+impl Files {
+    pub(super) fn recovers(&self, state: &State) -> bool {
+        let mut state = state.clone();
+        state.in_flight.clear();
+        for drone in &mut state.drones {
+            (drone.link, drone.lacks_store) = (Link::Heard, false);
+        }
+        self.take(&mut state, Step::TakeOver);
+        for attempt in 0..ATTEMPTS_MAX {
+            self.settle(&mut state);
+            // A drain would wait for this record forever.
+            let record = &state.log.record;
+            let is_open = (0..DRONES).any(|drone| record.is_open_at(state.caller(drone).1));
+            if is_open && !(record.has_trouble(TroubleKind::Missing) && self.may_be_missing(&state)) {
+                return false;
+            }
+            let runs = state.truth.runs;
+            let mut drones = (0..DRONES).map(|drone| (drone + attempt) % DRONES);
+            if let Some(drone) = drones.find(|drone| self.may_place(&state, *drone, true)) {
+                self.take(&mut state, Step::Acquire(drone));
+                self.finish(&mut state, drone);
+                self.take(&mut state, Step::Free);
+            }
+            if state.truth.runs > runs {
+                self.settle(&mut state);
+                return !state.log.record.is_open;
+            }
+            if attempt > 0 {
+                self.call_operator(&mut state);
+            }
+        }
+        false
+    }
+
+    fn may_be_missing(&self, state: &State) -> bool {
+        state.truth.has_lost_copy || state.truth.has_damage
+    }
+
+    /// An operator is needed only where the documentation says so.
+    fn call_operator(&self, state: &mut State) {
+        if state.head().is_some_and(|head| !state.store.can_download(head.id)) && state.truth.has_damage {
+            for step in [Step::Replace(SaveKind::Delete), Step::Deliver(0), Step::Free] {
+                self.take(state, step);
+            }
+        } else if let Some(home) = state.home()
+            && self.limits.on_loss == OnLoss::Wait
+            && self.may_be_missing(state)
+        {
+            state.declare_lost(home);
+            self.take(state, Step::Recover(home));
+        }
+    }
+
+    fn settle(&self, state: &mut State) {
+        for drone in 0..DRONES {
+            // The first job may only close the note.
+            self.finish(state, drone);
+            self.finish(state, drone);
+            self.take(state, Step::Listed(drone));
+        }
+    }
+
+    fn finish(&self, state: &mut State, drone: usize) {
+        for _ in 0..STEPS_MAX {
+            self.take(state, Step::Work(drone));
+            if state.drones[drone].job.is_none() {
+                return;
+            }
+        }
+    }
+}

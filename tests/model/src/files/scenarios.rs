@@ -1,0 +1,169 @@
+//! The runs of the model of files, and the bounds of each.
+
+use holdfast_types::files::OnLoss;
+
+use super::Fault::{
+    CopyDeleted, Damage, DeclaredLost, DiskLost, Duplicate, Eviction, Expiry, Late, LostReply, NewDataId,
+    Restart, Silence, StoreDown,
+};
+use super::{Fault, Files, Limits, Variant, Violation};
+use crate::scenarios::Scenario;
+
+const LOSES_ALL: Fault = Fault::Reboot { keeps_note: false, keeps_data: false };
+const LOSES_DATA: Fault = Fault::Reboot { keeps_note: true, keeps_data: false };
+const LOSES_NOTE: Fault = Fault::Reboot { keeps_note: false, keeps_data: true };
+
+const MESSAGES: &[Fault] = &[Restart, Expiry, LostReply, Late, Duplicate];
+const REBOOTS: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE, Late];
+const DISKS: &[Fault] = &[DiskLost, NewDataId, CopyDeleted, Eviction, LostReply, Late];
+const HOMES: &[Fault] = &[Silence, StoreDown, DeclaredLost, Late];
+const TROUBLES: &[Fault] = &[StoreDown, Late, CopyDeleted];
+const DAMAGE: &[Fault] = &[Damage, Eviction, Restart, Duplicate];
+const ALL: &[Fault] = &[
+    Restart,
+    Expiry,
+    LostReply,
+    Late,
+    Duplicate,
+    LOSES_ALL,
+    LOSES_DATA,
+    LOSES_NOTE,
+    DiskLost,
+    NewDataId,
+    CopyDeleted,
+    Eviction,
+    Silence,
+    StoreDown,
+    DeclaredLost,
+    Damage,
+];
+
+const REPLACED_TWICE: Limits = Limits { replacements: 2, collections: 2, ..Limits::new(2, 0, &[]) };
+
+impl Limits {
+    /// So many starts and faults, for a key that resumes.
+    const fn new(starts: u8, faults_max: u8, faults: &'static [Fault]) -> Self {
+        Self {
+            on_loss: OnLoss::Resume,
+            starts,
+            faults,
+            faults_max,
+            take_overs: 0,
+            replacements: 0,
+            collections: 0,
+        }
+    }
+
+    fn waiting(self) -> Self {
+        Self { on_loss: OnLoss::Wait, ..self }
+    }
+
+    fn restored(self) -> Self {
+        Self { take_overs: self.take_overs + 1, ..self }
+    }
+
+    fn replaced(self) -> Self {
+        Self { replacements: self.replacements + 1, ..self }
+    }
+
+    fn collected(self) -> Self {
+        Self { collections: self.collections + 1, ..self }
+    }
+}
+
+/// All scenarios.
+pub fn all() -> Vec<Scenario<Files>> {
+    [quick(), long(), variants()].concat()
+}
+
+fn holds((name, limits): (&'static str, Limits)) -> Scenario<Files> {
+    Scenario { name, model: Files { limits, variant: None, watched: None }, violates: None }
+}
+
+/// The runs of `make test`.
+pub fn quick() -> Vec<Scenario<Files>> {
+    let runs = [
+        ("files: messages", Limits::new(3, 2, MESSAGES)),
+        ("files: reboots", Limits::new(2, 2, REBOOTS)),
+        ("files: disks", Limits::new(2, 2, DISKS)),
+        ("files: disks, wait", Limits::new(2, 2, DISKS).waiting()),
+        ("files: homes", Limits::new(2, 2, HOMES)),
+        ("files: homes, wait", Limits::new(2, 2, HOMES).waiting()),
+        ("files: troubles", Limits::new(2, 3, TROUBLES)),
+        ("files: damage", Limits::new(3, 2, DAMAGE)),
+        ("files: replace", Limits::new(2, 1, ALL).replaced()),
+        ("files: collect", Limits::new(3, 0, &[]).replaced().collected().collected()),
+        ("files: collect, 2 replacements", REPLACED_TWICE),
+        ("files: take-over", Limits::new(3, 0, &[]).restored()),
+        ("files: take-over, wait", Limits::new(2, 1, &[Restart, Eviction, DiskLost]).restored().waiting()),
+        ("files: take-over, lost copy", Limits::new(3, 1, &[CopyDeleted]).restored()),
+        ("files: take-over, replace", Limits::new(2, 0, &[]).restored().replaced()),
+    ];
+    runs.map(holds).into()
+}
+
+fn long() -> Vec<Scenario<Files>> {
+    let runs = [
+        ("files: long, any 2 faults", Limits::new(3, 2, ALL)),
+        ("files: long, any 2 faults, wait", Limits::new(3, 2, ALL).waiting()),
+        ("files: long, any 3 faults", Limits::new(2, 3, ALL)),
+        ("files: long, messages", Limits::new(3, 3, MESSAGES)),
+        ("files: long, reboots", Limits::new(3, 3, REBOOTS)),
+        ("files: long, collect", Limits::new(3, 1, ALL).replaced().collected()),
+        ("files: long, take-over", Limits::new(3, 1, ALL).restored()),
+        ("files: long, take-over, wait", Limits::new(3, 1, ALL).restored().waiting()),
+        ("files: long, take-over, 2 faults", Limits::new(2, 2, ALL).restored()),
+        ("files: long, take-over, replace", Limits::new(3, 0, &[]).restored().replaced()),
+        ("files: long, take-over, collect", Limits::new(3, 0, &[]).restored().collected()),
+        ("files: long, 2 take-overs", Limits::new(3, 0, &[]).restored().restored()),
+    ];
+    runs.map(holds).into()
+}
+
+/// Each broken rule, within bounds that show what it breaks.
+pub fn variants() -> Vec<Scenario<Files>> {
+    use Variant::*;
+    use Violation::*;
+    let one = |fault| Limits::new(3, 1, fault);
+    let calm = Limits::new(3, 0, &[]);
+    let runs = [
+        ("files: note before the entry", NoteBeforeEntry, WrongFiles, one(&[Restart]).restored()),
+        (
+            "files: note not durable",
+            NoteNotDurable,
+            UnsavedDeleted,
+            Limits::new(2, 2, &[LOSES_NOTE, NewDataId]),
+        ),
+        ("files: no marker", NoMarker, WrongFiles, one(&[Silence]).restored()),
+        (
+            "files: no report of a missing copy",
+            NoMissing,
+            WrongFiles,
+            Limits::new(3, 2, &[CopyDeleted, Restart]),
+        ),
+        ("files: trusts an unsynced copy", TrustsUnsynced, Torn, one(&[LOSES_DATA])),
+        ("files: stays synced", StaysSynced, WrongFiles, one(&[LOSES_DATA])),
+        ("files: syncs an earlier boot", SyncsEarlierBoot, Torn, one(&[LOSES_DATA])),
+        ("files: no check against the store", NoStoreCheck, WrongFiles, calm.restored()),
+        ("files: no wait for notes", NoWaitForNotes, WrongFiles, calm.restored()),
+        ("files: checks the store early", ChecksStoreEarly, WrongFiles, calm.restored()),
+        ("files: lists during a start", ListsDuringStart, WrongFiles, calm.restored()),
+        ("files: heals an old record", HealsOldRecord, WrongFiles, Limits::new(4, 1, &[Damage]).restored()),
+        ("files: no catch-up", NoCatchUp, Stuck, calm.restored()),
+        ("files: evicts unasked", EvictsUnasked, Stuck, Limits::new(2, 2, &[Restart, Eviction]).waiting()),
+        ("files: evicts an open copy", EvictsOpenCopy, UnsavedDeleted, one(&[Eviction])),
+        ("files: no fence", NoFence, LateSave, one(&[Late])),
+        ("files: collects by the largest", CollectsByLargest, Collected, calm.replaced().collected()),
+        ("files: forgets a missing copy", ForgetsMissing, WrongFiles, Limits::new(2, 4, TROUBLES)),
+        ("files: repeats an open", RepeatsOpen, WrongFiles, Limits::new(2, 2, &[LostReply, CopyDeleted])),
+        ("files: continues on a missing copy", ContinuesOnMissing, WrongFiles, Limits::new(2, 2, TROUBLES)),
+        ("files: keeps old trouble", KeepsOldTrouble, NeedlessLoss, one(&[CopyDeleted]).restored()),
+        ("files: keeps the old anchor", KeepsOldAnchor, Collected, REPLACED_TWICE),
+    ];
+    let breaks = |(name, variant, violation, limits): (_, _, Violation, _)| Scenario {
+        name,
+        model: Files { limits, variant: Some(variant), watched: Some(violation) },
+        violates: Some(violation.property()),
+    };
+    runs.map(breaks).into()
+}

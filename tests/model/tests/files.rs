@@ -1,0 +1,69 @@
+//! A backend starts with the files that the previous one left, within small bounds, and each rule is needed. `make model`
+//! explores larger bounds.
+
+#![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
+
+use holdfast_model::check;
+use holdfast_model::files::{Files, scenarios};
+use holdfast_model::scenarios::Scenario;
+
+/// No run of these tests may need more states.
+const STATES: usize = 5_000_000;
+
+/// Runs the scenarios whose names contain `part`, and prints what each explored.
+fn run(mut all: Vec<Scenario<Files>>, part: &str) {
+    all.retain(|scenario| scenario.name.contains(part));
+    assert!(!all.is_empty());
+    for scenario in all {
+        let outcome = check(scenario.model.clone(), 1, STATES);
+        println!("{}: {outcome}", scenario.name);
+        assert!(scenario.accepts(&outcome));
+        assert!(scenario.violates.is_some() || (outcome.complete && outcome.unreached.is_empty()));
+    }
+}
+
+#[test]
+fn files_survive_lost_late_and_duplicated_messages() {
+    run(scenarios::quick(), "messages");
+}
+
+#[test]
+fn a_reboot_loses_only_what_was_neither_synced_nor_saved() {
+    run(scenarios::quick(), "reboots");
+}
+
+#[test]
+fn a_lost_disk_is_a_recorded_loss() {
+    run(scenarios::quick(), "disks");
+}
+
+#[test]
+fn a_home_that_is_silent_or_cannot_save_is_given_up_only_as_configured() {
+    run(scenarios::quick(), "homes");
+    run(scenarios::quick(), "troubles");
+}
+
+#[test]
+fn a_damaged_head_is_never_used() {
+    run(scenarios::quick(), "damage");
+}
+
+#[test]
+fn an_operators_save_outdates_every_copy() {
+    run(scenarios::quick(), "files: replace");
+}
+
+#[test]
+fn the_head_and_its_history_are_never_collected() {
+    run(scenarios::quick(), "collect");
+}
+
+#[test]
+fn a_backup_of_the_controllers_does_not_turn_files_back() {
+    run(scenarios::quick(), "take-over");
+}
+
+#[test]
+fn every_broken_rule_violates_its_property() {
+    run(scenarios::variants(), "");
+}
