@@ -3,7 +3,7 @@
 use super::backend::{Journal, TestBackend};
 use super::certificates::Certificates;
 use super::http::Http;
-use super::plan::{Clock, ClusterBuilder, Who};
+use super::plan::{Clock, ClusterBuilder, FilesStore, Who};
 use super::ports::PortBlock;
 use super::process::{Process, binary, kill_writers_below, libfaketime, target_tmp};
 use super::proxy::ProxySet;
@@ -16,7 +16,9 @@ use holdfast_api::{ApiErrorKind, BackendStatus, ControllerUrl};
 use holdfast_client::{Client, RequestOptions};
 use reqwest::Method;
 use serde_json::{Value, json};
+use std::fs::Permissions;
 use std::net::SocketAddr;
+use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::time::Duration;
 use tempfile::TempDir;
@@ -104,11 +106,15 @@ impl Cluster {
     async fn prepare(plan: &ClusterBuilder) -> Self {
         let (controller, drone) = (binary("holdfast-controller"), binary("holdfast-drone"));
         binary("test-backend");
-        let dir = tempfile::Builder::new().prefix("cluster-").tempdir_in(target_tmp()).expect("a directory");
+        let parent = if plan.is_dir_public { std::env::temp_dir() } else { target_tmp() };
+        let dir = tempfile::Builder::new().prefix("cluster-").tempdir_in(parent).expect("a directory");
+        if plan.is_dir_public {
+            std::fs::set_permissions(&dir, Permissions::from_mode(0o755)).expect("a public directory");
+        }
         let path = |name: String| dir.path().join(name);
         let mut ports = PortBlock::take();
         let addrs: Vec<_> = (0..plan.controllers).map(|_| (ports.give(), ports.give())).collect();
-        let name = "test.local:9090".to_owned();
+        let name = plan.name.clone();
         let certificates = plan.tls.then(|| Certificates::make(path("certs".to_owned())));
         let token =
             plan.tokens.then(|| format!("{:032x}{:032x}", rand::random::<u128>(), rand::random::<u128>()));
@@ -142,6 +148,14 @@ impl Cluster {
             controllers.push(process);
         }
         let addrs: Vec<SocketAddr> = addrs.into_iter().map(|(listen, _)| listen).collect();
+        let files_store = plan.files_store.as_ref().map(|store| match store {
+            FilesStore::Local => {
+                let store = path("store".to_owned());
+                std::fs::create_dir(&store).expect("a directory for the store");
+                format!("file://{}", store.display())
+            }
+            FilesStore::Url(url) => url.clone(),
+        });
         let (mut drones, mut links) = (Vec::new(), Vec::new());
         for index in 0..plan.drones {
             let label = format!("dr-{index}");
@@ -162,8 +176,10 @@ impl Cluster {
             ];
             let log = path(format!("{label}.log"));
             flags.extend(certificates.iter().map(|made| flag("--ca", made.ca().display())));
+            flags.extend(files_store.iter().map(|url| flag("--files-store", url)));
             let mut process = Process::new(label, drone.clone(), flags, log);
-            plan.drone_env.iter().for_each(|(name, value)| process.set_env(name, value));
+            let env = plan.drone_env.iter().filter(|(only, ..)| only.is_none_or(|only| only == index));
+            env.for_each(|(_, name, value)| process.set_env(name, value));
             drones.push(process);
         }
         for (who, clock) in &plan.clocks {
@@ -484,7 +500,7 @@ impl Cluster {
     }
 
     /// What a backend has written to its standard output and error, whichever drone runs it.
-    fn output(&self, backend: &str) -> String {
+    pub fn output(&self, backend: &str) -> String {
         let of = |drone: &Process| {
             let log = self.dir().join(&drone.label).join("backends").join(backend).join("output.log");
             std::fs::read_to_string(log).ok()

@@ -27,6 +27,14 @@ pub(super) enum Who {
     Drone(usize),
 }
 
+/// Where the drones save their keys' files.
+#[derive(Debug, Clone)]
+pub(super) enum FilesStore {
+    /// In the cluster's directory.
+    Local,
+    Url(String),
+}
+
 /// Index of a controller, its data directory and what is added to its environment.
 type ControllerDisk = (usize, PathBuf, Vec<(String, String)>);
 
@@ -42,7 +50,11 @@ pub struct ClusterBuilder {
     pub(super) default_cluster: bool,
     pub(super) clocks: Vec<(Who, Clock)>,
     pub(super) controller_flags: Vec<(String, String)>,
-    pub(super) drone_env: Vec<(String, String)>,
+    /// Each for the drone of that index, or for all.
+    pub(super) drone_env: Vec<(Option<usize>, String, String)>,
+    pub(super) files_store: Option<FilesStore>,
+    pub(super) name: String,
+    pub(super) is_dir_public: bool,
     pub(super) tls: bool,
     pub(super) tokens: bool,
     pub(super) disks: Vec<ControllerDisk>,
@@ -62,6 +74,9 @@ impl Default for ClusterBuilder {
             clocks: Vec::new(),
             controller_flags: Vec::new(),
             drone_env: Vec::new(),
+            files_store: None,
+            name: "test.local:9090".to_owned(),
+            is_dir_public: false,
             tls: false,
             tokens: false,
             disks: Vec::new(),
@@ -122,7 +137,44 @@ impl ClusterBuilder {
     /// An environment variable for all drones.
     #[must_use]
     pub fn drone_env(mut self, name: &str, value: &str) -> Self {
-        self.drone_env.push((name.to_owned(), value.to_owned()));
+        self.drone_env.push((None, name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// An environment variable for one drone. It replaces one that was given earlier.
+    #[must_use]
+    pub fn drone_env_at(mut self, index: usize, name: &str, value: &str) -> Self {
+        self.drone_env.push((Some(index), name.to_owned(), value.to_owned()));
+        self
+    }
+
+    /// All drones save keys' files in one `file://` store, the directory `store` of [`Cluster::dir`].
+    #[must_use]
+    pub fn files(mut self) -> Self {
+        self.files_store = Some(FilesStore::Local);
+        self
+    }
+
+    /// All drones save keys' files in this store. For S3 the variables must include credentials, or a drone would ask the cloud's
+    /// metadata address for some.
+    #[must_use]
+    pub fn files_store(mut self, url: &str, variables: &[(String, String)]) -> Self {
+        self.files_store = Some(FilesStore::Url(url.to_owned()));
+        variables.iter().fold(self, |plan, (name, value)| plan.drone_env(name, value))
+    }
+
+    /// The name of the cluster that the drones serve. Drones on the machine's container engine need one that no other test has,
+    /// or they would end each other's containers.
+    #[must_use]
+    pub fn name(mut self, name: &str) -> Self {
+        self.name = name.to_owned();
+        self
+    }
+
+    /// Backends of any user can reach their directories by absolute paths, even if the repository is in a private directory.
+    #[must_use]
+    pub fn public_dir(mut self) -> Self {
+        self.is_dir_public = true;
         self
     }
 

@@ -53,7 +53,8 @@ pub fn libfaketime() -> Option<PathBuf> {
 /// namespace if one is given.
 pub fn command(program: &Path, namespace: Option<&Namespace>) -> Command {
     let mut command = Command::new(program);
-    for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("HOLDFAST_")) {
+    let is_setting = |name: &str| name.starts_with("HOLDFAST_") || name.starts_with("AWS_");
+    for (name, _) in std::env::vars_os().filter(|(name, _)| is_setting(&name.to_string_lossy())) {
         command.env_remove(name);
     }
     // Logs are shown in plain text.
@@ -268,7 +269,7 @@ impl Drop for Process {
 }
 
 /// Kills everything whose standard output or error is a file below `dir`: guards and backends of killed drones.
-pub(super) fn kill_writers_below(dir: &Path) {
+pub fn kill_writers_below(dir: &Path) {
     let Ok(processes) = std::fs::read_dir("/proc") else { return };
     let own = std::process::id();
     for entry in processes.flatten() {

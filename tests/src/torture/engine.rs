@@ -1,7 +1,6 @@
 //! A container engine on the host of one drone. The machine's own engine is never touched.
 
-use super::disks::Disk;
-use crate::harness::{Namespace, Process, binary, command};
+use crate::harness::{Disk, Namespace, Process, binary, command};
 use nix::sys::signal::Signal;
 use std::path::{Path, PathBuf};
 use std::process::Command;

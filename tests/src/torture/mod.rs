@@ -19,7 +19,6 @@
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
 mod clients;
-mod disks;
 mod engine;
 mod faults;
 mod guards;

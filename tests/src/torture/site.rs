@@ -1,10 +1,9 @@
 //! The hosts of a run, with everything on them that can be broken.
 
-use super::disks::Disk;
 use super::engine::{Engine, IMAGE};
 use crate::checker::history::{History, boot_us};
 use crate::checker::{Checker, Resource};
-use crate::harness::{Answer, binary, libfaketime};
+use crate::harness::{Answer, Disk, binary, libfaketime};
 use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network};
 use crate::power::Shim;
 use holdfast_api::LeaseConfig;

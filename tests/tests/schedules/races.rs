@@ -269,6 +269,8 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
             }
             MessageToDrone::AckDraining {}
             | MessageToDrone::AckActivity { .. }
+            | MessageToDrone::FilesJob(_)
+            | MessageToDrone::FilesReply(_)
             | MessageToDrone::ReadLogs(_)
             | MessageToDrone::RoutedPorts(_)
             | MessageToDrone::AckBackends {} => {}

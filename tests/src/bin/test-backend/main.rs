@@ -15,10 +15,12 @@
 //! | `ALIVE_EVERY_MS` | interval of further entries in the journal |
 //! | `RESOURCE` | `HOST:PORT` of a resource to which it keeps writing with its fencing token |
 //! | `SITTERS` | number of grandchildren that only SIGKILL ends, each in its own session |
+//! | `ROW_BYTES` | size of the files that it keeps (see [`rows`]). Its responses then have `rows` too |
 //! | `HOG`, `HOG_AFTER_MS` | a resource that it uses up (see [`hog`]), and the time between listening and that |
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has found something")]
 
 mod hog;
+mod rows;
 
 use holdfast_tests::harness::OVERLAP;
 use nix::sys::signal::{SigSet, Signal};
@@ -116,6 +118,9 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
     let mut all: serde_json::Map<String, serde_json::Value> =
         std::env::vars().map(|(name, value)| (name, value.into())).collect();
     all.insert("instance".to_owned(), instance.into());
+    if let Ok(row_bytes) = env("ROW_BYTES").parse() {
+        all.insert("rows".to_owned(), rows::serve(head.split(' ').nth(1).unwrap_or("/"), row_bytes).into());
+    }
     all.insert("pid".to_owned(), std::process::id().into());
     let body = serde_json::Value::from(all).to_string();
     let sent = if head.starts_with("HEAD") { "" } else { body.as_str() };

@@ -1,4 +1,4 @@
-//! A small file system for each controller, so that one can be full while the others are not.
+//! A small file system for one process, so that one can be full while the others are not.
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::statvfs;
@@ -12,13 +12,13 @@ const LEFT_BYTES: u64 = 64 << 10;
 
 /// A mounted tmpfs. Unmounted when dropped; it also disappears with the last process of this mount namespace.
 #[derive(Debug)]
-pub(super) struct Disk {
+pub struct Disk {
     path: PathBuf,
 }
 
 impl Disk {
     /// Mounts one at `path`, which is made.
-    pub(super) fn mount(path: &Path, size_mib: u32) -> io::Result<Self> {
+    pub fn mount(path: &Path, size_mib: u32) -> io::Result<Self> {
         create_dir_all(path)?;
         let options = format!("size={size_mib}m");
         mount(Some("tmpfs"), path, Some("tmpfs"), MsFlags::empty(), Some(options.as_str()))?;
@@ -26,7 +26,7 @@ impl Disk {
     }
 
     /// Where a process keeps its data on it.
-    pub(super) fn data_dir(&self) -> PathBuf {
+    pub fn data_dir(&self) -> PathBuf {
         self.path.join("data")
     }
 
@@ -35,7 +35,7 @@ impl Disk {
     }
 
     /// Takes nearly all free space.
-    pub(super) fn fill(&self) -> io::Result<()> {
+    pub fn fill(&self) -> io::Result<()> {
         let file = File::create(self.ballast())?;
         loop {
             let free = statvfs(&self.path)?;
@@ -55,7 +55,7 @@ impl Disk {
     }
 
     /// Gives the space back.
-    pub(super) fn free(&self) -> io::Result<()> {
+    pub fn free(&self) -> io::Result<()> {
         match remove_file(self.ballast()) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
