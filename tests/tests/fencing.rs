@@ -25,12 +25,17 @@ fn recipe() -> [&'static str; 2] {
     blocks.try_into().unwrap()
 }
 
-/// One of PostgreSQL's programs, which Debian does not put in `PATH`. It sees none of the user's `PG…` settings.
-fn program(name: &str) -> std::process::Command {
+/// One of PostgreSQL's programs, which Debian does not put in `PATH`.
+pub(crate) fn program_path(name: &str) -> PathBuf {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let dirs = versions.map(|version| version.path().join("bin"));
     let dir = dirs.filter(|dir| dir.join("postgres").is_file()).max();
-    let mut program = command(&dir.map_or_else(|| PathBuf::from(name), |dir| dir.join(name)), None);
+    dir.map_or_else(|| PathBuf::from(name), |dir| dir.join(name))
+}
+
+/// It sees none of the user's `PG…` settings.
+pub(crate) fn program(name: &str) -> std::process::Command {
+    let mut program = command(&program_path(name), None);
     program.env_clear().env("PATH", std::env::var_os("PATH").unwrap());
     program
 }

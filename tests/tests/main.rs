@@ -24,6 +24,7 @@ mod examples;
 mod failover;
 mod faults;
 mod fencing;
+mod files;
 mod fleet;
 mod forming;
 mod harness;

@@ -19,8 +19,11 @@ inherits nothing else from its drone, and a container also has the variables of 
 [`holdfast run`](../guides/locks.md#run-a-command-under-a-key) inherits the whole environment of its caller.
 ";
 
+/// No backend of this test gets it. The tests in `files/losses.rs` cause such a loss.
+const AFTER_A_LOSS: &str = "HOLDFAST_FILES_AS_OF";
+
 /// The variables that containers get as well as processes, with their meanings.
-const OF_ALL_BACKENDS: [(&str, &str); 6] = [
+const OF_ALL_BACKENDS: [(&str, &str); 8] = [
     (
         "HOST",
         "The address to listen on. For a process it is the drone's `--ip`, or the wildcard address if the machine does not have \
@@ -40,6 +43,16 @@ const OF_ALL_BACKENDS: [(&str, &str); 6] = [
     (
         "SESSION_BACKEND_STATIC_TOKEN",
         "The [token in the backend's URL](../operating/proxy.md#applications-under-a-prefix). Set only with `use_static_token`.",
+    ),
+    (
+        "HOLDFAST_FILES_DIR",
+        "The directory that follows the key from drone to drone: the working directory of a process, and `/data` in a container. \
+         Set only with `files`.",
+    ),
+    (
+        AFTER_A_LOSS,
+        "The time of the save from which the key goes on, such as `2027-01-31T12:00:00Z`. Set only for the first backend after the \
+         drone with the key's unsaved files was lost.",
     ),
 ];
 
@@ -63,16 +76,18 @@ const OF_PROCESSES: [(&str, &str); 5] = [
     ("LANG", "The drone's `LANG`, if it has one."),
 ];
 
-/// Starts a process backend with every option that adds a variable, and asks it for its environment.
-async fn names_in_a_process(cluster: &Cluster) -> BTreeSet<String> {
+/// Starts a process backend with every option that adds a variable, and asks it for its environment. `storage` is `mount` or
+/// `files`, which exclude each other.
+async fn names_in_a_process(cluster: &Cluster, storage: &str) -> BTreeSet<String> {
     let (url, program) = (cluster.url(0), binary("test-backend").display().to_string());
     let [journal, locks] =
         ["JOURNAL", "LOCKDIR"].map(|name| format!("--env={name}={}", cluster.dir().join(name).display()));
+    let (id, flag) = (format!("ba-{storage}"), format!("--{storage}"));
     let connect =
-        ["--controller", url.as_str(), "connect", "--key=backend", "--id=ba-env", "--wait-for-drone"];
-    let backend = ["--static-token", "--mount", journal.as_str(), locks.as_str(), "--", program.as_str()];
+        ["--controller", url.as_str(), "connect", "--key", storage, "--id", &id, "--wait-for-drone"];
+    let backend = ["--static-token", &flag, journal.as_str(), locks.as_str(), "--", program.as_str()];
     json(&[connect.as_slice(), backend.as_slice()].concat()).await;
-    let response = cluster.ask("ba-env").await;
+    let response = cluster.ask(&id).await;
     // The test backend needs the first two, and adds the others to its response.
     let is_ours = |name: &&String| !matches!(name.as_str(), "JOURNAL" | "LOCKDIR" | "instance" | "pid");
     response.as_object().unwrap().keys().filter(is_ours).cloned().collect()
@@ -92,11 +107,15 @@ async fn the_page_is_generated_from_the_environments_of_real_backends() {
     let mount_base = tempfile::tempdir_in(target_tmp()).unwrap();
     let cluster = Cluster::builder()
         .controllers(1)
+        .files()
         .drone_env("HOLDFAST_MOUNT_BASE", &mount_base.path().display().to_string())
         .drone_env("LANG", "C")
         .start()
         .await;
-    let (in_process, under_run) = (names_in_a_process(&cluster).await, names_under_run(&cluster).await);
+    let mut in_process =
+        &names_in_a_process(&cluster, "mount").await | &names_in_a_process(&cluster, "files").await;
+    in_process.insert(AFTER_A_LOSS.to_owned());
+    let under_run = names_under_run(&cluster).await;
     let described = OF_ALL_BACKENDS.iter().chain(&OF_PROCESSES);
     assert_eq!(
         described.clone().map(|(name, _)| (*name).to_owned()).collect::<BTreeSet<_>>(),

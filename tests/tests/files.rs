@@ -1,0 +1,16 @@
+//! A key's files follow it from drone to drone: real processes with separate data directories, and a real S3 server.
+//!
+//! Every backend is a small database of numbered rows. Each wake checks that it finds exactly the rows that were acknowledged, and
+//! adds one. Tests choose the drone by draining the others. Keys have a long ttl, so none expires and no home counts as lost because
+//! the machine is busy; only a start that is to find its home lost asks for a short one.
+
+mod commands;
+mod confinement;
+mod key;
+mod losses;
+mod outages;
+mod owners;
+mod site;
+mod steps;
+mod store;
+mod wakes;

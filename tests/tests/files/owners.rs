@@ -1,0 +1,92 @@
+//! A prefix belongs to one cluster, and the store knows the newest files without any.
+
+use super::key::Key;
+use super::site::{Site, export};
+use super::store::Store;
+use crate::backup::restore;
+use holdfast_api::files_record::Note;
+use holdfast_test_s3::Fault;
+use holdfast_tests::harness::{LONG, wait_until};
+use std::time::{Duration, Instant};
+
+/// After a restore no key starts for one expiry, and after a take-over a drone has as long to list its unsaved files.
+const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
+const EXPIRY: Duration = Duration::from_secs(6);
+
+#[tokio::test]
+async fn controllers_from_an_old_backup_serve_the_newest_files_after_a_take_over() {
+    let store = Store::start().await;
+    let mut site = Site::start(store.plan().lease(LEASE)).await;
+    let [mut old, mut new, mut unsaved, mut wanted] =
+        ["old", "new", "unsaved", "wanted"].map(|name| Key::plain(&site.cluster, name));
+    for key in [&mut old, &mut unsaved] {
+        site.visit(1, key).await;
+    }
+    let backup = site.cluster.dir().join("backup");
+    site.holdfast(&["snapshot", "save", backup.to_str().unwrap()], 0).await;
+    for key in [&mut old, &mut new, &mut unsaved, &mut wanted] {
+        site.visit(0, key).await;
+    }
+    store.s3.set_fault(Some(Fault::Full));
+    for key in [&mut unsaved, &mut wanted] {
+        let backend = site.wake_at(0, key).await;
+        site.end(&backend.id).await;
+    }
+
+    restore(&mut site.cluster, &backup).await;
+    site.cluster.wait_controller(0).await;
+    site.wait_reported("files take-over").await;
+    store.s3.set_fault(None);
+    site.steer(1).await;
+    site.wait_unavailable(&old, "files take-over").await;
+    let message = site.failed_start(&new).await;
+    assert!(message.contains("files take-over"), "{message}");
+
+    let began = Instant::now();
+    site.holdfast(&["files", "take-over", "--yes"], 0).await;
+    // The backup knows nothing of this key, and its newest row is only on the drone that takes no backends. The first start
+    // fails if that drone is still saving the row.
+    site.outcome(&site.connect(&wanted).await).await;
+    let (_, found) = site.read(&wanted).await;
+    let may_be_given_up = began.elapsed() > EXPIRY && found.rows == wanted.rows[..wanted.rows.len() - 1];
+    assert!(found.rows == wanted.rows || may_be_given_up, "{found:?}");
+    // No start asks for this one until its home has brought it.
+    let note = site.copies(0, "copies", &unsaved)[0].with_file_name("note");
+    wait_until("the home has closed its copy", LONG, async || {
+        let note: Note =
+            serde_json::from_slice(&std::fs::read(&note).unwrap()).map_err(|error| error.to_string())?;
+        if note.opened.is_none() { Ok(()) } else { Err(format!("{note:?}")) }
+    })
+    .await;
+    for key in [&mut old, &mut new, &mut unsaved] {
+        site.visit(1, key).await;
+    }
+    site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test]
+async fn a_second_cluster_on_the_prefix_changes_no_object_and_an_export_needs_no_cluster() {
+    let (store, first) = Store::with_site().await;
+    let mut key = Key::plain(&first.cluster, "k");
+    first.visit(0, &mut key).await;
+    first.visit(1, &mut key).await;
+    let before = store.contents().await;
+
+    let second = Site { cluster: store.plan().drones(1).start().await };
+    second.wait_reported("files take-over").await;
+    for name in ["k", "other"] {
+        let message = second.failed_start(&Key::plain(&second.cluster, name)).await;
+        assert!(message.contains("files take-over"), "{message}");
+    }
+    second.holdfast(&["--timeout", "2s", "files", "delete", "k", "--yes"], 1).await;
+    let after = store.contents().await;
+    assert!(after == before, "{:?} became {:?}", before.keys(), after.keys());
+    first.visit(0, &mut key).await;
+
+    drop((first, second));
+    let dir = tempfile::tempdir().unwrap();
+    assert_eq!(
+        export(&key, &store.s3.url(), &store.s3.variables(), &dir.path().join("k.tar")).await,
+        key.rows
+    );
+}

@@ -1,0 +1,188 @@
+//! A drone is killed, or loses its power, at each step of a download and of a save.
+
+use super::key::{Key, LARGE_BYTES};
+use super::site::Site;
+use super::store::Store;
+use holdfast_api::BackendStatus;
+use holdfast_api::files::FilesState;
+use holdfast_tests::harness::{LONG, files_below, kill_writers_below, wait_until};
+use nix::sys::signal::Signal;
+use serde_json::{Value, json};
+use std::fs::{self, File};
+use std::path::Path;
+use std::time::Duration;
+
+/// A download or a save of a few rows has fewer steps.
+const STEPS_MAX: u64 = 40;
+/// Time for a drone to send the log entry that follows its last response from the store. Nothing shows when it has, and what the
+/// tests assert holds either way.
+const TO_PROPOSE: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outage {
+    Kill,
+    /// The machine returns with what its notes say was synced.
+    PowerOff,
+    /// The power fails before any copy was synced.
+    PowerOffBeforeSync,
+}
+
+/// Where the drone is stopped.
+#[derive(Debug, Clone, Copy)]
+struct Step {
+    /// How many requests and responses pass before.
+    after: u64,
+    /// The rest passes too, but the controller does not respond.
+    is_in_log: bool,
+}
+
+fn truncate_all(dir: &Path) {
+    for file in if dir.is_dir() { files_below(dir) } else { Vec::new() } {
+        File::options().write(true).open(dir.join(file)).unwrap().set_len(0).unwrap();
+    }
+}
+
+/// Leaves a killed drone's files as another boot finds them. A test cannot change its machine's boot id, so it changes the notes'.
+fn lose_page_cache(data_dir: &Path, outage: Outage) {
+    truncate_all(&data_dir.join("files/incoming"));
+    for copy in fs::read_dir(data_dir.join("files/copies")).into_iter().flatten() {
+        let copy = copy.unwrap().path();
+        let Ok(text) = fs::read_to_string(copy.join("note")) else { continue };
+        let mut note: Value = serde_json::from_str(&text).unwrap();
+        note["boot_id"] = json!("an earlier boot");
+        if outage == Outage::PowerOffBeforeSync || note["is_synced"] != true {
+            note["is_synced"] = json!(false);
+            truncate_all(&copy.join("data"));
+        }
+        let (note, width) = (note.to_string(), text.len());
+        fs::write(copy.join("note"), format!("{note:width$}")).unwrap();
+    }
+}
+
+/// Strikes `dr-0`, and starts it again.
+async fn strike(store: &Store, site: &mut Site, outage: Outage, step: Step) {
+    if step.is_in_log {
+        site.cluster.controllers[0].signal(Signal::SIGSTOP);
+        store.gate.release();
+        tokio::time::sleep(TO_PROPOSE).await;
+    }
+    site.cluster.drones[0].kill9();
+    if outage != Outage::Kill {
+        kill_writers_below(&site.data_dir(0));
+        lose_page_cache(&site.data_dir(0), outage);
+    }
+    site.cluster.controllers[0].signal(Signal::SIGCONT);
+    store.gate.release();
+    site.restart(0).await;
+}
+
+/// Runs `attempt`, which says whether the drone got as far as that step, until it was struck after its last one and in the log.
+async fn at_every_step(mut attempt: impl AsyncFnMut(Step) -> bool) {
+    let mut after = 0;
+    while attempt(Step { after, is_in_log: false }).await {
+        after += 1;
+        assert!(after < STEPS_MAX, "the steps do not end");
+    }
+    assert!(after >= 2, "the store was not used");
+    attempt(Step { after: after - 1, is_in_log: true }).await;
+}
+
+async fn strike_downloads(outage: Outage) {
+    let (store, mut site) = Store::with_site().await;
+    let mut key = Key::large(&site.cluster, "k");
+    // From now on dr-0 always has an outdated copy.
+    site.visit(0, &mut key).await;
+    at_every_step(async |step| {
+        println!("{outage:?} at {step:?}");
+        // Each attempt has as many objects to download as the last.
+        key.rows.clear();
+        key.script = "rm -f row-*".to_owned();
+        site.visit(1, &mut key).await;
+        key.script.clear();
+
+        site.steer(0).await;
+        store.gate.hold_after(step.after);
+        let id = site.connect(&key).await;
+        let is_held = wait_until("the download is held or done", LONG, async || {
+            let backend = site.cluster.client().get_backend(&id).await.unwrap().unwrap();
+            match store.gate.is_holding() {
+                false if backend.status < BackendStatus::Ready => Err(backend),
+                is_held => Ok(is_held),
+            }
+        })
+        .await;
+        if is_held {
+            strike(&store, &mut site, outage, step).await;
+            // The start may fail, but its program must not see other files.
+            site.outcome(&id).await;
+        }
+        store.gate.release();
+        site.visit(0, &mut key).await;
+        is_held
+    })
+    .await;
+    site.cluster.journal.assert_no_overlap();
+}
+
+async fn strike_saves(outage: Outage) {
+    let (store, mut site) = Store::with_site().await;
+    let mut key = Key::plain(&site.cluster, "k");
+    site.visit(1, &mut key).await;
+    at_every_step(async |step| {
+        println!("{outage:?} at {step:?}");
+        let saved_rows = key.rows.clone();
+        key.script = format!("head -c {LARGE_BYTES} /dev/urandom >ballast");
+        let backend = site.wake_at(0, &mut key).await;
+        key.script.clear();
+        store.gate.hold_after(step.after);
+        site.end(&backend.id).await;
+        let is_held = wait_until("the save is held or done", LONG, async || {
+            let files = site.files(&key).await;
+            match store.gate.is_holding() {
+                false if files.state != FilesState::Saved => Err(files),
+                is_held => Ok(is_held),
+            }
+        })
+        .await;
+        strike(&store, &mut site, outage, Step { is_in_log: step.is_in_log && is_held, ..step }).await;
+
+        site.steer(1).await;
+        let (backend, found) = site.read(&key).await;
+        if found.is_resumed() {
+            assert_ne!(outage, Outage::Kill, "a kill loses nothing");
+            site.wait_set_aside(0, &key, &key.rows).await;
+            key.rows = saved_rows;
+        }
+        assert_eq!(found.rows, key.rows);
+        site.end(&backend.id).await;
+        site.saved(&key).await;
+        is_held
+    })
+    .await;
+    site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test]
+async fn a_kill_at_any_step_of_a_download_leaves_no_torn_or_stale_copy() {
+    strike_downloads(Outage::Kill).await;
+}
+
+#[tokio::test]
+async fn a_power_off_at_any_step_of_a_download_leaves_no_torn_or_stale_copy() {
+    strike_downloads(Outage::PowerOffBeforeSync).await;
+}
+
+#[tokio::test]
+async fn a_kill_at_any_step_of_a_save_loses_nothing() {
+    strike_saves(Outage::Kill).await;
+}
+
+#[tokio::test]
+async fn after_a_power_off_at_any_step_of_a_save_a_start_finds_everything_or_is_told() {
+    strike_saves(Outage::PowerOff).await;
+}
+
+#[tokio::test]
+async fn a_copy_that_was_not_synced_is_never_used_after_a_power_off() {
+    strike_saves(Outage::PowerOffBeforeSync).await;
+}
