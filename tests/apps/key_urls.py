@@ -9,6 +9,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from machines import Cluster, until
+from moving_files import jupyterlab_files
 from playwright.sync_api import Browser, BrowserContext, Page, expect
 from rig import PATIENCE_S, run, tab
 from uses import IDLE_KERNEL, browse_planets, create_planets, create_password, write_notebook
@@ -213,4 +214,4 @@ def await_refusal(page: Page, url: str, deadline: float) -> float:
 
 
 #: The last one leaves dead drones behind.
-TESTS = (jupyterlab_by_key, datasette_by_key, other_keys, revocations, power_off)
+TESTS = (jupyterlab_by_key, datasette_by_key, other_keys, revocations, jupyterlab_files, power_off)

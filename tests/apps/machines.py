@@ -37,6 +37,7 @@ class Cluster:
 
     def start(self) -> None:
         self.mounts.mkdir(parents=True)
+        (self.folder / "store").mkdir()
         # Without an address of its own, a bridge takes that of a port.
         run(*"ip link add switch address 02:00:00:00:00:01 up type bridge".split())
         run(*f"ip address add {NETWORK}.1/24 dev switch".split())
@@ -69,7 +70,7 @@ class Cluster:
             ip link set lo up
             ip address add {address}/24 dev eth0
             holdfast-drone --name {name} --controller {CONTROLLER} --cluster {CLUSTER} --ip {address} \
-                --data-dir "$PWD/{name}" --mount-base "$PWD/mounts" --shared-user""")
+                --data-dir "$PWD/{name}" --mount-base "$PWD/mounts" --files-store "file://$PWD/store" --shared-user""")
         token = self.create_token(name, role="drone", drone=name)
         machine = self.spawn(name, f"unshare --net --pid --mount-proc --kill-child sh -e {name}.sh", HOLDFAST_TOKEN=token)
         self.drones[name] = machine
