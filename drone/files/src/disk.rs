@@ -1,0 +1,169 @@
+//! Moves through a directory that an untrusted program controls: by descriptors, following no link, and entering no other mount.
+
+use crate::error::FilesError;
+use crate::tree::{ROOT, Tree};
+use rustix::fs::{self, AtFlags, Dir, FileType, Gid, Mode, OFlags, ResolveFlags, Stat, Uid};
+use rustix::io::Errno;
+use std::ffi::CString;
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::path::Path;
+
+const DIRECTORY: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY);
+const ALWAYS: OFlags = OFlags::NOFOLLOW.union(OFlags::CLOEXEC);
+
+pub(crate) fn open_root(dir: &Path) -> rustix::io::Result<OwnedFd> {
+    fs::open(dir, DIRECTORY | ALWAYS, Mode::empty())
+}
+
+/// Opens an existing entry of `dir`. Fails with `EXDEV` if it is a mount point.
+pub(crate) fn open_in(dir: impl AsFd, name: &[u8], flags: OFlags) -> rustix::io::Result<OwnedFd> {
+    match fs::openat2(&dir, name, flags | ALWAYS, Mode::empty(), ResolveFlags::NO_XDEV) {
+        // Linux before 5.6, and some seccomp filters, refuse `openat2`. Devices tell all mounts apart but bind mounts.
+        Err(Errno::NOSYS | Errno::PERM) => {
+            let opened = fs::openat(&dir, name, flags | ALWAYS, Mode::empty())?;
+            let stat = fs::fstat(&opened)?;
+            let is_mount = file_type(&stat).is_dir() && stat.st_dev != fs::fstat(&dir)?.st_dev;
+            if is_mount { Err(Errno::XDEV) } else { Ok(opened) }
+        }
+        result => result,
+    }
+}
+
+/// Pins an entry without opening it, which is safe for devices and FIFOs too. Returns nothing for a mount point.
+pub(crate) fn inspect(dir: impl AsFd, name: &[u8]) -> rustix::io::Result<Option<(OwnedFd, Stat)>> {
+    match open_in(dir, name, OFlags::PATH) {
+        Ok(pinned) => fs::fstat(&pinned).map(|stat| Some((pinned, stat))),
+        Err(Errno::XDEV) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+pub(crate) fn file_type(stat: &Stat) -> FileType {
+    FileType::from_raw_mode(stat.st_mode)
+}
+
+pub(crate) fn inode(stat: &Stat) -> (u64, u64) {
+    (stat.st_dev, stat.st_ino)
+}
+
+pub(crate) fn names(dir: impl AsFd) -> rustix::io::Result<impl Iterator<Item = rustix::io::Result<CString>>> {
+    let names = Dir::read_from(dir)?.map(|entry| Ok(entry?.file_name().to_owned()));
+    Ok(names.filter(|name| !matches!(name, Ok(name) if matches!(name.to_bytes(), b"." | b".."))))
+}
+
+/// Escapes the path, since the untrusted program chose it and the message goes to logs and terminals.
+pub(crate) fn disk_error(verb: &str, root: &Path, path: &[u8], error: impl Into<io::Error>) -> FilesError {
+    FilesError::Disk(format!("cannot {verb} {} in {}: {}", shown(path), root.display(), error.into()))
+}
+
+pub(crate) fn shown(path: &[u8]) -> String {
+    const SHOWN_BYTES_MAX: usize = 200;
+    format!("{:?}", String::from_utf8_lossy(&path[path.len().saturating_sub(SHOWN_BYTES_MAX)..]))
+}
+
+/// Opens the directories of a tree with one descriptor, whatever their depth.
+pub(crate) struct Cursor<'a> {
+    root: BorrowedFd<'a>,
+    open: Option<(u32, OwnedFd)>,
+}
+
+impl<'a> Cursor<'a> {
+    pub fn new(root: &'a OwnedFd) -> Self {
+        Self { root: root.as_fd(), open: None }
+    }
+
+    pub fn directory(&mut self, tree: &Tree, entry: u32) -> rustix::io::Result<BorrowedFd<'_>> {
+        let current = self.open.as_ref().map_or(ROOT, |(entry, _)| *entry);
+        let way: Vec<u32> = tree.ancestry(entry).take_while(|&above| above != current).collect();
+        if way.last().map_or(entry, |&top| tree.parent(top)) == ROOT {
+            self.open = None;
+        }
+        for &next in way.iter().rev() {
+            self.open = Some((next, open_in(self.fd(), tree.name(next), DIRECTORY)?));
+        }
+        Ok(self.fd())
+    }
+
+    fn fd(&self) -> BorrowedFd<'_> {
+        self.open.as_ref().map_or(self.root, |(_, fd)| fd.as_fd())
+    }
+}
+
+/// Calls `visit` for each entry below `dir`, and enters those for which it returns true. Calls `leave` after each of these.
+///
+/// It has no limit on depth, so it goes back up through `..`, and checks that it arrives where it came from.
+fn walk(
+    mut dir: OwnedFd,
+    mut visit: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<bool>,
+    mut leave: impl FnMut(&OwnedFd, &[u8]) -> rustix::io::Result<()>,
+) -> io::Result<()> {
+    // The directories that remain. One that has been entered has the inode of its parent.
+    let mut stack: Vec<(CString, Option<(u64, u64)>)> = Vec::new();
+    loop {
+        for name in names(&dir)? {
+            let name = name?;
+            if visit(&dir, name.to_bytes())? {
+                stack.push((name, None));
+            }
+        }
+        while let Some((name, parent)) = stack.pop_if(|(_, parent)| parent.is_some()) {
+            dir = open_in(&dir, b"..", DIRECTORY)?;
+            if Some(inode(&fs::fstat(&dir)?)) != parent {
+                return Err(io::Error::other("a directory was moved meanwhile"));
+            }
+            leave(&dir, name.to_bytes())?;
+        }
+        let Some((name, parent)) = stack.last_mut() else { return Ok(()) };
+        *parent = Some(inode(&fs::fstat(&dir)?));
+        dir = open_in(&dir, name.to_bytes(), DIRECTORY)?;
+    }
+}
+
+/// If `uid` is not 0 and `dir` has another owner, gives `dir` and all entries of that owner to `uid` and `gid`. It blocks.
+///
+/// It follows no link. `dir` itself is last, so a call that was interrupted can be repeated.
+pub fn hand_over(dir: &Path, uid: u32, gid: u32) -> io::Result<()> {
+    let root = open_root(dir)?;
+    let previous = fs::fstat(&root)?.st_uid;
+    if uid == 0 || uid == previous {
+        return Ok(());
+    }
+    let (uid, gid) = (Uid::from_raw_unchecked(uid), Gid::from_raw_unchecked(gid));
+    let give = |entry: &OwnedFd| fs::chownat(entry, "", Some(uid), Some(gid), AtFlags::EMPTY_PATH);
+    let visit = |dir: &OwnedFd, name: &[u8]| {
+        let Some((entry, stat)) = inspect(dir, name)? else { return Ok(false) };
+        if stat.st_uid == previous {
+            give(&entry)?;
+        }
+        Ok(file_type(&stat).is_dir())
+    };
+    walk(root.try_clone()?, visit, |_, _| Ok(()))?;
+    Ok(give(&root)?)
+}
+
+/// Removes `dir` with all in it, whatever its depth and modes. It blocks, follows no link, and fails at a mount point.
+///
+/// A `dir` that does not exist is not an error.
+pub fn remove_tree(dir: &Path) -> io::Result<()> {
+    let is_root = rustix::process::geteuid().is_root();
+    // Removes an entry, unless it is a directory, which it makes accessible instead.
+    let unlink = |dir: BorrowedFd<'_>, name: &[u8]| match fs::unlinkat(dir, name, AtFlags::empty()) {
+        Ok(()) | Err(Errno::NOENT) => Ok(false),
+        Err(Errno::ISDIR) => {
+            // `chmod` would follow a link that was swapped in, so root, which does not need it, never calls it. If it fails, then
+            // the directory is another user's, and may be accessible all the same.
+            if !is_root {
+                let _ = fs::chmodat(dir, name, Mode::RWXU, AtFlags::empty());
+            }
+            Ok(true)
+        }
+        Err(error) => Err(error),
+    };
+    if unlink(fs::CWD, dir.as_os_str().as_encoded_bytes())? {
+        let remove = |dir: &OwnedFd, name: &[u8]| fs::unlinkat(dir, name, AtFlags::REMOVEDIR);
+        walk(open_root(dir)?, |dir, name| unlink(dir.as_fd(), name), remove)?;
+        fs::rmdir(dir)?;
+    }
+    Ok(())
+}

@@ -1,0 +1,162 @@
+//! Turns a save into a directory: first all entries, then the blocks in parallel, and last the times, modes and owners.
+//!
+//! The root is ours alone until the very last step, and every entry is created exclusively. So a name always means what this module
+//! created under it.
+
+use crate::budget::{DOWNLOADS, Turn, blocking};
+use crate::disk::{Cursor, disk_error, open_in, open_root};
+use crate::error::Result;
+use crate::fetch::Prefix;
+use crate::manifest::{FIRST_READ_BYTES, PACK_BYTES};
+use crate::progress::Progress;
+use crate::store::{KeyStore, ObjectName};
+use crate::tree::{Kind, ROOT, Span, Tree};
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::files::SaveId;
+use rustix::fs::{self, AtFlags, FileType, Gid, Mode, OFlags, Timespec, Timestamps, Uid};
+use rustix::io::Errno;
+use std::fs::File;
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+/// The most requests of one download at once. The budget allows fewer if they are whole packs.
+const REQUESTS_MAX: usize = 16;
+
+impl KeyStore {
+    /// Creates `dir`, which must not exist, with the content of a save. It verifies every byte and syncs nothing.
+    ///
+    /// After an error or a cancellation `dir` may exist with a part of the files, and the caller must remove it.
+    pub async fn download(&self, id: SaveId, dir: &Path, progress: &Progress) -> Result<()> {
+        let (turn, _cancel) = DOWNLOADS.enter(progress).await?;
+        let (manifest, mut tree, prefix) = self.tree(id, FIRST_READ_BYTES + PACK_BYTES, &turn).await?;
+        let (key, path) = (self.clone(), dir.to_owned());
+        let (target, spans) = blocking(move || {
+            turn.progress.begin(tree.data_bytes());
+            tree.blocks.sort_unstable_by_key(|block| (block.location(), block.node));
+            let mut spans = tree.spans(&tree.blocks, &manifest.sources, PACK_BYTES);
+            let root = fs::mkdir(&path, Mode::RWXU).and_then(|()| open_root(&path));
+            let root = root.map_err(|error| disk_error("create", &path, b".", error))?;
+            let target = Target { first_entries: tree.first_entries(), key, path, root, tree, turn };
+            target.each_entry(1..target.tree.entries.len() as u32, Target::create)?;
+            target.write_tail(id, &mut spans, prefix)?;
+            Ok((Arc::new(target), spans))
+        })
+        .await?;
+
+        let reserved = futures::stream::iter(spans).then(|span| async {
+            let permit = target.turn.reserve(span.bytes.len()).await?;
+            Ok((span, permit, target.clone()))
+        });
+        let written = reserved.try_for_each_concurrent(REQUESTS_MAX, |(span, permit, target)| async move {
+            let bytes = self.read_span(&span, &target.turn).await?;
+            blocking(move || target.write(&span, &bytes).map(|()| drop(permit))).await
+        });
+        // Without the box, the compiler cannot prove that this future is `Send`.
+        written.boxed().await?;
+        // Children come before their directory, which may become inaccessible.
+        blocking(move || {
+            target.each_entry((0..target.tree.entries.len() as u32).rev(), Target::set_attributes)
+        })
+        .await
+    }
+}
+
+struct Target {
+    key: KeyStore,
+    path: PathBuf,
+    root: OwnedFd,
+    /// Its blocks are sorted by location.
+    tree: Tree,
+    first_entries: Vec<Option<u32>>,
+    turn: Arc<Turn>,
+}
+
+impl Target {
+    fn each_entry(
+        &self,
+        mut entries: impl Iterator<Item = u32>,
+        action: fn(&Self, &mut Cursor<'_>, u32) -> rustix::io::Result<()>,
+    ) -> Result<()> {
+        let mut cursor = Cursor::new(&self.root);
+        entries.try_for_each(|entry| {
+            self.turn.step(0)?;
+            action(self, &mut cursor, entry)
+                .map_err(|error| disk_error("create", &self.path, &self.tree.path(entry), error))
+        })
+    }
+
+    fn create(&self, cursor: &mut Cursor<'_>, entry: u32) -> rustix::io::Result<()> {
+        let (tree, private) = (&self.tree, Mode::RUSR | Mode::WUSR);
+        let (dir, name, node) =
+            (cursor.directory(tree, tree.parent(entry))?, tree.name(entry), tree.node(entry));
+        if let Some(first) =
+            self.first_entries[tree.entries[entry as usize].node as usize].filter(|&first| first != entry)
+        {
+            let mut other = Cursor::new(&self.root);
+            return fs::linkat(
+                other.directory(tree, tree.parent(first))?,
+                tree.name(first),
+                dir,
+                name,
+                AtFlags::empty(),
+            );
+        }
+        match node.kind {
+            Kind::Directory => fs::mkdirat(dir, name, Mode::RWXU),
+            Kind::Symlink => fs::symlinkat(tree.text(node.target), dir, name),
+            Kind::Fifo => fs::mknodat(dir, name, FileType::Fifo, private, 0),
+            Kind::File => {
+                let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
+                fs::ftruncate(fs::openat(dir, name, flags, private)?, node.size)
+            }
+        }
+    }
+
+    /// Writes the manifest's own blocks if the first request has brought them, and frees that request's buffer.
+    fn write_tail(&self, id: SaveId, spans: &mut Vec<Span>, prefix: Prefix) -> Result<()> {
+        let Some((prefix, _permit)) = prefix else { return Ok(()) };
+        let manifest = ObjectName { save: id, part: 0 };
+        let tail = spans.pop_if(|span| span.object.name() == manifest && span.bytes.end <= prefix.len());
+        tail.map_or(Ok(()), |span| self.write(&span, &prefix[span.bytes.clone()]))
+    }
+
+    fn write(&self, span: &Span, bytes: &[u8]) -> Result<()> {
+        let (tree, mut cursor) = (&self.tree, Cursor::new(&self.root));
+        for blocks in tree.blocks[span.blocks.clone()].chunk_by(|a, b| a.node == b.node) {
+            let Some(entry) = self.first_entries[blocks[0].node as usize] else { continue };
+            let failed = |error: io::Error| disk_error("write", &self.path, &tree.path(entry), error);
+            let dir = cursor.directory(tree, tree.parent(entry));
+            let file = dir.and_then(|dir| open_in(dir, tree.name(entry), OFlags::WRONLY));
+            let file = File::from(file.map_err(|error| failed(error.into()))?);
+            for block in blocks {
+                let data = self.key.verified(tree, block, span, bytes)?;
+                file.write_all_at(data, block.position()).map_err(failed)?;
+                self.turn.step(data.len())?;
+            }
+        }
+        Ok(())
+    }
+
+    fn set_attributes(&self, cursor: &mut Cursor<'_>, entry: u32) -> rustix::io::Result<()> {
+        let tree = &self.tree;
+        let (dir, name, node) =
+            (cursor.directory(tree, tree.parent(entry))?, tree.name(entry), tree.node(entry));
+        let name_or_dot = if entry == ROOT { b"." } else { name };
+        let time = Timespec { tv_sec: node.mtime_seconds, tv_nsec: node.mtime_nanos.into() };
+        let times = Timestamps { last_access: time, last_modification: time };
+        fs::utimensat(dir, name_or_dot, &times, AtFlags::SYMLINK_NOFOLLOW)?;
+        // `chmod` follows a symbolic link, which has no mode of its own.
+        if node.kind != Kind::Symlink {
+            fs::chmodat(dir, name_or_dot, Mode::from_raw_mode(node.mode), AtFlags::empty())?;
+        }
+        let (uid, gid) = (Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid)));
+        match fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH) {
+            // This process is not root, or its user namespace lacks that owner. The entry stays its own.
+            Err(Errno::PERM | Errno::INVAL) => Ok(()),
+            result => result,
+        }
+    }
+}

@@ -1,0 +1,221 @@
+//! Writes a save as a tar archive in the pax format, with GNU's sparse format 1.0 for files that have holes.
+
+use crate::budget::{DOWNLOADS, Turn, blocking, cancelled};
+use crate::error::{FilesError, Result};
+use crate::fetch::COPIED_SPAN_BYTES_MAX;
+use crate::manifest::{FIRST_READ_BYTES, Object, PACK_BYTES};
+use crate::packer::ZEROS;
+use crate::progress::Progress;
+use crate::store::KeyStore;
+use crate::tree::{BLOCK_BYTES, Block, Kind, Node, ROOT, Tree};
+use futures::{StreamExt, TryStreamExt};
+use holdfast_types::files::SaveId;
+use std::collections::HashMap;
+use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
+use tar::{EntryType, Header};
+use tokio::sync::mpsc;
+
+/// The most requests of one export at once.
+const REQUESTS_MAX: usize = 8;
+
+impl KeyStore {
+    /// Writes a save to `to` as a tar archive, and verifies every byte. After an error the archive lacks its end.
+    pub async fn export(
+        &self,
+        id: SaveId,
+        to: impl Write + Send + 'static,
+        progress: &Progress,
+    ) -> Result<()> {
+        let (turn, _cancel) = DOWNLOADS.enter(progress).await?;
+        let (manifest, tree, _) = self.tree(id, FIRST_READ_BYTES, &turn).await?;
+        progress.begin(tree.data_bytes());
+        let tree = Arc::new(tree);
+        let ordered = tree.clone();
+        let order = Arc::new(blocking(move || Ok(archive_order(&ordered))).await?);
+
+        // Both sides go through the blocks in the same order, so the queue carries only their data.
+        let (sender, receiver) = mpsc::channel(PACK_BYTES / BLOCK_BYTES);
+        let write = blocking({
+            let (tree, order, turn) = (tree.clone(), order.clone(), turn.clone());
+            move || write_archive(&tree, &order, receiver, BufWriter::with_capacity(BLOCK_BYTES, to), &turn)
+        });
+        let read = async move {
+            let (mut batch, mut batch_bytes) = (Vec::new(), 0);
+            for &(entry, first) in order.iter() {
+                for block in blocks_of(&tree, entry, first) {
+                    batch.push(*block);
+                    batch_bytes += tree.block_len(block);
+                    if batch_bytes + BLOCK_BYTES > PACK_BYTES {
+                        self.send_blocks(&tree, &manifest.sources, &batch, &sender, &turn).await?;
+                        (batch, batch_bytes) = (Vec::new(), 0);
+                    }
+                }
+            }
+            self.send_blocks(&tree, &manifest.sources, &batch, &sender, &turn).await
+        };
+        // If the store fails, the writer fails too for want of data, so the store's error comes first.
+        let (read, written) = futures::future::join(read, write).await;
+        match read {
+            Err(FilesError::Disk(_)) | Ok(()) => written,
+            failed => failed,
+        }
+    }
+
+    /// Reads the blocks in the order of the store, with few requests, and sends them in the order of `batch`.
+    async fn send_blocks(
+        &self,
+        tree: &Tree,
+        objects: &[Object],
+        batch: &[Block],
+        to: &mpsc::Sender<Vec<u8>>,
+        turn: &Turn,
+    ) -> Result<()> {
+        // This covers the batch, the requests, and the previous batch in the queue.
+        let _permit = turn.reserve(2 * PACK_BYTES + REQUESTS_MAX * COPIED_SPAN_BYTES_MAX).await?;
+        let mut sorted = batch.to_vec();
+        sorted.sort_unstable_by_key(Block::location);
+        let mut reads = futures::stream::iter(tree.spans(&sorted, objects, COPIED_SPAN_BYTES_MAX))
+            .map(|span| async move { self.read_span(&span, turn).await.map(|bytes| (span, bytes)) })
+            .buffer_unordered(REQUESTS_MAX);
+        let mut data = HashMap::new();
+        while let Some((span, bytes)) = reads.try_next().await? {
+            for block in &sorted[span.blocks.clone()] {
+                data.insert((block.node, block.index), self.verified(tree, block, &span, &bytes)?.to_vec());
+            }
+        }
+        for block in batch {
+            let data = data.remove(&(block.node, block.index)).unwrap_or_default();
+            to.send(data).await.map_err(|_| cancelled())?;
+        }
+        Ok(())
+    }
+}
+
+/// Each entry with the first entry of its node. A directory's entries are not interrupted by others, since tar sets a directory's
+/// time and mode as soon as it meets an entry outside it.
+fn archive_order(tree: &Tree) -> Vec<(u32, u32)> {
+    let mut by_parent: Vec<u32> = (1..tree.entries.len() as u32).collect();
+    by_parent.sort_by_key(|&entry| tree.parent(entry));
+    let (mut order, mut first, mut remaining) = (Vec::new(), vec![None; tree.nodes.len()], vec![ROOT]);
+    while let Some(dir) = remaining.pop() {
+        order.push((dir, dir));
+        let children = &by_parent[by_parent.partition_point(|&entry| tree.parent(entry) < dir)..];
+        for &entry in children.iter().take_while(|&&entry| tree.parent(entry) == dir) {
+            match tree.node(entry).kind {
+                Kind::Directory => remaining.push(entry),
+                _ => order
+                    .push((entry, *first[tree.entries[entry as usize].node as usize].get_or_insert(entry))),
+            }
+        }
+    }
+    order
+}
+
+/// The blocks that follow an entry in the archive. A hard link to an earlier entry has none.
+fn blocks_of(tree: &Tree, entry: u32, first: u32) -> &[Block] {
+    let node = tree.entries[entry as usize].node;
+    let from = &tree.blocks[tree.blocks.partition_point(|block| block.node < node)..];
+    &from[..from.partition_point(|block| block.node == node && entry == first)]
+}
+
+fn write_archive(
+    tree: &Tree,
+    order: &[(u32, u32)],
+    mut data: mpsc::Receiver<Vec<u8>>,
+    mut to: impl Write,
+    turn: &Turn,
+) -> Result<()> {
+    let failed = |error| FilesError::Disk(format!("cannot write the archive: {error}"));
+    for &(entry, first) in order {
+        turn.step(0)?;
+        let blocks = blocks_of(tree, entry, first);
+        let data_len = write_head(tree, entry, first, blocks, &mut to).map_err(failed)?;
+        for _ in blocks {
+            let block = data.blocking_recv().ok_or_else(cancelled)?;
+            to.write_all(&block).map_err(failed)?;
+            turn.step(block.len())?;
+        }
+        to.write_all(padding(data_len)).map_err(failed)?;
+    }
+    to.write_all(&ZEROS[..1024]).and_then(|()| to.flush()).map_err(failed)
+}
+
+/// Writes all that comes before an entry's blocks, and returns their length.
+fn write_head(tree: &Tree, entry: u32, first: u32, blocks: &[Block], to: &mut impl Write) -> io::Result<u64> {
+    let (node, path) = (tree.node(entry), tree.path(entry));
+    let (entry_type, target) = match node.kind {
+        _ if entry != first => (EntryType::Link, tree.path(first)),
+        Kind::Symlink => (EntryType::Symlink, tree.text(node.target).to_vec()),
+        Kind::Directory => (EntryType::Directory, Vec::new()),
+        Kind::Fifo => (EntryType::Fifo, Vec::new()),
+        Kind::File => (EntryType::Regular, Vec::new()),
+    };
+    let data_len: u64 = blocks.iter().map(|block| tree.block_len(block) as u64).sum();
+    let (mut records, mut map) = (record("mtime", decimal_time(node).as_bytes()), Vec::new());
+    let mut name = &path[..];
+    if entry_type == EntryType::Regular && data_len < node.size {
+        records.extend([record("GNU.sparse.major", b"1"), record("GNU.sparse.minor", b"0")].concat());
+        records.extend(record("GNU.sparse.name", &path));
+        records.extend(record("GNU.sparse.realsize", node.size.to_string().as_bytes()));
+        // A program that does not know the format must not unpack the map and the data under the file's own name.
+        name = b"./GNUSparseFile";
+        map = sparse_map(tree, blocks, node.size);
+    }
+    let mut header = new_header(entry_type, node, map.len() as u64 + data_len);
+    let fields = header.as_old_mut();
+    for (key, value, field) in [("path", name, &mut fields.name), ("linkpath", &target, &mut fields.linkname)]
+    {
+        let len = value.len().min(field.len());
+        field[..len].copy_from_slice(&value[..len]);
+        if len < value.len() {
+            records.extend(record(key, value));
+        }
+    }
+    header.set_cksum();
+    let mut extension = new_header(EntryType::XHeader, node, records.len() as u64);
+    extension.set_path("PaxHeader")?;
+    extension.set_cksum();
+    let parts = [extension.as_bytes(), &records[..], padding(records.len() as u64), header.as_bytes(), &map];
+    parts.iter().try_for_each(|part| to.write_all(part)).map(|()| data_len)
+}
+
+fn new_header(entry_type: EntryType, node: &Node, size: u64) -> Header {
+    let mut header = Header::new_ustar();
+    header.set_entry_type(entry_type);
+    header.set_size(size);
+    header.set_mode(node.mode);
+    header.set_uid(node.uid.into());
+    header.set_gid(node.gid.into());
+    header.set_mtime(node.mtime_seconds.max(0) as u64);
+    header
+}
+
+/// The number of segments, and then the offset and length of each. The last one is empty, and gives the file its size.
+fn sparse_map(tree: &Tree, blocks: &[Block], size: u64) -> Vec<u8> {
+    let runs = blocks.chunk_by(|a, b| a.index + 1 == b.index);
+    let mut map = format!("{}\n", runs.clone().count() + 1).into_bytes();
+    for run in runs {
+        let len: usize = run.iter().map(|block| tree.block_len(block)).sum();
+        map.extend(format!("{}\n{len}\n", run[0].position()).bytes());
+    }
+    map.extend(format!("{size}\n0\n").bytes());
+    map.extend(padding(map.len() as u64));
+    map
+}
+
+/// A pax record begins with its own length in decimal, which counts those digits too.
+fn record(key: &str, value: &[u8]) -> Vec<u8> {
+    let (rest, digits) = (key.len() + value.len() + 3, |number: usize| number.ilog10() as usize + 1);
+    [format!("{} {key}=", rest + digits(rest + digits(rest))).as_bytes(), value, b"\n"].concat()
+}
+
+fn decimal_time(node: &Node) -> String {
+    let nanos = i128::from(node.mtime_seconds) * 1_000_000_000 + i128::from(node.mtime_nanos);
+    let sign = if nanos < 0 { "-" } else { "" };
+    format!("{sign}{}.{:09}", nanos.abs() / 1_000_000_000, nanos.abs() % 1_000_000_000)
+}
+
+fn padding(len: u64) -> &'static [u8] {
+    &ZEROS[..(len.wrapping_neg() % 512) as usize]
+}

@@ -1,0 +1,207 @@
+//! Writes a save: its packs while its source is still being read, and its manifest last.
+
+use crate::budget::{DOWNLOADS, SAVES, Turn, blocking};
+use crate::capture::capture;
+use crate::error::{FilesError, Result};
+use crate::import::import;
+use crate::manifest::{Content, FIRST_READ_BYTES, Manifest, NewSave, Object, encode};
+use crate::packer::{Pack, Packer, Reusable};
+use crate::progress::Progress;
+use crate::retention;
+use crate::store::{KeyStore, ObjectName};
+use crate::tree::Tree;
+use futures::{FutureExt, StreamExt, TryStreamExt};
+use holdfast_types::files::{Save, SaveId, SaveKind};
+use std::collections::HashMap;
+use std::io::Read;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a failed save tries to delete its packs. A later collection finds those that remain.
+const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(5);
+
+impl KeyStore {
+    /// Saves `dir`, which nothing may change meanwhile. It leaves out sockets, devices and mount points.
+    pub async fn save(&self, dir: &Path, new: NewSave, progress: &Progress) -> Result<Save> {
+        let (turn, _cancel) = SAVES.enter(progress).await?;
+        let source = || {
+            let dir = dir.to_owned();
+            move |packer: &mut Packer| capture(&dir, packer)
+        };
+        let (parent, reusable) = self.reusable(&new, &turn).await?;
+        let mut writer = SaveWriter::new(self, new, parent, turn);
+        match writer.write(reusable, source()).await {
+            // A block that had to move out of one of the parent's objects could not be read.
+            Err(FilesError::Damaged(error)) => {
+                tracing::warn!(error, "saving every block again, since the previous save is damaged");
+                writer.write(Reusable::default(), source()).await
+            }
+            result => result,
+        }
+    }
+
+    /// Saves the content of an uncompressed tar archive, without unpacking it to disk.
+    ///
+    /// It uploads every block whatever `new.reuses` says: an import is the remedy for damaged objects, so it must not depend on them.
+    pub async fn import(
+        &self,
+        from: impl Read + Send + 'static,
+        new: NewSave,
+        progress: &Progress,
+    ) -> Result<Save> {
+        let (turn, _cancel) = SAVES.enter(progress).await?;
+        let mut writer = SaveWriter::new(self, new, self.parent(&new).await?, turn);
+        writer.write(Reusable::default(), move |packer| import(from, new.now_ms, packer)).await
+    }
+
+    /// Writes a save that has the content and the time of `from`, or an empty one. It copies no block.
+    pub async fn copy(&self, from: Option<SaveId>, new: NewSave) -> Result<Save> {
+        let Some(from) = from else {
+            let (tree, tail) = (encode(&Tree::empty(new.now_ms))?, Default::default());
+            let earlier = earlier(self.parent(&new).await?.as_ref(), &new);
+            return self
+                .put_manifest(empty(&new), earlier, Content { objects: Vec::new(), tree, tail })
+                .await;
+        };
+        // A start may wait for this, so it must not queue behind saves.
+        let (turn, _cancel) = DOWNLOADS.enter(&Progress::default()).await?;
+        let sizes = self.sizes().await?;
+        if !sizes.contains_key(&ObjectName { save: from, part: 0 }) {
+            return Err(FilesError::NoSuchSave(format!(
+                "key {:?} has no save {from}; `holdfast files history` lists its saves",
+                self.names().1
+            )));
+        }
+        let (source, tree, _) = self.encoded_tree(from, FIRST_READ_BYTES, &turn).await?;
+        if let Some(object) = source.sources.iter().find(|object| !is_listed(&sizes, object)) {
+            return Err(self.damaged(object.name(), "it is missing or has the wrong size"));
+        }
+        let parent = if new.parent == Some(from) { Some(source.clone()) } else { self.parent(&new).await? };
+        // The source's manifest keeps its position, so the tree needs no change.
+        let mut objects = source.sources;
+        objects.pop_if(|manifest| manifest.len == 0);
+        let save = Save { id: new.id, kind: new.kind, ..source.save };
+        self.put_manifest(
+            save,
+            earlier(parent.as_ref(), &new),
+            Content { objects, tree, tail: Default::default() },
+        )
+        .await
+    }
+
+    async fn sizes(&self) -> Result<HashMap<ObjectName, u64>> {
+        Ok(self.list().await?.into_iter().collect())
+    }
+
+    async fn parent(&self, new: &NewSave) -> Result<Option<Manifest>> {
+        let Some(id) = new.parent else { return Ok(None) };
+        unless_damaged(self.manifest(id).await)
+    }
+
+    async fn reusable(&self, new: &NewSave, turn: &Turn) -> Result<(Option<Manifest>, Reusable)> {
+        let read = match new.parent {
+            Some(id) if new.reuses => unless_damaged(self.tree(id, FIRST_READ_BYTES, turn).await)?,
+            _ => None,
+        };
+        // Without its tree, the parent's summary may still say which earlier saves to keep.
+        let Some((parent, mut blocks)) = read.map(|(parent, tree, _)| (parent, tree.blocks)) else {
+            return Ok((self.parent(new).await?, Reusable::default()));
+        };
+        let objects = parent.sources.clone();
+        // The directory may be deleted after this save, so it is the last chance to replace an object that the store has lost.
+        if new.kind == SaveKind::End {
+            let sizes = self.sizes().await?;
+            let listed: Vec<bool> = objects.iter().map(|object| is_listed(&sizes, object)).collect();
+            blocks.retain(|block| listed[block.object as usize]);
+        }
+        let sorted = blocking(move || {
+            blocks.sort_unstable_by_key(|block| block.hash);
+            Ok(blocks)
+        });
+        Ok((Some(parent), Reusable { objects, blocks: sorted.await? }))
+    }
+}
+
+struct SaveWriter<'a> {
+    key: &'a KeyStore,
+    new: NewSave,
+    earlier: Vec<Save>,
+    turn: Arc<Turn>,
+    /// The last part whose upload has begun. A second attempt goes on from here, since a request of the first may still arrive.
+    last_part: u32,
+}
+
+impl<'a> SaveWriter<'a> {
+    fn new(key: &'a KeyStore, new: NewSave, parent: Option<Manifest>, turn: Arc<Turn>) -> Self {
+        Self { key, new, earlier: earlier(parent.as_ref(), &new), turn, last_part: 0 }
+    }
+
+    /// `source` fills the packer on a blocking thread.
+    async fn write(
+        &mut self,
+        reusable: Reusable,
+        source: impl FnOnce(&mut Packer) -> Result<()> + Send + 'static,
+    ) -> Result<Save> {
+        let (key, new, turn) = (self.key, self.new, &self.turn);
+        let before = ObjectName { save: new.id, part: self.last_part };
+        turn.progress.begin(0);
+        let (sender, packs) = futures::channel::mpsc::unbounded();
+        let mut packer = Packer::new(Tree::empty(new.now_ms), turn.clone(), reusable, before, sender);
+        let pack = async {
+            let (moves, mut packer) =
+                blocking(move || source(&mut packer).map(|()| (packer.plan_moves(), packer))).await?;
+            for span in moves {
+                packer.move_blocks(key, span).await?;
+            }
+            blocking(move || packer.finish(empty(&new))).await
+        };
+        let upload = packs.map(Ok).try_for_each_concurrent(None, |(name, Pack { bytes, permit })| {
+            self.last_part = name.part;
+            async move {
+                key.put(name, vec![bytes.into()]).await?;
+                drop(permit);
+                turn.step(0)
+            }
+        });
+        // The upload is polled first, so that its error is reported and not the cancellation that it causes. Without
+        // the box, the compiler cannot prove that this future is `Send`.
+        match futures::future::try_join(upload.boxed(), pack).await {
+            // If this fails, the manifest may exist all the same, so its packs must stay.
+            Ok(((), (save, content, _permit))) => {
+                let save = key.put_manifest(save, self.earlier.clone(), content).await?;
+                turn.step(0).map(|()| save)
+            }
+            Err(error) => {
+                let parts = futures::stream::iter(before.part + 1..=self.last_part).map(Ok);
+                let delete =
+                    parts.try_for_each_concurrent(8, |part| key.delete(ObjectName { part, ..before }));
+                let _ = tokio::time::timeout(CLEAN_UP_TIMEOUT, delete).await;
+                Err(error)
+            }
+        }
+    }
+}
+
+fn empty(new: &NewSave) -> Save {
+    Save { id: new.id, kind: new.kind, as_of_ms: new.now_ms, bytes: 0, files: 0 }
+}
+
+fn earlier(parent: Option<&Manifest>, new: &NewSave) -> Vec<Save> {
+    retention::earlier(parent.map(|parent| (&parent.save, &parent.earlier[..])), new)
+}
+
+fn is_listed(sizes: &HashMap<ObjectName, u64>, object: &Object) -> bool {
+    sizes.get(&object.name()) == Some(&object.size())
+}
+
+/// A damaged parent must not prevent the save that replaces it. A store that merely fails is no reason to forget the parent.
+fn unless_damaged<T>(parent: Result<T>) -> Result<Option<T>> {
+    match parent {
+        Err(FilesError::Damaged(error)) => {
+            tracing::warn!(error, "saving without the previous save, which is damaged");
+            Ok(None)
+        }
+        other => other.map(Some),
+    }
+}

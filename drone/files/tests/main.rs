@@ -1,0 +1,18 @@
+//! What this crate does for others, tested from outside. One program for all of it: each further one would be compiled and
+//! linked with everything below it once more.
+
+#![allow(
+    clippy::expect_used,
+    clippy::print_stderr,
+    clippy::print_stdout,
+    clippy::unwrap_used,
+    reason = "a test may panic, and what it prints is read by people"
+)]
+
+mod archives;
+mod common;
+mod directories;
+mod format;
+mod saves;
+mod store;
+mod transfers;
