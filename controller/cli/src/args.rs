@@ -2,6 +2,7 @@
 
 use crate::certs::CertsArgs;
 use crate::doctor::DoctorArgs;
+use crate::key_args::KeyArgs;
 use crate::listing::Limit;
 use crate::snapshot::SnapshotCommand;
 use crate::spawn_args::SpawnArgs;
@@ -304,15 +305,6 @@ Example:
         #[command(flatten)]
         limit: Limit,
     },
-}
-
-#[derive(Debug, Args)]
-pub(crate) struct KeyArgs {
-    /// Name of the key
-    pub(crate) name: String,
-    /// Namespace of the key
-    #[arg(long, default_value = "", hide_default_value = true)]
-    pub(crate) namespace: String,
 }
 
 #[derive(Debug, Subcommand)]

@@ -1,9 +1,10 @@
 //! `holdfast keys`.
 
-use crate::args::{KeyArgs, KeysCommand};
+use crate::args::KeysCommand;
 use crate::clock::Clock;
 use crate::error::CliError;
 use crate::format::{clean, duration, key, outcome, started_from, time_left, yes_no};
+use crate::key_args::KeyArgs;
 use crate::output::{Column, Out, fields, table};
 use crate::{files, kept, listing, logs};
 use futures::StreamExt;

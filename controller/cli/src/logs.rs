@@ -1,8 +1,9 @@
 //! `holdfast backends logs` and `holdfast keys logs`.
 
-use crate::args::{KeyArgs, LogsArgs};
+use crate::args::LogsArgs;
 use crate::error::CliError;
 use crate::format::{clean, key, outcome};
+use crate::key_args::KeyArgs;
 use crate::listing::newest_backends;
 use crate::output::Out;
 use holdfast_api::http::BackendInfo;

@@ -40,6 +40,7 @@ mod format;
 mod history;
 mod interrupt;
 mod kept;
+mod key_args;
 mod keys;
 mod listing;
 mod lock;

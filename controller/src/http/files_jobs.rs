@@ -62,7 +62,7 @@ pub fn routes() -> Vec<Route> {
             .refuses(404, "`NotFound`: the key has no files, or no such save.")
             .serve(Users::Admins, |app, parts, write| replace_by_drone(app, parts, write, SaveKind::Restore)),
         change("/ctrl/key/files/delete", "deleteFiles", "Delete a key's files")
-            .about("Earlier saves can be restored until they expire.")
+            .about("It cannot be undone: the earlier saves go too.")
             .serve(Users::Admins, |app, parts, write| replace_by_drone(app, parts, write, SaveKind::Delete)),
         post("/ctrl/key/files/import", "beginFilesImport", "Lock a key to import its files")
             .about("The caller then writes a save to the store, and commits it.")

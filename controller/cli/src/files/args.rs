@@ -1,6 +1,6 @@
 //! The command line of `holdfast files`.
 
-use crate::args::KeyArgs;
+use crate::key_args::KeyArgs;
 use crate::listing::Limit;
 use clap::{Args, Subcommand};
 use holdfast_api::files::SaveId;

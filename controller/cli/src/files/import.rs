@@ -12,7 +12,7 @@ use holdfast_api::files::{FilesCommit, FilesImport, FilesInfo, FilesRequest, Sav
 use holdfast_api::files_record::Generation;
 use holdfast_api::lock::HeldLock;
 use holdfast_client::{Client, Lease};
-use holdfast_files::{KEEP_MS_DEFAULT, NewSave, Progress, Store};
+use holdfast_files::{NewSave, Progress, Store};
 use std::fs::File;
 use std::io::IsTerminal;
 use std::os::fd::AsFd;
@@ -83,7 +83,8 @@ async fn upload(
     let now_ms = wall_ms();
     let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
     // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
-    let new = NewSave { id, kind: SaveKind::Import, parent, reuses: false, now_ms, keep_ms: KEEP_MS_DEFAULT };
+    // Only the drones know `--files-keep`, so nothing expires here.
+    let new = NewSave { id, kind: SaveKind::Import, parent, reuses: false, now_ms, keep_ms: u64::MAX };
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();
     let import = files.import(std::io::BufReader::new(archive), new, &progress);

@@ -6,11 +6,11 @@ mod import;
 mod store;
 pub(crate) mod text;
 
-use crate::args::KeyArgs;
 use crate::clock::Clock;
 use crate::confirm::confirm;
 use crate::error::CliError;
 use crate::format::{clean, duration, key, word};
+use crate::key_args::KeyArgs;
 use crate::output::Out;
 use crate::{listing, progress};
 use args::{ChangeArgs, FilesCommand};

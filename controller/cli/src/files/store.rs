@@ -1,12 +1,12 @@
 //! Direct use of a store, with this machine's credentials.
 
-use crate::args::KeyArgs;
 use crate::clock::wall_ms;
 use crate::error::CliError;
 use crate::format::{clean, key};
+use crate::key_args::KeyArgs;
 use crate::progress;
 use holdfast_api::files::{Save, SaveId};
-use holdfast_files::{FilesError, KEEP_MS_DEFAULT, Progress, Store};
+use holdfast_files::{FilesError, Progress, Store};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -54,7 +54,7 @@ pub(super) async fn find(store: &Store, of: &KeyArgs, id: Option<SaveId>) -> Res
 pub(super) async fn history(store: &Store, of: &KeyArgs) -> Result<Vec<Save>, CliError> {
     let head = find(store, of, None).await?;
     let _spinner = progress::spinner("reading the store");
-    Ok(store.key(&of.namespace, &of.name).history(head.id, wall_ms(), KEEP_MS_DEFAULT).await?)
+    Ok(store.key(&of.namespace, &of.name).history(head.id, wall_ms(), u64::MAX).await?)
 }
 
 /// Shows `progress` in a bar until `work` is done.
