@@ -170,8 +170,14 @@ impl FilesKeeper {
         }
         let save = match self.save(turn, &logged, is_due).await {
             Err(failure) if failure.is_trouble() => {
-                let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));
-                let kind = if is_too_large { TroubleKind::TooLarge } else { TroubleKind::Failing };
+                let is_disk = matches!(failure, Failure::Disk(_) | Failure::Files(FilesError::Disk(_)));
+                turn.slot.state.lock().has_disk_failed = is_disk;
+                let kind = match failure {
+                    Failure::Files(FilesError::TooLarge(_)) => TroubleKind::TooLarge,
+                    // A store that is nearly full still takes another drone's probe.
+                    _ if !is_disk && self.health.probe().await.is_ok() => TroubleKind::Pending,
+                    _ => TroubleKind::Failing,
+                };
                 // The next attempt reports it if this one cannot.
                 let _ = self.report(key, &logged, kind, failure.to_string()).await;
                 return Err(failure);
@@ -192,6 +198,12 @@ impl FilesKeeper {
             let is_claimed = record.trouble.as_ref().is_some_and(|trouble| trouble.claim.is_some());
             if !is_due && !is_claimed && earlier.is_none() {
                 return Err(Failure::NotYet("the last upload has failed"));
+            }
+            if record.has_trouble(TroubleKind::Failing) && !turn.slot.state.lock().has_disk_failed {
+                // The store is back for everyone at once, and the upload may take longer than a claim waits.
+                self.health.heal(Tenant::of(&logged.log)).await?;
+                let why = "the store has failed, and the save is being repeated".to_owned();
+                self.report(key, logged, TroubleKind::Pending, why).await?;
             }
             let cluster_id = Some(logged.log.cluster_id.as_str());
             self.upload(turn, cluster_id, generation, parent, !record.is_damaged).await?;

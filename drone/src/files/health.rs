@@ -106,7 +106,8 @@ impl StoreHealth {
                 Ok(Err(error)) => break error,
                 Err(_) if progress.steps() != steps => (steps, stalled) = (progress.steps(), 0),
                 Err(_) if stalled + 1 < STALL_SECONDS_MAX => stalled += 1,
-                Err(_) => break FilesError::Store(format!("no progress for {STALL_SECONDS_MAX} s")),
+                // Requests to the store time out sooner.
+                Err(_) => break FilesError::Disk(format!("no progress for {STALL_SECONDS_MAX} s")),
             }
         };
         let is_disowned = matches!(error, FilesError::NotOwner(_));

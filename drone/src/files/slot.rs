@@ -50,6 +50,8 @@ pub(super) struct SlotState {
     pub(super) last_attempt: Option<SaveId>,
     /// The limit that the files exceed. Only a backend or the operator can change that, so they are not read again until then.
     pub(super) exceeded: Option<String>,
+    /// The last save has failed for this machine's sake, and not for the store's.
+    pub(super) has_disk_failed: bool,
     /// The epoch and the record for which the closer has found nothing to do.
     pub(super) settled: Option<Box<(u64, FilesRecord)>>,
     pub(super) compared_at: Option<Instant>,
