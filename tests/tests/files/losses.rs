@@ -39,7 +39,7 @@ async fn a_key_goes_on_without_a_paused_drone_whose_late_save_changes_nothing() 
     site.cluster.drones[0].signal(Signal::SIGSTOP);
     let unsaved_rows = std::mem::replace(&mut key.rows, saved_rows);
 
-    let from = site.get("keys").await.ok::<KeyPage>().index;
+    let from = site.get("keys").await.ok::<KeyPage>().index.unwrap();
     site.steer(1).await;
     let (backend, found) = site.read(&key.impatient()).await;
     assert_eq!(found.rows, key.rows);
