@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 const WITH_DOCTESTS: &str = "controller/client/src/";
 
 /// Which of our crates each crate may use. An arrow points down: nothing in `raft-store/` knows what is above it, and the
-/// drone knows the domain types and the API alone.
+/// drone knows nothing of Raft.
 const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-types", &[]),
     ("holdfast-api", &["types"]),
@@ -23,25 +23,36 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-raft-store", &["backup", "core", "resolver", "tls", "types"]),
     ("holdfast-proxy", &["api", "logging", "program", "tls"]),
     ("holdfast-client", &["api", "resolver", "tls"]),
-    ("holdfast-cli", &["api", "backup", "client", "guard", "logging", "program", "resolver", "tls"]),
+    ("holdfast-cli", &["api", "backup", "client", "files", "guard", "logging", "program", "resolver", "tls"]),
     (
         "holdfast-controller",
         &["api", "client", "core", "logging", "program", "raft-store", "resolver", "tls", "types"],
     ),
     ("holdfast-guard", &["logging", "types"]),
     ("holdfast-agent", &["api", "types"]),
-    ("holdfast-drone", &["agent", "api", "guard", "logging", "program"]),
+    ("holdfast-files", &["resolver", "tls", "types"]),
+    ("holdfast-drone", &["agent", "api", "files", "guard", "logging", "program"]),
     ("holdfast-model", &["agent", "api", "core", "types"]),
     ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "raft-store", "types"]),
-    ("holdfast-tests", &["agent", "api", "client", "core", "drone", "raft-store", "test-support"]),
+    (
+        "holdfast-tests",
+        &["agent", "api", "client", "core", "drone", "files", "raft-store", "test-s3", "test-support"],
+    ),
+    ("holdfast-test-s3", &[]),
     ("holdfast-test-support", &[]),
     ("holdfast-fuzz", &["agent", "api", "backup", "controller", "core", "guard", "proxy", "raft-store"]),
     ("holdfast-bench", &["agent", "api", "client", "tests"]),
 ];
 /// Arrows that are allowed in `[dev-dependencies]` alone: the controller's tests use the simulated drones, the
-/// client's a fake controller, and the drone's report skipped tests.
-const TEST_ARROWS: &[(&str, &str)] =
-    &[("controller", "tests"), ("client", "program"), ("drone", "test-support")];
+/// client's a fake controller, and those of the drone and of saved files start an S3 server and report skipped tests.
+const TEST_ARROWS: &[(&str, &str)] = &[
+    ("controller", "tests"),
+    ("client", "program"),
+    ("drone", "test-support"),
+    ("drone", "test-s3"),
+    ("files", "test-s3"),
+    ("files", "test-support"),
+];
 /// Libraries that only these crates may use.
 const RESERVED: &[(&str, &[&str])] =
     &[("rocksdb", &["raft-store"]), ("openraft", &["raft-store", "simulation"])];
