@@ -1,0 +1,227 @@
+//! The S3 client: its settings, its HTTP transport with timeouts and retries, and what its errors mean.
+
+use crate::error::{FilesError, Result};
+use async_trait::async_trait;
+use futures::{StreamExt, stream};
+use holdfast_tls::ClientTls;
+use http_body_util::{BodyExt, Limited};
+use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
+use object_store::client::{
+    HttpClient, HttpConnector, HttpError, HttpErrorKind, HttpRequest, HttpResponse, HttpResponseBody,
+    HttpService,
+};
+use object_store::{BackoffConfig, ClientConfigKey, ClientOptions, RetryConfig, RetryError};
+use reqwest::{StatusCode, Url};
+use std::error::Error;
+use std::io::{self, ErrorKind};
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request may neither send nor receive. reqwest's own read timeout would also count the time of an upload.
+const STALL_TIMEOUT: Duration = Duration::from_secs(15);
+/// Enough for a pack of 4 MiB at 7 KiB/s.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
+/// Callers report a failure and try again later, so a retry only has to hide a closed connection or a brief overload.
+const RETRIES: RetryConfig = RetryConfig {
+    backoff: BackoffConfig {
+        init_backoff: Duration::from_millis(100),
+        max_backoff: Duration::from_millis(500),
+        base: 3.0,
+    },
+    max_retries: 2,
+    retry_timeout: Duration::from_secs(3),
+};
+/// An upload counts as progress each time the connection takes this much.
+const UPLOAD_STEP_BYTES: usize = 64 << 10;
+/// Bounds an error's body, or a page of a listing.
+const DOCUMENT_BYTES_MAX: usize = 16 << 20;
+
+/// Reads the variables as `AmazonS3Builder::from_env` does.
+pub(crate) fn s3_client(
+    bucket: &str,
+    variables: impl IntoIterator<Item = (String, String)>,
+) -> Result<AmazonS3> {
+    let invalid = |error: &dyn Error| FilesError::Invalid(format!("cannot set up the S3 client: {error}"));
+    let mut builder = AmazonS3Builder::new();
+    for (name, value) in variables.into_iter().filter(|(name, _)| name.starts_with("AWS_")) {
+        if let Ok(key) = name.to_ascii_lowercase().parse() {
+            builder = builder.with_config(key, value);
+        }
+    }
+    let setting = |key| builder.get_config_value(&key);
+    if let Some(endpoint) = setting(AmazonS3ConfigKey::S3Endpoint).or(setting(AmazonS3ConfigKey::Endpoint)) {
+        let allows_http = is_true(setting(AmazonS3ConfigKey::Client(ClientConfigKey::AllowHttp)));
+        check_endpoint(&endpoint, allows_http).map_err(|why| FilesError::Invalid(why.to_owned()))?;
+    }
+    let connector = Connector(ClientTls::new(None, None).map_err(|error| invalid(&error))?);
+    let builder = builder.with_bucket_name(bucket).with_disable_bulk_delete(true).with_retry(RETRIES);
+    builder.with_http_connector(connector).build().map_err(|error| invalid(&error))
+}
+
+fn check_endpoint(endpoint: &str, allows_http: bool) -> Result<(), &'static str> {
+    let url = Url::parse(endpoint).ok().filter(|url| !url.authority().contains('@'));
+    match url.as_ref().map(Url::scheme) {
+        Some("https") => Ok(()),
+        Some("http") if allows_http => Ok(()),
+        Some("http") => Err("AWS_ENDPOINT is not encrypted: use https://, or set AWS_ALLOW_HTTP=true"),
+        _ => Err("AWS_ENDPOINT must be a URL without credentials, such as https://s3.example.com"),
+    }
+}
+
+/// The spellings that `object_store` accepts.
+fn is_true(value: Option<String>) -> bool {
+    value.is_some_and(|value| ["1", "true", "on", "yes", "y"].contains(&value.to_ascii_lowercase().as_str()))
+}
+
+#[derive(Debug)]
+struct Connector(ClientTls);
+
+impl HttpConnector for Connector {
+    fn connect(&self, options: &ClientOptions) -> object_store::Result<HttpClient> {
+        let client = holdfast_resolver::http::client(CONNECT_TIMEOUT)
+            .use_preconfigured_tls(self.0.config())
+            .https_only(!is_true(options.get_config_value(&ClientConfigKey::AllowHttp)))
+            .redirect(reqwest::redirect::Policy::none())
+            .no_proxy()
+            .timeout(REQUEST_TIMEOUT)
+            .build()
+            .map_err(|error| object_store::Error::Generic { store: "S3", source: error.into() })?;
+        Ok(HttpClient::new(Transport(client)))
+    }
+}
+
+#[derive(Debug)]
+struct Transport(reqwest::Client);
+
+#[async_trait]
+impl HttpService for Transport {
+    async fn call(&self, request: HttpRequest) -> Result<HttpResponse, HttpError> {
+        let is_listing = request.uri().query().is_some_and(|query| query.contains("list-type="));
+        let (head, body) = http::Response::from(self.send(request).await?).into_parts();
+        let frames = stream::try_unfold(body, |mut body| async move {
+            let frame = timeout(STALL_TIMEOUT, body.frame()).await.map_err(|_| stalled(STALL_TIMEOUT))?;
+            Ok(frame.transpose().map_err(transport_error)?.map(|frame| (frame, body)))
+        });
+        let body = HttpResponseBody::new(http_body_util::StreamBody::new(frames));
+        if head.status.is_success() && !is_listing {
+            return Ok(HttpResponse::from_parts(head, body));
+        }
+        let document = Limited::new(body, DOCUMENT_BYTES_MAX).collect().await;
+        let document =
+            document.map_err(|error| HttpError::new_boxed(HttpErrorKind::Interrupted, error))?.to_bytes();
+        // `object_store` would take any other XML or HTML for an empty listing.
+        if head.status.is_success() && !String::from_utf8_lossy(&document).contains("ListBucketResult") {
+            return Err(failed(
+                HttpErrorKind::Decode,
+                "the response is not an S3 listing; check AWS_ENDPOINT",
+            ));
+        }
+        Ok(HttpResponse::from_parts(head, document.into()))
+    }
+}
+
+impl Transport {
+    /// Sends a request, and waits for the head of its response for as long as the upload makes progress.
+    async fn send(&self, request: HttpRequest) -> Result<reqwest::Response, HttpError> {
+        let (head, body) = request.into_parts();
+        let (progress, mut progressed) = watch::channel(());
+        let mut request = self.0.request(head.method, head.uri.to_string()).headers(head.headers);
+        if let Some(bytes) = body.as_bytes() {
+            request = request.body(bytes.clone());
+        } else {
+            let mut steps = Vec::new();
+            let mut pieces = body.into_data_stream();
+            while let Some(piece) = pieces.next().await.transpose()? {
+                steps.extend(piece.chunks(UPLOAD_STEP_BYTES).map(|step| piece.slice_ref(step)));
+            }
+            let steps = stream::iter(steps).inspect(move |_| progress.send_replace(()));
+            request = request.body(reqwest::Body::wrap_stream(steps.map(io::Result::Ok)));
+        }
+        let mut response = std::pin::pin!(request.send());
+        // The last megabytes wait in buffers, where progress does not show. The slower the upload has been, the longer they may take.
+        let (began, mut limit) = (Instant::now(), STALL_TIMEOUT);
+        loop {
+            tokio::select! {
+                biased;
+                response = &mut response => return response.map_err(transport_error),
+                Ok(()) = progressed.changed() => limit = STALL_TIMEOUT + began.elapsed(),
+                () = tokio::time::sleep(limit) => return Err(stalled(limit)),
+            }
+        }
+    }
+}
+
+fn failed(kind: HttpErrorKind, message: impl Into<String>) -> HttpError {
+    HttpError::new_boxed(kind, message.into().into())
+}
+
+fn stalled(after: Duration) -> HttpError {
+    failed(HttpErrorKind::Timeout, format!("no response for {} s", after.as_secs()))
+}
+
+/// Names only the host, because the URL of a request for credentials may hold a token.
+fn transport_error(error: reqwest::Error) -> HttpError {
+    let host = error.url().map_or("the store", Url::authority).to_owned();
+    let (kind, what) = match &error {
+        error if error.is_builder() => (HttpErrorKind::InvalidRequest, "cannot make a request to"),
+        error if error.is_connect() => (HttpErrorKind::Connect, "cannot connect to"),
+        _ => (HttpErrorKind::Interrupted, "lost the connection to"),
+    };
+    // Without credentials, `object_store` asks the cloud's metadata service, which has a link-local address.
+    let advice =
+        if host.starts_with("169.254.") { "; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY" } else { "" };
+    failed(kind, format!("{what} {host}: {}{advice}", innermost(&error.without_url())))
+}
+
+fn innermost<'a>(error: &'a (dyn Error + 'static)) -> &'a (dyn Error + 'static) {
+    error.source().map_or(error, innermost)
+}
+
+fn find<'a, E: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a E> {
+    error.downcast_ref().or_else(|| find(error.source()?))
+}
+
+/// S3's code for an error. The rest of the body is never shown, since it may repeat the request's credentials.
+fn code(response: &RetryError) -> Option<&str> {
+    let code = response.body()?.split_once("<Code>")?.1.split_once('<')?.0;
+    Some(code).filter(|code| code.len() <= 64 && code.bytes().all(|byte| byte.is_ascii_alphanumeric()))
+}
+
+/// A 404 alone does not say so: it may be about the bucket, or come from a proxy.
+pub(crate) fn is_missing_object(error: &object_store::Error) -> bool {
+    matches!(error, object_store::Error::NotFound { .. })
+        && find::<RetryError>(error).is_none_or(|response| code(response) == Some("NoSuchKey"))
+}
+
+/// Whether the store may have refused only the range of a read. `object_store` has no error of its own for that.
+pub(crate) fn may_be_about_range(error: &object_store::Error) -> bool {
+    find::<RetryError>(error)
+        .is_none_or(|response| response.status() == Some(StatusCode::RANGE_NOT_SATISFIABLE))
+}
+
+/// Why a request failed, for people.
+pub(crate) fn cause(error: &(dyn Error + 'static)) -> String {
+    let Some((response, status)) = find::<RetryError>(error).and_then(|it| Some((it, it.status()?.as_u16())))
+    else {
+        let error = innermost(error);
+        return match error.downcast_ref::<io::Error>().map(io::Error::kind) {
+            Some(ErrorKind::StorageFull | ErrorKind::QuotaExceeded) => format!("the store is full: {error}"),
+            Some(ErrorKind::PermissionDenied) => format!("access denied: {error}"),
+            _ => error.to_string(),
+        };
+    };
+    let code = code(response).unwrap_or("without an S3 code");
+    // Garage and Ceph report an exhausted quota with status 403.
+    let body = response.body().unwrap_or("");
+    let is_full = status == 507 || code.contains("Quota") || body.contains(" quota is reached");
+    let (what, advice) = match (status, code) {
+        _ if is_full => ("the store is full", ""),
+        (_, "NoSuchBucket") => ("no such bucket", "; create it first"),
+        (401 | 403, _) => ("access denied", "; check the credentials, their permissions and the clock"),
+        (300..=499, _) => ("request refused", "; check AWS_ENDPOINT and AWS_REGION"),
+        _ => ("the store has failed", ""),
+    };
+    format!("{what} ({status} {code}){advice}")
+}

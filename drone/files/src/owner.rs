@@ -1,0 +1,88 @@
+//! Which cluster may write to a store and delete from it.
+//!
+//! A cluster claims a store by writing an object that is named after an epoch and itself. Claims are never changed or deleted, so
+//! no conditional write is needed: if two clusters claim the same epoch, the listing shows both, and neither is the owner.
+
+use crate::error::{FilesError, Result};
+use crate::store::{OWNERS, PROBES, Store};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
+
+const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'_');
+
+/// Who has claimed the largest epoch of a store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Owner {
+    Nobody,
+    Cluster {
+        id: String,
+        epoch: u64,
+    },
+    /// Several clusters have. A claim of a larger epoch settles it.
+    Contested {
+        epoch: u64,
+    },
+}
+
+impl Owner {
+    /// The largest epoch that was claimed, or 0.
+    pub fn epoch(&self) -> u64 {
+        match self {
+            Self::Nobody => 0,
+            Self::Cluster { epoch, .. } | Self::Contested { epoch } => *epoch,
+        }
+    }
+}
+
+fn claim_name(cluster_id: &str, epoch: u64) -> String {
+    format!("{epoch:020}-{}", utf8_percent_encode(cluster_id, ESCAPED))
+}
+
+/// Accepts only the spelling that Holdfast writes, and so no temporary file of a `file://` store.
+fn parse_claim(name: &str) -> Option<(String, u64)> {
+    let (epoch, id) = name.split_once('-')?;
+    let (id, epoch) = (percent_decode_str(id).decode_utf8().ok()?.into_owned(), epoch.parse().ok()?);
+    (claim_name(&id, epoch) == name).then_some((id, epoch))
+}
+
+impl Store {
+    /// Reads the owner from the store. A `file://` store that does not exist yet belongs to nobody.
+    pub async fn owner(&self) -> Result<Owner> {
+        let mut owner = Owner::Nobody;
+        for (id, epoch) in self.list(OWNERS).await?.iter().filter_map(|(name, _)| parse_claim(name)) {
+            if owner == Owner::Nobody || epoch > owner.epoch() {
+                owner = Owner::Cluster { id, epoch };
+            } else if epoch == owner.epoch() {
+                owner = Owner::Contested { epoch };
+            }
+        }
+        Ok(owner)
+    }
+
+    /// Writes a claim, and returns the owner after it, who may be another. Only this creates the directory of a `file://` store.
+    pub async fn claim(&self, cluster_id: &str, epoch: u64) -> Result<Owner> {
+        self.create().await?;
+        let text = "A Holdfast cluster has claimed this prefix. Do not delete this object.\n";
+        self.write(&format!("{OWNERS}/{}", claim_name(cluster_id, epoch)), text.into()).await?;
+        self.owner().await
+    }
+
+    /// Reads the owner again, and fails with [`FilesError::NotOwner`] unless it is this cluster in this epoch.
+    pub async fn check_owner(&self, cluster_id: &str, epoch: u64) -> Result<()> {
+        let state = match self.owner().await? {
+            Owner::Cluster { id, epoch: claimed } if id == cluster_id && claimed == epoch => return Ok(()),
+            Owner::Cluster { id, epoch } => format!("belongs to the cluster {id} in epoch {epoch}"),
+            Owner::Contested { epoch } => format!("is claimed by several clusters in epoch {epoch}"),
+            Owner::Nobody => self.require_root().await.map(|()| "has no owner".to_owned())?,
+        };
+        Err(FilesError::NotOwner(format!(
+            "{} {state}; if no other cluster uses it, run `holdfast files take-over`",
+            self.url()
+        )))
+    }
+
+    /// Shows that the drone with this data id can write to the store.
+    pub async fn probe(&self, data_id: &str) -> Result<()> {
+        let name = format!("{PROBES}/{}", utf8_percent_encode(data_id, ESCAPED));
+        self.write(&name, "A Holdfast drone has checked that it can write here.\n".into()).await
+    }
+}

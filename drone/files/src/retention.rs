@@ -1,0 +1,125 @@
+//! Which earlier saves a save keeps, and until when. No IO.
+//!
+//! Each manifest lists the earlier saves that it keeps, newest first. A save's time is its id's sequence, and it was *superseded*
+//! at the time of the save before it in that list. A save is kept while any of these holds:
+//!
+//! 1. It is among the last 10, and was superseded less than a day ago.
+//! 2. It was the head at a midnight (UTC) less than `keep_ms` ago. So a key that has been idle for a month still has its old
+//!    state after the next save.
+//! 3. A restore, import or resume displaced it less than `keep_ms` ago, and that was among the last 20 of them. The save that
+//!    displaced it is kept as long, since nothing else in the list records the displacement.
+//!
+//! Dropping expired saves from a list never extends the life of the others, so a save that has expired stays expired.
+
+use crate::manifest::NewSave;
+use holdfast_types::files::{Save, SaveKind};
+
+const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+/// How long daily and displaced saves are kept, unless the operator says otherwise.
+pub const KEEP_MS_DEFAULT: u64 = 7 * DAY_MS;
+const RECENT_MAX: usize = 10;
+const DISPLACED_MAX: usize = 20;
+/// Bounds a manifest's list whatever `keep_ms` is. It holds a year of daily saves; the oldest go first.
+const EARLIER_MAX: usize = 366 + RECENT_MAX + 2 * DISPLACED_MAX;
+
+fn displaces(kind: SaveKind) -> bool {
+    matches!(kind, SaveKind::Restore | SaveKind::Import | SaveKind::Resume)
+}
+
+/// Pairs each save of a head's list with the time at which it expires.
+fn expiries(head_ms: u64, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> Vec<(Save, u64)> {
+    let (mut next_ms, mut next_kind, mut displaced) = (head_ms, head_kind, 0);
+    let mut expiries = Vec::new();
+    for (index, save) in list.iter().enumerate().filter(|_| head_kind != SaveKind::Delete) {
+        let made_ms = save.id.sequence;
+        // The next save may come from a machine whose clock is behind.
+        let superseded_ms = next_ms.max(made_ms);
+        let midnight_ms = superseded_ms - superseded_ms % DAY_MS;
+        displaced += usize::from(displaces(next_kind));
+        let rules = [
+            (index < RECENT_MAX, superseded_ms, DAY_MS),
+            (midnight_ms > made_ms, midnight_ms, keep_ms),
+            (displaces(next_kind) && displaced <= DISPLACED_MAX, superseded_ms, keep_ms),
+            (displaces(save.kind) && displaced < DISPLACED_MAX, made_ms, keep_ms),
+        ];
+        let ends =
+            rules.iter().filter(|(applies, ..)| *applies).map(|(_, from, ms)| from.saturating_add(*ms));
+        expiries.push((*save, ends.max().unwrap_or(0)));
+        (next_ms, next_kind) = (made_ms, save.kind);
+    }
+    expiries
+}
+
+/// The saves of its list that `head` still keeps at `now_ms`, newest first, each with the time at which it expires.
+pub(crate) fn kept(head: &Save, list: &[Save], now_ms: u64, keep_ms: u64) -> Vec<(Save, u64)> {
+    let mut kept = expiries(head.id.sequence, head.kind, list, keep_ms);
+    kept.retain(|(_, until_ms)| *until_ms > now_ms);
+    kept
+}
+
+/// The list for a new save's manifest, from its parent and the parent's list.
+pub(crate) fn earlier(parent: Option<(&Save, &[Save])>, new: &NewSave) -> Vec<Save> {
+    let Some((parent, list)) = parent else { return Vec::new() };
+    let list: Vec<Save> = std::iter::once(parent).chain(list).copied().collect();
+    let expiries = expiries(new.id.sequence, new.kind, &list, new.keep_ms).into_iter();
+    let kept = expiries.filter(|(save, until_ms)| save == parent || *until_ms > new.now_ms);
+    kept.map(|(save, _)| save).take(EARLIER_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_types::files::{Generation, SaveId};
+    use proptest::prelude::*;
+
+    const HOUR_MS: u64 = DAY_MS / 24;
+
+    /// Makes saves at these times, and returns each with its list.
+    fn chain(saves: impl IntoIterator<Item = (u64, SaveKind)>, keep_ms: u64) -> Vec<(Save, Vec<Save>)> {
+        let mut chain: Vec<(Save, Vec<Save>)> = Vec::new();
+        for (token, (now_ms, kind)) in (1..).zip(saves) {
+            let id = SaveId { generation: Generation { epoch: 1, token }, sequence: now_ms };
+            let new = NewSave { id, kind, parent: None, reuses: true, now_ms, keep_ms };
+            let list = earlier(chain.last().map(|(save, list)| (save, &list[..])), &new);
+            chain.push((Save { id, kind, as_of_ms: now_ms, bytes: 0, files: 0 }, list));
+        }
+        chain
+    }
+
+    #[test]
+    fn the_list_is_bounded_whatever_the_time_to_keep() {
+        let kinds = [SaveKind::End, SaveKind::Restore, SaveKind::End].into_iter().cycle();
+        let chain = chain((0..1500).map(|n| n * 8 * HOUR_MS).zip(kinds), u64::MAX);
+        assert_eq!(chain.iter().map(|(_, list)| list.len()).max(), Some(EARLIER_MAX));
+    }
+
+    #[test]
+    fn many_restores_do_not_push_out_the_daily_saves() {
+        let restores = (0..1000).map(|n| (DAY_MS + n, SaveKind::Restore));
+        let chain = chain([(HOUR_MS, SaveKind::End)].into_iter().chain(restores), KEEP_MS_DEFAULT);
+        let list = &chain[1000].1;
+        assert_eq!((list.len(), list.last()), (DISPLACED_MAX + 1, Some(&chain[0].0)));
+    }
+
+    proptest! {
+        /// A collection goes by an older save than `history` does, and must not delete what `history` offers.
+        #[test]
+        fn a_later_save_keeps_nothing_longer_than_an_earlier_one_did(
+            steps in prop::collection::vec((prop_oneof![0..HOUR_MS, 0..3 * DAY_MS], 0..3u8), 1..120),
+            keep_ms in 0..10 * DAY_MS,
+        ) {
+            let saves = steps.iter().scan(0, |now_ms, (pause_ms, kind)| {
+                *now_ms += pause_ms;
+                Some((*now_ms, if *kind == 0 { SaveKind::Restore } else { SaveKind::End }))
+            });
+            for pair in chain(saves, keep_ms).windows(2) {
+                let [(parent, parents_list), (head, list)] = pair else { unreachable!() };
+                prop_assert_eq!(list.first(), Some(parent));
+                let before = kept(parent, parents_list, 0, keep_ms);
+                for (save, until_ms) in kept(head, list, head.id.sequence, keep_ms).into_iter().skip(1) {
+                    prop_assert!(before.iter().any(|(it, was_ms)| *it == save && *was_ms >= until_ms));
+                }
+            }
+        }
+    }
+}
