@@ -127,6 +127,14 @@ test-apps: build ## use JupyterLab, Streamlit and Datasette through the proxy in
 	@.ci/prerequisites.sh apps
 	tests/apps/run.sh $(APPS)
 
+.PHONY: test-stores
+# Needs cargo-nextest, and micromamba for the first run.
+test-stores: prerequisites-test ## the tests of saved files on Garage, SeaweedFS and MinIO; STORES="garage minio", FILTER=name
+	@.ci/prerequisites.sh stores
+	$(CARGO) build --release --workspace --all-targets
+	tests/stores/run.sh tests/report-skips.sh $(CARGO) nextest run --release --workspace \
+		-E 'package(holdfast-files) | (package(holdfast-tests) & test(/^files::/))' $(FILTER)
+
 deny: ## licences, sources and known vulnerabilities of all dependencies (deny.toml)
 	@$(CARGO) deny --version >/dev/null 2>&1 || { echo "cargo-deny is missing. Install it: cargo install --locked cargo-deny" >&2; exit 1; }
 	$(CARGO) deny check licenses bans sources

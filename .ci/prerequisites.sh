@@ -8,6 +8,7 @@
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   .ci/prerequisites.sh apps     also those, for the applications of the guide, and a browser
+#   .ci/prerequisites.sh stores   also curl and Python, with which S3 servers are set up
 #   .ci/prerequisites.sh images   also a browser and fonts, for the images of the console
 #   .ci/prerequisites.sh bench    also etcd, ZooKeeper, PostgreSQL and nginx, to compare Holdfast with
 #   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
@@ -38,9 +39,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | lint | deb | deploy | openapi | apps | images | bench | failover) ;;
+    build | test | lint | deb | deploy | openapi | apps | stores | images | bench | failover) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|apps|images|bench|failover]" >&2
+        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|apps|stores|images|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -82,6 +83,10 @@ fi
 if [ "$mode" = apps ]; then
     command -v chromium >/dev/null || missing+=(chromium)
     command -v openssl >/dev/null || missing+=(openssl)
+fi
+if [ "$mode" = stores ]; then
+    command -v curl >/dev/null || missing+=(curl)
+    command -v python3 >/dev/null || missing+=(python3)
 fi
 if [ "$mode" = images ]; then
     command -v chromium >/dev/null || missing+=(chromium)
