@@ -9,6 +9,8 @@ use holdfast_model::scenarios::Scenario;
 
 /// No run of these tests may need more states.
 const STATES: usize = 5_000_000;
+/// This variant has a test of its own, since it takes as long as all others.
+const SLOWEST: &str = "heals an old record";
 
 /// Runs the scenarios whose names contain `part`, and prints what each explored.
 fn run(mut all: Vec<Scenario<Files>>, part: &str) {
@@ -65,5 +67,12 @@ fn a_backup_of_the_controllers_does_not_turn_files_back() {
 
 #[test]
 fn every_broken_rule_violates_its_property() {
-    run(scenarios::variants(), "");
+    let mut variants = scenarios::variants();
+    variants.retain(|scenario| !scenario.name.contains(SLOWEST));
+    run(variants, "");
+}
+
+#[test]
+fn healing_a_record_from_a_backup_turns_files_back() {
+    run(scenarios::variants(), SLOWEST);
 }

@@ -247,8 +247,8 @@ impl Worker<'_> {
         let truth = &mut self.state.truth;
         let is_right = truth.at_least & !found == 0 && found & !truth.at_most == 0;
         (truth.at_least, truth.at_most, truth.runs) = (found | write, found | write, truth.runs + 1);
-        (truth.writer, truth.is_writer_lost) =
-            (Some((self.drone, Generation { epoch: job.epoch, token })), false);
+        truth.writer = Some((self.drone, Generation { epoch: job.epoch, token }));
+        truth.is_writer_lost = job.epoch < self.state.log.epoch && truth.is_overdue[self.drone];
         self.state.forbid(Violation::Torn, is_torn);
         self.state.forbid(Violation::WrongFiles, !is_right);
         Some(Stage::End)

@@ -50,6 +50,12 @@ impl State {
         self.log.record = self.backup.clone().unwrap_or_default();
         (self.log.is_restored, self.log.is_declared) = (true, false);
         self.log.holder = self.log.holder.map(|holder| Holder { is_forgotten: true, ..holder });
+        // Until a home has noted the opening, a save that was never committed can outdate its copy.
+        let record = &self.log.record;
+        let copy = self.home().and_then(|home| self.drones[home].copy.as_ref());
+        let is_unnoted = record.is_open && copy.is_some_and(|copy| copy.note.opened.is_none());
+        let has_other_save = self.store.largest() != record.head || !self.store.in_flight.is_empty();
+        self.truth.has_lost_copy |= record.needs_marker || (is_unnoted && has_other_save);
         self.in_flight.clear();
         self.backup = None;
         self.used.take_overs += 1;
@@ -57,6 +63,7 @@ impl State {
 
     pub(super) fn take_over(&mut self) {
         self.log.epoch += 1;
+        self.truth.is_overdue = [false; DRONES];
         (self.log.is_restored, self.log.awaited) = (false, [true; DRONES]);
     }
 
@@ -66,6 +73,7 @@ impl State {
             if self.drones[drone].link == Link::Heard && !self.drones[drone].lacks_store {
                 return None;
             }
+            self.truth.is_overdue[drone] = true;
             self.truth.is_writer_lost |= self.truth.writer.is_some_and(|(writer, _)| writer == drone);
         }
         self.log.awaited = [false; DRONES];

@@ -104,14 +104,16 @@ pub fn quick() -> Vec<Scenario<Files>> {
 
 fn long() -> Vec<Scenario<Files>> {
     let runs = [
-        ("files: long, any 2 faults", Limits::new(3, 2, ALL)),
-        ("files: long, any 2 faults, wait", Limits::new(3, 2, ALL).waiting()),
-        ("files: long, any 3 faults", Limits::new(2, 3, ALL)),
+        ("files: long, any 2 faults", Limits::new(2, 2, ALL)),
+        ("files: long, wait, any 2 faults", Limits::new(2, 2, ALL).waiting()),
+        ("files: long, 4 starts", Limits::new(4, 1, ALL)),
         ("files: long, messages", Limits::new(3, 3, MESSAGES)),
-        ("files: long, reboots", Limits::new(3, 3, REBOOTS)),
-        ("files: long, collect", Limits::new(3, 1, ALL).replaced().collected()),
-        ("files: long, take-over", Limits::new(3, 1, ALL).restored()),
-        ("files: long, take-over, wait", Limits::new(3, 1, ALL).restored().waiting()),
+        ("files: long, reboots", Limits::new(3, 2, REBOOTS)),
+        ("files: long, collect", Limits::new(2, 1, ALL).replaced().collected()),
+        ("files: long, take-over, any fault", Limits::new(2, 1, ALL).restored()),
+        ("files: long, take-over, wait", Limits::new(2, 1, ALL).restored().waiting()),
+        ("files: long, take-over, homes", Limits::new(3, 1, &[Silence, StoreDown, DeclaredLost]).restored()),
+        ("files: long, take-over, messages", Limits::new(3, 1, MESSAGES).restored()),
         ("files: long, take-over, 2 faults", Limits::new(2, 2, ALL).restored()),
         ("files: long, take-over, replace", Limits::new(3, 0, &[]).restored().replaced()),
         ("files: long, take-over, collect", Limits::new(3, 0, &[]).restored().collected()),

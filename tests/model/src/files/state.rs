@@ -154,6 +154,8 @@ pub(super) struct Truth {
     pub writer: Option<(usize, Generation)>,
     /// That drone has lost its copy, or has not listed it in time after a take-over.
     pub is_writer_lost: bool,
+    /// The drones that have not listed their notes in time after the last take-over.
+    pub is_overdue: [bool; DRONES],
     /// A copy was destroyed or may have been, so a key that waits may need an operator.
     pub has_lost_copy: bool,
     pub has_damage: bool,
