@@ -1,6 +1,6 @@
 //! The records of keys' files and of their stores.
 
-use super::{Demand, Need, View, is_eligible, read};
+use super::{Demand, FilesNeed, Need, View, is_eligible, read};
 use crate::codec::{FORMAT_LEVEL_FILES, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::FILES_STORES_MAX;
@@ -8,16 +8,6 @@ use crate::outcome::Refusal;
 use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
 use holdfast_types::files::{FilesRecord, Home, HomeState, OnLoss, TroubleKind, Whereabouts};
 use holdfast_types::{KeyConfig, Labels};
-
-/// What a key with files needs of its drone.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct FilesNeed {
-    /// `None` if any store will do.
-    pub store: Option<String>,
-    /// The id of the drone that has had the files last.
-    pub home: Option<i32>,
-    pub is_only_at_home: bool,
-}
 
 /// What a start asks for.
 #[derive(Debug, Clone, Copy)]

@@ -12,11 +12,11 @@ mod versions;
 
 pub use due_actions::DueAction;
 pub use eligible::{Demand, is_eligible};
-pub use files::{FilesNeed, Wanted};
+pub use files::Wanted;
 pub use namespaces::BackendRows;
 pub(crate) use namespaces::record_name;
 pub(crate) use placement::was_failing;
-pub use placement::{Need, Rank};
+pub use placement::{FilesNeed, Need, Rank};
 pub use templates::Prospect;
 
 use crate::codec::{Format, decode};

@@ -1,6 +1,6 @@
 //! Which of the eligible drones a start prefers. Proposers and `apply` use the same order.
 
-use super::{FilesNeed, View, text};
+use super::{View, text};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::FAILED_ON_MAX;
 use crate::records::{BackendRecord, DroneRecord, KeyRecord, StartRecord, Workload};
@@ -17,6 +17,16 @@ pub struct Need {
     pub start: StartRecord,
     /// Set by [`View::need_files`].
     pub files: Option<FilesNeed>,
+}
+
+/// What a key with files needs of its drone.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct FilesNeed {
+    /// `None` if any store will do.
+    pub store: Option<String>,
+    /// The id of the drone that has had the files last.
+    pub home: Option<i32>,
+    pub is_only_at_home: bool,
 }
 
 /// How little a drone suits a start. The lowest is best, and earlier fields weigh more.

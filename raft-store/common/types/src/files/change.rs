@@ -130,6 +130,7 @@ impl FilesRecord {
                 }
                 let (since_ms, claim) =
                     self.trouble.as_ref().map_or((now.now_ms, None), |it| (it.since_ms, it.claim));
+                let claim = claim.filter(|_| kind == TroubleKind::Failing);
                 self.trouble = Some(Trouble { kind, message: message(text), since_ms, claim });
                 Verdict::Done
             }
@@ -185,6 +186,10 @@ impl FilesRecord {
         }
         if self.is_open && !continues && !head.is_some_and(|head| head.outdates(self.generation)) {
             if !self.may_resume(on_loss, now.home) {
+                if now.home == HomeState::Present && self.trouble.is_none() && is_current && !is_home {
+                    // It has reopened the record since this start was placed, and is about to close it.
+                    return Verdict::Wait;
+                }
                 let may_be_claimed = self.may_be_claimed(on_loss);
                 let Some(trouble) = self.trouble.as_mut().filter(|_| may_be_claimed) else {
                     return Verdict::Unavailable;
@@ -289,6 +294,24 @@ mod tests {
     fn report(record: &mut FilesRecord, kind: TroubleKind) {
         let trouble = FilesChange::Trouble { generation: record.generation, kind, message: String::new() };
         assert_eq!(record.change(&trouble, &asks("a", 1, 5)), Verdict::Done);
+    }
+
+    #[test]
+    fn a_claim_lapses_once_the_home_can_write_to_the_store() {
+        let mut record = open();
+        let claim = |record: &mut FilesRecord, now_ms| {
+            let holding = Some(Holding { token: 7, on_loss: Some(OnLoss::Resume), ttl_ms: 10 });
+            let open = FilesChange::Open { token: 7, head: None, continues: false };
+            record.change(&open, &Circumstances { now_ms, holding, ..asks("b", 1, 7) })
+        };
+        assert_eq!(claim(&mut record, 0), Verdict::Wait);
+        report(&mut record, TroubleKind::Failing);
+        assert_eq!(claim(&mut record, 0), Verdict::Wait);
+        report(&mut record, TroubleKind::Pending);
+        assert_eq!(claim(&mut record, 10), Verdict::Unavailable);
+        report(&mut record, TroubleKind::Failing);
+        assert_eq!(claim(&mut record, 20), Verdict::Wait);
+        assert_eq!(claim(&mut record, 30), Verdict::Done);
     }
 
     #[test]

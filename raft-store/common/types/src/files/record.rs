@@ -78,12 +78,14 @@ pub struct Trouble {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum TroubleKind {
-    /// A save has failed, or makes no progress.
+    /// The home cannot write to the store, or cannot read its own disk.
     Failing,
     /// The directory exceeds a limit. The key stays at home.
     TooLarge,
     /// The home has no usable copy.
     Missing,
+    /// The home can write to the store, and its save has still to succeed. Another drone would do no better, so the key stays.
+    Pending,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
