@@ -84,6 +84,7 @@ impl Asker {
             cluster_id,
             epoch: store.epoch,
             is_owner,
+            is_settled: store.is_settled(now_ms),
             is_awaited: is_owner && store.awaited.contains(&self.data_id),
             wall_ms: offset_ms.map_or_else(wall_ms, |offset_ms| now_ms.saturating_add_signed(offset_ms)),
             keys,

@@ -141,7 +141,15 @@ impl FilesKeeper {
             if self.health.is_disowned() {
                 self.health.usable()?;
             }
-            if self.judge(turn, &logged, head).await?.is_none() {
+            let fate = self.judge(turn, &logged, head).await?;
+            // A record from a backup may be open here although the store shows that the key has gone on.
+            let record = &logged.record;
+            let outdating = head.filter(|head| !logged.is_current() && head.outdates(record.generation));
+            if let Some(save) = outdating.filter(|_| record.is_open_at(&self.boot.data_id)) {
+                self.apply(key, logged.log.epoch, FilesChange::Commit { parent: record.head_id(), save })
+                    .await?;
+            }
+            if fate.is_none() {
                 return Ok(());
             }
             if turn.slot.note().is_some_and(|note| note.is_open()) {

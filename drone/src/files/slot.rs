@@ -156,7 +156,9 @@ impl KeySlot {
         let Ok(_turn) = self.turn.try_lock() else { return Ok(false) };
         self.refresh()?;
         let state = self.state.lock();
-        let is_cache = state.note.is_some() && !state.is_open() && state.backends == 0;
+        // Only the log can show that a closed note does not stand for an open record.
+        let is_cache =
+            state.note.is_some() && !state.is_open() && state.backends == 0 && state.settled.is_some();
         drop(state);
         if is_cache { self.give_up(false).map(|()| true) } else { Ok(false) }
     }
@@ -199,6 +201,8 @@ mod tests {
         slot.state.lock().may_be_open = true;
         assert!(!slot.evict().unwrap());
         slot.state.lock().may_be_open = false;
+        assert!(!slot.evict().unwrap(), "it has not been compared with its record");
+        slot.state.lock().settled = Some(Box::default());
         assert!(slot.evict().unwrap() && !slot.dir.exists() && slot.note().is_none());
     }
 

@@ -16,6 +16,7 @@ use tracing::warn;
 const PATIENCE_TTLS: u32 = 3;
 /// It waits at least so long, because the drones that list their copies after a take-over have the cluster's ttl for that.
 const PATIENCE_MIN: Duration = Duration::from_secs(90);
+const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
 impl FilesKeeper {
     /// Returns the directory for the backend, which keeps the key's turn.
@@ -73,6 +74,9 @@ impl FilesKeeper {
         let logged = self.read_owned(key).await?;
         let head = self.head(key, &logged).await?;
         let fate = self.judge(turn, &logged, head).await?;
+        if !logged.is_current() && !logged.log.is_settled && fate != Some(Fate::Home) {
+            return Err(NEWER_FILES);
+        }
         if fate.is_none() {
             self.fetch(turn, &logged, head, &spec.id).await?;
         }
@@ -91,7 +95,7 @@ impl FilesKeeper {
                 Ok(after)
             }
             Verdict::Done | Verdict::Changed => Err(Failure::Changed),
-            Verdict::Wait => Err(Failure::NotYet("another drone may still have newer files; try again")),
+            Verdict::Wait => Err(NEWER_FILES),
             Verdict::Fenced => Err(Failure::Other("this backend does not hold the key any more".to_owned())),
             Verdict::Unavailable => {
                 let home = after.record.home.unwrap_or_default().drone;

@@ -67,6 +67,8 @@ pub struct FilesReply {
     pub is_owner: bool,
     /// Whether the log waits for this drone's [`FilesQuery::Listed`].
     pub is_awaited: bool,
+    /// Whether it waits for no drone's. Until then a home may still add a save to the store.
+    pub is_settled: bool,
     /// The time of day as the cluster has it, in milliseconds since 1970.
     pub wall_ms: u64,
     /// The keys that were asked for. One without a record has the default.
