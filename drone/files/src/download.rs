@@ -150,7 +150,11 @@ impl Target {
         fs::utimensat(dir, name_or_dot, &times, AtFlags::SYMLINK_NOFOLLOW)?;
         // `chmod` follows a symbolic link, which has no mode of its own.
         if node.kind != Kind::Symlink {
-            fs::chmodat(dir, name_or_dot, Mode::from_raw_mode(node.mode), AtFlags::empty())?;
+            let set = |mode| fs::chmodat(dir, name_or_dot, mode, AtFlags::empty());
+            let mode = Mode::from_raw_mode(node.mode);
+            // systemd's `RestrictSUIDSGID=` refuses the bit on directories too.
+            set(mode)
+                .or_else(|error| if error == Errno::PERM { set(mode - Mode::SGID) } else { Err(error) })?;
         }
         let (uid, gid) = (Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid)));
         match fs::chownat(dir, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW | AtFlags::EMPTY_PATH) {

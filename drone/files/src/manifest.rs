@@ -17,6 +17,8 @@ pub(crate) const PACK_BYTES: usize = 4 << 20;
 pub(crate) const FIRST_READ_BYTES: usize = 256 << 10;
 /// Limits the encoded tree and the memory that decoding it may claim. The largest tree that the limits allow takes 42 MiB.
 pub(crate) const TREE_BYTES_MAX: usize = 48 << 20;
+/// A longer summary takes a second request.
+const USUAL_SUMMARY_BYTES: usize = 16 << 10;
 const SUMMARY_BYTES_MAX: usize = 4 << 20;
 
 const MAGIC: &[u8; 8] = b"HFFILES\n";
@@ -123,7 +125,7 @@ pub(crate) fn decode<T: Decode<()>, const LIMIT: usize>(bytes: &[u8]) -> Option<
 
 impl KeyStore {
     pub(crate) async fn manifest(&self, id: SaveId) -> Result<Manifest> {
-        Ok(self.manifest_and_prefix(id, FIRST_READ_BYTES).await?.0)
+        Ok(self.manifest_and_prefix(id, USUAL_SUMMARY_BYTES).await?.0)
     }
 
     /// Also returns the object's first `prefix_bytes`, which may save the caller further requests.
