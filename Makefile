@@ -148,6 +148,11 @@ test-upgrade: prerequisites-test released ## mix the released programs with toda
 	$(CARGO) build --release --workspace --all-targets
 	$(CARGO) test --release --workspace --test integration -- --include-ignored --test-threads=2 upgrade::
 
+# Needs an idle machine, and micromamba for the first run.
+.PHONY: bench-files
+bench-files: build ## wakes, uploads and memory of keys' files, compared with restic and Litestream
+	python3 tests/bench/files.py $(BENCH_FLAGS)
+
 soak: released ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
 	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only
 	$(MAKE) fuzz FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600)

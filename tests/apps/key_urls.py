@@ -80,7 +80,7 @@ def datasette_by_key(browser: Browser, cluster: Cluster, output: Path) -> None:
     with tab(browser, from_guide(cluster, output, "data", "space"), output / "failure.png", may_start=True) as page:
         browse_planets(page, output)
         await_idle_end(cluster, "space")
-        # Only the copy in the mount is left.
+        # Only the copy in the key's files is left.
         (output / "space.db").unlink()
         page.reload()
         expect(page.locator("pre")).to_contain_text("69911")

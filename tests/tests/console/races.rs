@@ -56,8 +56,8 @@ async fn sign_out_during_a_poll(page: &mut Page) {
 async fn a_response_that_arrives_after_a_sign_out_changes_nothing() {
     let cluster = Cluster::builder().controllers(1).drones(0).tokens().start().await;
     let (client, admin) = (cluster.client(), cluster.token.as_ref().unwrap());
-    client.prevent_renewal("billing", "").await.unwrap();
     client.put_template("app", &json!({"executable": {"command": ["true"]}})).await.unwrap();
+    client.prevent_renewal("billing", "").await.unwrap();
     let request = CreateAccessToken::new("web", AccessRole::Connect).with_templates(vec!["app".into()]);
     let confined = client.issue_access_token(&request).await.unwrap().secret;
     let Some(mut page) = Page::open(&cluster, &format!("{}/#/kept", cluster.url(0))).await else { return };

@@ -15,7 +15,7 @@ async fn a_restore_and_a_deletion_outdate_every_copy_and_need_a_free_key() {
     let mut key = Key::plain(&site.cluster, "ledger");
     let first = site.visit(0, &mut key).await;
     let backend = site.wake_at(1, &mut key).await;
-    for args in [&["files", "restore", "ledger", "--yes"][..], &["files", "delete", "ledger", "--yes"]] {
+    for args in [&["files", "restore", "ledger"][..], &["files", "delete", "ledger", "--yes"]] {
         let said = site.holdfast(args, 1).await;
         assert!(said.contains("KeyHeld"), "{said}");
     }

@@ -94,7 +94,7 @@ async fn a_key_that_waits_starts_once_its_drone_returns_or_is_declared_lost_or_a
     let refusal = site.wait_unavailable(&patient.impatient(), "is lost").await;
     assert!(["dr-0", "drones lost", "files restore"].iter().all(|text| refusal.contains(text)), "{refusal}");
 
-    site.holdfast(&["files", "restore", "restored", "--yes"], 0).await;
+    site.holdfast(&["files", "restore", "restored"], 0).await;
     assert_eq!(site.saved(&restored).await.kind, SaveKind::Restore);
     let unsaved_rows = restored.rows.clone();
     restored.rows.pop();
