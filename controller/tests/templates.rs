@@ -117,7 +117,7 @@ async fn a_wrong_template_or_connect_is_refused_by_name_and_starts_nothing() {
         (json!({"template": "none"}), 404, "no template"),
         (json!({"template": "app", "spawn_config": process()}), 400, "spawn_config"),
         (json!({"spawn_config": process(), "key_url_ttl_ms": 1000}), 400, "needs a template"),
-        (json!({"template": "plain", "key_url_ttl_ms": 1000}), 400, "key_domain"),
+        (json!({"template": "plain", "key_url_ttl_ms": 1000}), 400, "--default-key-domain"),
         (json!({"template": "app", "key_url_ttl_ms": 2_592_000_001_u64}), 400, "30 days"),
         (url(2041, 1), 400, "2048"),
         (url(2040, 1024), 400, "cookie"),

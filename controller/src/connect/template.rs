@@ -39,7 +39,11 @@ impl PlannedTemplate {
     ) -> Result<Option<(String, u64)>, Failure> {
         let Some(ttl_ms) = self.key_url_ttl_ms else { return Ok(None) };
         let Some(domain) = &self.record.template.key_domain else {
-            let problem = format!("needs a template with a key_domain, and {:?} has none", self.name);
+            let problem = format!(
+                "needs a template with a key_domain, and {:?} has none; set `key_domain` in the template, or give the \
+                 controllers a --default-key-domain, and then store the template again",
+                self.name
+            );
             return Err(Failure::invalid("key_url_ttl_ms", problem));
         };
         visitor.check_auth_bytes(AUTH_BYTES_MAX)?;

@@ -251,7 +251,9 @@ impl<'a> SuitableDrones<'a> {
         let needed = self.need?.files.as_ref()?.store.as_deref();
         match record.standing().condition.files_store() {
             None => Some(Shortage::NoStore),
-            offered => (needed.is_some() && needed != offered).then_some(Shortage::OtherStore),
+            Some(offered) => {
+                needed.filter(|url| *url != offered).map(|url| Shortage::OtherStore(url.to_owned()))
+            }
         }
     }
 

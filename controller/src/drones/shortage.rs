@@ -15,8 +15,8 @@ pub enum Shortage {
     OwnLeases,
     #[error("the key has `files`, and no suitable drone has a --files-store")]
     NoStore,
-    #[error("the key's files are in a store that is the --files-store of no suitable drone")]
-    OtherStore,
+    #[error("the key's files are in {0}, which is the --files-store of no suitable drone")]
+    OtherStore(String),
     #[error("all suitable drones are draining or shutting down")]
     Draining,
     #[error("all suitable drones have reached their --max-backends")]

@@ -9,11 +9,16 @@ use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_core::command::{Command, FilesAction, FilesCommand, LockToken};
 use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::KeyHolder;
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long the release of a lock is repeated. After that the lock expires.
 const UNLOCK_DEADLINE: Duration = Duration::from_secs(5);
+/// How long a request waits for a backend that is ending.
+const END_DEADLINE: Duration = Duration::from_secs(12);
+/// How often it checks meanwhile.
+const END_POLL: Duration = Duration::from_millis(100);
 
 fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
     Command::Files(Box::new(FilesCommand { store: store.to_owned(), epoch, action }))
@@ -21,6 +26,25 @@ fn command(store: &str, epoch: u64, action: FilesAction) -> Command {
 
 fn lock(key: &KeyConfig, token: u64) -> LockToken {
     LockToken { namespace: key.namespace.clone(), name: key.name.clone(), token }
+}
+
+/// Waits while the key is held by a backend that is ending. After [`END_DEADLINE`] the caller finds it held.
+pub async fn wait_for_end(app: &App, key: &KeyConfig) -> Result<(), Failure> {
+    let (_place, deadline) = (app.open.waiting_connects.take()?, Instant::now() + END_DEADLINE);
+    while Instant::now() < deadline && is_ending(app, key).await? {
+        sleep(END_POLL).await;
+    }
+    Ok(())
+}
+
+async fn is_ending(app: &App, key: &KeyConfig) -> Result<bool, Failure> {
+    let point = app.read(Consistency::Linearizable).await?;
+    let held = point.view.key(&key.namespace, &key.name)?;
+    let Some(held) = held.filter(|held| held.expires_at_ms > point.now_ms) else { return Ok(false) };
+    let KeyHolder::Backend { id, .. } = &held.holder else { return Ok(false) };
+    // The save of a backend that has exited can be committed before its end is.
+    let is_saved = point.view.files(key)?.is_some_and(|it| !it.is_open && it.generation.token == held.token);
+    Ok(is_saved || point.view.backend(id)?.is_some_and(|backend| backend.is_ending()))
 }
 
 /// Locks the key, and returns the token and its timeline.
@@ -35,7 +59,7 @@ pub async fn reserve(
         Outcome::Refused(Refusal::Held { holder }) => Err(Failure::new(
             ApiErrorKind::KeyHeld,
             format!(
-                "the key is held by, or kept for, {holder}. Terminate its backend first; if the key is kept, run \
+                "the key is held by, or kept for, {holder}. Terminate its backend, or wait until that has ended; if the key is kept, run \
                  `holdfast keys prevent-renewal` before that"
             ),
         )),

@@ -39,6 +39,8 @@ pub struct Fleet {
     pub trials: Vec<(String, u64)>,
     /// The URLs of stores for files that are in use, and that this cluster does not own.
     pub foreign_stores: BTreeSet<String>,
+    /// The URLs of stores in which the last save of some key is not empty.
+    pub filled_stores: Vec<String>,
     /// Keys whose home reports trouble or is lost.
     pub unsaved: KeySample,
 }
@@ -112,7 +114,10 @@ impl Fleet {
 
     fn read_files<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
         let now_ms = self.now_ms;
-        let recorded = view.files_stores()?.into_iter().filter(|(_, store)| store.keys > 0);
+        let recorded = view.files_stores()?;
+        let filled = recorded.iter().filter(|(_, store)| store.bytes > 0);
+        self.filled_stores = filled.map(|(url, _)| url.clone()).collect();
+        let recorded = recorded.into_iter().filter(|(_, store)| store.keys > 0);
         let mut stores: BTreeSet<String> = recorded.map(|(url, _)| url).collect();
         for (state, drone) in self.drones.values() {
             let is_settled =

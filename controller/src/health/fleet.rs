@@ -58,6 +58,7 @@ pub fn judge(fleet: &Fleet) -> Health {
             format!("pool {name} in {cluster}")
         };
         problems.extend(none_ready(&name, pool).into_iter().chain(separate_mount_bases(&name, pool)));
+        notes.extend(separate_stores(&name, pool));
     }
     judge_files(fleet, &mut problems, &mut notes);
     problems.extend(kept_keys("kept_keys_down", "not running", &fleet.down));
@@ -81,6 +82,14 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
             format!("this cluster does not own the store {store}, so keys with files there cannot start");
         let advice = "if this cluster replaces the one that owns it, run `holdfast files take-over`";
         problems.push(Finding::new("files_store_not_owned", message).with_advice(advice));
+    }
+    for store in &fleet.filled_stores {
+        let mut heard = fleet.drones.values().filter(|(state, _)| *state != "silent");
+        if !heard.any(|(_, drone)| drone.standing().condition.files_store() == Some(store.as_str())) {
+            let message = format!("no drone offers the store {store}, so keys with files there cannot start");
+            let advice = "start a drone with that --files-store, or move the keys to another store";
+            notes.push(Finding::new("files_store_not_offered", message).with_advice(advice));
+        }
     }
     for (state, drone) in fleet.drones.values() {
         let (name, Some(files)) = (&drone.name, &drone.standing().condition.files) else { continue };
@@ -169,6 +178,25 @@ fn separate_mount_bases(name: &str, pool: &Pool) -> Option<Finding> {
         Finding::new("separate_mount_bases", message)
             .with_advice("mount the same storage on each, and reload the drone"),
     )
+}
+
+/// Only a note, since a move to another store needs both for a while.
+fn separate_stores(name: &str, pool: &Pool) -> Option<Finding> {
+    let mut stores = BTreeMap::<String, Vec<String>>::new();
+    for (_, drone) in pool.iter().filter(|(state, _)| *state == "ready") {
+        if let Some(store) = drone.standing().condition.files_store() {
+            stores.entry(store.to_owned()).or_default().push(drone.name.clone());
+        }
+    }
+    if stores.len() < 2 {
+        return None;
+    }
+    let each = stores.into_iter().map(|(store, names)| format!("{store} ({})", some_of(names, ", ")));
+    let message = format!(
+        "the drones of {name} offer different stores, and a key starts only on those with its own: {}",
+        some_of(each, "; ")
+    );
+    Some(Finding::new("separate_files_stores", message).with_advice("check their --files-store"))
 }
 
 fn kept_keys(kind: &str, fault: &str, KeySample { count, examples }: &KeySample) -> Option<Finding> {
@@ -328,6 +356,26 @@ mod tests {
         }
         let many = (0..9).map(|n| based("dr-a", "", &n.to_string())).collect();
         assert!(said(&fleet(many)).contains("dr-a (4); and 4 more:"));
+    }
+
+    #[test]
+    fn a_mistyped_store_is_noted_before_and_after_its_correction() {
+        let notes = |second: &str| {
+            let drones = [("dr-a", "s3://b/files"), ("dr-b", second)].map(|(name, store)| {
+                let mut drone = drone(name, |_| {});
+                drone.change_standing(|it| it.condition.files.get_or_insert_default().store = store.into());
+                drone
+            });
+            let filled_stores = vec!["s3://b/files".into(), "s3://b/flies".into()];
+            judge(&Fleet { filled_stores, ..fleet(drones.into()) }).notes
+        };
+        for (second, says) in [
+            ("s3://b/flies", ": s3://b/files (dr-a); s3://b/flies (dr-b)"),
+            ("s3://b/files", "no drone offers the store s3://b/flies,"),
+        ] {
+            let notes = notes(second);
+            assert!(notes.len() == 1 && notes[0].message.contains(says), "{notes:?}");
+        }
     }
 
     #[test]

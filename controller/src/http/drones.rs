@@ -66,12 +66,14 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
 
 fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
     let (state, standing) = (drone_state(&drone, now_ms, demand), drone.standing());
+    let files_problem = standing.condition.files.as_ref().and_then(|files| files.problem.as_ref());
+    let files_problem = files_problem.map(|problem| format!("it cannot use its store for files: {problem}"));
     DroneInfo {
         id,
         lost,
         ready: state == "ready",
         state: Some(state.to_owned()),
-        problem: drone_problem(&drone),
+        problem: drone_problem(&drone).or(files_problem),
         demotions: demotions(&drone),
         memory_bytes: standing.condition.memory_bytes,
         declared_memory_bytes: standing.declared_bytes,

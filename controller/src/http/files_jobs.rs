@@ -186,7 +186,9 @@ async fn history(
 
 async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Response, Failure> {
     let FilesRequest { name, namespace, .. } = write.json()?;
-    let (key, point) = (key_of(&name, &namespace)?, app.read(Consistency::Linearizable).await?);
+    let key = key_of(&name, &namespace)?;
+    replace::wait_for_end(&app, &key).await?;
+    let point = app.read(Consistency::Linearizable).await?;
     match info(&point, key.clone())? {
         saved @ FilesInfo { state: FilesState::Saved | FilesState::Deleted, .. } => {
             return Ok(Json(saved).into_response());
@@ -227,6 +229,10 @@ async fn replace_by_drone(
             "cannot be given: all of the key's files are deleted, not one save",
         ));
     }
+    // The controller that has passed the request on has waited already.
+    if !was_passed_on(&request.headers) {
+        replace::wait_for_end(&app, &key).await?;
+    }
     let (store, drones) = find_store(&app, Some(&key), store.as_deref()).await?;
     let (epoch, crew) = (owned_epoch(&store)?, Crew::of(&app, &store.url, drones)?);
     if let Some(response) = elsewhere(&app, crew.controller(), &request, write.body).await {
@@ -250,6 +256,7 @@ async fn import(State(app): State<App>, write: Write) -> Result<Json<FilesImport
     let url = store.ok_or_else(|| Failure::invalid("store", "is missing"))?;
     let epoch = owned_epoch(&find_store(&app, Some(&key), Some(&url)).await?.0)?;
     let cluster_id = app.cluster().await?.cluster_id.clone();
+    replace::wait_for_end(&app, &key).await?;
     let (token, lease) = replace::reserve(&app, &key, &url, epoch).await?;
     let record = app.read(Consistency::Linearizable).await.and_then(|point| Ok(point.view.files(&key)?));
     if record.is_err() {

@@ -147,13 +147,14 @@ fn as_text(options: &RestoreOptions, restored: &Restored) -> String {
             format!("{count} kept keys are then started again, even those unkept after the backup was made\n")
         }
     };
-    let take_over = |store: &String| {
-        format!(
-            "\nkeys with files in {store} do not start until you run `holdfast files take-over`. Run it only if this cluster \
-             replaces the old one, which can then no longer use that store"
-        )
+    let files = match restored.files_stores.as_slice() {
+        [] => String::new(),
+        stores => format!(
+            "\nkeys with files in {} do not start until you run `holdfast files take-over` for their store, once its drones \
+             are connected. Run it only if this cluster replaces the old one, which can then no longer use that store",
+            stores.join(", ")
+        ),
     };
-    let files: String = restored.files_stores.iter().map(take_over).collect();
     let ahead = match restored.is_ahead_of_clock {
         true => ", which is ahead of this machine's clock: pass --above-token to the next restore",
         false => "",

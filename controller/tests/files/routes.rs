@@ -95,8 +95,12 @@ async fn a_restore_locks_the_key_and_goes_to_another_drone_if_one_fails() {
             ask(&server, ADMIN, &format!("POST /ctrl/key/files/{action}"), json!({"name": "k"})).await;
         assert_refused(refusal, 409, "KeyHeld", "erminate");
     }
-    home.end("k").await;
+    let (backend, _) = holder(&server, "k").unwrap();
+    ok(&server, &format!("POST /ctrl/b/{backend}/soft-terminate"), Value::Null).await;
     let saves = async {
+        let is_waiting = |line: &str| line.contains("requests that wait for a key") && line.ends_with(" 1");
+        while !server.text("/metrics", &[]).await.lines().any(is_waiting) {}
+        home.end("k").await;
         let job = home.next("FilesJob").await;
         assert_eq!(job["body"]["Look"]["key"]["name"], "k");
         home.close("k", written).await;
@@ -107,6 +111,8 @@ async fn a_restore_locks_the_key_and_goes_to_another_drone_if_one_fails() {
 
     let mut second = FilesDrone::connect(&server, "dr-b", Some(STORE)).await;
     second.report(json!({"store": STORE, "problem": "slow", "set_aside": 0})).await;
+    let drones = get(&server, "/ctrl/drones").await;
+    assert_eq!(drones["drones"][1]["problem"], "it cannot use its store for files: slow");
     let restores = async {
         let job = home.next("FilesJob").await;
         home.finish(&job, json!({"Err": {"Failed": "the store is down"}}));
