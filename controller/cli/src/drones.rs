@@ -16,6 +16,9 @@ use std::time::{Duration, Instant};
 /// How often `drain --wait` asks how many backends are left.
 const POLL: Duration = Duration::from_millis(500);
 
+/// How long `drain --wait` waits before it says that files are not saved yet.
+const QUIET: Duration = Duration::from_secs(3);
+
 /// A drone that was heard of within this time is alive, in milliseconds. Drones send a heartbeat every 1.5 s.
 const SILENT_MS: u64 = 5_000;
 
@@ -126,7 +129,7 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
     }
     let mut text = if result.updated { "accepts no new backends" } else { "was already draining" }.to_owned();
     if wait {
-        let _spinner = progress::spinner("draining");
+        let (spinner, began, mut has_said) = (progress::spinner("draining"), Instant::now(), false);
         let time_ms = wait_timeout_ms.saturating_add(deadline_ms.unwrap_or(0));
         let end = Instant::now().checked_add(Duration::from_millis(time_ms));
         loop {
@@ -135,7 +138,13 @@ async fn drain(client: &Client, args: DrainArgs, out: &Out) -> Result<(), CliErr
             if backends == 0 && unsaved == 0 {
                 break;
             }
-            if end.is_some_and(|end| Instant::now() >= end) {
+            let now = Instant::now();
+            if unsaved > 0 && !has_said && now.duration_since(began) >= QUIET {
+                let note = format!("waiting for {}; `holdfast files list` shows why", left(0, unsaved));
+                spinner.suspend(|| out.note(&note));
+                has_said = true;
+            }
+            if end.is_some_and(|end| now >= end) {
                 let left = left(backends, unsaved);
                 let or = match backends {
                     0 => "see `holdfast files list`",

@@ -110,7 +110,7 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,
         Command::Templates(command) => templates::run(&client()?, command, &out).await,
-        Command::Files(command) => files::run(client, command, &out).await,
+        Command::Files(command) => files::run(client, command, &out).await.map_err(files::plain),
         Command::Run(args) => return run::run(&client()?, args, &out).await,
         Command::Lock(command) => return lock::run(&client()?, command, &out).await,
         Command::Backends(command) => backends::run(&client()?, command, &out).await,

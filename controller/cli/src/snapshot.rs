@@ -25,7 +25,7 @@ use tempfile::NamedTempFile;
 const READ_BYTES: usize = 1 << 20;
 /// Values of `--keep`.
 const KEEP: RangeInclusive<usize> = 1..=100_000;
-/// Printed after every restore, since a backup may be older than the cluster's first use of a store.
+/// Printed unless the controller has named the step itself, since a backup may be older than the cluster's first use of a store.
 const TAKE_OVER_STEP: &str = "\
 If the drones have a --files-store, run `holdfast files take-over` once they are connected: until then no key with files starts. \
 Do not run it on a test cluster that uses the store of a cluster in production.";
@@ -229,6 +229,9 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     drop(bar);
     if output.status.success() {
         out.bytes(&output.stdout)?;
+        if String::from_utf8_lossy(&output.stdout).contains("holdfast files take-over") {
+            return Ok(());
+        }
         if out.json {
             out.note(TAKE_OVER_STEP);
             return Ok(());

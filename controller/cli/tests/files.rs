@@ -1,7 +1,7 @@
 //! `holdfast files`, with a `file://` store and no cluster, or a controller that responds as the test says.
 
 use crate::commands::{assert_fails, command, run, stderr, stdout};
-use holdfast_api::ApiErrorKind::{NotFound, NotHolder};
+use holdfast_api::ApiErrorKind::{NoDroneAvailable, NotFound, NotHolder};
 use holdfast_api::LeaseConfig;
 use holdfast_api::files::{FilesCommit, SaveId, SaveKind};
 use holdfast_files::{KEEP_MS_DEFAULT, NewSave, Progress, Store};
@@ -226,7 +226,27 @@ async fn unsaved_files_are_shown_and_a_restore_says_that_it_sets_them_aside() {
         stdout(&restored).starts_with("the files of k are restored from their last save"),
         "{restored:?}"
     );
-    assert!(stderr(&restored).contains("set aside on dr-a"), "{restored:?}");
+    assert!(stderr(&restored).contains("If dr-a still has them, it sets them aside"), "{restored:?}");
+}
+
+#[tokio::test]
+async fn a_take_over_names_the_stores_that_remain_and_a_refusal_has_no_advice_for_connects() {
+    let controller = Fake::start(|_, asked| {
+        let taken = value!({"url": "s3://b/one", "epoch": 2, "drones": 1, "keys": 1, "bytes": 1});
+        let other = value!({"url": "s3://b/two", "drones": 0, "keys": 1, "bytes": 1});
+        match asked.line.split('?').next().unwrap() {
+            "POST /ctrl/files/take-over" => json(&taken.to_string()),
+            "GET /ctrl/files/stores" => json(&value!({"stores": [taken, other]}).to_string()),
+            _ => refusal(NoDroneAvailable),
+        }
+    })
+    .await;
+    let taken = run(&controller.url, &["files", "take-over", "--yes"]).await;
+    assert_eq!(stdout(&taken), "this cluster owns s3://b/one, in epoch 2\n");
+    assert!(stderr(&taken).starts_with("s3://b/two is not taken over"), "{taken:?}");
+    let refused = run(&controller.url, &["files", "history", "k"]).await;
+    assert_eq!(refused.status.code(), Some(1), "{refused:?}");
+    assert!(!stderr(&refused).contains("--wait-for-drone"), "{refused:?}");
 }
 
 #[tokio::test]
@@ -242,6 +262,8 @@ async fn a_drain_waits_for_unsaved_files() {
     .await;
     let drained = run(&controller.url, &["drones", "drain", "dr-a"]).await;
     assert_eq!(stdout(&drained), "dr-a accepts no new backends and has 2 keys with unsaved files\n");
-    let waited = run(&controller.url, &["drones", "drain", "dr-a", "--wait", "--wait-timeout", "1ms"]).await;
+    let waited = run(&controller.url, &["drones", "drain", "dr-a", "--wait", "--wait-timeout", "4s"]).await;
+    let note = "waiting for 2 keys with unsaved files; `holdfast files list` shows why";
+    assert_eq!(stderr(&waited).matches(note).count(), 1, "{waited:?}");
     assert_fails(&waited, 1, "dr-a still has 2 keys with unsaved files");
 }

@@ -82,8 +82,9 @@ impl TrialFiles {
         }
         Some(format!(
             "{kept} Its last save from before the trial is {}.{lacks}\n\
-             To restore it while the store still has it, which discards all later changes:\n  \
-             holdfast keys prevent-renewal {key}    # then wait until `holdfast keys show` says that the key is free\n  \
+             To restore it while the store still has it, which discards all later changes (a free key needs no `terminate`):\n  \
+             holdfast keys prevent-renewal {key}\n  \
+             holdfast backends terminate \"$(holdfast keys show {key} | sed -n 's/^backend  *//p')\"\n  \
              holdfast files restore {key} --save {}\n  \
              holdfast keys allow-renewal {key}",
             described(save),
@@ -116,6 +117,10 @@ mod tests {
     fn the_save_from_before_the_first_start_of_the_trial_is_named() {
         let whole = advice(&[5, 10, 20, 30]);
         assert!(whole.contains("holdfast files restore k --namespace n --save 1-10-7\n"), "{whole}");
+        assert!(
+            whole.contains("\n  holdfast backends terminate \"$(holdfast keys show k --namespace n | "),
+            "{whole}"
+        );
         assert!(!whole.contains("It lacks"), "{whole}");
         let aborted = advice(&[5, 20]);
         assert!(aborted.contains("--save 1-5-7\n") && aborted.contains("It lacks"), "{aborted}");

@@ -14,13 +14,15 @@ use crate::key_args::KeyArgs;
 use crate::output::Out;
 use crate::{listing, progress};
 use args::{ChangeArgs, FilesCommand};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::files::{FilesInfo, FilesRequest, FilesState, SaveId};
+use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_client::{Client, ClientError, KeyFilter};
 use std::time::{Duration, Instant};
 
 /// Time between two polls while a save is under way.
 const POLL: Duration = Duration::from_millis(250);
+/// How long a command waits for a backend that is terminating: twice the default grace period.
+const END_WAIT: Duration = Duration::from_secs(60);
 
 const TAKE_OVER_RISK: &str = "\
 This cluster becomes the owner of the store. The cluster that has owned it until now can then neither save nor delete there, \
@@ -69,14 +71,59 @@ pub(crate) async fn run(
             }
             let taken = progress::until("taking over", client.take_over_files(url.as_deref())).await?;
             let epoch = taken.epoch.map(|epoch| format!(", in epoch {epoch}")).unwrap_or_default();
-            out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))
+            out.result(&taken, &format!("this cluster owns {}{epoch}", clean(&taken.url)))?;
+            // The store is taken, so a failed listing must not fail the command.
+            let stores = client.files_stores().await.unwrap_or_default();
+            for other in stores.iter().filter(|store| store.epoch.is_none() && store.url != taken.url) {
+                let url = clean(&other.url);
+                let when = if other.drones == 0 { " once a drone offers it" } else { "" };
+                out.note(&format!(
+                    "{url} is not taken over; run `holdfast files take-over --files-store {url}`{when}"
+                ));
+            }
+            Ok(())
         }
+    }
+}
+
+/// The client reads `FilesUnavailable` as `NoDroneAvailable`, whose name and advice fit only a connect.
+pub(crate) fn plain(error: CliError) -> CliError {
+    match error {
+        CliError::Client(ClientError::Refused(refusal, _))
+            if refusal.kind == ApiErrorKind::NoDroneAvailable =>
+        {
+            CliError::Failed(clean(&refusal.message))
+        }
+        other => other,
+    }
+}
+
+/// A controller waits for less than a grace period, so the request is repeated while the backend is terminating.
+async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientError> {
+    let (began, request) = (Instant::now(), FilesRequest::new(&of.name, &of.namespace));
+    loop {
+        let asked = client.save_files(&request).await;
+        let is_held = asked.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::KeyHeld));
+        if !is_held || began.elapsed() >= END_WAIT {
+            return asked;
+        }
+        match client.get_key(&of.name, &of.namespace).await {
+            Ok(held) => {
+                let backend = client.get_backend(&held.backend).await?;
+                if backend.is_none_or(|backend| backend.status < BackendStatus::Terminating) {
+                    return asked;
+                }
+            }
+            Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {}
+            Err(error) => return Err(error),
+        }
+        tokio::time::sleep(POLL).await;
     }
 }
 
 async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<(), CliError> {
     let (began, spinner) = (Instant::now(), progress::spinner("saving"));
-    let mut info = client.save_files(&FilesRequest::new(&of.name, &of.namespace)).await?;
+    let mut info = ask_to_save(client, of).await?;
     while info.state == FilesState::Saving && began.elapsed() < Duration::from_millis(wait_ms) {
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
@@ -104,7 +151,7 @@ async fn restore(
     let info = progress::until("restoring", client.restore_files(&request)).await.map_err(explained)?;
     unsaved.iter().for_each(|unsaved| out.note(unsaved));
     let from = save.map_or_else(
-        || "their last save, and any unsaved changes are set aside".to_owned(),
+        || "their last save, without any unsaved changes".to_owned(),
         |id| format!("the save {id}"),
     );
     report(&info, &format!("restored from {from}"), out)
@@ -132,7 +179,13 @@ fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
 
 /// What a restore or import would set aside, if anything. It is printed once that has happened.
 async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>, CliError> {
-    match client.files(&of.name, &of.namespace).await {
+    let mut info = client.files(&of.name, &of.namespace).await;
+    if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) {
+        // This waits for a backend that is ending, and for its save. If it fails, the state or the next request says why.
+        let _ = progress::until("saving", ask_to_save(client, of)).await;
+        info = client.files(&of.name, &of.namespace).await;
+    }
+    match info {
         Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok(None),
         info => Ok(text::unsaved_changes(&info?)),
     }

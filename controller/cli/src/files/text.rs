@@ -83,8 +83,8 @@ pub(super) fn unsaved_changes(info: &FilesInfo) -> Option<String> {
     let since = info.head.map_or_else(|| "its first start".to_owned(), |head| time(head.as_of_ms));
     matches!(info.state, FilesState::Saving | FilesState::Unsaved | FilesState::Lost).then(|| {
         format!(
-            "What {key} has written since {since} was not saved. These changes are set aside on {drone}, in files/unsaved \
-             below its data directory, and no backend gets them again."
+            "What {key} has written since {since} was not saved. No backend gets these changes again. If {drone} still has \
+             them, it sets them aside when it is connected, in files/unsaved below its data directory."
         )
     })
 }
