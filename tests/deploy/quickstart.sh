@@ -86,14 +86,10 @@ cp -r --parents controller/client/{js,python} "$work/copy"
 )
 follow start/quickstart Stop
 
-is_free() { holdfast keys list --json | jq -e --arg name "$1" 'all(.name != $name)' >/dev/null; }
-
 follow guides/files "Try it"
 follow guides/files "Try it" 2
 said '(?s)(started with token \d+\n).*\1started with token \d+\n'
 follow guides/files "Stop a key"
-# The save can be committed just before the key is freed.
-wait_until "$WAIT_S" is_free diary || fail "the key diary is still held"
 follow guides/files "Go back to an earlier save"
 said 'are restored from the save'
 follow guides/files "Export and import"

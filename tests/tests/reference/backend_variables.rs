@@ -51,8 +51,8 @@ const OF_ALL_BACKENDS: [(&str, &str); 8] = [
     ),
     (
         AFTER_A_LOSS,
-        "The time of the save from which the key goes on, such as `2027-01-31T12:00:00Z`. Set only for the first backend after the \
-         drone with the key's unsaved files was lost.",
+        "The time of the saved content from which the key goes on, such as `2027-01-31T12:00:00Z`. Set only for the first backend after a \
+         `holdfast files restore`, or after the drone with the key's unsaved files was lost.",
     ),
 ];
 
