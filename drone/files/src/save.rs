@@ -60,8 +60,14 @@ impl KeyStore {
         let Some(from) = from else {
             let (tree, tail) = (encode(&Tree::empty(new.now_ms))?, Default::default());
             let earlier = earlier(self.parent(&new).await?.as_ref(), &new);
+            // A key that goes on without any save has nothing of any time.
+            let as_of_ms = if new.kind == SaveKind::Delete { new.now_ms } else { 0 };
             return self
-                .put_manifest(empty(&new), earlier, Content { objects: Vec::new(), tree, tail })
+                .put_manifest(
+                    Save { as_of_ms, ..empty(&new) },
+                    earlier,
+                    Content { objects: Vec::new(), tree, tail },
+                )
                 .await;
         };
         // A start may wait for this, so it must not queue behind saves.

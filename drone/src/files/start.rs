@@ -57,8 +57,11 @@ impl FilesKeeper {
             .await?;
             self.note(&turn, Some(save.id), Some(generation), None).await?;
         }
-        let as_of = record.needs_marker.then(|| rfc3339(record.head.map_or(0, |head| head.as_of_ms)));
-        if let Some(as_of) = &as_of {
+        let is_turned_back =
+            record.head.is_some_and(|head| matches!(head.kind, SaveKind::Resume | SaveKind::Restore));
+        let as_of = (record.needs_marker || is_turned_back)
+            .then(|| rfc3339(record.head.map_or(0, |head| head.as_of_ms)));
+        if let Some(as_of) = as_of.as_ref().filter(|_| record.needs_marker) {
             warn!(
                 backend = spec.id,
                 key = slot.key.name,

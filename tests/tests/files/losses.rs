@@ -98,6 +98,7 @@ async fn a_key_that_waits_starts_once_its_drone_returns_or_is_declared_lost_or_a
     assert_eq!(site.saved(&restored).await.kind, SaveKind::Restore);
     let unsaved_rows = restored.rows.clone();
     restored.rows.pop();
+    assert_eq!(site.files(&restored).await.loss.unwrap().drone, "dr-0");
     site.visit(1, &mut restored).await;
 
     site.restart(0).await;

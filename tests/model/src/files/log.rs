@@ -156,7 +156,7 @@ impl Files {
         let verdict = record.change(&request.change, &self.circumstances(state, request));
         let verdict = self.break_rule(&state.log.record, &request.change, &mut record).unwrap_or(verdict);
         // No decision reads the last loss, and without it more states are equal.
-        if record.loss.take().is_some() {
+        if record.loss.take().is_some() && !matches!(request.change, FilesChange::Replace { .. }) {
             self.judge_loss(state);
         }
         if record != *state.log.record {

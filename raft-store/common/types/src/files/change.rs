@@ -222,6 +222,10 @@ impl FilesRecord {
         }
         if self.is_open {
             self.abandoned = self.generation;
+            if save.kind == SaveKind::Restore && self.is_current(now.epoch) {
+                let drone = self.home.take().unwrap_or_default().drone;
+                self.loss = Some(Loss { at_ms: now.now_ms, drone, resumed_from: Some(save) });
+            }
         }
         self.enter(save.id.generation);
         (self.is_open, self.is_damaged, self.home) = (false, false, None);
@@ -370,6 +374,15 @@ mod tests {
         assert!(!record.is_open && !record.is_current(2));
         let reopen = FilesChange::Reopen { head: record.head };
         assert_eq!(record.change(&reopen, &asks("b", 2, 9)), Verdict::Done);
+    }
+
+    #[test]
+    fn a_restore_over_unsaved_files_is_a_loss() {
+        let (mut record, restore) = (open(), save(7, SaveKind::Restore));
+        let holding = Some(Holding { token: 7, on_loss: None, ttl_ms: 0 });
+        let operator = Circumstances { caller: None, holding, ..asks("a", 1, 7) };
+        record.change(&FilesChange::Replace { parent: None, save: restore }, &operator);
+        assert_eq!(record.loss.and_then(|loss| loss.resumed_from), Some(restore));
     }
 
     #[test]
