@@ -2,7 +2,7 @@
 
 use crate::error::{FilesError, Result};
 use async_trait::async_trait;
-use futures::{StreamExt, stream};
+use futures::stream;
 use holdfast_tls::ClientTls;
 use http_body_util::{BodyExt, Limited};
 use object_store::aws::{AmazonS3, AmazonS3Builder, AmazonS3ConfigKey};
@@ -15,11 +15,10 @@ use reqwest::{StatusCode, Url};
 use std::error::Error;
 use std::io::{self, ErrorKind};
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::timeout;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a request may neither send nor receive. reqwest's own read timeout would also count the time of an upload.
+/// How long a request may be without a response, beyond the time for its upload. reqwest's own read timeout would also count the time of an upload.
 const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Enough for a pack of 4 MiB at 7 KiB/s.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(600);
@@ -33,8 +32,8 @@ const RETRIES: RetryConfig = RetryConfig {
     max_retries: 2,
     retry_timeout: Duration::from_secs(3),
 };
-/// An upload counts as progress each time the connection takes this much.
-const UPLOAD_STEP_BYTES: usize = 64 << 10;
+/// An upload gets the time that it needs at this rate. Its progress cannot be seen, since buffers on the way may take it all at once.
+const UPLOAD_BYTES_PER_SECOND_MIN: u64 = 8 << 10;
 /// Bounds an error's body, or a page of a listing.
 const DOCUMENT_BYTES_MAX: usize = 16 << 20;
 
@@ -123,33 +122,17 @@ impl HttpService for Transport {
 }
 
 impl Transport {
-    /// Sends a request, and waits for the head of its response for as long as the upload makes progress.
+    /// Sends a request, and waits for the head of its response.
     async fn send(&self, request: HttpRequest) -> Result<reqwest::Response, HttpError> {
         let (head, body) = request.into_parts();
-        let (progress, mut progressed) = watch::channel(());
-        let mut request = self.0.request(head.method, head.uri.to_string()).headers(head.headers);
-        if let Some(bytes) = body.as_bytes() {
-            request = request.body(bytes.clone());
-        } else {
-            let mut steps = Vec::new();
-            let mut pieces = body.into_data_stream();
-            while let Some(piece) = pieces.next().await.transpose()? {
-                steps.extend(piece.chunks(UPLOAD_STEP_BYTES).map(|step| piece.slice_ref(step)));
-            }
-            let steps = stream::iter(steps).inspect(move |_| progress.send_replace(()));
-            request = request.body(reqwest::Body::wrap_stream(steps.map(io::Result::Ok)));
-        }
-        let mut response = std::pin::pin!(request.send());
-        // The last megabytes wait in buffers, where progress does not show. The slower the upload has been, the longer they may take.
-        let (began, mut limit) = (Instant::now(), STALL_TIMEOUT);
-        loop {
-            tokio::select! {
-                biased;
-                response = &mut response => return response.map_err(transport_error),
-                Ok(()) = progressed.changed() => limit = STALL_TIMEOUT + began.elapsed(),
-                () = tokio::time::sleep(limit) => return Err(stalled(limit)),
-            }
-        }
+        let patience =
+            STALL_TIMEOUT + Duration::from_secs(body.content_length() as u64 / UPLOAD_BYTES_PER_SECOND_MIN);
+        let body = match body.as_bytes() {
+            Some(bytes) => bytes.clone().into(),
+            None => reqwest::Body::wrap(body),
+        };
+        let request = self.0.request(head.method, head.uri.to_string()).headers(head.headers).body(body);
+        timeout(patience, request.send()).await.map_err(|_| stalled(patience))?.map_err(transport_error)
     }
 }
 

@@ -29,13 +29,17 @@ use std::ops::Range;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 use std::{fmt, fs};
+use tokio::sync::watch;
 
 pub(crate) const OWNERS: &str = "owners";
 pub(crate) const PROBES: &str = "probes";
 const KEYS: &str = "keys";
 /// The most that one read returns. No object that Holdfast writes is larger.
 const READ_BYTES_MAX: u64 = 256 << 20;
+/// The longest request to a `file://` store, whose file system may hang.
+const DIRECTORY_TIMEOUT: Duration = Duration::from_secs(60);
 const READABLE_NAME_CHARS_MAX: usize = 24;
 /// Messages go into the Raft log, which bounds their size.
 const MESSAGE_BYTES_MAX: usize = 250;
@@ -58,6 +62,8 @@ pub struct Store {
     /// The directory of a `file://` store.
     root: Option<PathBuf>,
     stats: Arc<Mutex<Stats>>,
+    /// Each request in flight holds a receiver.
+    waiting: watch::Sender<()>,
 }
 
 /// Shows only the URL, because the S3 client holds credentials.
@@ -96,7 +102,7 @@ impl Store {
             return Err(invalid());
         };
         let url = format!("{}://{bucket}{path}", parsed.scheme()).into();
-        Ok(Self { url, objects, prefix, root, stats: Arc::default() })
+        Ok(Self { url, objects, prefix, root, stats: Arc::default(), waiting: watch::Sender::new(()) })
     }
 
     /// The normalised URL, by which the cluster tells stores apart.
@@ -106,6 +112,11 @@ impl Store {
 
     pub fn stats(&self) -> Stats {
         *self.stats.lock()
+    }
+
+    /// Whether a request is in flight. Each ends by a timeout of its own, and shows no [`crate::Progress`] until then.
+    pub fn is_busy(&self) -> bool {
+        self.waiting.receiver_count() > 0
     }
 
     /// The part of the store that belongs to one key.
@@ -198,7 +209,12 @@ impl Store {
 
     async fn counted<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
         self.stats.lock().requests += 1;
-        request.await.inspect_err(|_| self.stats.lock().failed_requests += 1)
+        let _waiting = self.waiting.subscribe();
+        // S3's client has its own timeouts, which allow for a slow link.
+        let limit = if self.root.is_some() { DIRECTORY_TIMEOUT } else { Duration::MAX };
+        let result = tokio::time::timeout(limit, request).await;
+        let result = result.unwrap_or_else(|_| Err(self.error(&format!("no response for {limit:?}"))));
+        result.inspect_err(|_| self.stats.lock().failed_requests += 1)
     }
 
     async fn blocking<T: Send + 'static>(

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tracing::{info, warn};
 
-/// An operation on the store fails after it has made no progress for so many seconds.
+/// The disk is taken to hang when an operation makes no progress for so many seconds, and waits for no request to the store.
 const STALL_SECONDS_MAX: u32 = 30;
 
 /// The cluster on whose behalf the drone uses the store. Without a controller only the epoch is known, which has one owner.
@@ -104,9 +104,10 @@ impl StoreHealth {
             match timeout(Duration::from_secs(1), &mut operation).await {
                 Ok(Ok(done)) => return Ok(done),
                 Ok(Err(error)) => break error,
-                Err(_) if progress.steps() != steps => (steps, stalled) = (progress.steps(), 0),
+                Err(_) if progress.steps() != steps || self.store.is_busy() => {
+                    (steps, stalled) = (progress.steps(), 0)
+                }
                 Err(_) if stalled + 1 < STALL_SECONDS_MAX => stalled += 1,
-                // Requests to the store time out sooner.
                 Err(_) => break FilesError::Disk(format!("no progress for {STALL_SECONDS_MAX} s")),
             }
         };
