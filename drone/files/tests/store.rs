@@ -496,7 +496,7 @@ impl Simulation {
             is_settled: true,
             caller: Some(Home::default()),
             is_held: true,
-            holding: Some(Holding { token: self.token, on_loss, ttl_ms: 0 }),
+            holding: Some(Holding { token: self.token, on_loss, claim_ms: 0 }),
             home: HomeState::Gone,
         };
         assert_eq!(self.record.change(&change, &now), Verdict::Done, "{change:?}");

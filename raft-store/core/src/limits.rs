@@ -171,3 +171,6 @@ pub const FILES_STORES_MAX: usize = 64;
 pub const FILES_KEYS_MAX: u64 = 10_000_000;
 /// Most drones that are waited for after a store was taken over.
 pub const FILES_AWAITED_MAX: usize = 10_000;
+/// Least time that a start elsewhere waits for a home that lives and cannot save, whatever the key's ttl. When a silent store returns,
+/// the home's requests must first time out.
+pub const FILES_CLAIM_MS_MIN: u64 = 60_000;

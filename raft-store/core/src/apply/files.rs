@@ -3,7 +3,7 @@
 use super::step::Step;
 use crate::command::{FilesAction, FilesCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
-use crate::limits::{FILES_AWAITED_MAX, FILES_KEYS_MAX, FILES_STORES_MAX};
+use crate::limits::{FILES_AWAITED_MAX, FILES_CLAIM_MS_MIN, FILES_KEYS_MAX, FILES_STORES_MAX};
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::records::{FilesStoreRecord, KeyChange, KeyHolder};
 use holdfast_types::KeyConfig;
@@ -176,16 +176,18 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             None => None,
         };
         let held = view.key(&key.namespace, &key.name)?.filter(|held| held.expires_at_ms > now_ms);
+        let mut ttl_ms = lease.expiry_ms;
         let holding = match held.as_ref().map(|held| (held.token, &held.holder)) {
             Some((token, KeyHolder::Backend { id, .. })) => {
                 let backend = view.known_backend(id)?;
                 let is_callers =
                     caller.as_ref().is_some_and(|it| backend.drone.data_id.as_ref() == Some(&it.data_id));
                 let on_loss = backend.start.and_then(|start| start.files).filter(|_| is_callers);
-                on_loss.map(|_| Holding { token, on_loss, ttl_ms: lease.or_ttl(backend.ttl_ms).expiry_ms })
+                ttl_ms = lease.or_ttl(backend.ttl_ms).expiry_ms;
+                on_loss.map(|_| Holding { token, on_loss, claim_ms: ttl_ms.max(FILES_CLAIM_MS_MIN) })
             }
-            Some((token, KeyHolder::Program { name, expiry_ms })) if name == RESERVED_BY => {
-                Some(Holding { token, on_loss: None, ttl_ms: *expiry_ms })
+            Some((token, KeyHolder::Program { name, .. })) if name == RESERVED_BY => {
+                Some(Holding { token, on_loss: None, claim_ms: 0 })
             }
             _ => None,
         };
@@ -197,7 +199,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             caller,
             is_held: held.is_some(),
             holding,
-            home: view.home_state(record, holding.map_or(lease.expiry_ms, |it| it.ttl_ms), now_ms)?,
+            home: view.home_state(record, ttl_ms, now_ms)?,
         })
     }
 }

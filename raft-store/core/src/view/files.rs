@@ -138,7 +138,15 @@ impl<R: ReadState> View<R> {
             return Ok(Some(Refusal::LevelTooLow));
         }
         need.start.files = Some(on_loss);
-        let Some(record) = self.files(key)?.filter(|record| !record.is_deleted()) else {
+        let record = self.files(key)?;
+        if let Some(previous) = need.start.previous.as_ref().filter(|_| !need.start.suspects.is_empty())
+            && self.backend(previous)?.map(|backend| backend.token)
+                != record.as_ref().map(|it| it.generation.token)
+        {
+            // That start never got its files, which says nothing about the program on its drone.
+            need.start.suspects.pop();
+        }
+        let Some(record) = record.filter(|record| !record.is_deleted()) else {
             need.files = Some(FilesNeed::default());
             return Ok(None);
         };
@@ -203,6 +211,9 @@ fn unavailable(record: &FilesRecord, on_loss: OnLoss, state: HomeState) -> Refus
     let (why, is_brief) = match &record.trouble {
         _ if state != HomeState::Present => {
             (format!("is lost; the key waits for it, and `holdfast drones lost {drone}` or {restore}"), false)
+        }
+        Some(trouble) if trouble.kind == TroubleKind::Pending => {
+            (format!("is still saving them: {}", trouble.message), true)
         }
         // Declaring a drone lost that lives could give each of its other keys a second backend.
         Some(trouble) => {

@@ -214,7 +214,7 @@ impl Files {
             holder.filter(|holder| holder.drone.is_none() || holder.drone == caller).map(|holder| Holding {
                 token: holder.token,
                 on_loss: holder.drone.map(|_| self.limits.on_loss),
-                ttl_ms: 0,
+                claim_ms: 0,
             });
         Circumstances {
             now_ms: 0,

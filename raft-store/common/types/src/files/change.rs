@@ -56,7 +56,8 @@ pub struct Holding {
     pub token: u64,
     /// `None` for a lock.
     pub on_loss: Option<OnLoss>,
-    pub ttl_ms: u64,
+    /// How long it waits before it takes the place of a home that lives and cannot save.
+    pub claim_ms: u64,
 }
 
 /// What the rest of the state says when a change is applied.
@@ -163,7 +164,8 @@ impl FilesRecord {
         now: &Circumstances,
     ) -> Verdict {
         let generation = Generation { epoch: now.epoch, token };
-        let Some(Holding { on_loss: Some(on_loss), ttl_ms, .. }) = now.holding.filter(|it| it.token == token)
+        let Some(Holding { on_loss: Some(on_loss), claim_ms, .. }) =
+            now.holding.filter(|it| it.token == token)
         else {
             return Verdict::Fenced;
         };
@@ -197,7 +199,7 @@ impl FilesRecord {
                 let (_, since_ms) =
                     trouble.claim.filter(|(by, _)| *by == token).unwrap_or((token, now.now_ms));
                 trouble.claim = Some((token, since_ms));
-                if now.now_ms < since_ms.saturating_add(ttl_ms) {
+                if now.now_ms < since_ms.saturating_add(claim_ms) {
                     return Verdict::Wait;
                 }
             }
@@ -281,7 +283,7 @@ mod tests {
             is_settled: true,
             caller: Some(Home { data_id: data_id.to_owned(), ..Home::default() }),
             is_held: true,
-            holding: Some(Holding { token, on_loss: Some(OnLoss::Resume), ttl_ms: 0 }),
+            holding: Some(Holding { token, on_loss: Some(OnLoss::Resume), claim_ms: 0 }),
             home: HomeState::Present,
         }
     }
@@ -304,7 +306,7 @@ mod tests {
     fn a_claim_lapses_once_the_home_can_write_to_the_store() {
         let mut record = open();
         let claim = |record: &mut FilesRecord, now_ms| {
-            let holding = Some(Holding { token: 7, on_loss: Some(OnLoss::Resume), ttl_ms: 10 });
+            let holding = Some(Holding { token: 7, on_loss: Some(OnLoss::Resume), claim_ms: 10 });
             let open = FilesChange::Open { token: 7, head: None, continues: false };
             record.change(&open, &Circumstances { now_ms, holding, ..asks("b", 1, 7) })
         };
@@ -379,7 +381,7 @@ mod tests {
     #[test]
     fn a_restore_over_unsaved_files_is_a_loss() {
         let (mut record, restore) = (open(), save(7, SaveKind::Restore));
-        let holding = Some(Holding { token: 7, on_loss: None, ttl_ms: 0 });
+        let holding = Some(Holding { token: 7, on_loss: None, claim_ms: 0 });
         let operator = Circumstances { caller: None, holding, ..asks("a", 1, 7) };
         record.change(&FilesChange::Replace { parent: None, save: restore }, &operator);
         assert_eq!(record.loss.and_then(|loss| loss.resumed_from), Some(restore));
@@ -389,7 +391,7 @@ mod tests {
     fn a_restore_becomes_the_anchor_of_the_next_collection() {
         let (mut record, end, restore) = (open(), save(5, SaveKind::End), save(7, SaveKind::Restore));
         record.change(&FilesChange::Commit { parent: None, save: end }, &asks("a", 1, 5));
-        let holding = Some(Holding { token: 7, on_loss: None, ttl_ms: 0 });
+        let holding = Some(Holding { token: 7, on_loss: None, claim_ms: 0 });
         let operator = Circumstances { caller: None, holding, ..asks("a", 1, 7) };
         let replace = FilesChange::Replace { parent: Some(end.id), save: restore };
         assert_eq!(record.change(&replace, &operator), Verdict::Done);

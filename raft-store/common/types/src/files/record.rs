@@ -164,7 +164,7 @@ impl FilesRecord {
         home == HomeState::Declared || (is_lost && on_loss == OnLoss::Resume)
     }
 
-    /// Whether a home that lives may be given up, once another drone has waited for it for the key's ttl.
+    /// Whether a home that lives may be given up, once another drone has waited for it.
     pub(super) fn may_be_claimed(&self, on_loss: OnLoss) -> bool {
         on_loss == OnLoss::Resume && self.has_trouble(TroubleKind::Failing)
     }
