@@ -16,7 +16,7 @@ use tracing::{debug, info, warn};
 
 /// Pauses between uploads that fail. They never stop, because the copy may be the only one.
 const UPLOAD_PAUSES: Backoff = Backoff::from_ms(500, 10_000);
-/// Time between two reads of a record that is still to be closed. A home has the key's ttl to notice another drone's claim.
+/// Time between two reads of a record that is still to be closed. A home must soon notice another drone's claim.
 const POLL: Duration = Duration::from_secs(1);
 /// If no controller replies within this, the copy is uploaded without one.
 const READ_MAX: Duration = Duration::from_secs(2);

@@ -158,7 +158,9 @@ impl Copies {
     }
 
     /// Reads the copy in `dir`, and moves it away if it can never be used. An error says nothing about the copy.
-    pub(super) fn examine(&self, dir: &Path) -> io::Result<Option<(KeyConfig, CopyNote)>> {
+    ///
+    /// An open copy of another store stays unless its place `is_needed`: the flag may be mistyped, and its backend still running.
+    pub(super) fn examine(&self, dir: &Path, is_needed: bool) -> io::Result<Option<(KeyConfig, CopyNote)>> {
         if !dir.try_exists()? {
             return Ok(None);
         }
@@ -170,6 +172,13 @@ impl Copies {
             _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
             (Some(key), Some(note)) if !is_foreign => return Ok(Some((key, note))),
             (Some(_), Some(note)) if !note.is_open() => self.discard(dir)?,
+            (Some(key), Some(_)) if !is_needed => {
+                warn!(
+                    key.namespace,
+                    key = key.name,
+                    "its unsaved files wait for the --files-store that this drone had before"
+                );
+            }
             (key, Some(_)) if is_foreign => self.set_aside(dir, key.as_ref(), "they are of another store")?,
             (key, _) => self.set_aside(dir, key.as_ref(), "their key or note cannot be read")?,
         }
@@ -302,7 +311,7 @@ mod tests {
         longest.facts.base = Some(SaveId { generation: LAST, sequence: u64::MAX });
         for note in [longest, note(None)] {
             note.overwrite(&dir).unwrap();
-            assert_eq!(copies.examine(&dir).unwrap(), Some((key("a"), note)));
+            assert_eq!(copies.examine(&dir, true).unwrap(), Some((key("a"), note)));
             assert_eq!(file(), before);
         }
         assert!(CopyNote { backend: "b".repeat(NOTE_BYTES), ..note(None) }.overwrite(&dir).is_err());
@@ -331,7 +340,7 @@ mod tests {
         fs::remove_file(copies.dir_of(&key("b")).join(KEY)).unwrap();
         fs::rename(copies.dir_of(&key("c")), copies.dir_of(&key("other"))).unwrap();
         for dir in copies.list().unwrap() {
-            assert_eq!(copies.examine(&dir).unwrap(), None);
+            assert_eq!(copies.examine(&dir, true).unwrap(), None);
         }
         copies.purge().unwrap();
         assert_eq!(files_set_aside(&copies), ["a", "b", "c"]);
@@ -343,8 +352,10 @@ mod tests {
         let data_dir = tempfile::tempdir().unwrap();
         copies_with(data_dir.path(), &[("open", &note(Some(LAST))), ("closed", &note(None))]);
         let copies = Copies::new(data_dir.path(), "file:///other");
+        assert_eq!(copies.examine(&copies.dir_of(&key("open")), false).unwrap(), None);
+        assert_eq!(copies.list().unwrap().len(), 2, "a mistyped flag moves nothing");
         for dir in copies.list().unwrap() {
-            assert_eq!(copies.examine(&dir).unwrap(), None);
+            assert_eq!(copies.examine(&dir, true).unwrap(), None);
         }
         assert_eq!(files_set_aside(&copies), ["open"]);
         assert!(copies.list().unwrap().is_empty());

@@ -67,7 +67,7 @@ impl FilesKeeper {
     fn load(&self) -> std::io::Result<()> {
         let mut result = Ok(());
         for dir in self.copies.list()? {
-            match self.copies.examine(&dir) {
+            match self.copies.examine(&dir, false) {
                 Ok(Some((key, mut note))) => {
                     note.unsynced_since =
                         (!note.facts.is_synced && note.facts.boot_id == self.boot.id).then(Instant::now);

@@ -115,7 +115,7 @@ impl KeySlot {
     /// Reads the note again, since the operator may have deleted or replaced the copy. It blocks.
     pub(super) fn refresh(&self) -> io::Result<()> {
         let _writing = self.writing.lock();
-        let found = self.copies.examine(&self.dir)?;
+        let found = self.copies.examine(&self.dir, true)?;
         if found.as_ref().is_some_and(|(key, _)| *key != self.key) {
             return Err(io::Error::other(format!("{} is the copy of another key", self.dir.display())));
         }

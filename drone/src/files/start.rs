@@ -14,7 +14,7 @@ use tracing::warn;
 
 /// A start waits for others for so many ttls of its key, of which the claim to a failing home takes one.
 const PATIENCE_TTLS: u32 = 3;
-/// It waits at least so long, because the drones that list their copies after a take-over have the cluster's ttl for that.
+/// It waits at least so long, because a claim takes a minute, and drones have the cluster's ttl to list their copies after a take-over.
 const PATIENCE_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
