@@ -27,6 +27,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const HEAL_PAUSES: Backoff = Backoff::from_ms(250, 3_000);
 /// How often a closed copy is compared with its record.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
+/// Lets the start that has downloaded a copy finish first. Writing the copy back delays every other sync on that disk.
+const SYNC_DELAY: Duration = Duration::from_millis(500);
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest collection of one key. The next one continues it.
 const COLLECT_MAX: Duration = Duration::from_secs(600);
@@ -174,6 +176,7 @@ impl FilesKeeper {
                 let _ = timeout(IDLE_INTERVAL, self.needs_sync.notified()).await;
                 continue;
             }
+            sleep(SYNC_DELAY).await;
             let root = self.copies.root.clone();
             let sync = move || {
                 let (root, began) = (File::open(root)?, Instant::now());
@@ -192,7 +195,6 @@ impl FilesKeeper {
             if let Err(e) = blocking(sync).await {
                 warn!("cannot sync the keys' files, so they will not be trusted after a reboot: {e}");
             }
-            sleep(BUSY_INTERVAL).await;
         }
     }
 

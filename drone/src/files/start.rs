@@ -6,7 +6,7 @@ use super::health::Tenant;
 use super::keeper::{FilesKeeper, Logged};
 use super::slot::{KeySlot, Turn};
 use crate::runtime::{BackendSpec, FilesDir};
-use holdfast_api::files_record::{Fate, FilesChange, Generation, Note, Save, SaveKind, Verdict};
+use holdfast_api::files_record::{Fate, FilesChange, Generation, Note, Save, SaveKind, TroubleKind, Verdict};
 use holdfast_files::{FilesError, Progress};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -100,6 +100,9 @@ impl FilesKeeper {
             Verdict::Done | Verdict::Changed => Err(Failure::Changed),
             Verdict::Wait => Err(NEWER_FILES),
             Verdict::Fenced => Err(Failure::Other("this backend does not hold the key any more".to_owned())),
+            Verdict::Unavailable if after.record.has_trouble(TroubleKind::Pending) => {
+                Err(Failure::NotYet("another drone is still saving them; try again"))
+            }
             Verdict::Unavailable => {
                 let home = after.record.home.unwrap_or_default().drone;
                 Err(Failure::Other(format!("drone {home} has not saved them; see `holdfast files show`")))
