@@ -211,6 +211,14 @@ fn check(file: &Path, examine: fn(&[u8]) -> Result<Found, String>, may_be_torn: 
     }
 }
 
+/// Why the manifest of a checkpoint is damaged, if it is. RocksDB takes a wrong length for its end, and then blames other files.
+pub fn damaged_manifest(dir: &Path) -> Option<io::Error> {
+    let named = fs::read_to_string(dir.join("CURRENT")).ok()?;
+    check(&dir.join(named.trim_end()), examine_manifest, false)
+        .err()
+        .filter(|it| it.kind() == io::ErrorKind::InvalidData)
+}
+
 /// Checks what RocksDB does not check when it opens the database in `dir`. There may be none yet.
 pub fn check_db(dir: &Path, wal: Wal) -> io::Result<()> {
     let mut wals = Vec::new();
@@ -433,6 +441,18 @@ mod tests {
         }
         fs::write(path.join("CURRENT"), "MANIFEST-00000x\n").unwrap();
         assert!(check_db(&path, Wal::Synced).unwrap_err().to_string().contains("CURRENT"));
+    }
+
+    #[test]
+    fn a_manifest_with_a_wrong_length_is_named() {
+        let (dir, mut content) = (tempfile::tempdir().unwrap(), write(&[vec![1; 100], vec![2; 100]]));
+        let file = dir.path().join("MANIFEST-000013");
+        fs::write(dir.path().join("CURRENT"), "MANIFEST-000013\n").unwrap();
+        fs::write(&file, &content).unwrap();
+        assert!(damaged_manifest(dir.path()).is_none());
+        content[5] ^= 0x10;
+        fs::write(&file, &content).unwrap();
+        assert!(damaged_manifest(dir.path()).unwrap().to_string().contains("MANIFEST-000013 is damaged"));
     }
 
     #[test]

@@ -9,7 +9,7 @@
 //! ```
 
 use crate::raft::types::SnapshotMeta;
-use crate::rocksdb::wal_check::Damage;
+use crate::rocksdb::wal_check::{Damage, damaged_manifest};
 use crate::snapshot::partial::is_incoming;
 use crate::snapshot::transfers::Transfers;
 use crate::state::read_only::read_meta;
@@ -116,7 +116,7 @@ impl Snapshots {
         std::fs::create_dir_all(root)?;
         let current = match tidy(root, true)? {
             Some(path) => {
-                let meta = read_meta(&path)?;
+                let meta = read_meta(&path).map_err(|error| damaged_manifest(&path).unwrap_or(error))?;
                 let index = meta.last_log_id.map_or(0, |id| id.index);
                 if path.file_name() != Some(format!("snap-{index:016}").as_ref()) {
                     let what = format!(
