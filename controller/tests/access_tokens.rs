@@ -134,8 +134,10 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
             "/ctrl/templates/{name}/versions" => continue,
             "/ctrl/templates" | "/ctrl/templates/{name}" if method == Method::GET => continue,
             "/ctrl/connect" => ("", connect("other")),
-            "/ctrl/keys" | "/ctrl/keys/watch" => ("?namespace=other", Value::Null),
-            "/ctrl/key" | "/ctrl/key/status" => ("?name=k&namespace=other", Value::Null),
+            "/ctrl/keys" | "/ctrl/keys/watch" | "/ctrl/files" => ("?namespace=other", Value::Null),
+            "/ctrl/key" | "/ctrl/key/status" | "/ctrl/key/files" | "/ctrl/key/files/history" => {
+                ("?name=k&namespace=other", Value::Null)
+            }
             "/ctrl/key/withdraw" => ("", json!({"name": "k", "namespace": "other", "claim": "c"})),
             _ => ("", lock.clone()),
         };
