@@ -141,7 +141,7 @@ pub async fn hiccups(hiccup: Hiccup, runs: u16) -> Result<Verdict> {
             for drone in 0..MACHINES {
                 let name = format!("{hiccup:?}-{run}");
                 holders.push(Holders::start(&hosted, dir.path(), drone, &name, Some(TTL_S)).await?);
-                sleep(Duration::from_millis(lease.renew_ms) / MACHINES.into()).await;
+                sleep(Duration::from_millis(lease.renew_ms) / u32::from(MACHINES)).await;
             }
         }
         let leader = hosted.leader().await;
