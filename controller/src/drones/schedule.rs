@@ -116,7 +116,7 @@ pub struct WantedStart<'a> {
 }
 
 impl DroneList {
-    /// The drones to propose for a start, as [`SuitableDrones::pick_present`] picks them once `need` has the key's files.
+    /// The drones to propose for a start, as `SuitableDrones::pick_present` picks them once `need` has the key's files.
     pub fn candidates<R: ReadState>(
         &self,
         view: &View<R>,
