@@ -304,6 +304,22 @@ async fn a_silent_store_gives_an_error_after_one_timeout() {
 }
 
 #[tokio::test]
+#[ignore = "outlasts the timeout of 15 s"]
+async fn an_upload_that_waits_in_buffers_is_busy_and_not_taken_for_a_silent_store() {
+    let s3 = S3::start().await;
+    let store = on_s3(&s3);
+    let (key, blocks) = (claimed_key(&store).await, Vec::from_iter(0..16));
+    s3.set_fault(Some(Fault::HoldPuts));
+    let release = async {
+        tokio::time::sleep(Duration::from_secs(20)).await;
+        assert!(store.is_busy());
+        s3.set_fault(None);
+    };
+    tokio::join!(save_blocks(&key, new_save(id_at(1), End, None), &blocks), release).0.unwrap();
+    assert!(!store.is_busy());
+}
+
+#[tokio::test]
 async fn a_held_write_arrives_after_its_client_is_gone() {
     let s3 = S3::start().await;
     let until_held = async |count| {
