@@ -127,7 +127,11 @@ impl Worker<'_> {
         match fate {
             Some(Fate::Outdated) => self.state.delete_copy(self.drone),
             // What is set aside is never looked at again.
-            Some(Fate::Unsaved) => self.state.drones[self.drone].copy = None,
+            Some(Fate::Unsaved) => {
+                self.state.drones[self.drone].copy = None;
+                // A backup may still name it as the home.
+                self.state.truth.has_lost_copy |= self.state.backup.is_some();
+            }
             _ => {}
         }
         let is_current = record.is_current(job.epoch);
