@@ -56,6 +56,7 @@ impl State {
         let is_unnoted = record.is_open && copy.is_some_and(|copy| copy.note.opened.is_none());
         let has_other_save = self.store.largest() != record.head || !self.store.in_flight.is_empty();
         self.truth.has_lost_copy |= record.needs_marker || (is_unnoted && has_other_save);
+        self.truth.is_unnoted_in_backup = is_unnoted;
         self.in_flight.clear();
         self.backup = None;
         self.used.take_overs += 1;

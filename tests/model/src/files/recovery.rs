@@ -45,7 +45,11 @@ impl Files {
     }
 
     fn may_be_missing(&self, state: &State) -> bool {
-        state.truth.has_lost_copy || state.truth.has_damage
+        // The save that was never committed may also arrive after the restore.
+        let has_other_save = state.store.largest() != state.log.record.head;
+        state.truth.has_lost_copy
+            || state.truth.has_damage
+            || (state.truth.is_unnoted_in_backup && has_other_save)
     }
 
     /// An operator is needed only where the documentation says so.

@@ -158,6 +158,8 @@ pub(super) struct Truth {
     pub is_overdue: [bool; DRONES],
     /// A copy was destroyed or may have been, so a key that waits may need an operator.
     pub has_lost_copy: bool,
+    /// The restored record was opened by a start that had not noted it.
+    pub is_unnoted_in_backup: bool,
     pub has_damage: bool,
 }
 

@@ -359,6 +359,14 @@ mod tests {
     }
 
     #[test]
+    fn a_copy_that_was_closed_before_a_late_reopen_is_the_home() {
+        let (mut record, base) = (FilesRecord::default(), Some(save(5, SaveKind::End).id));
+        assert_eq!(record.change(&FilesChange::Reopen { head: None }, &asks("a", 2, 9)), Verdict::Done);
+        let note = Note { data_id: "a".into(), boot_id: "1".into(), base, opened: None, is_synced: false };
+        assert_eq!(note.fate(&record, None, 2, Here { data_id: "a", boot_id: "1" }), Fate::Home);
+    }
+
+    #[test]
     fn a_new_epoch_forgets_the_trouble_of_the_home_in_the_backup() {
         let mut record = open();
         report(&mut record, TroubleKind::Missing);

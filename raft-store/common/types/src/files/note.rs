@@ -51,6 +51,11 @@ impl Note {
             self.data_id == here.data_id && (self.boot_id == here.boot_id || (self.is_synced && is_durable))
         };
         let Some(opened) = self.opened else {
+            // A late `Reopen` may have opened the record after the store had shown this copy to be saved.
+            let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
+            if is_ahead && is_whole(true) && !record.has_trouble(TroubleKind::Missing) {
+                return Fate::Home;
+            }
             return match has_base && is_whole(true) {
                 // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
                 true if is_home && !record.has_trouble(TroubleKind::Missing) => Fate::Home,
