@@ -24,7 +24,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -67,6 +67,9 @@ while True:
     client.sendall(b"HTTP/1.1 200 OK\\r\\nconnection: close\\r\\ncontent-length: %d\\r\\n\\r\\n%s" % (len(body), body))
     client.close()
 """
+BACKEND_COMMAND = (sys.executable, "-I", "-S", "-c", BACKEND)
+#: No periodic save may do a part of the work of the save that is measured, the one after the backend's end.
+SAVED_AT_END = {"every_seconds": 86_400}
 
 
 class Failure(Exception):
@@ -139,6 +142,19 @@ class Machine:
         self.stack, self.directory = stack, directory
         self.variables = {"PATH": os.environ["PATH"], "HOME": str(directory)}
         self.ports: set[int] = set()
+
+    @contextmanager
+    def part(self, name: str) -> Iterator["Machine"]:
+        """Starts programs in a subdirectory, and stops them at the end of the block."""
+        with ExitStack() as stack:
+            part = Machine(stack, self.directory / name)
+            part.directory.mkdir()
+            part.variables, part.ports = self.variables, self.ports
+            try:
+                yield part
+            except Exception:
+                part.show_logs()
+                raise
 
     def free_port(self) -> int:
         while True:
@@ -301,7 +317,8 @@ class Litestream:
             "access-key-id": store.key,
             "secret-access-key": store.secret,
         }
-        self.config.write_text(json.dumps({"dbs": [{"path": str(self.database), "replica": replica}]}))
+        self.settings = {"dbs": [{"path": str(self.database), "replica": replica}]}
+        self.config.write_text(json.dumps(self.settings))
         machine.run(TOOLS / "bin/litestream", "replicate", "-config", self.config, "-once")
 
     def restore(self, target: Path) -> None:
@@ -330,19 +347,24 @@ class Litestream:
 
 
 class Drone:
-    def __init__(self, machine: Machine, api: Http, controllers: str, name: str) -> None:
+    """`prefix` is its part of the store. Without one it gets no keys with files."""
+
+    def __init__(self, cluster: "Cluster", name: str, prefix: str | None) -> None:
+        machine, api = cluster.machine, cluster.api
         self.name, self.directory, self.http = name, machine.directory / name, Http(machine.free_port())
-        flags = f"""--name {name} --labels name={name} --controller {controllers} --cluster {CLUSTER}
-            --files-store s3://{BUCKET}/holdfast --metrics-listen 127.0.0.1:{self.http.port}""".split()
+        flags = f"""--name {name} --labels name={name} --controller {cluster.urls} --cluster {CLUSTER}
+            --metrics-listen 127.0.0.1:{self.http.port}""".split()
+        flags += ["--files-store", f"s3://{BUCKET}/{prefix}"] if prefix else []
         flags += [] if os.geteuid() == 0 else ["--shared-user"]
-        self.process = machine.start(name, PROGRAMS / "holdfast-drone", "--data-dir", self.directory, *flags)
+        self.process = machine.start(name, cluster.programs / "holdfast-drone", "--data-dir", self.directory, *flags)
 
         def is_ready() -> bool:
             return any(it["name"] == name and it["ready"] for it in api.get("/ctrl/drones")["drones"])
 
         wait_until(name, lambda: self.process.poll() is not None or is_ready())
         require(self.process.returncode is None, f"{name} has exited")
-        wait_until("the store to have an owner", lambda: any(it.get("epoch") for it in api.get("/ctrl/files/stores")["stores"]))
+        if prefix:
+            wait_until("the store's owner", lambda: any(it.get("epoch") for it in api.get("/ctrl/files/stores")["stores"]))
 
     def counter(self, name: str) -> int:
         found = re.search(rf"^holdfast_drone_files_{name}_total (\d+)", self.http.open("GET", "/metrics").read().decode(), re.M)
@@ -369,15 +391,27 @@ class Drone:
 
 
 class Backend:
-    """Wakes a key on a drone, and waits until it is ready. `first` is a shell command that runs before the program."""
+    """Wakes a key on a drone, and waits until it is ready. `first` is a shell command that runs before the program.
 
-    def __init__(self, api: Http, key: str, drone: Drone, *, files: bool = True, first: str = "") -> None:
-        self.api, self.key, self.drone, self.files = api, key, drone, files
-        command = [sys.executable, "-I", "-S", "-c", BACKEND]
+    `files` and `settings` are fields of the `spawn_config`.
+    """
+
+    def __init__(
+        self,
+        api: Http,
+        key: str,
+        drone: Drone,
+        *,
+        files: object = SAVED_AT_END,
+        first: str = "",
+        command: Sequence[str] = BACKEND_COMMAND,
+        **settings: object,
+    ) -> None:
+        self.api, self.key, self.drone, self.files = api, key, drone, bool(files)
         if first:
             command = ["/bin/sh", "-c", f'{first} && exec "$@"', "sh", *command]
-        config = {"executable": {"command": command}, "labels": {"name": drone.name}} | ({"files": True} if files else {})
-        self.request = {"key": {"name": key}, "spawn_config": config}
+        config = {"executable": {"command": command}, "labels": {"name": drone.name}} | ({"files": files} if files else {})
+        self.request = {"key": {"name": key}, "spawn_config": config | settings}
         watcher = Http(api.port)
         for connection in (api, watcher):
             connection.open("GET", "/pub/health").read()
@@ -394,11 +428,14 @@ class Backend:
                 raise Failure(f"the status stream of {key} ended before it was ready")
             self.wake_ms = (time.perf_counter() - began) * 1_000
         is_as_asked = self.connected["spawned"] and self.connected["drone"] == drone.name
-        require(is_as_asked and bool(self.connected.get("files")) == files, f"{key} was not started as asked: {self.connected}")
+        has_files = bool(self.connected.get("files"))
+        require(is_as_asked and has_files == self.files, f"{key} was not started as asked: {self.connected}")
+
+    def port(self) -> int:
+        return int(self.api.post("/ctrl/connect", self.request)["address"].rsplit(":", 1)[1])
 
     def digest(self) -> str:
-        address = self.api.post("/ctrl/connect", self.request)["address"]
-        return Http(int(address.rsplit(":", 1)[1])).open("GET", "/").read().decode()
+        return Http(self.port()).open("GET", "/").read().decode()
 
     def verify(self, expected: str) -> None:
         require(self.digest() == expected, f"{self.key} has wrong data on {self.drone.name}")
@@ -419,8 +456,8 @@ class Backend:
 
 
 class Cluster:
-    def __init__(self, machine: Machine, size: int) -> None:
-        self.machine = machine
+    def __init__(self, machine: Machine, size: int, programs: Path = PROGRAMS) -> None:
+        self.machine, self.programs = machine, programs
         ports = [machine.free_port() for _ in range(size)]
         peers = [f"127.0.0.1:{machine.free_port()}" for _ in ports]
         self.urls = ",".join(f"http://127.0.0.1:{port}" for port in ports)
@@ -428,14 +465,14 @@ class Cluster:
             name = f"controller-{number}"
             # They share their disk with gigabytes of writes, which must not cause an election.
             flags = f"--listen 127.0.0.1:{port} --peer-listen {peer} --default-cluster {CLUSTER} --election-timeout 2s".split()
-            machine.start(name, PROGRAMS / "holdfast-controller", "--data-dir", machine.directory / name, *flags)
+            machine.start(name, programs / "holdfast-controller", "--data-dir", machine.directory / name, *flags)
         first = Http(ports[0])
         wait_until("the controllers", lambda: first.post("/ctrl/cluster/init", {"members": peers}))
         wait_until("a leader", lambda: first.get("/ctrl/cluster").get("leader"))
         self.api = Http(ports[first.get("/ctrl/cluster")["leader"] - 1])
 
-    def add_drone(self, name: str) -> Drone:
-        return Drone(self.machine, self.api, self.urls, name)
+    def add_drone(self, name: str, prefix: str | None = "holdfast") -> Drone:
+        return Drone(self, name, prefix)
 
 
 # --- The measurements.
@@ -561,6 +598,12 @@ def print_head(what: str, columns: list[str]) -> None:
     print(f"\n| {what} | {' | '.join(columns)} | bar | result |\n| --- |{' ---: |' * len(columns)} --- | --- |")
 
 
+def print_setup(machine: Machine, controllers: int, repeat: int) -> None:
+    versions = [path.stem.rsplit("-", 1)[0] for name in PACKAGES.values() for path in TOOLS.glob(f"conda-meta/{name}-*.json")]
+    version = machine.run(PROGRAMS / "holdfast-drone", "--version").strip()
+    print(f"{', '.join([version, *versions])}; cores: {os.cpu_count()}, controllers: {controllers}, repetitions: {repeat}")
+
+
 def print_wakes(sizes: list[Samples]) -> None:
     medians = [{name: statistics.median(values) for name, values in samples.items()} for samples in sizes]
     for it in medians:
@@ -595,9 +638,7 @@ def measure(machine: Machine, controllers: int, repeat: int) -> None:
             database.wake_at_home()
             database.restore_by_others()
             database.wake_elsewhere()
-    versions = [path.stem.rsplit("-", 1)[0] for name in PACKAGES.values() for path in TOOLS.glob(f"conda-meta/{name}-*.json")]
-    version = machine.run(PROGRAMS / "holdfast-drone", "--version").strip()
-    print(f"{', '.join([version, *versions])}; cores: {os.cpu_count()}, controllers: {controllers}, repetitions: {repeat}")
+    print_setup(machine, controllers, repeat)
     print_wakes([database.samples for database in databases])
 
     uploaded = databases[-1].change_row()
