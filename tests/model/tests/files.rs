@@ -1,5 +1,5 @@
-//! A backend starts with the files that the previous one left, within small bounds, and each rule is needed. `make model`
-//! explores larger bounds.
+//! A backend starts with the files that the previous one left and with every acknowledged write, within small bounds, and each
+//! rule is needed. `make model` explores larger bounds.
 
 #![allow(clippy::print_stdout, reason = "what a test prints is read by people")]
 
@@ -11,6 +11,7 @@ use holdfast_model::scenarios::Scenario;
 const STATES: usize = 5_000_000;
 /// This variant has a test of its own, since it takes as long as all others.
 const SLOWEST: &str = "heals an old record";
+const OLD_BACKUP: &str = "saves: old backup";
 
 /// Runs the scenarios whose names contain `part`, and prints what each explored.
 fn run(mut all: Vec<Scenario<Files>>, part: &str) {
@@ -63,6 +64,18 @@ fn the_head_and_its_history_are_never_collected() {
 #[test]
 fn a_backup_of_the_controllers_does_not_turn_files_back() {
     run(scenarios::quick(), "take-over");
+}
+
+#[test]
+fn an_acknowledged_write_survives_a_failing_saver_a_power_loss_and_a_lost_home() {
+    let mut quick = scenarios::quick();
+    quick.retain(|scenario| !scenario.name.contains(OLD_BACKUP));
+    run(quick, "saves:");
+}
+
+#[test]
+fn an_acknowledged_write_survives_a_restore_of_the_controllers() {
+    run(scenarios::quick(), OLD_BACKUP);
 }
 
 #[test]

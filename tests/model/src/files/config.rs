@@ -19,6 +19,10 @@ pub struct Limits {
     pub replacements: u8,
     /// Collections of objects in the store.
     pub collections: u8,
+    /// Requests that write, and whose responses wait for a save. Without any, each backend makes one write when it starts.
+    pub writes: u8,
+    /// Captures of a running backend.
+    pub captures: u8,
 }
 
 /// What can go wrong at a drone.
@@ -26,6 +30,10 @@ pub struct Limits {
 pub enum Fault {
     /// Its process is restarted, or gives up what it is doing: a spawn or a request is lost, or a start is aborted.
     Restart,
+    /// Its process is restarted, and adopts the running backend.
+    Reload,
+    /// The guard ends a stop before the capture is complete.
+    StopEnds,
     /// The key expires while the drone is still preparing the files.
     Expiry,
     /// The next change is applied, and its reply is lost.
@@ -66,6 +74,12 @@ pub enum Step {
     Acquire(usize),
     /// The drone takes its next step, or looks for something to do.
     Work(usize),
+    /// The drone's backend makes a write, and its response begins to wait.
+    Write(usize),
+    /// The controller's job for the response at this position arrives at the home.
+    Ask(usize),
+    /// The saver of the drone's backend takes its next step.
+    Save(usize),
     /// The drone says that it has dealt with its notes of earlier epochs.
     Listed(usize),
     /// The drone syncs its file system.
@@ -145,6 +159,24 @@ pub enum Variant {
     KeepsOldTrouble,
     /// A restore leaves the anchor of the next collection as it is.
     KeepsOldAnchor,
+    /// A response is released without a save.
+    ResponseDoesNotWait,
+    /// A job joins a round that began before it arrived.
+    SaveBeginsTooEarly,
+    /// A backend is not stopped for a capture.
+    CaptureWithoutStop,
+    /// A capture counts although the guard has ended the stop.
+    TrustsEndedStop,
+    /// A save of an earlier token is committed and becomes the head.
+    CommitIgnoresToken,
+    /// A drone uses its open copy after a reboot without telling the log.
+    NoRebooted,
+    /// A saver looks for changes since its last capture, although that may not be committed.
+    TrustsLastCapture,
+    /// A saver takes the files that its backend starts on for saved.
+    TrustsUnsavedStart,
+    /// A saver takes the files of a backend that it adopts for saved.
+    TrustsAdopted,
 }
 
 /// What must not happen. A violation ends the path that led to it.
@@ -166,6 +198,10 @@ pub enum Violation {
     Collected,
     /// With everything healthy the key cannot start, or its record cannot close.
     Stuck,
+    /// A backend starts without a write whose response was released.
+    LostWrite,
+    /// A capture has a write and lacks an earlier one, so no crash could have left it.
+    TornCapture,
 }
 
 impl Violation {
@@ -180,6 +216,34 @@ impl Violation {
             Self::UnsavedDeleted => "a copy with unsaved writes is never deleted",
             Self::Collected => "the head and its history are never collected",
             Self::Stuck => "the key can start and its record can close",
+            Self::LostWrite => "every later backend finds an acknowledged write",
+            Self::TornCapture => "a capture is what a crash could have left",
+        }
+    }
+}
+
+/// What a run with responses must reach, so that no property holds vacuously.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub(super) enum Milestone {
+    OwnSave,
+    Unchanged,
+    ClosingSave,
+    SuccessorsSave,
+    Moved,
+    Resumed,
+    Rebooted,
+}
+
+impl Milestone {
+    pub(super) fn property(self) -> &'static str {
+        match self {
+            Self::OwnSave => "reached: a save of the running backend releases a response",
+            Self::Unchanged => "reached: a round without changes releases a response",
+            Self::ClosingSave => "reached: the save after the backend's end releases a response",
+            Self::SuccessorsSave => "reached: a successor's save releases a response",
+            Self::Moved => "reached: a backend finds an acknowledged write on the second drone",
+            Self::Resumed => "reached: a backend finds an acknowledged write after a loss",
+            Self::Rebooted => "reached: a copy that was saved while its backend ran is used after a reboot",
         }
     }
 }

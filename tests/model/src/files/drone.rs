@@ -8,7 +8,7 @@ use holdfast_types::files::{
 
 use super::state::{Directory, Job, Request, Stage, State};
 use super::store::{Manifest, writes_of};
-use super::{Fault, Files, Variant, Violation};
+use super::{Fault, Files, Milestone, Variant, Violation};
 
 fn trouble(generation: Generation, kind: TroubleKind) -> Stage {
     Stage::Send(FilesChange::Trouble { generation, kind, message: String::new() })
@@ -34,7 +34,7 @@ impl Worker<'_> {
         self.fault.is_none().then_some(())
     }
 
-    fn copy(&mut self) -> Option<&mut Directory> {
+    pub fn copy(&mut self) -> Option<&mut Directory> {
         self.state.drones[self.drone].copy.as_mut()
     }
 
@@ -85,6 +85,7 @@ impl Worker<'_> {
             Stage::Rebase(save) => {
                 let is_marker = save.kind == SaveKind::Resume;
                 self.write_note(is_marker.then_some(save.id.generation), Some(save), false)?;
+                job.head = Some(save);
                 is_marker.then_some(Stage::Run)
             }
             Stage::Run => self.run(job),
@@ -122,7 +123,7 @@ impl Worker<'_> {
         None
     }
 
-    fn decide(&mut self, job: &Job, record: &FilesRecord) -> Option<Stage> {
+    fn decide(&mut self, job: &mut Job, record: &FilesRecord) -> Option<Stage> {
         let fate = self.model.fate(self.state, self.drone, record, job.head, job.epoch);
         match fate {
             Some(Fate::Outdated) => self.state.delete_copy(self.drone),
@@ -135,6 +136,10 @@ impl Worker<'_> {
             _ => {}
         }
         let is_current = record.is_current(job.epoch);
+        if is_current && fate == Some(Fate::Home) && self.must_report_reboot(record) {
+            let (generation, head) = (record.generation, record.head_id());
+            return Some(Stage::Send(FilesChange::Rebooted { generation, head }));
+        }
         let is_open_here = record.is_open_at(self.state.caller(self.drone).1);
         let outdating = job.head.filter(|head| !is_current && head.outdates(record.generation));
         let is_missing =
@@ -166,7 +171,14 @@ impl Worker<'_> {
         }
     }
 
-    fn download(&mut self, job: &Job) -> Option<Stage> {
+    fn must_report_reboot(&mut self, record: &FilesRecord) -> bool {
+        let boot_id = self.state.here(self.drone).boot_id;
+        self.copy().is_some_and(|copy| copy.note.opened.is_some() && copy.note.boot_id != boot_id)
+            && record.abandoned < record.generation
+            && !self.model.breaks(Variant::NoRebooted)
+    }
+
+    fn download(&mut self, job: &mut Job) -> Option<Stage> {
         self.store()?;
         let base = job.head.map(|head| head.id);
         if let Some(head) = base.filter(|id| !self.state.store.can_download(*id)) {
@@ -181,14 +193,22 @@ impl Worker<'_> {
         self.open(job, job.token?, false)
     }
 
-    fn open(&mut self, job: &Job, token: u64, continues: bool) -> Option<Stage> {
+    fn open(&mut self, job: &mut Job, token: u64, continues: bool) -> Option<Stage> {
+        if self.model.has_responses() && (!continues || self.model.breaks(Variant::TrustsUnsavedStart)) {
+            job.saver.saved = Some(self.copy()?.writes);
+        }
         if self.model.breaks(Variant::NoteBeforeEntry) {
             self.write_note(Some(Generation { epoch: job.epoch, token }), job.head, true)?;
         }
         Some(Stage::Send(FilesChange::Open { token, head: job.head, continues }))
     }
 
-    fn write_note(&mut self, opened: Option<Generation>, base: Option<Save>, is_durable: bool) -> Option<()> {
+    pub fn write_note(
+        &mut self,
+        opened: Option<Generation>,
+        base: Option<Save>,
+        is_durable: bool,
+    ) -> Option<()> {
         let (here, base) = (self.state.here(self.drone), base.map(|save| save.id));
         let stays_synced = self.model.breaks(Variant::StaysSynced);
         let copy = self.copy()?;
@@ -210,23 +230,28 @@ impl Worker<'_> {
         Some(Stage::Send(FilesChange::Commit { parent: manifest.parent, save: manifest.save }))
     }
 
-    fn send(&mut self, job: &Job, change: FilesChange) -> Option<Stage> {
-        let again = job.token.map(|_| Stage::Read);
+    /// Returns `None` if no reply comes.
+    pub fn request(&mut self, epoch: u64, change: FilesChange) -> Option<Verdict> {
         if !self.state.reaches_log(self.drone) {
-            return again;
+            return None;
         }
-        let request = Request { caller: Some(self.state.caller(self.drone)), epoch: job.epoch, change };
+        let request = Request { caller: Some(self.state.caller(self.drone)), epoch, change };
         let fault = self.fault.take();
         if matches!(fault, Some(Fault::Late | Fault::Duplicate)) {
             self.state.in_flight.push(request.clone());
         }
         if fault == Some(Fault::Late) {
-            return again;
+            return None;
         }
         let verdict = self.model.apply(self.state, &request);
+        (fault != Some(Fault::LostReply)).then_some(verdict)
+    }
+
+    fn send(&mut self, job: &Job, change: FilesChange) -> Option<Stage> {
+        let again = job.token.map(|_| Stage::Read);
+        let Some(verdict) = self.request(job.epoch, change.clone()) else { return again };
         let FilesRecord { generation, needs_marker, .. } = *self.state.log.record;
-        match (verdict, request.change) {
-            _ if fault == Some(Fault::LostReply) => again,
+        match (verdict, change) {
             (Verdict::Changed | Verdict::Wait, _) | (Verdict::Fenced, FilesChange::Trouble { .. }) => again,
             (Verdict::Fenced | Verdict::Unavailable, _) => None,
             (_, FilesChange::Open { .. } | FilesChange::Reopen { .. }) => {
@@ -236,15 +261,20 @@ impl Worker<'_> {
             (_, FilesChange::Commit { save, .. }) if save.id.generation.epoch == job.epoch => {
                 Some(Stage::Rebase(save))
             }
+            (_, FilesChange::Rebooted { .. }) => {
+                let is_running = job.head.is_some_and(|head| head.kind == SaveKind::Running);
+                self.state.reached = is_running.then_some(Milestone::Rebooted);
+                Some(Stage::Read)
+            }
             (_, FilesChange::Trouble { .. }) => job.token.map(|_| Stage::Download),
             _ => None,
         }
     }
 
-    /// The lease keeps a backend from running without its key. Each backend makes one write.
+    /// The lease keeps a backend from running without its key.
     fn run(&mut self, job: &Job) -> Option<Stage> {
         let token = self.state.log.holder.map(|holder| holder.token).filter(|it| Some(*it) == job.token)?;
-        let write = 1 << self.state.truth.runs;
+        let write = if self.model.has_responses() { 0 } else { 1 << self.state.truth.runs };
         let copy = self.copy()?;
         let (found, is_torn) = (copy.writes, copy.is_torn);
         copy.writes |= write;
@@ -253,6 +283,13 @@ impl Worker<'_> {
         (truth.at_least, truth.at_most, truth.runs) = (found | write, found | write, truth.runs + 1);
         truth.writer = Some((self.drone, Generation { epoch: job.epoch, token }));
         truth.is_writer_lost = job.epoch < self.state.log.epoch && truth.is_overdue[self.drone];
+        let acknowledged = truth.acknowledged;
+        if acknowledged != 0 {
+            let has_resumed = job.head.is_some_and(|head| head.kind == SaveKind::Resume);
+            let moved = (self.drone > 0).then_some(Milestone::Moved);
+            self.state.reached = has_resumed.then_some(Milestone::Resumed).or(moved);
+        }
+        self.state.forbid(Violation::LostWrite, acknowledged & !found != 0);
         self.state.forbid(Violation::Torn, is_torn);
         self.state.forbid(Violation::WrongFiles, !is_right);
         Some(Stage::End)

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
+use holdfast_types::files::{Note, SaveKind};
+
 use super::drone::Worker;
+use super::saver::{Round, Saver};
 use super::state::{Directory, Link, Stage, State};
 use super::{Fault, Files, Variant, Violation};
 
@@ -11,8 +14,19 @@ impl Files {
         let own = &mut state.drones[drone];
         match fault {
             Fault::LostReply | Fault::Late | Fault::Duplicate => {
-                Worker { model: self, state, drone, fault: Some(fault) }.work()?;
+                let is_running = state.running(drone).is_some();
+                let worker = Worker { model: self, state, drone, fault: Some(fault) };
+                if is_running { worker.save()? } else { worker.work()? }
             }
+            Fault::Reload => {
+                let saved = Some(own.copy.as_ref()?.writes).filter(|_| self.breaks(Variant::TrustsAdopted));
+                state.running(drone)?.saver = Saver { saved, next: Round::Scan };
+                state.fail_jobs();
+            }
+            Fault::StopEnds => match &mut state.running(drone)?.saver.next {
+                Round::Capture { is_stopped, .. } if *is_stopped => *is_stopped = false,
+                _ => return None,
+            },
             Fault::Restart => drop(own.job.take()?),
             Fault::Expiry => {
                 state.working_holder().filter(|(holder, job)| *holder == drone && job.next != Stage::End)?;
@@ -85,6 +99,15 @@ impl State {
         self.truth.is_writer_lost |= self.is_writer(drone);
     }
 
+    /// Such a save may have what the disk lacks. After a take-over it counts even if it was never committed.
+    fn has_running_save_after(&self, note: &Note) -> bool {
+        self.store.manifests.iter().chain(&self.store.in_flight).map(|it| it.save).any(|save| {
+            save.kind == SaveKind::Running
+                && Some(save.id.generation) == note.opened
+                && Some(save.id) > note.base
+        })
+    }
+
     fn reboot(&mut self, drone: usize, keeps_note: bool, keeps_data: bool) -> Option<()> {
         let mut copy = self.drones[drone].copy.take()?;
         (self.drones[drone].boots, self.drones[drone].job) = (self.drones[drone].boots + 1, None);
@@ -104,6 +127,9 @@ impl State {
         }
         // A directory without a note is deleted.
         if let Some(note) = if keeps_note { Some(copy.note.clone()) } else { copy.synced_note.clone() } {
+            if self.has_running_save_after(&note) {
+                self.lose_copy(drone);
+            }
             copy.note = note;
             copy.flush();
             self.drones[drone].copy = Some(copy);

@@ -7,6 +7,7 @@ use holdfast_types::files::{
     TroubleKind, Verdict, Whereabouts,
 };
 
+use super::saver::Saver;
 use super::state::{DRONES, Holder, Job, Link, Request, Stage, State};
 use super::store::writes_of;
 use super::{Files, Variant, Violation};
@@ -180,6 +181,11 @@ impl Files {
             (Variant::NoFence, FilesChange::Commit { save, .. }) if Some(save.id) > before.head_id() => {
                 after.head = Some(*save);
             }
+            (Variant::CommitIgnoresToken, FilesChange::Commit { save, .. })
+                if save.id.generation != before.generation =>
+            {
+                after.head = Some(*save);
+            }
             (Variant::ForgetsMissing, FilesChange::Trouble { generation, kind, .. })
                 if *generation == before.generation =>
             {
@@ -262,11 +268,12 @@ fn judge_change(state: &mut State, change: &FilesChange, after: &FilesRecord) {
     truth.saved |= writes;
     match change {
         FilesChange::Replace { .. } => {
+            truth.acknowledged &= writes;
             (truth.at_least, truth.at_most, truth.committed) = (writes, writes, writes);
         }
         FilesChange::Commit { save, .. } if is_current => {
             truth.committed = writes;
-            if save.kind == SaveKind::End {
+            if matches!(save.kind, SaveKind::End | SaveKind::Running) {
                 truth.at_least |= writes;
             }
             state.forbid(Violation::LateSave, !is_newest);
@@ -280,6 +287,9 @@ fn judge_change(state: &mut State, change: &FilesChange, after: &FilesRecord) {
             } else if truth.is_writer_lost {
                 truth.at_least = if is_operators { writes & truth.committed } else { truth.committed };
             }
+            if is_operators && (is_newest || truth.is_writer_lost) {
+                truth.acknowledged &= writes;
+            }
             if is_operators {
                 (truth.at_most, truth.committed) = (truth.at_most | writes, writes & truth.committed);
             }
@@ -290,6 +300,6 @@ fn judge_change(state: &mut State, change: &FilesChange, after: &FilesRecord) {
 
 impl Job {
     pub(super) fn new(token: Option<u64>) -> Self {
-        Self { token, epoch: 0, head: None, next: Stage::Read }
+        Self { token, epoch: 0, head: None, next: Stage::Read, saver: Saver::default() }
     }
 }

@@ -3,13 +3,15 @@
 //! # The question
 //!
 //! Does a backend start with the files that the previous backend of its key left, whatever is lost, late or restored in between?
+//! And does it find every write that was acknowledged, even if the home is lost?
+//!
 //! The decisions are the real functions of [`holdfast_types::files`]. The model adds what surrounds them: the order of a drone's
 //! steps, a disk with a page cache, and the part of `apply` that looks up the holder and the home.
 //!
 //! # The properties
 //!
-//! [`Violation`] lists them, and each [`Variant`] shows that a rule is needed. The content of a directory is a set of writes, one
-//! by each backend. A backend must find exactly what the previous one left, with these exceptions:
+//! [`Violation`] lists them, and each [`Variant`] shows that a rule is needed. The content of a directory is a set of writes.
+//! A backend must find exactly what the previous one left, with these exceptions:
 //!
 //! - After a power loss it finds at least what was synced or saved.
 //! - After a recorded loss it finds at least the last committed save.
@@ -18,6 +20,9 @@
 //!   list it in time. That loss is not recorded, even for a key that waits, unless the backup names that home.
 //! - After a restore of the controllers an operator's manifest counts although it was never committed, unless a later backend's
 //!   files are in the store or on a present drone.
+//!
+//! In runs with [`Limits::writes`], running backends are saved and responses wait. Once a response is released, every later backend
+//! must find its write and all that came before it. Of the exceptions above, only an operator's restore or delete applies to that.
 //!
 //! [`Violation::Stuck`] is checked by running a fair schedule from every state in which no one holds or works on the key. That
 //! schedule has an operator only for a damaged head, and for a key that waits after a power loss, a copy that is lost or was set
@@ -35,6 +40,7 @@
 //!   expire from the history between an operator's choice of it and the commit of that restore.
 //! - *Leases*, which [`crate::leases`] checks. Here a backend runs only while its token holds the key, and a spawn starts once.
 //! - *The format of saves.* An upload is atomic, since its manifest is written last.
+//! - *How a scan finds changes.* Here it misses none, and no write undoes another.
 //! - *Renames that a power loss undoes.* A copy that was deleted or set aside stays so.
 
 mod config;
@@ -42,18 +48,21 @@ mod drone;
 mod faults;
 mod log;
 mod recovery;
+mod responses;
+mod saver;
 pub mod scenarios;
 mod state;
 mod store;
 
-use holdfast_types::files::{FilesChange, SaveKind};
+use holdfast_types::files::{FilesChange, OnLoss, SaveKind};
 use stateright::{Model, Property};
 
 use crate::Explored;
+use config::Milestone;
 pub use config::{Fault, Limits, Step, Variant, Violation};
 use drone::Worker;
 pub use state::State;
-use state::{DRONES, Link};
+use state::{DRONES, Link, Stage};
 
 /// The name of the property which shows that a run is not vacuous.
 const MOVED: &str = "reached: a backend finds an earlier one's write on the second drone";
@@ -79,8 +88,15 @@ impl Files {
     }
 
     fn may_reboot(&self, state: &State) -> bool {
-        state.used.faults < self.limits.faults_max
-            && self.limits.faults.iter().any(|fault| matches!(fault, Fault::Reboot { .. }))
+        state.used.faults < self.limits.faults_max && self.has_reboots()
+    }
+
+    fn has_reboots(&self) -> bool {
+        self.limits.faults.iter().any(|fault| matches!(fault, Fault::Reboot { .. }))
+    }
+
+    fn has_responses(&self) -> bool {
+        self.limits.writes > 0
     }
 
     /// Returns `None` if the step is not possible.
@@ -88,6 +104,9 @@ impl Files {
         match step {
             Step::Acquire(drone) => self.acquire(state, drone)?,
             Step::Work(drone) => Worker { model: self, state, drone, fault: None }.work()?,
+            Step::Write(drone) => self.write(state, drone)?,
+            Step::Ask(at) => state.ask(at)?,
+            Step::Save(drone) => Worker { model: self, state, drone, fault: None }.save()?,
             Step::Listed(drone) => self.listed(state, drone)?,
             Step::Sync(drone) => self.sync(state, drone)?,
             Step::Recover(drone) => {
@@ -122,8 +141,11 @@ impl Files {
             return;
         }
         let own = &state.drones[drone];
+        let is_running = own.job.as_ref().is_some_and(|job| job.next == Stage::End);
         let possible = [
             (Step::Work(drone), true),
+            (Step::Write(drone), is_running && state.used.writes < self.limits.writes),
+            (Step::Save(drone), is_running && self.has_responses()),
             (Step::Acquire(drone), state.used.starts < self.limits.starts && state.log.holder.is_none()),
             (Step::Listed(drone), state.log.awaited[drone]),
             (Step::Sync(drone), self.may_reboot(state) || self.breaks(Variant::SyncsEarlierBoot)),
@@ -162,6 +184,7 @@ impl Model for Files {
         for drone in 0..DRONES {
             self.drone_steps(state, drone, steps);
         }
+        steps.extend((0..state.responses.len()).map(Step::Ask));
         steps.extend((0..state.in_flight.len()).map(Step::Deliver));
         steps.extend((0..state.store.in_flight.len()).map(Step::Arrive));
         let (used, limits, log) = (state.used, &self.limits, &state.log);
@@ -185,8 +208,9 @@ impl Model for Files {
     }
 
     fn next_state(&self, state: &State, step: Step) -> Option<State> {
-        let mut next = state.clone();
+        let mut next = State { reached: None, ..state.clone() };
         self.take(&mut next, step)?;
+        next.watch_record();
         if let Some(head) = next.head().filter(|_| next.used.collections > 0 && !next.log.is_restored) {
             let is_whole = next.store.needed_by(head.id).iter().all(|id| next.store.get(*id).is_some());
             next.forbid(Violation::Collected, !is_whole);
@@ -207,14 +231,30 @@ impl Model for Files {
                 })),*]
             };
         }
+        macro_rules! reaches {
+            ($milestone:ident) => {
+                Property::sometimes(Milestone::$milestone.property(), |_, state: &State| {
+                    state.reached == Some(Milestone::$milestone)
+                })
+            };
+        }
         let mut properties =
             never![WrongFiles, Torn, LossWithoutOperator, NeedlessLoss, LateSave, UnsavedDeleted, Collected];
         properties.push(Property::always(Violation::Stuck.property(), |model: &Self, state| {
             !model.watches(Violation::Stuck) || !model.is_stuck(state)
         }));
-        properties.push(Property::sometimes(MOVED, |_, state: &State| {
-            state.is_writer(1) && state.truth.at_least.count_ones() > 1
-        }));
+        if !self.has_responses() {
+            properties.push(Property::sometimes(MOVED, |_, state: &State| {
+                state.is_writer(1) && state.truth.at_least.count_ones() > 1
+            }));
+            return properties;
+        }
+        properties.extend(never![LostWrite, TornCapture]);
+        properties.extend([reaches!(OwnSave), reaches!(Unchanged), reaches!(ClosingSave)]);
+        properties.extend([reaches!(SuccessorsSave), reaches!(Moved)]);
+        let resumes = self.limits.on_loss == OnLoss::Resume && self.limits.faults.contains(&Fault::DiskLost);
+        properties.extend(resumes.then(|| reaches!(Resumed)));
+        properties.extend(self.has_reboots().then(|| reaches!(Rebooted)));
         properties
     }
 }

@@ -4,7 +4,7 @@ use holdfast_types::files::OnLoss;
 
 use super::Fault::{
     CopyDeleted, Damage, DeclaredLost, DiskLost, Duplicate, Eviction, Expiry, Late, LostReply, NewDataId,
-    Restart, Silence, StoreDown,
+    Reload, Restart, Silence, StopEnds, StoreDown,
 };
 use super::{Fault, Files, Limits, Variant, Violation};
 use crate::scenarios::Scenario;
@@ -19,7 +19,12 @@ const DISKS: &[Fault] = &[DiskLost, NewDataId, CopyDeleted, Eviction, LostReply,
 const HOMES: &[Fault] = &[Silence, StoreDown, DeclaredLost, Late];
 const TROUBLES: &[Fault] = &[StoreDown, Late, CopyDeleted];
 const DAMAGE: &[Fault] = &[Damage, Eviction, Restart, Duplicate];
+const SAVER: &[Fault] = &[Reload, StopEnds, LostReply, Late, Duplicate];
+const POWER: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE];
+const LOSSES: &[Fault] = &[DiskLost, Silence, StoreDown, DeclaredLost];
 const ALL: &[Fault] = &[
+    Reload,
+    StopEnds,
     Restart,
     Expiry,
     LostReply,
@@ -51,7 +56,14 @@ impl Limits {
             take_overs: 0,
             replacements: 0,
             collections: 0,
+            writes: 0,
+            captures: 0,
         }
+    }
+
+    /// So many writes whose responses wait, and captures of running backends.
+    fn saving(self, writes: u8, captures: u8) -> Self {
+        Self { writes, captures, ..self }
     }
 
     fn waiting(self) -> Self {
@@ -98,6 +110,13 @@ pub fn quick() -> Vec<Scenario<Files>> {
         ("files: take-over, wait", Limits::new(2, 1, &[Restart, Eviction, DiskLost]).restored().waiting()),
         ("files: take-over, lost copy", Limits::new(3, 1, &[CopyDeleted]).restored()),
         ("files: take-over, replace", Limits::new(2, 0, &[]).restored().replaced()),
+        ("saves: no fault", Limits::new(3, 0, &[]).saving(2, 2)),
+        ("saves: the saver fails", Limits::new(2, 1, SAVER).saving(2, 2)),
+        ("saves: stops", Limits::new(2, 1, &[StopEnds]).saving(3, 1)),
+        ("saves: power loss", Limits::new(2, 1, POWER).saving(2, 1)),
+        ("saves: lost home", Limits::new(2, 1, LOSSES).saving(2, 1)),
+        ("saves: an operator", Limits::new(2, 1, &[DiskLost]).saving(1, 1).replaced()),
+        ("saves: old backup", Limits::new(2, 1, &[DiskLost]).saving(1, 1).restored()),
     ];
     runs.map(holds).into()
 }
@@ -118,6 +137,13 @@ fn long() -> Vec<Scenario<Files>> {
         ("files: long, take-over, replace", Limits::new(3, 0, &[]).restored().replaced()),
         ("files: long, take-over, collect", Limits::new(3, 0, &[]).restored().collected()),
         ("files: long, 2 take-overs", Limits::new(3, 0, &[]).restored().restored()),
+        ("saves: long, any fault", Limits::new(2, 1, ALL).saving(2, 2)),
+        ("saves: long, wait", Limits::new(2, 1, ALL).saving(1, 2).waiting()),
+        ("saves: long, 3 starts", Limits::new(3, 1, &[Late, DiskLost, LOSES_DATA]).saving(2, 1)),
+        ("saves: long, 2 faults", Limits::new(2, 2, &[Late, Reload, CopyDeleted, LOSES_DATA]).saving(1, 2)),
+        ("saves: long, collect", Limits::new(2, 0, &[]).saving(2, 2).replaced().collected()),
+        ("saves: long, take-over", Limits::new(2, 1, &[Late, Silence, LOSES_DATA]).saving(1, 1).restored()),
+        ("saves: long, take-over, replace", Limits::new(2, 0, &[]).saving(1, 1).restored().replaced()),
     ];
     runs.map(holds).into()
 }
@@ -128,6 +154,7 @@ pub fn variants() -> Vec<Scenario<Files>> {
     use Violation::*;
     let one = |fault| Limits::new(3, 1, fault);
     let calm = Limits::new(3, 0, &[]);
+    let saving = |faults, writes| Limits::new(2, 1, faults).saving(writes, 1);
     let runs = [
         ("files: note before the entry", NoteBeforeEntry, WrongFiles, one(&[Restart]).restored()),
         (
@@ -161,6 +188,21 @@ pub fn variants() -> Vec<Scenario<Files>> {
         ("files: continues on a missing copy", ContinuesOnMissing, WrongFiles, Limits::new(2, 2, TROUBLES)),
         ("files: keeps old trouble", KeepsOldTrouble, NeedlessLoss, one(&[CopyDeleted]).restored()),
         ("files: keeps the old anchor", KeepsOldAnchor, Collected, REPLACED_TWICE),
+        ("saves: a response does not wait", ResponseDoesNotWait, LostWrite, saving(&[DiskLost], 1)),
+        ("saves: a save begins too early", SaveBeginsTooEarly, LostWrite, saving(&[DiskLost], 2)),
+        ("saves: a capture without a stop", CaptureWithoutStop, TornCapture, calm.saving(3, 1)),
+        ("saves: trusts an ended stop", TrustsEndedStop, TornCapture, saving(&[StopEnds], 3)),
+        ("saves: a commit ignores the token", CommitIgnoresToken, LostWrite, one(&[Late]).saving(2, 1)),
+        ("saves: no report of a reboot", NoRebooted, LostWrite, saving(&[LOSES_DATA], 1)),
+        ("saves: stays synced", StaysSynced, LostWrite, saving(&[LOSES_DATA], 1)),
+        ("saves: trusts the last capture", TrustsLastCapture, LostWrite, saving(&[Silence], 1)),
+        ("saves: trusts an unsaved start", TrustsUnsavedStart, LostWrite, one(&[DiskLost]).saving(1, 0)),
+        (
+            "saves: trusts an adopted backend",
+            TrustsAdopted,
+            LostWrite,
+            Limits::new(2, 2, &[Reload, DiskLost]).saving(1, 0),
+        ),
     ];
     let breaks = |(name, variant, violation, limits): (_, _, Violation, _)| Scenario {
         name,

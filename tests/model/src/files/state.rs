@@ -4,10 +4,12 @@ use std::sync::Arc;
 
 use holdfast_types::files::{FilesChange, FilesRecord, Generation, Here, Note, Save, SaveId};
 
-use super::Violation;
+use super::responses::Response;
+use super::saver::Saver;
 use super::store::Store;
+use super::{Milestone, Violation};
 
-/// The content of a directory: one bit for the write of each backend.
+/// The content of a directory: one bit for each write, in the order in which they were made.
 pub(super) type Writes = u64;
 
 pub(super) const DRONES: usize = 2;
@@ -25,9 +27,12 @@ pub struct State {
     pub(super) backup: Option<Arc<FilesRecord>>,
     /// The anchor of a collection in progress, and the objects that it deletes.
     pub(super) marked: Option<(SaveId, Vec<SaveId>)>,
+    pub(super) responses: Vec<Response>,
     pub(super) used: Used,
     pub(super) truth: Truth,
     pub(super) violation: Option<Violation>,
+    /// What the last step has achieved.
+    pub(super) reached: Option<Milestone>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
@@ -102,6 +107,7 @@ pub(super) struct Job {
     pub epoch: u64,
     pub head: Option<Save>,
     pub next: Stage,
+    pub saver: Saver,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -126,6 +132,7 @@ pub(super) enum Stage {
     /// Notes that this save is committed.
     Rebase(Save),
     Run,
+    /// The backend runs until this step.
     End,
 }
 
@@ -137,6 +144,8 @@ pub(super) struct Used {
     pub take_overs: u8,
     pub replacements: u8,
     pub collections: u8,
+    pub writes: u8,
+    pub captures: u8,
 }
 
 /// What no process knows, and the properties need.
@@ -149,6 +158,8 @@ pub(super) struct Truth {
     pub committed: Writes,
     /// Every write of a save that was committed, or that a drone has found to be the largest.
     pub saved: Writes,
+    /// The writes whose responses were released, except those that an operator has turned back.
+    pub acknowledged: Writes,
     pub runs: u8,
     /// The drone and the generation of the last backend.
     pub writer: Option<(usize, Generation)>,
