@@ -20,7 +20,7 @@
 //! | `raft` | openraft on simulated disks and connections |
 //! | `controller` | what a controller's process does, by the code of `raft-store` and `controller` |
 //! | `drone` | machines, guards and the process of a drone, by the code of `drone/agent` and `drone/guard` |
-//! | `world` | the queue of events, the network, clients, the operator, faults |
+//! | `world` | the queue of events, the network, the store for files, clients, the operator, faults |
 //! | `invariants` | what must hold, one file for each |
 //!
 //! `docs/internals/testing.md` says how to run it, what it covers and what it does not.

@@ -48,6 +48,10 @@ struct Arguments {
     /// Whether templates, kept keys and key URLs are used. By default half of the seeds use them, and all with a broken drone.
     #[arg(long)]
     templates: Option<bool>,
+    /// Whether clients write to keys with files. By default they do in one seed of five, unless faults are named. They never do
+    /// with a lasting fault or a broken drone.
+    #[arg(long)]
+    files: Option<bool>,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
     #[arg(long)]
     only_exclusion: bool,
@@ -92,6 +96,7 @@ impl Arguments {
             checks_identity: usual.checks_identity && !self.without_identity_check,
             disks_lie: usual.disks_lie || self.disks_lie,
             has_templates: self.templates.unwrap_or(usual.has_templates || broken_drone.is_some()),
+            has_files: self.files.unwrap_or(usual.has_files && self.faults.is_empty()),
             broken_drone,
             faults: self.faults.clone(),
             lasting: self.lasting(seed),
@@ -132,6 +137,9 @@ impl Arguments {
         }
         if let Some(templates) = self.templates {
             command += &format!(" --templates {templates}");
+        }
+        if let Some(files) = self.files {
+            command += &format!(" --files {files}");
         }
         for fault in self.faults.iter().filter_map(Fault::to_possible_value) {
             command += &format!(" --faults {}", fault.get_name());

@@ -16,6 +16,13 @@ pub struct Options {
     pub disks_lie: bool,
     /// Templates, kept keys and key URLs are used. Half of the seeds do.
     pub has_templates: bool,
+    /// Drones have a store, and clients write to keys with files. One seed in five does, unless it has a lasting fault or a broken
+    /// drone. The controllers of such a run are never restored.
+    pub has_files: bool,
+    /// The response to a write waits for a save.
+    pub responses_wait: bool,
+    /// A save also releases the responses that began to wait after its capture.
+    pub saves_begin_too_early: bool,
     /// Leaders start kept keys.
     pub starts_kept_keys: bool,
     /// Connects prefer drones by their ranks.
@@ -53,6 +60,9 @@ impl Options {
             checks_identity: !planted(Bug::IdentityNotChecked),
             disks_lie: planted(Bug::LogNotSynced),
             has_templates: Dice::new(seed).chance(500),
+            has_files: seed % 5 == 1,
+            responses_wait: !planted(Bug::ResponseDoesNotWait),
+            saves_begin_too_early: planted(Bug::SaveBeginsTooEarly),
             starts_kept_keys: true,
             ranks_drones: true,
             broken_drone: None,
@@ -64,5 +74,10 @@ impl Options {
             keeps_history: false,
             until_step: None,
         }
+    }
+
+    /// Whether the run is at the newest format level, and has no released drones.
+    pub(crate) fn needs_newest_version(&self) -> bool {
+        self.broken_drone.is_some() || self.has_files
     }
 }

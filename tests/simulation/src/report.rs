@@ -62,6 +62,14 @@ pub struct Counts {
     pub trials_failed: u64,
     pub trials_withdrawn: u64,
     pub rollbacks: u64,
+    /// Writes to keys with files, by whether their clients were told that they are saved.
+    pub writes_acknowledged: u64,
+    pub writes_in_doubt: u64,
+    pub running_saves: u64,
+    pub closing_saves: u64,
+    pub fenced_saves: u64,
+    pub homes_lost: u64,
+    pub rebooted_copies: u64,
     /// Journals that a released drone could not read.
     pub unadopted: u64,
     /// Sessions that a drone left because a renewal was overdue.
@@ -112,6 +120,10 @@ impl Counts {
         let versions = &invariants.versions_are_tried;
         (self.trials_passed, self.trials_failed) = (versions.released, versions.failed);
         (self.trials_withdrawn, self.rollbacks) = (versions.withdrawn, versions.rolled_back);
+        let files = &invariants.files_follow_their_key;
+        (self.running_saves, self.closing_saves) = (files.running_saves, files.closing_saves);
+        (self.fenced_saves, self.homes_lost, self.rebooted_copies) =
+            (files.fenced_saves, files.losses, files.reboots);
         self.entries = invariants.replicas_agree.entries();
         self.terms = invariants.one_leader_per_term.terms();
         self.leader_changes = invariants.one_leader_per_term.changes();
@@ -135,7 +147,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 46] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 53] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -177,6 +189,13 @@ impl Counts {
             ("trials failed", &mut self.trials_failed),
             ("trials withdrawn", &mut self.trials_withdrawn),
             ("versions rolled back", &mut self.rollbacks),
+            ("writes acknowledged", &mut self.writes_acknowledged),
+            ("writes left in doubt", &mut self.writes_in_doubt),
+            ("saves of running backends", &mut self.running_saves),
+            ("saves that closed a record", &mut self.closing_saves),
+            ("saves refused for their old token", &mut self.fenced_saves),
+            ("homes lost", &mut self.homes_lost),
+            ("open copies used after a reboot", &mut self.rebooted_copies),
             ("backends that a released drone could not adopt", &mut self.unadopted),
             ("sessions left for an overdue renewal", &mut self.sessions_left),
             ("format levels raised", &mut self.levels_raised),

@@ -16,7 +16,8 @@ fn simulate(arguments: &[&str]) -> (bool, String) {
     (output.status.success(), String::from_utf8([output.stderr, output.stdout].concat()).unwrap())
 }
 
-/// Of these seeds 42 have random faults, and the others have every kind of lasting fault. Nine have a broken drone too.
+/// Of these seeds 42 have random faults, and the others have every kind of lasting fault. Nine have a broken drone too, and
+/// eight have keys with files.
 #[test]
 fn all_invariants_hold_in_simulated_clusters() {
     let (passed, printed) = simulate(&["--seeds", "0..63", "--minutes", "9"]);
@@ -37,6 +38,13 @@ fn all_invariants_hold_in_simulated_clusters() {
         "kept keys that ran in time after their expiry",
         "format levels raised",
         "restores during a quarantine",
+        "writes acknowledged",
+        "writes left in doubt",
+        "saves of running backends",
+        "saves that closed a record",
+        "saves refused for their old token",
+        "homes lost",
+        "open copies used after a reboot",
     ] {
         let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
         assert_ne!(count.trim(), "0", "{event}");
@@ -86,6 +94,22 @@ fn a_connect_that_returns_to_a_broken_drone_is_caught() {
     assert_eq!(run(&options).result.unwrap_err().violation.invariant, "starts_are_placed");
 }
 
+fn an_acknowledged_write_is_found_unsaved(options: Options) {
+    let violation = run(&Options { has_files: true, ..options }).result.unwrap_err().violation;
+    assert_eq!(violation.invariant, "files_follow_their_key");
+    assert!(violation.what.contains("lacks the acknowledged write"), "{}", violation.what);
+}
+
+#[test]
+fn a_response_that_does_not_wait_for_a_save_is_caught() {
+    an_acknowledged_write_is_found_unsaved(Options { responses_wait: false, ..Options::new(0) });
+}
+
+#[test]
+fn a_save_that_began_before_the_response_is_caught() {
+    an_acknowledged_write_is_found_unsaved(Options { saves_begin_too_early: true, ..Options::new(0) });
+}
+
 /// `progress` fails if a renewed key ends here, however short its ttl.
 #[test]
 fn short_keys_survive_a_leader_that_is_killed_frozen_or_cut_off() {
@@ -100,6 +124,7 @@ fn without_the_identity_check_seeds_break(invariant: &str) {
     let options = |seed| Options {
         checks_identity: false,
         has_templates: false,
+        has_files: false,
         faults: vec![Fault::LostDisk, Fault::MovingCut],
         only_exclusion: invariant == "exclusion",
         ..Options::new(seed)

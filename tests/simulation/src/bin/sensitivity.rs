@@ -10,8 +10,10 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice them.
-const FOUND_ELSEWHERE: [Bug; 2] = [Bug::UnknownOutageIsShort, Bug::PlaneSpawnResentUnrecorded];
+/// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice the first two, and the torture finds
+/// the third.
+const FOUND_ELSEWHERE: [Bug; 3] =
+    [Bug::UnknownOutageIsShort, Bug::PlaneSpawnResentUnrecorded, Bug::CaptureWithoutStop];
 
 /// Says which planted bugs the simulation finds.
 #[derive(Parser)]

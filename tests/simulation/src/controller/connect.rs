@@ -4,12 +4,14 @@ use super::{Controller, propose, read};
 use crate::dice::Dice;
 use crate::invariants::{Choice, observe};
 use crate::runtime::{SimInstant, SimRuntime, random};
+use crate::world::FILES_KEYS;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
 use holdfast_controller::simulated::{AsOf, DroneList, Step, step};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::{Acquire, Command, Spawn};
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
 use holdfast_core::records::Workload;
+use holdfast_core::view::Wanted;
 use holdfast_raft_store::ProposeError;
 use openraft::async_runtime::{AsyncRuntime, Instant};
 use std::time::Duration;
@@ -43,6 +45,14 @@ pub struct Connect {
 impl Connect {
     fn key_config(&self) -> KeyConfig {
         KeyConfig { name: self.key.clone(), namespace: String::new(), tag: self.tag.clone() }
+    }
+
+    fn executable_json(&self) -> &'static str {
+        if FILES_KEYS.contains(&self.key.as_str()) {
+            r#"{"command":["backend"],"run_options":{"files":{"every_seconds":1}}}"#
+        } else {
+            r#"{"command":["backend"]}"#
+        }
     }
 
     /// The program and the memory limit that a command names. Below format level 3 it has neither.
@@ -130,7 +140,16 @@ fn pick(controller: &Controller, request: &Connect, now_ms: u64, term: Option<u6
     let (key, labels, (program, memory_bytes)) =
         (request.key_config(), Labels::new(), request.workload(controller));
     let need = controller.state.read(|view| view.need(&key, Workload::Program(program), None, memory_bytes));
-    let need = need.expect("the state can be read");
+    let mut need = need.expect("the state can be read");
+    let refusal = controller.state.read(|view| {
+        let Some(demand) = view.demand()? else { return Ok(None) };
+        let (demand, executable_json) = (&demand.with_own_ttl(own_ttl_ms), request.executable_json());
+        let wanted = Wanted { cluster: &request.cluster, pool: "", labels: &labels, executable_json, demand };
+        view.need_files(&key, &mut need, wanted, now_ms)
+    });
+    if refusal.expect("the state can be read").is_some() {
+        return Vec::new();
+    }
     let suitable = drones.having(&labels, own_ttl_ms);
     let suitable = if request.ranks_drones { suitable.needing(&need, false) } else { suitable };
     let candidates = suitable.pick(&request.cluster, "", term, &mut Dice::new(random()));
@@ -212,7 +231,7 @@ fn command(controller: &Controller, request: &Connect, backend_id: String, candi
             pool: String::new(),
             labels: Labels::new(),
             candidates,
-            executable_json: r#"{"command":["backend"]}"#.to_owned(),
+            executable_json: request.executable_json().to_owned(),
             lifetime_limit_seconds: request.lifetime_limit_seconds,
             max_idle_seconds: None,
             static_token: None,

@@ -3,12 +3,14 @@
 
 mod connect;
 mod duties;
+mod files;
 mod follower;
 mod leader;
 mod starts;
 
 pub use connect::{Connect, Connected, connect};
 pub use duties::{TERMINATED_KEEP_MS, lead, watch};
+pub use files::{STORE_EPOCH, STORE_URL, are_writes_saved, files_command, files_key, respond_to_query};
 pub use leader::{propose, read, submit};
 pub use starts::{keep_keys, start_if_free};
 

@@ -54,7 +54,10 @@ impl World {
             }
             Effect::SetDesired { backend, desired } => {
                 self.want(drone, &backend, desired);
-                self.after(MS, move |world| world.tell_guard(machine, start, &backend));
+                self.after(MS, move |world| {
+                    world.tell_preparation(drone, &backend);
+                    world.tell_guard(machine, start, &backend);
+                });
             }
             Effect::NoteEnd { backend, note } => {
                 self.after(disk_ns, move |world| world.note_end(drone, backend, &note));
@@ -171,7 +174,7 @@ impl World {
         self.drone_learns(machine, start, Input::Created { backend, result });
     }
 
-    /// The runtime starts a guard, if the backend is still wanted.
+    /// The runtime begins to start a backend.
     fn begin(&mut self, (machine, start): (usize, u64), spawn: &Spawn) {
         let process = self.machines[machine].process.as_ref().filter(|process| process.start == start);
         let Some(process) = process else { return };
@@ -180,12 +183,27 @@ impl World {
             let spawn = spawn.clone();
             return self.as_drone((machine, start), move |world| world.begin((machine, start), &spawn));
         }
-        let Some(desired) = process.wanted.get(&spawn.backend).copied() else { return };
+        if spawn.options.files.is_some() {
+            return self.keep_files((machine, start), &spawn.key.name, Some(spawn));
+        }
+        self.start_if_wanted((machine, start), &spawn.backend, &spawn.key.name, spawn.token);
+    }
+
+    /// The runtime starts a guard, if the backend is still wanted.
+    pub(super) fn start_if_wanted(
+        &mut self,
+        (machine, start): (usize, u64),
+        backend: &str,
+        key: &str,
+        token: u64,
+    ) {
+        let Some(process) = self.machines[machine].drone(start) else { return };
+        let Some(desired) = process.wanted.get(backend).copied() else { return };
         if desired.end.is_some() {
-            let gone = Input::Observed { backend: spawn.backend.clone(), observation: Observation::Gone };
+            let gone = Input::Observed { backend: backend.to_owned(), observation: Observation::Gone };
             return self.drone_learns(machine, start, gone);
         }
-        self.start_guard((machine, start), &spawn.backend, spawn.key.name.clone(), spawn.token, desired);
+        self.start_guard((machine, start), backend, key.to_owned(), token, desired);
     }
 
     fn note_end(&mut self, (machine, start): (usize, u64), backend: String, note: &EndNote) {

@@ -2,11 +2,13 @@
 
 mod discovery;
 mod effects;
+mod files;
 mod guard;
 mod process;
 mod renewal_wait;
 mod stalls;
 
+pub use files::FilesCopy;
 pub use guard::Guard;
 pub use process::DroneProcess;
 
@@ -39,6 +41,8 @@ pub struct Machine {
     pub data_id: String,
     pub cluster_id: Option<String>,
     pub directories: BTreeMap<String, Directory>,
+    /// Its copies of keys' files, by key.
+    pub copies: BTreeMap<&'static str, FilesCopy>,
     /// It has no power, so its drone cannot be started.
     pub is_off: bool,
     /// How every start fails, once it is broken.
@@ -79,7 +83,9 @@ impl World {
         let count = if has_broken_drone { count.max(MACHINES_MIN) } else { count };
         for machine in 0..count {
             let clock = self.random_clock();
-            let is_released = self.options.lasting.is_none() && !has_broken_drone && self.dice.chance(200);
+            let is_released = self.options.lasting.is_none()
+                && !self.options.needs_newest_version()
+                && self.dice.chance(200);
             self.machines.push(Machine {
                 is_released,
                 name: format!("dr-{machine}"),
@@ -89,6 +95,7 @@ impl World {
                 data_id: format!("data-{machine}-0"),
                 cluster_id: None,
                 directories: BTreeMap::new(),
+                copies: BTreeMap::new(),
                 is_off: false,
                 breakage: None,
                 is_full: false,
@@ -111,6 +118,7 @@ impl World {
         let (now_ns, number) = (self.now_ns(), self.number());
         let it = &mut self.machines[machine];
         it.boot_id = format!("boot-{machine}-{number}");
+        it.copies.values_mut().for_each(|copy| copy.lose_power(&mut self.dice));
         // `CLOCK_BOOTTIME` begins at 0.
         it.clock.offset_ns = -(Clock { offset_ns: 0, ..it.clock }.shows(now_ns) as i64);
         self.note(|| format!("machine {machine} has lost power"));
@@ -138,6 +146,7 @@ impl World {
         let number = self.number();
         let it = &mut self.machines[machine];
         it.directories.clear();
+        it.copies.clear();
         it.data_id = format!("data-{machine}-{number}");
         it.cluster_id = None;
         self.note(|| format!("drone {machine} has lost its data directory"));

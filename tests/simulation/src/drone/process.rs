@@ -2,9 +2,10 @@
 
 use super::Machine;
 use super::discovery::ASK_NS;
+use super::files::KeySlot;
 use crate::invariants::observe;
 use crate::runtime::EXACT_PPM;
-use crate::world::{Handshake, Job, MS, Moment, SECOND, World};
+use crate::world::{FILES_KEYS, Handshake, Job, MS, Moment, SECOND, World};
 use holdfast_agent::{Agent, Desired, DroneClock, Input, RenewalWait, Start};
 use holdfast_api::drone::{Action, ControllerHandshake, Heartbeat, MessageFromDrone, MessageToDrone};
 use holdfast_api::lease::heartbeat_ms;
@@ -39,6 +40,8 @@ pub struct DroneProcess {
     pub(super) moves_to: Option<usize>,
     /// What is wanted of each backend by now.
     pub wanted: BTreeMap<String, Desired>,
+    /// The task of each key with files.
+    pub(super) files: BTreeMap<&'static str, KeySlot>,
     /// When the agent is woken next, in real time.
     wakes_ns: u64,
     /// What has to wait until it continues, while it is paused.
@@ -91,12 +94,16 @@ impl World {
             host: 0,
             avoided: BTreeMap::new(),
             wanted: BTreeMap::new(),
+            files: BTreeMap::new(),
             wakes_ns: u64::MAX,
             deferred: None,
         });
         self.note(|| format!("drone {machine} starts"));
         for effect in effects {
             self.carry_out(machine, start, effect);
+        }
+        if self.options.has_files {
+            FILES_KEYS.into_iter().for_each(|key| self.keep_files((machine, start), key, None));
         }
         self.wake_drone(machine, start);
         self.connect_drone(machine, start);
@@ -105,6 +112,7 @@ impl World {
     /// Ends the drone's process at once. Its guards and their backends go on.
     pub fn kill_drone(&mut self, machine: usize) {
         let Some(drone) = self.machines[machine].process.take() else { return };
+        drone.files.values().for_each(KeySlot::cancel);
         for guard in self.machines[machine].guards.values_mut() {
             guard.drone = None;
         }

@@ -8,6 +8,7 @@
 mod acknowledged_is_durable;
 mod answers_are_current;
 mod exclusion;
+mod files_follow_their_key;
 mod held_for_something;
 mod intentions_survive;
 mod keeps_its_timeline;
@@ -28,6 +29,7 @@ mod tokens_grow;
 mod unknown_is_unknown;
 mod versions_are_tried;
 
+pub use files_follow_their_key::WriteIds;
 pub use keeps_its_timeline::KeyTimeline;
 pub use keys::program_name;
 pub use starts_are_placed::Choice;
@@ -88,6 +90,7 @@ pub struct Invariants {
     pub starts_are_allowed: starts_are_allowed::StartsAreAllowed,
     pub kept_keys_run: kept_keys_run::KeptKeysRun,
     pub versions_are_tried: versions_are_tried::VersionsAreTried,
+    pub files_follow_their_key: files_follow_their_key::FilesFollowTheirKey,
     quarantine: quarantine::Quarantine,
     /// While a fault lasts.
     pub progress: Option<progress::Progress>,
@@ -244,6 +247,8 @@ impl Invariants {
         self.check("newest_session_counts", newest);
         let allowed = self.starts_are_allowed.committed(committed, &self.keys);
         self.check("starts_are_allowed", allowed);
+        let followed = self.files_follow_their_key.committed(committed);
+        self.check("files_follow_their_key", followed);
         self.check_state(committed);
         let is_by_leader = committed.proposal.is_some_and(
             |proposal| matches!(&proposal.command, Command::Start(start) if start.by == Starter::Leader),

@@ -1,7 +1,9 @@
 //! Starts are placed by the rules: after a backend that never became ready, its key goes to another drone if a sound one can take
-//! it. A drone's declared memory is that of its live backends, and no start exceeds its limit.
+//! it, unless it has unsaved files on that drone. A drone's declared memory is that of its live backends, and no start exceeds its
+//! limit.
 
 use super::{Check, Committed};
+use crate::world::FILES_KEYS;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::codec::decode;
 use holdfast_core::command::Command;
@@ -45,6 +47,7 @@ impl Choice<'_> {
             heartbeat.is_some_and(|heartbeat| self.now_ms <= heartbeat.at_ms + 2 * demand.heartbeat_ms())
                 && condition.problem.is_none()
                 && !condition.limits_memory
+                && (condition.files.is_some() || !FILES_KEYS.contains(&self.key.name.as_str()))
                 && (!avoids_demoted || drone.standing().demotions.is_empty())
         };
         drones(self.rows).into_iter().filter(|(_, drone)| is_sound(drone)).map(|(id, _)| id).collect()
@@ -52,6 +55,12 @@ impl Choice<'_> {
 
     /// The key goes back to the drone `failed`. `could_choose` tells which others were on offer.
     pub(super) fn goes_back(&self, failed: i32, could_choose: impl Fn(i32) -> bool) -> Check {
+        let view = View(self.rows);
+        let files = view.files(self.key).expect("the state can be read").unwrap_or_default();
+        let data_id = view.drone(failed).expect("the state can be read").and_then(|drone| drone.data_id);
+        if data_id.is_some_and(|data_id| files.is_open_at(&data_id)) {
+            return Ok(());
+        }
         let Some(sound) = self.sound_drones().into_iter().find(|id| *id != failed && could_choose(*id))
         else {
             return Ok(());

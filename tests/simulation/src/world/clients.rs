@@ -145,7 +145,7 @@ impl World {
     }
 
     /// Asks for the end of some backends, and prevents the renewal of some keys or tries to revoke them.
-    fn end_some(&mut self, key: &str, backend: &str) {
+    pub(super) fn end_some(&mut self, key: &str, backend: &str) {
         // While a fault lasts, most backends are to live through several renewals.
         let permille = if self.options.lasting.is_some() { 30 } else { 150 };
         if self.heals_since.is_some() || !self.dice.chance(permille) {

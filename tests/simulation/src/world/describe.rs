@@ -1,8 +1,8 @@
 //! The world in words, for those who step through a run.
 
-use super::World;
 use super::clients::key_names;
 use super::templates::template_keys;
+use super::{FILES_KEYS, World};
 use crate::controller::index_of;
 use crate::invariants::observe;
 use openraft::async_runtime::watch::WatchReceiver;
@@ -39,7 +39,8 @@ impl World {
             lines.push(format!("  machine {number}: drone {session:?}, backends {backends:?}"));
         }
         observe(|it| {
-            for key in key_names().chain(template_keys()) {
+            let with_files = FILES_KEYS.into_iter().filter(|_| self.options.has_files).map(str::to_owned);
+            for key in key_names().chain(template_keys()).chain(with_files) {
                 lines.push(format!(
                     "  {key}: runs {:?}, held by {:?}",
                     it.exclusion.running(&key),

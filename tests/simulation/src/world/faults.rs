@@ -190,7 +190,7 @@ impl World {
                 }
             }
             Fault::Restore => return self.restore(host),
-            Fault::DroneVersionChanges if self.options.broken_drone.is_some() => return false,
+            Fault::DroneVersionChanges if self.options.needs_newest_version() => return false,
             Fault::DroneVersionChanges => {
                 let lasts_ns = self.lasts(5_000);
                 self.kill_drone(machine);

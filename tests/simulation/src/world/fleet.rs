@@ -4,9 +4,10 @@
 //! The run is at the newest format level and has no released drones, since only then do all connects avoid a broken drone.
 
 use super::{MS, SECOND, World};
+use crate::controller::STORE_URL;
 use crate::invariants::observe;
 use clap::ValueEnum;
-use holdfast_api::DroneCondition;
+use holdfast_api::{DroneCondition, FilesCondition};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::Command;
 
@@ -87,12 +88,15 @@ impl World {
             problem: is_reported.then(|| "its disk is full".to_owned()),
             memory_bytes: limits_memory.then_some(LIMITED_BYTES),
             limits_memory,
+            files: self.options.has_files.then(|| {
+                Box::new(FilesCondition { store: STORE_URL.to_owned(), ..FilesCondition::default() })
+            }),
             ..DroneCondition::default()
         }
     }
 
     /// Each session proposes its drone's condition while the record has another.
-    fn report_conditions(&mut self) {
+    pub(super) fn report_conditions(&mut self) {
         for session in self.sessions.values() {
             let Some(controller) = self.controller(session.owner) else { continue };
             let (drone_id, condition) = (session.drone_id, self.condition(session.machine));

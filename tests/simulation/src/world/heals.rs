@@ -120,6 +120,9 @@ impl World {
         if let Some(key) = observe(|it| it.kept_keys_run.awaited()) {
             return Err(format!("key {key} is kept, and does not run"));
         }
+        if let Some(key) = self.key_without_writes() {
+            return Err(format!("key {key} has acknowledged no write"));
+        }
         let leaders = leader.state.image();
         is_swept(&leaders.rows, leader.state.cluster_time_ms())?;
         for host in &self.hosts {

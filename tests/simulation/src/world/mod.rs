@@ -6,6 +6,7 @@ mod deploys;
 mod describe;
 mod dials;
 mod faults;
+mod files;
 mod fleet;
 mod formation;
 mod heals;
@@ -28,6 +29,7 @@ mod templates;
 
 pub use clients::{Client, Operation};
 pub use faults::Fault;
+pub use files::FILES_KEYS;
 pub use fleet::{Breakage, MACHINES_MIN, StartFailure};
 pub use formation::Formation;
 pub use hosts::Host;
@@ -100,6 +102,7 @@ pub struct World {
     /// Where drones run.
     pub machines: Vec<Machine>,
     pub clients: Vec<Client>,
+    pub files: files::Files,
     sessions: BTreeMap<u64, Session>,
     /// Proposals of drone sessions that have no answer yet.
     waiting: BTreeMap<u64, Vec<Waiting>>,
@@ -132,7 +135,8 @@ pub struct World {
 
 impl World {
     /// The world of a seed.
-    pub fn new(options: Options) -> Self {
+    pub fn new(mut options: Options) -> Self {
+        options.has_files &= options.lasting.is_none() && options.broken_drone.is_none();
         runtime::reset(options.seed);
         invariants::reset();
         observe(|it| it.only_exclusion = options.only_exclusion);
@@ -140,7 +144,7 @@ impl World {
         let mut dice = Dice::new(options.seed ^ 0x686f_6c64_6661_7374);
         let later_level = FORMAT_LEVEL_MAX - u32::from(options.seed % 4 == 3);
         let format_level = if dice.chance(250) { FORMAT_LEVEL_FIRST } else { later_level };
-        let format_level = if options.broken_drone.is_some() { FORMAT_LEVEL_MAX } else { format_level };
+        let format_level = if options.needs_newest_version() { FORMAT_LEVEL_MAX } else { format_level };
         let mut world = Self {
             formation: Formation::draw(&mut dice, format_level),
             backup: None,
@@ -156,6 +160,7 @@ impl World {
             hosts: Vec::new(),
             machines: Vec::new(),
             clients: Vec::new(),
+            files: files::Files::default(),
             sessions: BTreeMap::new(),
             waiting: BTreeMap::new(),
             connected: BTreeMap::new(),
@@ -188,6 +193,9 @@ impl World {
         if world.options.has_templates {
             world.use_templates();
             world.poll_kept_keys();
+        }
+        if world.options.has_files {
+            world.use_files();
         }
         if let Some(breakage) = world.options.broken_drone {
             world.begin_fleet(breakage);

@@ -53,7 +53,8 @@ impl World {
 
     /// Restores the state of this host, which may lag behind, or an earlier cluster's backup. Returns whether that was possible.
     pub(super) fn restore(&mut self, host: usize) -> bool {
-        let is_allowed = self.options.checks_identity && self.options.lasting.is_none();
+        let is_allowed =
+            self.options.checks_identity && self.options.lasting.is_none() && !self.options.has_files;
         let Some(newest) = self.back_up(host).filter(|_| is_allowed) else { return false };
         self.counts.restores += 1;
         self.counts.restores_in_quarantine += u64::from(newest.wait_left_ms > 0);

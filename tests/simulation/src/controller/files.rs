@@ -1,0 +1,84 @@
+//! What a controller does for keys with files: it responds to drones' queries, as in `controller/src/files/queries.rs`, and tells
+//! a proxy when a backend's writes are saved.
+
+use super::{Controller, propose, read};
+use crate::runtime::SimRuntime;
+use crate::world::later;
+use holdfast_api::KeyConfig;
+use holdfast_api::files_record::{FilesRecord, Verdict, Writes};
+use holdfast_core::command::{Command, FilesAction, FilesCommand};
+use holdfast_core::outcome::Outcome;
+use openraft::async_runtime::AsyncRuntime;
+use std::time::Duration;
+use tokio::sync::oneshot;
+
+pub const STORE_URL: &str = "s3://simulated/files";
+/// The store keeps its first owner, because runs with files have no restores.
+pub const STORE_EPOCH: u64 = 1;
+/// How long a proposal, a read or a drone's job may take.
+const DEADLINE: Duration = Duration::from_secs(5);
+/// Pause before the record is read again for a response that waits.
+const POLL: Duration = Duration::from_millis(200);
+
+pub fn files_key(name: &str) -> KeyConfig {
+    KeyConfig { name: name.to_owned(), namespace: String::new(), tag: String::new() }
+}
+
+pub fn files_command(action: FilesAction) -> Command {
+    Command::Files(Box::new(FilesCommand { store: STORE_URL.to_owned(), epoch: STORE_EPOCH, action }))
+}
+
+/// The record on this replica, which may lag.
+fn local_record(controller: &Controller, key: &str) -> FilesRecord {
+    controller
+        .state
+        .read(|view| view.files(&files_key(key)))
+        .expect("the state can be read")
+        .unwrap_or_default()
+}
+
+/// Proposes a drone's change, or reads the record linearizably if there is none. `None` if that has failed.
+pub async fn respond_to_query(
+    controller: &Controller,
+    key: &str,
+    change: Option<Command>,
+) -> Option<(Verdict, FilesRecord)> {
+    if let Some(change) = change {
+        let Outcome::Files(verdict, record) = propose(controller, change, DEADLINE).await.ok()?.outcome
+        else {
+            return None;
+        };
+        return Some((verdict, *record));
+    }
+    read(controller, DEADLINE).await?;
+    if controller
+        .state
+        .read(|view| view.owned_files_store(STORE_URL))
+        .expect("the state can be read")
+        .is_none()
+    {
+        let _ = propose(controller, files_command(FilesAction::Own { awaited: Vec::new() }), DEADLINE).await;
+        return None;
+    }
+    Some((Verdict::Done, local_record(controller, key)))
+}
+
+/// Waits until all that the backend with this token has written so far is saved, or until some of it may be lost.
+pub async fn are_writes_saved(controller: &Controller, key: &'static str, token: u64) -> bool {
+    loop {
+        let record = local_record(controller, key);
+        match (record.writes_of(token, STORE_EPOCH), record.home) {
+            (Writes::Saved, _) => return true,
+            (Writes::Lost, _) => return false,
+            (Writes::AtHome { token }, Some(home)) => {
+                let (host, (done, is_done)) = (controller.owner.host, oneshot::channel());
+                later(move |world| world.send_save_job(host, &home.data_id, key, token, done));
+                if let Ok(Ok(())) = SimRuntime::timeout(DEADLINE, is_done).await {
+                    return true;
+                }
+            }
+            _ => {}
+        }
+        SimRuntime::sleep(POLL).await;
+    }
+}

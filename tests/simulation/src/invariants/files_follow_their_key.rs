@@ -1,0 +1,111 @@
+//! Invariants 15 and 16. From its acknowledgement on, a write is in every head of its key, and every later backend starts with it.
+//! A backend also starts with everything else that its predecessor left, unless the log has recorded a loss or a reboot.
+
+use super::{Check, Committed};
+use holdfast_api::files_record::{FilesChange, FilesRecord, SaveId, SaveKind, Verdict};
+use holdfast_core::command::{Command, FilesAction};
+use holdfast_core::outcome::Outcome;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The content of a key's directory, or of a save: the numbers of the writes that it has.
+pub type WriteIds = BTreeSet<u64>;
+
+#[derive(Default)]
+struct History {
+    /// As the newest committed entry has left it.
+    record: FilesRecord,
+    saves: BTreeMap<SaveId, WriteIds>,
+    acknowledged: WriteIds,
+    /// The token of the last backend that started, and all that it has found and written.
+    token: u64,
+    left: WriteIds,
+}
+
+impl History {
+    fn head_is_complete(&self, key: &str) -> Check {
+        let head = self.record.head_id();
+        let saved = head.and_then(|head| self.saves.get(&head));
+        match self.acknowledged.difference(saved.unwrap_or(&WriteIds::new())).next() {
+            Some(write) => Err(format!("the head of {key} lacks the acknowledged write {write}: {head:?}")),
+            None => Ok(()),
+        }
+    }
+}
+
+#[derive(Default)]
+pub struct FilesFollowTheirKey {
+    keys: BTreeMap<String, History>,
+    pub running_saves: u64,
+    pub closing_saves: u64,
+    /// Saves of an earlier token that reached the log when the head was newer.
+    pub fenced_saves: u64,
+    pub losses: u64,
+    /// Open copies that were used after a reboot.
+    pub reboots: u64,
+}
+
+impl FilesFollowTheirKey {
+    fn of(&mut self, key: &str) -> &mut History {
+        self.keys.entry(key.to_owned()).or_default()
+    }
+
+    /// The key's running backend has made a write. Returns its token.
+    pub fn written(&mut self, key: &str, write: u64) -> u64 {
+        let history = self.of(key);
+        history.left.insert(write);
+        history.token
+    }
+
+    pub fn uploaded(&mut self, key: &str, id: SaveId, writes: &WriteIds) {
+        self.of(key).saves.insert(id, writes.clone());
+    }
+
+    pub fn acknowledged(&mut self, key: &str, write: u64) -> Check {
+        let history = self.of(key);
+        history.acknowledged.insert(write);
+        history.head_is_complete(key)
+    }
+
+    /// A backend's program has started, and finds these writes.
+    pub fn started(&mut self, key: &str, token: u64, found: &WriteIds) -> Check {
+        let history = self.of(key);
+        let predecessor = std::mem::replace(&mut history.token, token);
+        let left = std::mem::replace(&mut history.left, found.clone());
+        if let Some(write) = history.acknowledged.difference(found).next() {
+            return Err(format!("{key} starts with token {token}, without the acknowledged write {write}"));
+        }
+        match left.difference(found).next().filter(|_| history.record.abandoned.token < predecessor) {
+            Some(write) => Err(format!("{key} starts without write {write}, and no loss is recorded")),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn committed(&mut self, committed: &Committed<'_>) -> Check {
+        let (Some(Command::Files(command)), Some(Outcome::Files(verdict, record))) =
+            (committed.proposal.map(|proposal| &proposal.command), committed.outcome)
+        else {
+            return Ok(());
+        };
+        let FilesAction::Change { key, change, .. } = &command.action else { return Ok(()) };
+        let before = std::mem::replace(&mut self.of(&key.name).record, FilesRecord::clone(record));
+        let new_kind = record.head.filter(|_| record.head != before.head).map(|head| head.kind);
+        self.running_saves += u64::from(new_kind == Some(SaveKind::Running));
+        self.closing_saves += u64::from(new_kind == Some(SaveKind::End));
+        self.losses += u64::from(record.loss != before.loss);
+        match change {
+            FilesChange::Rebooted { .. } => self.reboots += u64::from(record.abandoned != before.abandoned),
+            FilesChange::Commit { save, .. } if *verdict == Verdict::Fenced => {
+                let is_stale = save.id.generation < record.generation && Some(save.id) < record.head_id();
+                self.fenced_saves += u64::from(is_stale);
+            }
+            _ => {}
+        }
+        if record.head_id() < before.head_id() {
+            return Err(format!(
+                "the head of {} goes back from {:?} to {:?}",
+                key.name, before.head, record.head
+            ));
+        }
+        self.of(&key.name).head_is_complete(&key.name)
+    }
+}
