@@ -557,6 +557,13 @@ impl Cluster {
 
     /// Starts `holdfast-proxy`, and says where it will serve clients.
     pub fn start_proxy(&mut self) -> (Process, SocketAddr) {
+        let (mut proxy, address) = self.prepare_proxy();
+        proxy.start();
+        (proxy, address)
+    }
+
+    /// As [`Cluster::start_proxy`], but the proxy does not run yet, so its flags can be changed.
+    pub fn prepare_proxy(&mut self) -> (Process, SocketAddr) {
         let address = self.free_addr();
         let flags = vec![
             flag("--controller", self.urls().join(",")),
@@ -564,9 +571,7 @@ impl Cluster {
             flag("--listen", address),
         ];
         let log = self.dir().join("proxy.log");
-        let mut proxy = Process::new("proxy".to_owned(), binary("holdfast-proxy"), flags, log);
-        proxy.start();
-        (proxy, address)
+        (Process::new("proxy".to_owned(), binary("holdfast-proxy"), flags, log), address)
     }
 
     /// Starts a controller that does not run, on its old data and ports.

@@ -4,7 +4,7 @@ use super::namespace::Namespace;
 use super::wait::{LONG, wait_until};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, User};
 use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -99,13 +99,14 @@ pub struct Process {
     flags: Vec<(String, String)>,
     env: Vec<(String, String)>,
     namespace: Option<Namespace>,
+    user: Option<User>,
     log: PathBuf,
     child: Option<Child>,
 }
 
 impl Process {
     pub(super) fn new(label: String, program: PathBuf, flags: Vec<(String, String)>, log: PathBuf) -> Self {
-        Self { label, program, flags, env: Vec::new(), namespace: None, log, child: None }
+        Self { label, program, flags, env: Vec::new(), namespace: None, user: None, log, child: None }
     }
 
     /// A process in a network namespace, without flags.
@@ -146,6 +147,11 @@ impl Process {
     /// Runs another program from the next start on: another version of the same one.
     pub fn set_program(&mut self, program: &Path) {
         self.program = program.to_owned();
+    }
+
+    /// Runs it as another user from the next start on, which needs root.
+    pub fn set_user(&mut self, user: &User) {
+        self.user = Some(user.clone());
     }
 
     /// Sets an environment variable for the next start.
@@ -194,6 +200,9 @@ impl Process {
             .stdout(log.try_clone().expect("a log file"))
             .stderr(log)
             .process_group(0);
+        if let Some(user) = &self.user {
+            command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
+        }
         let child =
             spawn(command).unwrap_or_else(|e| panic!("{} can't be started: {e}", self.program.display()));
         self.child = Some(child);
