@@ -4,7 +4,8 @@
 #
 #   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
 #   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, a browser,
-#                                 nginx, HAProxy, PostgreSQL and Podman
+#                                 nginx, HAProxy, PostgreSQL, Redis and Podman
+#   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
 #   .ci/prerequisites.sh openapi  also Python's virtual environments, into which schemathesis is installed
 #   .ci/prerequisites.sh apps     also those, for the applications of the guide, and a browser
@@ -39,9 +40,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | lint | deb | deploy | openapi | apps | stores | images | bench | failover) ;;
+    build | test | demo | lint | deb | deploy | openapi | apps | stores | images | bench | failover) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|test|lint|deb|deploy|openapi|apps|stores|images|bench|failover]" >&2
+        echo "usage: .ci/prerequisites.sh [build|test|demo|lint|deb|deploy|openapi|apps|stores|images|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -62,12 +63,18 @@ if [ "$mode" = test ]; then
         || { missing+=(podman) && services+=(podman.socket podman.service podman-auto-update.timer podman-restart.service); }
     has_admin_program ip || missing+=(iproute2)
     has_admin_program iptables || missing+=(iptables)
-    command -v python3 >/dev/null || missing+=(python3)
     command -v node >/dev/null || missing+=(nodejs)
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }
     has_admin_program haproxy || { missing+=(haproxy) && services+=(haproxy.service); }
+    command -v redis-server >/dev/null || { missing+=(redis-server) && services+=(redis-server.service); }
     # Ubuntu has it only as a snap, which containers can't run. Without it, the test of the console says that it was left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
+fi
+if [ "$mode" = test ] || [ "$mode" = demo ]; then
+    command -v python3 >/dev/null || missing+=(python3)
+    command -v curl >/dev/null || missing+=(curl)
+    command -v jq >/dev/null || missing+=(jq)
+    command -v pgrep >/dev/null || missing+=(procps)
 fi
 if [ "$mode" = test ] || [ "$mode" = bench ]; then
     compgen -G '/usr/lib/postgresql/*/bin/postgres' >/dev/null \

@@ -3,14 +3,27 @@
 //! Every backend is a small database of numbered rows. Each wake checks that it finds exactly the rows that were acknowledged, and
 //! adds one. Tests choose the drone by draining the others. Keys have a long ttl, so none expires and no home counts as lost because
 //! the machine is busy; only a start that is to find its home lost asks for a short one.
+//!
+//! The tests of saves while a backend runs use a [`service::Service`] instead. Its clients write through a proxy, and every row that
+//! they saw acknowledged must be there afterwards.
 
 mod commands;
 mod confinement;
+mod database;
+mod image;
 mod key;
 mod losses;
+mod lost_machines;
+mod occasions;
 mod outages;
 mod owners;
+mod reboots;
+mod responses;
+mod service;
 mod site;
 mod steps;
+mod stops;
 mod store;
+mod under_load;
+mod visitor;
 mod wakes;

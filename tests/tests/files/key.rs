@@ -13,6 +13,11 @@ pub const SHORT_TTL_MS: u64 = 6_000;
 pub const LARGE_BYTES: usize = 5_000_000;
 const ROW_BYTES: usize = 100_000;
 
+/// Settings with which neither a response nor the interval causes a save, so a test knows which rows the store has.
+pub fn saved_at_the_end() -> Value {
+    json!({"save": "interval", "every_seconds": 86_400})
+}
+
 /// What a backend has found.
 #[derive(Debug)]
 pub struct Found {
@@ -51,8 +56,8 @@ pub struct Key {
 }
 
 impl Key {
-    fn new(name: &str, executable: Value) -> Self {
-        let config = json!({"executable": executable, "files": true});
+    pub fn new(name: &str, executable: Value) -> Self {
+        let config = json!({"executable": executable, "files": saved_at_the_end()});
         Self {
             name: name.to_owned(),
             config,

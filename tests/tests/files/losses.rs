@@ -87,7 +87,7 @@ async fn a_key_that_waits_starts_once_its_drone_returns_or_is_declared_lost_or_a
     let (store, mut site) = Store::with_site().await;
     let [mut patient, mut restored] = ["patient", "restored"].map(|name| Key::plain(&site.cluster, name));
     for key in [&mut patient, &mut restored] {
-        key.config["files"] = json!({"on_loss": "wait"});
+        key.config["files"]["on_loss"] = json!("wait");
         site.visit(0, key).await;
     }
     lose_home(&store, &mut site, &mut [&mut patient, &mut restored]).await;

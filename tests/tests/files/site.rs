@@ -71,6 +71,13 @@ impl Site {
         holdfast(&[&["--controller", &self.cluster.url(0)], args].concat(), &[], code).await
     }
 
+    /// Runs `templates put` or `templates deploy` with the key's configuration.
+    pub async fn templates(&self, command: &str, template: &str, key: &Key, code: i32) -> String {
+        let file = self.cluster.dir().join("template.json");
+        fs::write(&file, key.spawn_config().to_string()).unwrap();
+        self.holdfast(&["templates", command, template, file.to_str().unwrap()], code).await
+    }
+
     /// Waits until `cluster status` says this.
     pub async fn wait_reported(&self, text: &str) {
         wait_slowly(&format!("the status says {text:?}"), LONG, async || {

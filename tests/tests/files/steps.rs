@@ -19,7 +19,7 @@ const STEPS_MAX: u64 = 40;
 const TO_PROPOSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Outage {
+pub enum Outage {
     Kill,
     /// The machine returns with what its notes say was synced.
     PowerOff,
@@ -36,14 +36,14 @@ struct Step {
     is_in_log: bool,
 }
 
-fn truncate_all(dir: &Path) {
+pub fn truncate_all(dir: &Path) {
     for file in if dir.is_dir() { files_below(dir) } else { Vec::new() } {
         File::options().write(true).open(dir.join(file)).unwrap().set_len(0).unwrap();
     }
 }
 
 /// Leaves a killed drone's files as another boot finds them. A test cannot change its machine's boot id, so it changes the notes'.
-fn lose_page_cache(data_dir: &Path, outage: Outage) {
+pub fn lose_page_cache(data_dir: &Path, outage: Outage) {
     truncate_all(&data_dir.join("files/incoming"));
     for copy in fs::read_dir(data_dir.join("files/copies")).into_iter().flatten() {
         let copy = copy.unwrap().path();

@@ -1,11 +1,12 @@
 //! Every start finds all that the last one wrote, however that one has ended.
 
+use super::image::{IMAGE_UID, Image};
 use super::key::{Key, Request};
 use super::site::Site;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::FilesState;
-use holdfast_tests::harness::{LONG, binary, lacks_root, seed, skip};
+use holdfast_tests::harness::{LONG, seed};
 use nix::sys::signal::Signal;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -13,11 +14,8 @@ use rand::seq::SliceRandom;
 use serde_json::json;
 use std::collections::BTreeMap;
 use std::os::unix::fs::MetadataExt;
-use std::process::{Command, Output};
 
 const TEMPLATE: &str = "app";
-/// The user of the containers' image.
-const IMAGE_UID: u32 = 4321;
 
 /// What happens between two wakes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,16 +42,9 @@ fn a_hundred() -> Vec<Between> {
     all
 }
 
-/// Runs `templates put` or `templates deploy` with the key's configuration.
-async fn templates(site: &Site, command: &str, key: &Key, code: i32) -> String {
-    let file = site.cluster.dir().join("template.json");
-    std::fs::write(&file, key.spawn_config().to_string()).unwrap();
-    site.holdfast(&["templates", command, TEMPLATE, file.to_str().unwrap()], code).await
-}
-
 /// Wakes the key once, and again after each event.
 async fn wake_between(site: &mut Site, key: &mut Key, events: &[Between]) {
-    templates(site, "put", key, 0).await;
+    site.templates("put", TEMPLATE, key, 0).await;
     key.template = Some(TEMPLATE);
     let mut at = 0;
     let mut backend = site.wake_at(at, key).await;
@@ -87,7 +78,7 @@ async fn wake_between(site: &mut Site, key: &mut Key, events: &[Between]) {
             }
             Deploy => {
                 key.config["executable"]["env"]["VERSION"] = json!(number.to_string());
-                templates(site, "deploy", key, 0).await;
+                site.templates("deploy", TEMPLATE, key, 0).await;
             }
         }
         if !matches!(event, Home | Deploy) {
@@ -121,55 +112,10 @@ async fn postgres(events: &[Between]) {
     wake_between(&mut site, &mut Key::postgres(), events).await;
 }
 
-/// An image of `test-backend` on the machine's engine. It is removed with its containers when this is dropped.
-struct Image(String);
-
-fn shell(script: &str, arguments: &[&str]) -> Output {
-    let mut shell = Command::new("sh");
-    shell.args(["-ec", script, "sh"]).args(arguments).env("DOCKER_HOST", "unix:///var/run/docker.sock");
-    shell.env_remove("DOCKER_CONTEXT").output().unwrap()
-}
-
-impl Image {
-    fn import() -> Option<Self> {
-        if lacks_root() {
-            return None;
-        }
-        if !shell("docker version", &[]).status.success() {
-            skip("no container engine responds to `docker version`");
-            return None;
-        }
-        // The drone's tests remove what has such a name once its process is gone.
-        let image = Self(format!("holdfast-drone-test-{}-{}", std::process::id(), rand::random::<u32>()));
-        let (root, program) = (tempfile::tempdir().unwrap(), binary("test-backend"));
-        let script = r#"
-            cd "$1"
-            strip "$2" -o backend
-            cp --parents --dereference $(ldd backend | grep -o '/[^ ]*') .
-            chmod -R a+rX .
-            tar -c . | docker import --change 'ENTRYPOINT ["/backend"]' --change "USER $3:$3" - "$4:test""#;
-        let arguments =
-            [root.path().to_str().unwrap(), program.to_str().unwrap(), &IMAGE_UID.to_string(), &image.0];
-        let imported = shell(script, &arguments);
-        assert!(imported.status.success(), "{imported:?}");
-        Some(image)
-    }
-}
-
-impl Drop for Image {
-    fn drop(&mut self) {
-        shell(
-            r#"docker ps -aq --filter "name=$1" | xargs -r docker rm -fv; docker image rm -f "$1:test""#,
-            &[&self.0],
-        );
-    }
-}
-
 async fn container(events: &[Between]) {
     let Some(image) = Image::import() else { return };
     let store = Store::start().await;
-    let plan = store.plan().name(&format!("{}.example:1", image.0)).drone_env("HOLDFAST_RUNTIME", "docker");
-    let (mut site, mut key) = (Site::start(plan).await, Key::container(&format!("{}:test", image.0)));
+    let (mut site, mut key) = (Site::start(image.on(store.plan())).await, Key::container(&image.tag()));
     wake_between(&mut site, &mut key, events).await;
     let (backend, found) = site.read(&key).await;
     assert_eq!(found.env["HOLDFAST_FILES_DIR"], "/data");
@@ -235,13 +181,13 @@ async fn a_wake_at_home_asks_nothing_of_the_store_and_a_stopping_drone_waits_for
 async fn a_deploy_that_goes_back_restores_nothing_and_names_the_save_from_before_its_trial() {
     let (_store, site) = Store::with_site().await;
     let mut key = Key::plain(&site.cluster, "k");
-    templates(&site, "put", &key, 0).await;
+    site.templates("put", TEMPLATE, &key, 0).await;
     key.template = Some(TEMPLATE);
     site.visit(1, &mut key).await;
     site.wake_at(0, &mut key).await;
 
     key.script = "rm -f row-1; exit 1".to_owned();
-    let said = templates(&site, "deploy", &key, 1).await;
+    let said = site.templates("deploy", TEMPLATE, &key, 1).await;
     let (backend, found) = site.read(&key).await;
     assert_eq!(found.rows, key.rows[1..], "{said}");
     let save = said.split_whitespace().skip_while(|word| *word != "--save").nth(1);

@@ -1,0 +1,105 @@
+//! When a running backend is saved although no response waits, and when it is left alone.
+
+use super::database::Engine;
+use super::key::saved_at_the_end;
+use super::service::{Service, Setup, plan};
+use super::site::Site;
+use holdfast_api::BackendStatus;
+use holdfast_api::files::{FilesState, SaveKind};
+use holdfast_test_s3::Fault;
+use holdfast_tests::harness::LONG;
+use nix::sys::signal::Signal;
+use reqwest::Method;
+use serde_json::json;
+use std::time::Duration;
+
+/// It has one row that no save has.
+async fn unsaved() -> Service {
+    let service = Setup::new(plan(), Engine::SqliteWal).await.files(saved_at_the_end()).start().await;
+    service.visitor.write().await;
+    assert_eq!(service.site.files(&service.key).await.head, None);
+    service
+}
+
+#[tokio::test]
+async fn a_backend_whose_files_do_not_change_is_never_stopped_and_costs_no_request() {
+    let mut setup = Setup::new(plan(), Engine::SqliteWal).await.files(json!({"every_seconds": 1}));
+    let metrics = setup.site.cluster.free_addr();
+    setup.site.cluster.drones[0].terminate().await;
+    setup.site.cluster.drones[0].set_flag("--metrics-listen", &metrics.to_string());
+    setup.site.restart(0).await;
+    let service = setup.start().await;
+    let costs = async || {
+        let page = service.site.cluster.http.get(&format!("http://{metrics}/metrics")).await.text;
+        let stops =
+            page.lines().find_map(|line| line.strip_prefix("holdfast_drone_files_stop_seconds_count "));
+        (stops.expect(&page).parse::<u64>().unwrap(), service.s3.requests())
+    };
+    service.visitor.write().await;
+    let before = costs().await;
+    assert!(before.0 > 0);
+
+    // Time must pass for some scans. SQLite keeps a file mapped, and this POST changes nothing.
+    for _ in 0..2 {
+        tokio::time::sleep(Duration::from_millis(1_200)).await;
+        assert_eq!(service.visitor.send(Method::POST, "/").await.unwrap().status, 200);
+    }
+    assert_eq!(costs().await, before);
+    service.visitor.write().await;
+    let after = costs().await;
+    assert!(after.0 > before.0 && after.1 > before.1, "{before:?} became {after:?}");
+}
+
+#[tokio::test]
+async fn files_save_saves_a_running_backend() {
+    let service = unsaved().await;
+    let backend = service.backend().await;
+    service.site.holdfast(&["files", "save", "k"], 0).await;
+    assert_eq!(service.assert_saved().await.kind, SaveKind::Running);
+    assert_eq!(service.site.files(&service.key).await.state, FilesState::Running);
+    assert_eq!(service.backend().await, backend);
+}
+
+#[tokio::test]
+async fn a_reloaded_drone_saves_the_backend_that_it_adopts() {
+    let mut service = unsaved().await;
+    service.site.cluster.drones[0].signal(Signal::SIGHUP);
+    service.site.cluster.drones[0].wait(LONG).await;
+    service.site.restart(0).await;
+    service.wait_head("the backend is saved", |head| head.kind == SaveKind::Running).await;
+    service.assert_saved().await;
+}
+
+#[tokio::test]
+async fn a_key_that_restarts_before_its_save_is_done_is_saved_all_the_same() {
+    let service = unsaved().await;
+    service.s3.set_fault(Some(Fault::HoldPuts));
+    service.site.end(&service.backend().await).await;
+    let (successor, _) = service.site.read(&service.key).await;
+    service.s3.set_fault(None);
+    let head = service.wait_head("the successor is saved", |head| head.kind == SaveKind::Running).await;
+    assert_eq!(json!(head.id.generation.token), json!(successor.fencing_token));
+    service.assert_saved().await;
+}
+
+#[tokio::test]
+async fn a_new_epoch_ends_a_running_backend_and_its_successor_is_saved_again() {
+    let service = Setup::new(plan(), Engine::SqliteWal).await.start().await;
+    service.visitor.write().await;
+    let (backend, before) = (service.backend().await, service.assert_saved().await);
+
+    // A cluster that still owns its store keeps its epoch, so another one takes the store first.
+    let other =
+        Site { cluster: plan().files_store(&service.s3.url(), &service.s3.variables()).start().await };
+    other.wait_reported("files take-over").await;
+    other.holdfast(&["files", "take-over", "--yes"], 0).await;
+    drop(other);
+    service.site.holdfast(&["files", "take-over", "--yes"], 0).await;
+    service.site.cluster.wait_status(&backend, BackendStatus::Terminated).await;
+
+    service.visitor.write().await;
+    service.visitor.read_all().await;
+    let after = service.assert_saved().await;
+    assert_eq!((after.kind, after.id.generation.epoch), (SaveKind::Running, before.id.generation.epoch + 2));
+    service.site.cluster.journal.assert_no_overlap();
+}
