@@ -17,12 +17,16 @@
 //! 5. Nothing is judged that was not looked at: a run with too few looks, or with backends that wrote nothing, fails.
 //! 6. No key is renewed after nothing of its backend has run for a lease (12).
 //! 7. A kept key runs again within its lease and 5 s (13): [`kept`].
+//! 8. No acknowledged write to a key's files is lost, and a backend starts only on files that existed at some instant:
+//!    [`durability`].
 //!
 //! Each rule reports only what is certain from the order of reads; an overlap shorter than the time between two looks can
 //! be missed by the first, but not by the lock and the record that each `test-backend` keeps (`Journal`).
 
+pub mod durability;
 pub mod history;
 pub mod kept;
+pub mod ledger;
 pub mod linearizable;
 mod processes;
 mod resource;

@@ -16,10 +16,12 @@
 //! | `RESOURCE` | `HOST:PORT` of a resource to which it keeps writing with its fencing token |
 //! | `SITTERS` | number of grandchildren that only SIGKILL ends, each in its own session |
 //! | `ROW_BYTES` | size of the files that it keeps (see [`rows`]). Its responses then have `rows` too |
+//! | `LEDGER`, `LEDGER_ROUND_MS` | file in which it reports the files that it starts on (see [`ledger`]), and the interval at which it rewrites some. A POST is then a write, whose number the response has as `write` |
 //! | `HOG`, `HOG_AFTER_MS` | a resource that it uses up (see [`hog`]), and the time between listening and that |
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has found something")]
 
 mod hog;
+mod ledger;
 mod rows;
 
 use holdfast_tests::harness::OVERLAP;
@@ -121,6 +123,7 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
     if let Ok(row_bytes) = env("ROW_BYTES").parse() {
         all.insert("rows".to_owned(), rows::serve(head.split(' ').nth(1).unwrap_or("/"), row_bytes).into());
     }
+    all.extend(ledger::serve(&head).map(|number| ("write".to_owned(), number.into())));
     all.insert("pid".to_owned(), std::process::id().into());
     let body = serde_json::Value::from(all).to_string();
     let sent = if head.starts_with("HEAD") { "" } else { body.as_str() };
@@ -212,6 +215,9 @@ fn main() {
         exit(EXIT_OVERLAP);
     }
     life.write("start");
+    if let Ok(starts_file) = std::env::var("LEDGER") {
+        ledger::open(&starts_file, env_ms("LEDGER_ROUND_MS"));
+    }
     for _ in 0..env("SITTERS").parse().unwrap_or(0) {
         leave_sitter();
     }

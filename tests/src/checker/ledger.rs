@@ -1,0 +1,140 @@
+//! The files of a `test-backend` with `LEDGER`. They show which writes they hold, and whether they are of one instant.
+//!
+//! Each backend appends its writes, numbered from 1, to `writes-TOKEN`. After each write, and on a timer, it rewrites `round-0`,
+//! `round-1`, … in that order, with the number of the round and of all writes. So at any instant no such file is ahead of an earlier
+//! one, and none is more than a round or a write behind. A copy that is taken while the backend runs breaks this order.
+
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeMap;
+use std::fs::{self, File, OpenOptions};
+use std::io::{self, Write};
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+
+/// Enough that reading them all takes about as long as the time between two rounds.
+const ROUND_FILES: usize = 24;
+
+/// What a key's directory holds.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Contents {
+    /// The number of writes of each backend, by its token.
+    pub writes: BTreeMap<u64, u64>,
+    /// Why no backend can have left the directory like this.
+    pub torn: Option<String>,
+}
+
+/// The open files of a running backend.
+#[derive(Debug)]
+pub struct Ledger {
+    writes: File,
+    rounds: Vec<File>,
+    round: u64,
+    own_writes: u64,
+    earlier_writes: u64,
+}
+
+fn round_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
+    (0..ROUND_FILES).map(|number| dir.join(format!("round-{number}")))
+}
+
+/// The round and the number of writes in one file. A file that is not written yet has zeros.
+fn read_round(path: &Path) -> (u64, u64) {
+    let text = fs::read_to_string(path).unwrap_or_default();
+    let mut numbers = text.split_whitespace().map(|number| number.parse().unwrap_or(u64::MAX));
+    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+}
+
+impl Contents {
+    /// Reads a directory that no backend is writing.
+    pub fn of(dir: &Path) -> io::Result<Self> {
+        let mut contents = Self::default();
+        for entry in fs::read_dir(dir)? {
+            let entry = entry?;
+            let name = entry.file_name().to_string_lossy().into_owned();
+            let Some(Ok(token)) = name.strip_prefix("writes-").map(str::parse) else { continue };
+            let found = fs::read(entry.path())?;
+            let count = found.iter().filter(|byte| **byte == b'\n').count() as u64;
+            if found != (1..=count).flat_map(|number| format!("{number}\n").into_bytes()).collect::<Vec<_>>()
+            {
+                contents.torn = Some(format!("{name} does not count from 1 to {count}"));
+            }
+            contents.writes.insert(token, count);
+        }
+        let rounds: Vec<_> = round_paths(dir).map(|path| read_round(&path)).collect();
+        let (first, last, writes) =
+            (rounds[0], rounds[ROUND_FILES - 1], contents.writes.values().sum::<u64>());
+        let is_in_order = rounds.is_sorted_by(|earlier, later| earlier >= later) && first.0 - last.0 <= 1;
+        if !is_in_order || !(first.1..=last.1.saturating_add(1)).contains(&writes) {
+            contents.torn = Some(format!("{writes} writes, beside these rounds and writes: {rounds:?}"));
+        }
+        Ok(contents)
+    }
+}
+
+impl Ledger {
+    /// Continues on what was `found` in the directory.
+    pub fn open(dir: &Path, token: u64, found: &Contents) -> io::Result<Self> {
+        let open = |path| OpenOptions::new().create(true).write(true).truncate(false).open(path);
+        let ledger = Self {
+            writes: File::create_new(dir.join(format!("writes-{token}")))?,
+            rounds: round_paths(dir).map(open).collect::<io::Result<_>>()?,
+            round: round_paths(dir).next().map_or(0, |first| read_round(&first).0),
+            own_writes: 0,
+            earlier_writes: found.writes.values().sum(),
+        };
+        // The previous backend may have ended in the middle of this round.
+        ledger.write_round()?;
+        Ok(ledger)
+    }
+
+    /// Adds a write, and returns its number.
+    pub fn write(&mut self) -> io::Result<u64> {
+        self.own_writes += 1;
+        self.writes.write_all(format!("{}\n", self.own_writes).as_bytes())?;
+        self.next_round()?;
+        Ok(self.own_writes)
+    }
+
+    /// Rewrites the files of the rounds.
+    pub fn next_round(&mut self) -> io::Result<()> {
+        self.round += 1;
+        self.write_round()
+    }
+
+    fn write_round(&self) -> io::Result<()> {
+        let line = format!("{:12} {:12}\n", self.round, self.earlier_writes + self.own_writes);
+        self.rounds.iter().try_for_each(|file| file.write_all_at(line.as_bytes(), 0))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_of_two_instants_are_torn_unless_a_backend_can_have_ended_there() {
+        let dir = tempfile::tempdir().unwrap();
+        let (dir, rounds) = (dir.path(), round_paths(dir.path()).collect::<Vec<_>>());
+        let mut ledger = Ledger::open(dir, 5, &Contents::of(dir).unwrap()).unwrap();
+        ledger.write().unwrap();
+        let earlier = fs::read(&rounds[0]).unwrap();
+        ledger.write().unwrap();
+        let is_torn_with = |path: &Path, stale: &[u8]| {
+            let current = fs::read(path).unwrap();
+            fs::write(path, stale).unwrap();
+            let torn = Contents::of(dir).unwrap().torn;
+            fs::write(path, current).unwrap();
+            torn.is_some()
+        };
+        assert!(is_torn_with(&rounds[3], &earlier));
+        assert!(is_torn_with(&dir.join("writes-5"), b"1\n"));
+        assert!(is_torn_with(&dir.join("writes-5"), b"1\n3\n"));
+        assert!(is_torn_with(&rounds[ROUND_FILES - 1], b""));
+
+        fs::write(&rounds[ROUND_FILES - 1], earlier).unwrap();
+        let found = Contents::of(dir).unwrap();
+        assert_eq!(found, Contents { writes: [(5, 2)].into(), torn: None });
+        assert_eq!(Ledger::open(dir, 7, &found).unwrap().write().unwrap(), 1);
+        assert_eq!(Contents::of(dir).unwrap(), Contents { writes: [(5, 2), (7, 1)].into(), torn: None });
+    }
+}
