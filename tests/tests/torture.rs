@@ -5,8 +5,8 @@ use holdfast_tests::harness::{binary, command, skip, target_tmp};
 /// Exit code of the program where it cannot make hosts.
 const SKIPPED: i32 = 77;
 
-/// The run itself fails if a key had two holders, an answer cannot be explained, a kept key stayed down, or something did not
-/// recover. It needs no container engine.
+/// The run itself fails if a key had two holders, an answer cannot be explained, a kept key stayed down, an acknowledged write
+/// was lost, or something did not recover. It needs no container engine.
 #[test]
 fn a_minute_of_faults_leaves_every_answer_explained() {
     let dir = tempfile::Builder::new().prefix("torture-").tempdir_in(target_tmp()).unwrap();

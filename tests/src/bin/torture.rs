@@ -3,6 +3,7 @@
 //!
 //! ```text
 //! torture [--minutes 60] [--seed N] [--schedule FILE] [--without FAULT]… [--dir DIR]    exit code 1 if anything is wrong
+//! torture --focus files [--minutes 60] [--seed N] [--dir DIR]    only keys with files, and faults around them
 //! torture --lasting all|FAULT,… [--voters 3,4,5] [--seconds 20] [--dir DIR]    only lasting faults
 //! torture --judge HISTORY    judge the history of an earlier run again
 //! ```
@@ -16,7 +17,7 @@
 use holdfast_tests::checker::history::History;
 use holdfast_tests::harness::target_tmp;
 use holdfast_tests::hosts::{LastingFault, remove_networks_of};
-use holdfast_tests::torture::{LastingPlan, Options, Planned, judge, run};
+use holdfast_tests::torture::{Focus, LastingPlan, Options, Planned, judge, run};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl::set_pdeathsig;
@@ -43,6 +44,7 @@ fn task() -> Result<Task, Box<dyn Error>> {
         minutes: 60.0,
         lasting: LastingPlan::default(),
         seed: rand::random::<u32>().into(),
+        focus: Focus::All,
         schedule: None,
         without: Vec::new(),
         dir: PathBuf::new(),
@@ -58,6 +60,7 @@ fn task() -> Result<Task, Box<dyn Error>> {
                 options.schedule = Some(serde_json::from_slice::<Vec<Planned>>(&std::fs::read(value)?)?)
             }
             "--without" => options.without.push(serde_json::from_value(value.into())?),
+            "--focus" => options.focus = serde_json::from_value(value.into())?,
             "--lasting" => lasting = Some(value),
             "--voters" => voters = value.split(',').map(str::parse::<usize>).collect::<Result<_, _>>()?,
             "--seconds" => seconds = value.parse()?,
@@ -70,14 +73,14 @@ fn task() -> Result<Task, Box<dyn Error>> {
             _ => {
                 return Err(format!(
                     "unknown flag {flag}; known: --minutes --seed --schedule --without --lasting --voters --seconds \
-                     --programs --dir --judge"
+                     --focus --programs --dir --judge"
                 )
                 .into());
             }
         }
     }
     match lasting.as_deref() {
-        None if options.schedule.is_none() => {
+        None if options.schedule.is_none() && options.focus == Focus::All => {
             options.lasting = LastingPlan::within(options.minutes, options.seed)
         }
         None | Some("none") => {}

@@ -39,6 +39,7 @@ impl Made {
     /// Whether it can keep controllers or drones from their work.
     pub(super) fn disturbs_cluster(&self) -> bool {
         !matches!(self.fault, Fault::ClockStep | Fault::GreedyBackend)
+            && !matches!(self.fault, Fault::StoreDown | Fault::StoreSlow | Fault::StoreResponsesLost)
             && !self.target.starts_with(CLIENT_HOST)
     }
 }
@@ -48,7 +49,7 @@ fn index(choice: u64, count: usize) -> usize {
     usize::try_from(choice % count as u64).unwrap_or_default()
 }
 
-fn pick<T: Copy>(all: &[T], choice: u64) -> T {
+pub(super) fn pick<T: Copy>(all: &[T], choice: u64) -> T {
     all[index(choice, all.len())]
 }
 
@@ -93,6 +94,11 @@ impl Site {
             }
             Fault::GreedyBackend => self.run_hog(planned, &mut target).await,
             Fault::StopGuard | Fault::HangingDisk => self.stall_guards(planned, lasts, &mut target).await,
+            Fault::StoreDown | Fault::StoreSlow | Fault::StoreResponsesLost => {
+                self.hit_store(planned, lasts, &mut target).await
+            }
+            Fault::DestroyedMachine => self.destroy_home(planned.choice, lasts, &mut target).await,
+            Fault::LateCommit => self.commit_late(planned.choice, lasts, &mut target).await,
         };
         let recovered_us = boot_us();
         let (healed_us, problem) = match done {
@@ -113,7 +119,7 @@ impl Site {
     }
 
     /// Waits until the nodes that a fault has hit work again. Returns the time of the call, at which the fault was healed.
-    async fn recover(&self, hit: &[&Node]) -> Result<u64, String> {
+    pub(super) async fn recover(&self, hit: &[&Node]) -> Result<u64, String> {
         let healed_us = boot_us();
         for node in hit {
             self.works(node).await?;

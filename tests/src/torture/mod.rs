@@ -15,12 +15,16 @@
 //!   are held by processes and containers under real drones: there the process table tells who lives.
 //! - Keys `kept-…` are started by the leader, and keys `url-…` by requests through proxies (`templates`). The process table and
 //!   the resource judge them too, and a kept key must run again in time, at the end also past a drone that lacks its program.
+//! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend must find all writes
+//!   that were acknowledged, at the end also after every copy on a drone is destroyed.
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
 mod clients;
 mod engine;
 mod faults;
+mod file_faults;
+mod file_keys;
 mod guards;
 mod holders;
 mod machines;
@@ -30,10 +34,11 @@ mod report;
 mod run;
 mod schedule;
 mod site;
+mod store;
 mod templates;
 mod timeline;
 
 pub use progress::LastingPlan;
 pub use report::{judge, sim_rules};
 pub use run::{Options, run};
-pub use schedule::{Bars, Fault, Planned, schedule};
+pub use schedule::{Bars, Fault, Focus, Planned, schedule};

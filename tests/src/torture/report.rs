@@ -67,6 +67,12 @@ pub(super) fn panics(dir: &Path) -> io::Result<Vec<String>> {
     Ok(found)
 }
 
+/// The end of a report.
+pub(super) fn list_problems(problems: &[String]) -> String {
+    let shown: Vec<_> = problems.iter().take(SHOWN_MAX).map(|problem| format!("- {problem}\n")).collect();
+    format!("{} problems\n{}", problems.len(), shown.concat())
+}
+
 /// Everything that a report is made of.
 pub(super) struct Seen<'a> {
     pub(super) operations: &'a [Operation],
@@ -134,7 +140,7 @@ impl Seen<'_> {
     }
 
     /// The report for people.
-    pub(super) fn report(&self, judged: &Judged, of_templates: &str, problems: &[String]) -> String {
+    pub(super) fn report(&self, judged: &Judged, of_keys: &str, problems: &[String]) -> String {
         let mut writes: Vec<u64> = self
             .operations
             .iter()
@@ -171,10 +177,8 @@ impl Seen<'_> {
             judged.takeovers,
             self.looks,
         ));
-        line(format_args!("{of_templates}"));
-        line(format_args!("{} problems", problems.len()));
-        problems.iter().take(SHOWN_MAX).for_each(|problem| line(format_args!("- {problem}")));
-        text
+        line(format_args!("{of_keys}"));
+        text + &list_problems(problems)
     }
 }
 

@@ -2,10 +2,11 @@
 
 use super::clients::Client;
 use super::faults::Made;
+use super::file_keys::FileKeys;
 use super::holders::HolderDrone;
 use super::progress::{self, LastingPlan};
-use super::report::{Seen, judge, panics};
-use super::schedule::{Bars, Fault, Planned, schedule};
+use super::report::{Seen, judge, list_problems, panics};
+use super::schedule::{Bars, Fault, Focus, Planned, schedule};
 use super::site::{Site, patiently};
 use super::templates::TemplateKeys;
 use super::timeline;
@@ -39,6 +40,8 @@ pub struct Options {
     pub lasting: LastingPlan,
     /// Decides the schedule.
     pub seed: u64,
+    /// Which faults the schedule has, and which clients run.
+    pub focus: Focus,
     /// Another schedule than that of the seed.
     pub schedule: Option<Vec<Planned>>,
     /// Kinds of faults that are left out. A run without restarts of the engine has no containers.
@@ -72,14 +75,14 @@ async fn make_faults(site: &Site, planned: &[Planned], problems: &mut Vec<String
             }
             _ = say.tick() => {
                 let minutes = begin.elapsed().as_secs_f64() / 60.0;
-                println!("{minutes:6.1} min: {} answers, {} faults healed, {} there now, {} problems",
-                    site.history.answered(), made.len(), running.len(), problems.len() + site.checker.problems().len());
+                println!("{minutes:6.1} min: {} answers, {} writes to files, {} faults healed, {} there now, {} problems",
+                    site.history.answered(), site.durability.acknowledged(), made.len(), running.len(), problems.len() + site.checker.problems().len());
             }
             _ = look.tick() => problems.extend(site.ended_by_themselves()),
             _ = interrupted.recv() => break,
             _ = terminated.recv() => break,
         }
-        if !site.checker.problems().is_empty() {
+        if !site.checker.problems().is_empty() || !site.durability.problems().is_empty() {
             problems.push("stopped early: see below".to_owned());
             break;
         }
@@ -113,7 +116,10 @@ pub async fn run(options: &Options) -> io::Result<bool> {
     };
     let minutes = options.minutes - options.lasting.minutes();
     if minutes > 0.0 {
-        let (random_report, is_safe) = random_faults(options, minutes, dir).await?;
+        let (random_report, is_safe) = match options.focus {
+            Focus::All => random_faults(options, minutes, dir).await?,
+            Focus::Files => faults_around_files(options, minutes, dir).await?,
+        };
         report += &random_report;
         is_well &= is_safe;
     }
@@ -129,9 +135,10 @@ pub async fn run(options: &Options) -> io::Result<bool> {
     Ok(is_well)
 }
 
-/// Makes random faults for so many minutes. Returns the report and whether all is well.
-async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
-    let mut planned = options.schedule.clone().unwrap_or_else(|| schedule(options.seed, minutes));
+/// Chooses the faults, and keeps their schedule in the directory.
+fn plan(options: &Options, minutes: f64, dir: &Path) -> io::Result<Vec<Planned>> {
+    let mut planned =
+        options.schedule.clone().unwrap_or_else(|| schedule(options.seed, minutes, options.focus));
     planned.retain(|planned| !options.without.contains(&planned.fault));
     fs::write(dir.join("schedule.json"), serde_json::to_string_pretty(&planned)?)?;
     println!(
@@ -141,11 +148,48 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         minutes,
         dir.display()
     );
+    Ok(planned)
+}
 
-    let site = Site::make(dir, planned.iter().any(|planned| planned.fault == Fault::EngineRestart))?;
+/// As [`random_faults`], with no keys but those with files. It takes a fraction of the CPU time.
+async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
+    let planned = plan(options, minutes, dir)?;
+    let site = Site::make(dir, false).await?;
+    let mut file_keys = FileKeys::new(&site);
     let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
-    let mut template_keys = TemplateKeys::new(&site);
     if problems.is_empty() {
+        problems.extend(file_keys.start().await.err());
+    }
+    let (began, stop, mut made) = (Instant::now(), AtomicBool::new(false), Vec::new());
+    if problems.is_empty() {
+        let faults = async {
+            let made = make_faults(&site, &planned, &mut problems).await;
+            stop.store(true, Ordering::Relaxed);
+            made
+        };
+        made = tokio::join!(faults, file_keys.write(&stop)).0?;
+    }
+    if problems.is_empty() {
+        problems.extend(file_keys.destroy_all_copies().await.err());
+    }
+    let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);
+    problems.extend(site.checker.problems().into_iter().chain(site.ended_proxies()));
+    drop(site);
+    problems.extend(panics(dir)?);
+    fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
+    let (faults, seconds) = (made.len(), began.elapsed().as_secs());
+    let report = format!("{faults} faults healed in {seconds} s\n{of_files}\n{}", list_problems(&problems));
+    Ok((report, problems.is_empty()))
+}
+
+/// Makes random faults for so many minutes. Returns the report and whether all is well.
+async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Result<(String, bool)> {
+    let planned = plan(options, minutes, dir)?;
+    let site = Site::make(dir, planned.iter().any(|planned| planned.fault == Fault::EngineRestart)).await?;
+    let mut problems: Vec<String> = site.form().await.err().into_iter().collect();
+    let (mut template_keys, mut file_keys) = (TemplateKeys::new(&site), FileKeys::new(&site));
+    if problems.is_empty() {
+        problems.extend(file_keys.start().await.err());
         problems.extend(template_keys.start().await.err());
     }
     let (began_us, stop) = (boot_us(), Arc::new(AtomicBool::new(false)));
@@ -169,6 +213,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         site.mend_all().await;
         if problems.is_empty() {
             // Nothing is broken any more, so everything works within a short time, and all replicas agree.
+            problems.extend(site.undrain_all().await.err());
             problems.extend(site.wait_all().await.err());
             // Not sooner: while faults hit all other drones, kept keys would fail on it and back off beyond their time limit.
             site.broken_drone.host.lock().await.process.start();
@@ -179,16 +224,21 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
         stop.store(true, Ordering::Relaxed);
         made
     };
-    let (made, _, visits) = tokio::join!(faults, clients, template_keys.visit(&stop));
+    let (made, _, visits, ()) =
+        tokio::join!(faults, clients, template_keys.visit(&stop), file_keys.write(&stop));
     let made = made?;
     for holder in holders {
         holder.await.map_err(io::Error::other)?;
     }
     let ended_us = boot_us();
-    problems.extend(site.checker.problems());
+    if problems.is_empty() {
+        problems.extend(file_keys.destroy_all_copies().await.err());
+    }
+    problems.extend(site.checker.problems().into_iter().chain(site.ended_proxies()));
     let (looks, operations) = (site.checker.processes.looks(), site.history.operations());
     let seen = Seen { operations: &operations, made: &made, began_us, ended_us, looks };
     let of_templates = template_keys.judge(&seen, &visits, &mut problems);
+    let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);
     drop(site);
     problems.extend(panics(dir)?);
 
@@ -196,7 +246,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let judged = judge(&operations);
     problems.extend(judged.problems.iter().cloned());
     problems.extend(seen.missing(&judged, Bars::of_minutes(minutes), &options.without));
-    let report = seen.report(&judged, &of_templates, &problems);
+    let report = seen.report(&judged, &format!("{of_templates}\n{of_files}"), &problems);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     fs::write(dir.join("timeline.svg"), timeline::draw(&seen))?;
     Ok((report, problems.is_empty()))

@@ -8,6 +8,8 @@ use serde::{Deserialize, Serialize};
 /// How often each kind of fault is made in an hour. More than is asked for, since some begin late.
 const EACH_PER_HOUR: f64 = 26.0;
 const HOUR_MS: f64 = 3_600_000.0;
+/// With [`Focus::Files`], each kind is made once in this time, in milliseconds. Keys then run for about half of it.
+const FILES_ROUND_MS: f64 = 40_000.0;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -61,11 +63,41 @@ pub enum Fault {
     ReplacedMachine,
     /// A backend uses up CPU, processes or memory, or floods its output, until its lease runs out.
     GreedyBackend,
+    /// The store closes the connections of one drone, or of all.
+    StoreDown,
+    /// The store's requests and responses take up to 1.5 s each, for one drone or for all.
+    StoreSlow,
+    /// The store carries out the requests of one drone, or of all, and its responses are lost.
+    StoreResponsesLost,
+    /// The machine of a key that is being written is powered off during slow saves, and its disk is deleted.
+    DestroyedMachine,
+    /// A drone commits a save after its key has been written on another machine, which is then destroyed.
+    LateCommit,
+}
+
+/// What a run concentrates on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Focus {
+    /// All faults and all clients.
+    All,
+    /// Only keys with files, and the faults that matter most to them, at a higher rate.
+    Files,
+}
+
+impl Focus {
+    /// The kinds of faults, and the time in which each is made once, in milliseconds.
+    fn round(self) -> (Vec<Fault>, f64) {
+        match self {
+            Self::All => (Fault::ALL.to_vec(), HOUR_MS / EACH_PER_HOUR),
+            Self::Files => (Fault::AROUND_FILES.to_vec(), FILES_ROUND_MS),
+        }
+    }
 }
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 24] = [
+    pub const ALL: [Self; 29] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopController,
@@ -90,6 +122,23 @@ impl Fault {
         Self::ClonedDrone,
         Self::ReplacedMachine,
         Self::GreedyBackend,
+        Self::StoreDown,
+        Self::StoreSlow,
+        Self::StoreResponsesLost,
+        Self::DestroyedMachine,
+        Self::LateCommit,
+    ];
+
+    const AROUND_FILES: [Self; 9] = [
+        Self::KillController,
+        Self::KillDrone,
+        Self::StopDrone,
+        Self::DroneUpgrade,
+        Self::StoreDown,
+        Self::StoreSlow,
+        Self::StoreResponsesLost,
+        Self::DestroyedMachine,
+        Self::LateCommit,
     ];
 
     /// For people.
@@ -119,6 +168,11 @@ impl Fault {
             Self::ClonedDrone => "cloned drone",
             Self::ReplacedMachine => "replaced machine",
             Self::GreedyBackend => "greedy backend",
+            Self::StoreDown => "store down",
+            Self::StoreSlow => "slow store",
+            Self::StoreResponsesLost => "store loses responses",
+            Self::DestroyedMachine => "destroyed machine",
+            Self::LateCommit => "late commit",
         }
     }
 
@@ -130,6 +184,8 @@ impl Fault {
             Self::RollingRestart | Self::MemberReplacement | Self::DroneUpgrade => 0..1_000,
             Self::StopGuard | Self::HangingDisk | Self::CopiedDataDir | Self::GreedyBackend => 0..1_000,
             Self::ClonedDrone | Self::ReplacedMachine => 200..2_000,
+            Self::DestroyedMachine | Self::LateCommit => 200..2_000,
+            Self::StoreDown | Self::StoreSlow | Self::StoreResponsesLost => 200..5_000,
             Self::Partition | Self::OneWayPartition | Self::PartialPartition => 500..9_000,
             Self::Loss | Self::Delay | Self::SlowLink | Self::DiskFull | Self::SlowSync | Self::ClockStep => {
                 2_000..10_000
@@ -153,13 +209,13 @@ pub struct Planned {
 
 /// The faults of a run of this length, in their order. All kinds are equally frequent, and their moments are random, so
 /// that several meet.
-pub fn schedule(seed: u64, minutes: f64) -> Vec<Planned> {
+pub fn schedule(seed: u64, minutes: f64, focus: Focus) -> Vec<Planned> {
     let mut random = StdRng::seed_from_u64(seed);
     let (mut planned, mut begin_ms) = (Vec::new(), 0.0);
-    let round_ms = HOUR_MS / EACH_PER_HOUR;
+    let (faults, round_ms) = focus.round();
     let end_ms = minutes * 60_000.0;
     while begin_ms < end_ms {
-        let mut round = Fault::ALL;
+        let mut round = faults.clone();
         round.shuffle(&mut random);
         for fault in round {
             let at_ms = begin_ms + random.random_range(0.0..round_ms);
@@ -185,6 +241,8 @@ pub struct Bars {
     pub expiries: usize,
     /// Keys that got another holder.
     pub takeovers: usize,
+    /// Acknowledged writes to keys with files.
+    pub file_writes: usize,
 }
 
 impl Bars {
@@ -196,6 +254,7 @@ impl Bars {
             faults: share(20.0),
             expiries: share(500.0),
             takeovers: share(200.0),
+            file_writes: share(9_000.0),
         }
     }
 }
@@ -206,9 +265,9 @@ mod tests {
 
     #[test]
     fn a_seed_gives_one_schedule_with_enough_faults_of_each_kind() {
-        let planned = schedule(7, 60.0);
-        assert_eq!(planned, schedule(7, 60.0));
-        assert_ne!(planned, schedule(8, 60.0));
+        let planned = schedule(7, 60.0, Focus::All);
+        assert_eq!(planned, schedule(7, 60.0, Focus::All));
+        assert_ne!(planned, schedule(8, 60.0, Focus::All));
         for fault in Fault::ALL {
             let count = planned.iter().filter(|planned| planned.fault == fault).count();
             assert!(count >= Bars::of_minutes(60.0).faults, "{fault:?}: {count}");

@@ -1,9 +1,11 @@
 //! The hosts of a run, with everything on them that can be broken.
 
 use super::engine::{Engine, IMAGE};
+use super::store::FaultyStore;
+use crate::checker::durability::DurabilityCheck;
 use crate::checker::history::{History, boot_us};
 use crate::checker::{Checker, Resource};
-use crate::harness::{Answer, Disk, binary, libfaketime};
+use crate::harness::{Answer, Disk, Process, binary, libfaketime};
 use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network};
 use crate::power::Shim;
 use holdfast_api::LeaseConfig;
@@ -42,6 +44,8 @@ const SHARED: &str = "backends";
 const PROBE_LIVES_MS: u64 = 2_000;
 /// Hosts of clients and simulated drones.
 const CLIENTS: usize = 3;
+/// The first so many of them run a proxy. Faults of their lines hit it.
+pub(super) const PROXIES: usize = 2;
 /// Within this time after a fault everything must work again, whatever else is broken meanwhile.
 pub(super) const PATIENCE: Duration = Duration::from_secs(150);
 /// The drone's program in another file of the run's directory, as an upgrade brings it.
@@ -179,22 +183,27 @@ pub(super) struct Site {
     /// Locked by the fault that restarts it.
     pub(super) engine: Option<tokio::sync::Mutex<Engine>>,
     pub(super) clients: Vec<HostThreads>,
-    /// No fault hits this host.
+    /// No fault hits this host, which also has the store.
     operator: HostThreads,
+    pub(super) store: FaultyStore,
+    proxies: Mutex<Vec<Process>>,
     pub(super) net: Network,
     lines: Mutex<LineFaults>,
     pub(super) checker: Checker,
+    pub(super) durability: DurabilityCheck,
     pub(super) history: Arc<History>,
     /// The controller that is no member.
     spare: AtomicUsize,
     /// Held while the membership changes or a disk is lost: a second one could cost the majority.
     pub(super) membership: tokio::sync::Mutex<()>,
+    /// Held by a fault that aims at the home of a key's files: a second one would leave the key no drone to go on at.
+    pub(super) aimed_at_home: tokio::sync::Mutex<()>,
     pub(super) dir: PathBuf,
 }
 
 impl Site {
     /// Makes the hosts, with logs and history in `dir`. None of our programs runs on them yet.
-    pub(super) fn make(dir: &Path, has_engine: bool) -> std::io::Result<Self> {
+    pub(super) async fn make(dir: &Path, has_engine: bool) -> std::io::Result<Self> {
         binary("test-backend");
         std::fs::copy(binary("holdfast-drone"), dir.join(UPGRADED_DRONE))?;
         let net = Network::make(MEMBERS + 1 + DRONES + CLIENTS + 1);
@@ -229,19 +238,25 @@ impl Site {
         broken.process.set_env("PATH", SYSTEM_PATH);
         let mut checker = Checker::new(&dir.join(SHARED).join("journal"), resource);
         controllers.iter().for_each(|node| node.client.poll_for(&mut checker, node.url.clone()));
+        let operator = HostThreads::start(&net, first_client + CLIENTS);
+        let store = FaultyStore::start(&net, first_client + CLIENTS, &operator, dir).await?;
         Ok(Self {
             controllers,
             drones,
             broken_drone: Node::new(broken, dir, None),
             engine,
             clients,
-            operator: HostThreads::start(&net, first_client + CLIENTS),
+            operator,
+            store,
+            proxies: Mutex::default(),
             checker,
+            durability: DurabilityCheck::new(&dir.join("starts.jsonl")),
             history: Arc::new(History::create(&dir.join("history.jsonl"))?),
             net,
             lines: Mutex::default(),
             spare: AtomicUsize::new(MEMBERS),
             membership: tokio::sync::Mutex::default(),
+            aimed_at_home: tokio::sync::Mutex::default(),
             dir: dir.to_owned(),
         })
     }
@@ -262,10 +277,30 @@ impl Site {
             first.client.init(&first.url, members(), Some(LEASE)).await
         })
         .await?;
+        for node in self.store_drones() {
+            self.store.offer_to(&mut *node.host.lock().await);
+        }
         for node in &self.drones {
             node.host.lock().await.process.start();
         }
+        let controllers: Vec<String> = self.controllers.iter().map(|node| node.url.clone()).collect();
+        for (number, host) in self.clients[..PROXIES].iter().enumerate() {
+            self.proxies.lock().push(host.start_proxy(&format!("proxy-{number}"), &controllers, &self.dir));
+        }
         self.wait_all().await
+    }
+
+    /// The drones that have the store: all that run processes.
+    pub(super) fn store_drones(&self) -> &[Node] {
+        if self.engine.is_some() { &self.drones[..ENGINE_DRONE] } else { &self.drones }
+    }
+
+    /// The proxies that have ended. No fault ends one.
+    pub(super) fn ended_proxies(&self) -> Vec<String> {
+        let ended = |proxy: &mut Process| {
+            proxy.ended().map(|status| format!("{} ended by itself ({status})", proxy.label))
+        };
+        self.proxies.lock().iter_mut().filter_map(ended).collect()
     }
 
     /// Waits until all members serve and all drones can be scheduled to.
@@ -378,16 +413,25 @@ impl Site {
     ) -> Result<Answer, String> {
         let turn = AtomicUsize::new(0);
         patiently(&format!("{method} {path}"), async || {
-            let node = &self.controllers[turn.fetch_add(1, Ordering::Relaxed) % self.controllers.len()];
-            let url = format!("{}{path}", node.url);
-            let operator = self.operator.client();
-            let sent = operator.send(method.clone(), &url, body.clone());
-            match timeout(COMMAND_WITHIN, sent).await {
-                Ok(Ok(answer)) if answer.status.is_success() => Ok(answer),
-                other => Err(format!("{}: {other:?}", node.name)),
-            }
+            self.command_once(turn.fetch_add(1, Ordering::Relaxed), method.clone(), path, body.clone()).await
         })
         .await
+    }
+
+    /// Sends an operator's command to the controller whose turn it is.
+    pub(super) async fn command_once(
+        &self,
+        turn: usize,
+        method: Method,
+        path: &str,
+        body: Option<Value>,
+    ) -> Result<Answer, String> {
+        let node = &self.controllers[turn % self.controllers.len()];
+        let (operator, url) = (self.operator.client(), format!("{}{path}", node.url));
+        match timeout(COMMAND_WITHIN, operator.send(method, &url, body)).await {
+            Ok(Ok(answer)) if answer.status.is_success() => Ok(answer),
+            other => Err(format!("{}: {other:?}", node.name)),
+        }
     }
 
     /// Makes lines faulty until [`Self::mend_lines`] with the number that this gives.

@@ -4,10 +4,10 @@
 //! the proxies then race with the leader. After the faults they must also get past a drone that lacks their program.
 
 use super::report::{Seen, is_write};
-use super::site::{EXPIRY_MS, Site, patiently};
+use super::site::{EXPIRY_MS, PROXIES, Site, patiently};
 use crate::checker::Life;
 use crate::checker::kept::KeptPeriod;
-use crate::harness::{KEY_DOMAIN, KeyUrl, Process, Responder, boot_ms, deliveries};
+use crate::harness::{KEY_DOMAIN, KeyUrl, Responder, boot_ms, deliveries};
 use crate::hosts::{LOCAL_PROXY, Line};
 use futures::future::join_all;
 use holdfast_api::http::KeyInfo;
@@ -26,8 +26,6 @@ const KEPT: [&str; 3] = ["kept-0", "kept-1", "kept-2"];
 const ON_DEMAND: [&str; 2] = ["url-0", "url-1"];
 /// The templates, and how long their backends live, in milliseconds. A kept key that ended within 10 s would back off.
 const TEMPLATES: [(&str, u64); 2] = [("kept", 12_000), ("url", 3_000)];
-/// Hosts of clients that run a proxy. Faults of their lines hit it.
-const PROXIES: usize = 2;
 /// Time between two requests to one key through one proxy.
 const PAUSE: Duration = Duration::from_millis(500);
 /// Longest wait for a response.
@@ -42,10 +40,9 @@ const FAILED_START_MS: u64 = 3_000;
 /// A key, and the backends that responded to one client's successive requests to its URL.
 pub(super) type Visits = (String, Vec<Responder>);
 
-/// The proxies and the keys of a run.
+/// The keys of a run.
 pub(super) struct TemplateKeys<'a> {
     site: &'a Site,
-    proxies: Vec<Process>,
     urls: Vec<KeyUrl>,
     /// The file in which the backends record their requests.
     requests: PathBuf,
@@ -56,16 +53,12 @@ pub(super) struct TemplateKeys<'a> {
 impl<'a> TemplateKeys<'a> {
     pub(super) fn new(site: &'a Site) -> Self {
         let requests = site.dir.join("requests.txt");
-        Self { site, proxies: Vec::new(), urls: Vec::new(), requests, drone_lost_ms: Cell::default() }
+        Self { site, urls: Vec::new(), requests, drone_lost_ms: Cell::default() }
     }
 
-    /// Starts the proxies, stores the templates, keeps the keys and gets the URLs.
+    /// Stores the templates, keeps the keys and gets the URLs.
     pub(super) async fn start(&mut self) -> Result<(), String> {
         let site = self.site;
-        let controllers: Vec<String> = site.controllers.iter().map(|node| node.url.clone()).collect();
-        for (number, host) in site.clients[..PROXIES].iter().enumerate() {
-            self.proxies.push(host.start_proxy(&format!("proxy-{number}"), &controllers, &site.dir));
-        }
         for (name, lives_ms) in TEMPLATES {
             let mut env = site.backend_env("", lives_ms, true);
             env["REQUESTS"] = json!(self.requests);
@@ -147,12 +140,8 @@ impl<'a> TemplateKeys<'a> {
         })
     }
 
-    /// Adds what is wrong to `problems`, stops the proxies, and returns a line for the report.
-    pub(super) fn judge(mut self, seen: &Seen, visits: &[Visits], problems: &mut Vec<String>) -> String {
-        for proxy in &mut self.proxies {
-            problems
-                .extend(proxy.ended().map(|status| format!("{} ended by itself ({status})", proxy.label)));
-        }
+    /// Adds what is wrong to `problems`, and returns a line for the report.
+    pub(super) fn judge(self, seen: &Seen, visits: &[Visits], problems: &mut Vec<String>) -> String {
         problems.extend(visits.iter().filter_map(wrong_response));
         let repeated = deliveries(&self.requests).into_iter().filter(|(_, count)| *count > 1);
         problems.extend(repeated.map(|(path, count)| format!("POST {path} was delivered {count} times")));

@@ -34,6 +34,8 @@ fn colour(fault: Fault) -> &'static str {
         Fault::HangingDisk => "#7e5109",
         Fault::GreedyBackend => "#dc7633",
         Fault::CopiedDataDir | Fault::ClonedDrone | Fault::ReplacedMachine => "#5b2c6f",
+        Fault::StoreDown | Fault::StoreSlow | Fault::StoreResponsesLost => "#0e6251",
+        Fault::DestroyedMachine | Fault::LateCommit => "#e91e8c",
     }
 }
 

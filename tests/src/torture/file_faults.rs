@@ -1,0 +1,167 @@
+//! Faults around keys' files: of the store, of the machine that has the files, and a commit that arrives after its key has moved.
+
+use super::faults::pick;
+use super::file_keys::RESUMING;
+use super::schedule::{Fault, Planned};
+use super::site::{Node, Site, patiently};
+use super::store::{StoreFault, StoreFaultGuard};
+use crate::checker::history::boot_us;
+use crate::hosts::{CLUSTER, Line};
+use holdfast_api::files::FilesState;
+use reqwest::Method;
+use serde_json::{Value, json};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// What a slow store adds in each direction, in milliseconds.
+const SLOW_MS: [u64; 4] = [30, 100, 400, 1_500];
+/// Before a machine is destroyed, its saves are slowed so much that writes arrive during each.
+const SLOW_BEFORE_LOSS: StoreFault = StoreFault::Slow(Duration::from_millis(200));
+/// Long enough for a few such saves.
+const SLOW_BEFORE_LOSS_FOR: Duration = Duration::from_millis(1_500);
+/// The time in which a drone begins to save the files of a backend that has ended.
+const SAVE_BEGINS_WITHIN: Duration = Duration::from_millis(500);
+/// A drone gives a request to the store up after 15 s, and then has nothing to commit.
+const STALL_MAX: Duration = Duration::from_secs(13);
+
+impl Site {
+    fn fail_store_for(&self, node: &Node, fault: StoreFault) -> StoreFaultGuard<'_> {
+        self.store.fail(Some(self.net.addr(node.at).into()), fault)
+    }
+
+    /// Makes the store fail for one drone or, half of the time, for all.
+    pub(super) async fn hit_store(
+        &self,
+        planned: Planned,
+        lasts: Duration,
+        target: &mut String,
+    ) -> Result<u64, String> {
+        let fault = match planned.fault {
+            Fault::StoreSlow => StoreFault::Slow(Duration::from_millis(pick(&SLOW_MS, planned.choice >> 8))),
+            Fault::StoreResponsesLost => StoreFault::ResponsesLost,
+            _ => StoreFault::Down,
+        };
+        let _fault = if planned.choice & (1 << 40) == 0 {
+            "the-store".clone_into(target);
+            self.store.fail(None, fault)
+        } else {
+            let node = pick(&self.store_drones().iter().collect::<Vec<_>>(), planned.choice);
+            target.clone_from(&node.name);
+            self.fail_store_for(node, fault)
+        };
+        sleep(lasts).await;
+        Ok(boot_us())
+    }
+
+    /// Powers a drone's machine off and deletes its disk. After `lasts`, an empty machine takes its name and address.
+    pub(super) async fn destroy_machine(&self, node: &Node, lasts: Duration) {
+        let mut host = node.host.lock().await;
+        let cut = self.break_lines(self.lines_of(node.at, Line::CUT, true, true));
+        host.process.kill9();
+        self.net.kill_processes(node.at);
+        host.wipe();
+        sleep(lasts).await;
+        self.mend_lines(cut);
+        host.process.start();
+    }
+
+    async fn drain(&self, node: &Node, body: Value) -> Result<(), String> {
+        self.command(Method::POST, &format!("/ctrl/c/{CLUSTER}/d/{}/drain", node.name), Some(body))
+            .await
+            .map(drop)
+    }
+
+    /// Undoes the drain of a [`Self::commit_late`] that was interrupted.
+    pub(super) async fn undrain_all(&self) -> Result<(), String> {
+        for node in self.store_drones() {
+            self.drain(node, json!({"undo": true})).await?;
+        }
+        Ok(())
+    }
+
+    /// The drone on which a backend is using the key's files.
+    async fn home_of(&self, key: &str) -> Result<&Node, String> {
+        let files = self.files_of(key).await?;
+        let home = self.drones.iter().find(|node| files.drone.as_ref() == Some(&node.name));
+        home.filter(|_| files.state == FilesState::Running).ok_or_else(|| format!("{files:?}"))
+    }
+
+    /// A key that has just acknowledged a write, and its drone.
+    async fn busy_home(&self, choice: u64) -> Result<(&'static str, &Node), String> {
+        let counts = RESUMING.map(|key| (key, self.durability.last_write(key)));
+        let mut turn = choice >> 8;
+        patiently("a key with files is written", async || {
+            turn += 1;
+            let (key, earlier) = pick(&counts, turn);
+            if self.durability.last_write(key) == earlier {
+                return Err(format!("{key} is still at token and write {earlier:?}"));
+            }
+            Ok((key, self.home_of(key).await?))
+        })
+        .await
+    }
+
+    /// Destroys the machine of a key that is being written.
+    pub(super) async fn destroy_home(
+        &self,
+        choice: u64,
+        lasts: Duration,
+        target: &mut String,
+    ) -> Result<u64, String> {
+        let one_at_a_time = self.aimed_at_home.lock().await;
+        let (_, home) = self.busy_home(choice).await?;
+        target.clone_from(&home.name);
+        let slow = self.fail_store_for(home, SLOW_BEFORE_LOSS);
+        sleep(SLOW_BEFORE_LOSS_FOR).await;
+        self.destroy_machine(home, lasts).await;
+        drop((slow, one_at_a_time));
+        self.recover(&[home]).await
+    }
+
+    /// Stalls the last save of a backend and cuts its drone off, until the key has been written on another drone. That one is then
+    /// destroyed, so that no further save hides the effect of the first drone's commit, which now arrives.
+    pub(super) async fn commit_late(
+        &self,
+        choice: u64,
+        lasts: Duration,
+        target: &mut String,
+    ) -> Result<u64, String> {
+        let one_at_a_time = self.aimed_at_home.lock().await;
+        let (key, old) = self.busy_home(choice).await?;
+        target.clone_from(&old.name);
+        // The drain also keeps the key from starting there again, which would cancel the save.
+        let stalled = self.fail_store_for(old, StoreFault::Stalled);
+        self.drain(old, json!({"deadline_ms": 0})).await?;
+        let mut cut = None;
+        let moved = timeout(STALL_MAX, async {
+            patiently(&format!("{key} has ended"), async || match self.home_of(key).await {
+                Ok(home) if home.at == old.at => Err("it runs".to_owned()),
+                _ => Ok(()),
+            })
+            .await?;
+            sleep(SAVE_BEGINS_WITHIN).await;
+            cut = Some(self.break_lines(self.lines_of(old.at, Line::CUT, true, true)));
+            let token = || self.durability.last_write(key).map(|(token, _)| token);
+            let old_token = token();
+            patiently(&format!("{key} is written elsewhere"), async || {
+                if token() > old_token { self.home_of(key).await } else { Err("it is not".to_owned()) }
+            })
+            .await
+        });
+        // Other faults may keep the key from moving in time.
+        let new = moved.await.ok().and_then(Result::ok);
+        let release = async {
+            cut.into_iter().for_each(|cut| self.mend_lines(cut));
+            drop(stalled);
+        };
+        if let Some(new) = new {
+            *target = format!("{} and {}", old.name, new.name);
+            tokio::join!(biased; self.destroy_machine(new, lasts), release);
+        } else {
+            release.await;
+        }
+        self.drain(old, json!({"undo": true})).await?;
+        drop(one_at_a_time);
+        self.recover(&[old, new.unwrap_or(old)]).await
+    }
+}

@@ -1,0 +1,163 @@
+//! Keys with files and `save: response`, the clients that write to them through the proxies, and the operator who ends their waits.
+
+use super::faults::Made;
+use super::schedule::Fault;
+use super::site::{PROXIES, Site, patiently};
+use crate::harness::{KEY_DOMAIN, KeyUrl, Responder};
+use crate::hosts::LOCAL_PROXY;
+use futures::future::join_all;
+use holdfast_api::files::{FilesInfo, FilesState};
+use reqwest::Method;
+use serde_json::json;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// The keys with `on_loss: resume`. Their files change all the time.
+pub(super) const RESUMING: [&str; 3] = [KEPT, "files-url-0", "files-url-1"];
+const KEPT: &str = "files-kept";
+/// The key with `on_loss: wait`. Only writes change its files, so its drone must notice each single change.
+const WAITING: &str = "files-wait";
+/// How long the backends live, in milliseconds. A kept key that ended within 10 s would back off.
+const LIVES_MS: [u64; 4] = [15_000, 7_000, 25_000, 20_000];
+/// Longest pause between two writes of a client, in milliseconds.
+const PAUSE_MS_MAX: u64 = 400;
+/// Long enough for a response that waits while its key moves.
+const RESPONSE_WITHIN: Duration = Duration::from_secs(12);
+/// How often the operator checks whether [`WAITING`] waits.
+const OPERATOR_POLL: Duration = Duration::from_secs(2);
+
+/// The keys of a run. Each has a template of its own name.
+pub(super) struct FileKeys<'a> {
+    site: &'a Site,
+    urls: Vec<KeyUrl>,
+    /// The number of starts before [`Self::destroy_all_copies`].
+    starts_during_faults: Option<usize>,
+}
+
+impl Site {
+    pub(super) async fn files_of(&self, key: &str) -> Result<FilesInfo, String> {
+        self.command(Method::GET, &format!("/ctrl/key/files?name={key}"), None).await?.success()
+    }
+}
+
+impl<'a> FileKeys<'a> {
+    pub(super) fn new(site: &'a Site) -> Self {
+        Self { site, urls: Vec::new(), starts_during_faults: None }
+    }
+
+    /// Stores the templates, gets the URLs, and waits until each key has acknowledged a write. The proxies must be running.
+    pub(super) async fn start(&mut self) -> Result<(), String> {
+        let site = self.site;
+        for (key, lives_ms) in RESUMING.into_iter().chain([WAITING]).zip(LIVES_MS) {
+            let mut env = site.backend_env("", lives_ms, false);
+            env["LEDGER"] = json!(site.durability.starts_file);
+            if key != WAITING {
+                env["LEDGER_ROUND_MS"] = json!("1");
+            }
+            let (mut template, on_loss) = (site.process(env), if key == WAITING { "wait" } else { "resume" });
+            template["files"] = json!({"save": "response", "every_seconds": 3, "on_loss": on_loss});
+            template["key_domain"] = json!(KEY_DOMAIN);
+            site.command(Method::PUT, &format!("/ctrl/templates/{key}"), Some(template)).await?;
+            if key == KEPT {
+                site.command(Method::POST, "/ctrl/key/keep", Some(json!({"name": key, "template": key})))
+                    .await?;
+            }
+            let body = KeyUrl::connect_body(key, key);
+            self.urls.push(KeyUrl::of(&site.command(Method::POST, "/ctrl/connect", Some(body)).await?));
+        }
+        for url in &self.urls {
+            let write = async || self.send(url, 0, Method::POST).await;
+            patiently(&format!("{} acknowledges a write", url.key), write).await?;
+        }
+        Ok(())
+    }
+
+    /// A POST is a write. Returns the token of the backend that has responded.
+    async fn send(&self, url: &KeyUrl, proxy: usize, method: Method) -> Result<u64, String> {
+        let client = self.site.clients[proxy].client();
+        let sent = timeout(RESPONSE_WITHIN, client.open(url, LOCAL_PROXY, method, "/ledger"));
+        let response = sent.await.map_err(|late| late.to_string())??;
+        let token = Responder::of(Ok(response.clone()))?.token;
+        if let Some(number) = response.json()["write"].as_u64() {
+            self.site.durability.acknowledge(&url.key, token, number);
+        }
+        Ok(token)
+    }
+
+    /// Writes to each key through each proxy until the run stops. Any write may fail.
+    pub(super) async fn write(&self, stop: &AtomicBool) {
+        let pairs = self.urls.iter().flat_map(|url| (0..PROXIES).map(move |proxy| (url, proxy)));
+        let writers = join_all(pairs.map(|(url, proxy)| async move {
+            while !stop.load(Ordering::Relaxed) {
+                let _ = self.send(url, proxy, Method::POST).await;
+                sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX))).await;
+            }
+        }));
+        tokio::select! {
+            _ = writers => {}
+            () = self.end_waits() => {}
+        }
+    }
+
+    /// Restores the last save whenever [`WAITING`] has lost its home, which gives up no acknowledged write. It never returns.
+    async fn end_waits(&self) {
+        for turn in 0.. {
+            sleep(OPERATOR_POLL).await;
+            if self.site.files_of(WAITING).await.is_ok_and(|files| files.state == FilesState::Lost) {
+                let body = Some(json!({"name": WAITING}));
+                let _ = self.site.command_once(turn, Method::POST, "/ctrl/key/files/restore", body).await;
+            }
+        }
+    }
+
+    /// After the last write, destroys every machine with a copy, and waits until each key has started from the store.
+    pub(super) async fn destroy_all_copies(&mut self) -> Result<(), String> {
+        let site = self.site;
+        site.mend_all().await;
+        let drones = site.store_drones().iter();
+        join_all(drones.map(|node| site.destroy_machine(node, Duration::ZERO))).await;
+        let earlier = site.durability.starts();
+        self.starts_during_faults = Some(earlier.len());
+        let restarts = join_all(self.urls.iter().map(async |url| {
+            let last = earlier.iter().filter(|start| start.key == url.key).map(|start| start.token).max();
+            patiently(&format!("{} starts from the store", url.key), async || {
+                let token = self.send(url, 0, Method::GET).await?;
+                if Some(token) > last { Ok(()) } else { Err(format!("token {token} responds")) }
+            })
+            .await
+        }));
+        tokio::select! {
+            restarted = restarts => restarted.into_iter().collect(),
+            () = self.end_waits() => Ok(()),
+        }
+    }
+
+    /// Adds what is wrong to `problems`, and returns a line for the report.
+    pub(super) fn judge(&self, made: &[Made], writes_min: usize, problems: &mut Vec<String>) -> String {
+        let check = &self.site.durability;
+        problems.extend(check.problems());
+        let (starts, writes) = (check.starts(), check.acknowledged());
+        let (during, after) = starts.split_at(self.starts_during_faults.unwrap_or(starts.len()));
+        let [losses, final_losses] =
+            [during, after].map(|starts| starts.iter().filter(|it| it.follows_loss).count());
+        let is_destructive = |made: &&Made| matches!(made.fault, Fault::DestroyedMachine | Fault::LateCommit);
+        let destructive = made.iter().filter(is_destructive).count();
+        // Two faults may hit a key before it has started again, and a backend may end just before its machine does.
+        let bars = [
+            ("acknowledged writes to files", writes, writes_min),
+            ("starts after the loss of a home", losses, destructive.div_ceil(2)),
+            ("starts after the loss of all homes", final_losses, 1),
+        ];
+        let too_few = bars.into_iter().filter(|(_, seen, least)| seen < least);
+        problems.extend(
+            too_few.map(|(what, seen, least)| format!("too few to count: {what}: {seen} of {least}")),
+        );
+        format!(
+            "{writes} acknowledged writes to {} keys with files, checked at {} starts; {losses} starts followed the loss \
+             of a home during the faults, of which {destructive} aimed at one, and {final_losses} at the end",
+            self.urls.len(),
+            starts.len(),
+        )
+    }
+}
