@@ -28,8 +28,8 @@ use holdfast_core::records::{
     Workload,
 };
 use holdfast_types::files::{
-    Collection, FilesChange, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId, SaveKind, Trouble,
-    TroubleKind, Verdict,
+    Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
+    SaveKind, SaveMode, Trouble, TroubleKind, Verdict,
 };
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, TerminationKind,
@@ -299,6 +299,7 @@ fn files_commands() -> impl Iterator<Item = (&'static str, Command)> {
             "files_trouble",
             change(FilesChange::Trouble { generation, kind: TroubleKind::Failing, message: text("full") }),
         ),
+        ("files_rebooted", change(FilesChange::Rebooted { generation, head: parent })),
         ("files_damaged", change(FilesChange::Damaged { head: end.id })),
         ("files_collected", change(FilesChange::Collected { anchor: end.id, again_in_ms: Some(60_000) })),
         ("files_replace", by(None, FilesChange::Replace { parent, save: save(SaveKind::Restore) })),
@@ -343,7 +344,14 @@ fn files_records(out: &mut String) {
     part(out, "key-change", "files-resumed", &KeyChange::FilesResumed { drone: text("d2"), from: Some(end) });
     let verdicts = [Verdict::Done, Verdict::Changed, Verdict::Wait, Verdict::Fenced, Verdict::Unavailable];
     part(out, "files", "verdicts", &verdicts);
-    let kinds = [SaveKind::End, SaveKind::Resume, SaveKind::Restore, SaveKind::Import, SaveKind::Delete];
+    let kinds = [
+        SaveKind::End,
+        SaveKind::Resume,
+        SaveKind::Restore,
+        SaveKind::Import,
+        SaveKind::Delete,
+        SaveKind::Running,
+    ];
     part(out, "files", "save-kinds", &kinds);
     part(out, "files", "troubles", &[TroubleKind::Failing, TroubleKind::TooLarge, TroubleKind::Missing]);
     part(out, "files", "on-loss", &[OnLoss::Resume, OnLoss::Wait]);
@@ -561,7 +569,7 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         never_ready: 1,
         crashes: 2,
         is_evidence: true,
-        files: Some(OnLoss::Wait),
+        files: Some(FilesConfig::default().with_on_loss(OnLoss::Wait).with_save(SaveMode::Interval)),
     };
     line(out, "record", "backend-with-start", &BackendRecord { start: Some(start), ..backend() });
     let workload = Workload::Template(text("t"));

@@ -2,7 +2,7 @@
 
 use crate::builders::builders;
 use crate::schemas;
-pub use holdfast_types::files::{OnLoss, Save, SaveId, SaveKind};
+pub use holdfast_types::files::{FilesConfig, OnLoss, Save, SaveId, SaveKind, SaveMode};
 use holdfast_types::{FieldError, LeaseConfig};
 use serde::de::Error;
 use serde::{Deserialize, Deserializer, Serialize};
@@ -12,31 +12,20 @@ use utoipa::ToSchema;
 /// Longest URL of a store, in bytes.
 pub const STORE_URL_BYTES_MAX: usize = 512;
 
-/// Gives a key a directory that follows it from drone to drone.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
-#[non_exhaustive]
-pub struct FilesConfig {
-    /// What happens when the machine with unsaved files is lost; by default `resume`.
-    #[serde(default)]
-    pub on_loss: OnLoss,
-}
+const CONFIG_FIELDS: [&str; 3] = ["save", "every_seconds", "on_loss"];
 
-impl FilesConfig {
-    builders! {
-        with_on_loss(on_loss: OnLoss) = on_loss;
-    }
-
-    /// Reads `true`, `false`, `null` or an object. An unknown field is refused, since it may ask for a guarantee.
-    pub(crate) fn read<'de, D: Deserializer<'de>>(from: D) -> Result<Option<Self>, D::Error> {
-        match Value::deserialize(from)? {
-            Value::Null | Value::Bool(false) => Ok(None),
-            Value::Bool(true) => Ok(Some(Self::default())),
-            Value::Object(fields) => match fields.keys().find(|name| *name != "on_loss") {
-                Some(name) => Err(D::Error::custom(format!("files has no field {name:?}, only \"on_loss\""))),
-                None => Self::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom),
-            },
-            _ => Err(D::Error::custom("files must be true, false or an object")),
-        }
+/// Reads `true`, `false`, `null` or an object. An unknown field is refused, since it may ask for a guarantee.
+pub(crate) fn read_config<'de, D: Deserializer<'de>>(from: D) -> Result<Option<FilesConfig>, D::Error> {
+    match Value::deserialize(from)? {
+        Value::Null | Value::Bool(false) => Ok(None),
+        Value::Bool(true) => Ok(Some(FilesConfig::default())),
+        Value::Object(fields) => match fields.keys().find(|name| !CONFIG_FIELDS.contains(&name.as_str())) {
+            Some(name) => {
+                Err(D::Error::custom(format!("files has no field {name:?}, only {CONFIG_FIELDS:?}")))
+            }
+            None => FilesConfig::deserialize(Value::Object(fields)).map(Some).map_err(D::Error::custom),
+        },
+        _ => Err(D::Error::custom("files must be true, false or an object")),
     }
 }
 
@@ -57,7 +46,7 @@ pub enum FilesSetting {
 pub enum FilesState {
     /// The store has everything, and the key can start on any of its drones.
     Saved,
-    /// A backend is using them. They are saved when it ends.
+    /// A backend is using them. If its changes cannot be saved, `problem` says why.
     Running,
     /// The backend has ended, and its drone is saving them.
     Saving,

@@ -94,6 +94,14 @@ pub enum FilesJob {
         /// The key.
         key: KeyConfig,
     },
+    /// Save the files of a running backend. It is done once a committed save has all that the copy had when the job arrived, and
+    /// takes no new save if nothing has changed. It fails if that attempt does, or if no such backend runs. Jobs share saves.
+    Save {
+        /// The key.
+        key: KeyConfig,
+        /// The backend's token.
+        token: u64,
+    },
     /// List the saves that can be restored, newest first.
     History {
         /// The key.

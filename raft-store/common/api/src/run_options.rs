@@ -142,6 +142,7 @@ impl RunOptions {
         if let Some(ReadyCheck::Http(path)) = &self.ready {
             check_path("spawn_config.ready.http", path)?;
         }
+        self.files.as_ref().map_or(Ok(()), FilesConfig::check)?;
         self.live.as_ref().map_or(Ok(()), LiveCheck::check)
     }
 

@@ -89,6 +89,16 @@ bugs! {
     /// A replica that gets a snapshot lacks a table.
     SnapshotWithoutATable,
 
+    // Files.
+    /// The proxy passes a response on without waiting for a save.
+    ResponseDoesNotWait,
+    /// A response is released by a save whose capture began before the response.
+    SaveBeginsTooEarly,
+    /// A running backend is not stopped for a capture.
+    CaptureWithoutStop,
+    /// A save of an earlier token is committed and becomes the head.
+    CommitIgnoresToken,
+
     // Planted without knowing the suites.
     /// A drone that has restarted gets deadlines from a heartbeat of its earlier incarnation.
     HeartbeatSurvivesRestart,

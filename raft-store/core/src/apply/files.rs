@@ -182,7 +182,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 let backend = view.known_backend(id)?;
                 let is_callers =
                     caller.as_ref().is_some_and(|it| backend.drone.data_id.as_ref() == Some(&it.data_id));
-                let on_loss = backend.start.and_then(|start| start.files).filter(|_| is_callers);
+                let on_loss =
+                    backend.start.and_then(|start| Some(start.files?.on_loss)).filter(|_| is_callers);
                 ttl_ms = lease.or_ttl(backend.ttl_ms).expiry_ms;
                 on_loss.map(|_| Holding { token, on_loss, claim_ms: ttl_ms.max(FILES_CLAIM_MS_MIN) })
             }

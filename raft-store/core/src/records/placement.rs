@@ -4,7 +4,7 @@ use super::{BackendRecord, DroneRecord};
 use crate::limits::{CRASH_MS, DEMOTIONS_MAX, PROBE_MS_MAX, PROBE_MS_MIN};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
-use holdfast_types::files::OnLoss;
+use holdfast_types::files::FilesConfig;
 use holdfast_types::{BackendState, BackendStatus, DroneCondition, TerminationReason};
 use std::fmt;
 use std::net::IpAddr;
@@ -47,7 +47,7 @@ pub struct StartRecord {
     /// It runs a version on trial, and its key was not failing before: its failure counts against that version.
     pub is_evidence: bool,
     /// Set if it has `files`.
-    pub files: Option<OnLoss>,
+    pub files: Option<FilesConfig>,
 }
 
 /// What decides how much a drone is preferred.

@@ -6,7 +6,7 @@ use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::FILES_STORES_MAX;
 use crate::outcome::Refusal;
 use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
-use holdfast_types::files::{FilesRecord, Home, HomeState, OnLoss, TroubleKind, Whereabouts};
+use holdfast_types::files::{FilesConfig, FilesRecord, Home, HomeState, OnLoss, TroubleKind, Whereabouts};
 use holdfast_types::{KeyConfig, Labels};
 
 /// What a start asks for.
@@ -133,11 +133,12 @@ impl<R: ReadState> View<R> {
         wanted: Wanted<'_>,
         now_ms: u64,
     ) -> Result<Option<Refusal>, StateError> {
-        let Some(on_loss) = OnLoss::of_executable(wanted.executable_json) else { return Ok(None) };
+        let Some(config) = FilesConfig::of_executable(wanted.executable_json) else { return Ok(None) };
         if self.format_level()? < FORMAT_LEVEL_FILES {
             return Ok(Some(Refusal::LevelTooLow));
         }
-        need.start.files = Some(on_loss);
+        need.start.files = Some(config);
+        let on_loss = config.on_loss;
         let record = self.files(key)?;
         if let Some(previous) = need.start.previous.as_ref().filter(|_| !need.start.suspects.is_empty())
             && self.backend(previous)?.map(|backend| backend.token)

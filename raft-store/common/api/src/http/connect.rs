@@ -181,7 +181,11 @@ pub struct SpawnConfig {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub live: Option<LiveCheck>,
     /// Ours: gives the key a directory that follows it from drone to drone. Not together with `executable.mount`. Needs format level 3.
-    #[serde(default, skip_serializing_if = "Option::is_none", deserialize_with = "FilesConfig::read")]
+    #[serde(
+        default,
+        skip_serializing_if = "Option::is_none",
+        deserialize_with = "crate::files::read_config"
+    )]
     #[schema(value_type = Option<FilesSetting>)]
     pub files: Option<FilesConfig>,
 }

@@ -5,6 +5,7 @@ use super::{
     TroubleKind,
 };
 use crate::backend::message;
+use crate::planted::{Bug, planted};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 
@@ -25,7 +26,7 @@ pub enum FilesChange {
     /// Makes the drone the open home, under a new token and without a backend: it has unsaved files from an earlier epoch, or a good
     /// copy of the damaged head of a current record.
     Reopen { head: Option<Save> },
-    /// The home cannot close the record.
+    /// The home cannot save its changes.
     Trouble { generation: Generation, kind: TroubleKind, message: String },
     /// An object of this save is missing or corrupt.
     Damaged { head: SaveId },
@@ -33,6 +34,9 @@ pub enum FilesChange {
     Collected { anchor: SaveId, again_in_ms: Option<u64> },
     /// An operator's save, under the token of a lock, outdates every copy.
     Replace { parent: Option<SaveId>, save: Save },
+    /// The home of a current record has found its open copy after a reboot. The copy has all that `head` has, but may lack later writes
+    /// whose responses still wait for a save. It precedes any other change that relies on that copy.
+    Rebooted { generation: Generation, head: Option<SaveId> },
 }
 
 /// What became of a [`FilesChange`].
@@ -98,6 +102,10 @@ impl FilesRecord {
                 Verdict::Done
             }
             FilesChange::Commit { parent, save } => {
+                if planted(Bug::CommitIgnoresToken) && save.id.generation != self.generation {
+                    self.set_head(save, now);
+                    return Verdict::Done;
+                }
                 if !is_home || save.id.generation != self.generation {
                     return Verdict::Fenced;
                 }
@@ -133,6 +141,13 @@ impl FilesRecord {
                     self.trouble.as_ref().map_or((now.now_ms, None), |it| (it.since_ms, it.claim));
                 let claim = claim.filter(|_| kind == TroubleKind::Failing);
                 self.trouble = Some(Trouble { kind, message: message(text), since_ms, claim });
+                Verdict::Done
+            }
+            FilesChange::Rebooted { generation, head } => {
+                if !is_home || generation != self.generation || head != self.head_id() {
+                    return Verdict::Changed;
+                }
+                self.abandoned = generation;
                 Verdict::Done
             }
             FilesChange::Damaged { head } => {
@@ -244,8 +259,8 @@ impl FilesRecord {
 
     fn enter(&mut self, generation: Generation) {
         if !self.is_current(generation.epoch) {
-            // What became of the generations since the backup is not known.
-            self.abandoned = Generation { epoch: generation.epoch, token: 0 };
+            // What became of earlier backends is not known, whichever epoch they are taken to be of.
+            self.abandoned = Generation { token: generation.token.saturating_sub(1), ..generation };
             (self.collection, self.trouble) = (None, None);
         }
         self.generation = generation;
@@ -267,7 +282,7 @@ impl FilesRecord {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::files::{Fate, Here, Note};
+    use crate::files::{Fate, Here, Note, Writes};
 
     fn save(token: u64, kind: SaveKind) -> Save {
         let id = SaveId { generation: Generation { epoch: 1, token }, sequence: 0 };
@@ -300,6 +315,46 @@ mod tests {
     fn report(record: &mut FilesRecord, kind: TroubleKind) {
         let trouble = FilesChange::Trouble { generation: record.generation, kind, message: String::new() };
         assert_eq!(record.change(&trouble, &asks("a", 1, 5)), Verdict::Done);
+    }
+
+    fn commit(record: &mut FilesRecord, token: u64, kind: SaveKind) -> Verdict {
+        let (parent, mut save) = (record.head_id(), save(token, kind));
+        save.id = SaveId::next(save.id.generation, parent, 0);
+        record.change(&FilesChange::Commit { parent, save }, &asks("a", 1, token))
+    }
+
+    #[test]
+    fn writes_are_saved_by_the_backends_end_or_by_a_successor_on_the_same_copy() {
+        let mut record = open();
+        assert_eq!(commit(&mut record, 5, SaveKind::Running), Verdict::Done);
+        assert_eq!(
+            (record.writes_of(5, 1), record.writes_of(7, 1)),
+            (Writes::AtHome { token: 5 }, Writes::Unknown)
+        );
+        let mut closed = record.clone();
+        commit(&mut closed, 5, SaveKind::End);
+        assert_eq!((closed.writes_of(5, 1), closed.writes_of(5, 2)), (Writes::Saved, Writes::Lost));
+        record.change(&FilesChange::Open { token: 7, head: record.head, continues: true }, &asks("a", 1, 7));
+        assert_eq!(record.writes_of(5, 1), Writes::AtHome { token: 7 });
+        assert_eq!(commit(&mut record, 5, SaveKind::Running), Verdict::Fenced);
+        commit(&mut record, 7, SaveKind::Running);
+        assert_eq!(record.writes_of(5, 1), Writes::Saved);
+    }
+
+    #[test]
+    fn no_later_save_acknowledges_writes_after_a_loss_a_reboot_or_a_take_over() {
+        let (mut lost, mut rebooted, mut taken) = (open(), open(), open());
+        let elsewhere = Circumstances { home: HomeState::Gone, ..asks("b", 1, 7) };
+        lost.change(&FilesChange::Open { token: 7, head: None, continues: false }, &elsewhere);
+        lost.change(&FilesChange::Commit { parent: None, save: save(7, SaveKind::Resume) }, &elsewhere);
+        rebooted
+            .change(&FilesChange::Rebooted { generation: rebooted.generation, head: None }, &asks("a", 1, 5));
+        assert_eq!(commit(&mut rebooted, 5, SaveKind::End), Verdict::Done);
+        taken.change(&FilesChange::Reopen { head: None }, &asks("b", 2, 9));
+        assert_eq!(
+            [lost.writes_of(5, 1), rebooted.writes_of(5, 1), taken.writes_of(5, 2)],
+            [Writes::Lost; 3]
+        );
     }
 
     #[test]

@@ -4,11 +4,15 @@
 //! store has saves that are named by [`SaveId`]. `apply`, the drones and the model all decide with the functions of this module.
 
 mod change;
+mod config;
 mod note;
 mod record;
 mod save;
+mod writes;
 
 pub use change::{Circumstances, FilesChange, Holding, Verdict};
+pub use config::{EVERY_SECONDS_MAX, FilesConfig, OnLoss, SaveMode};
 pub use note::{Fate, Here, Note};
-pub use record::{Collection, FilesRecord, Home, HomeState, Loss, OnLoss, Trouble, TroubleKind, Whereabouts};
+pub use record::{Collection, FilesRecord, Home, HomeState, Loss, Trouble, TroubleKind, Whereabouts};
 pub use save::{Generation, Save, SaveId, SaveKind};
+pub use writes::Writes;

@@ -1,33 +1,8 @@
 //! What the log knows of a key's files, and where the key may start.
 
-use super::{Generation, Save, SaveId, SaveKind};
+use super::{Generation, OnLoss, Save, SaveId, SaveKind};
 use bincode::{Decode, Encode};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
-use utoipa::ToSchema;
-
-/// What happens when the machine with a key's unsaved files is lost.
-#[derive(
-    Debug, Clone, Copy, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode, ToSchema,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum OnLoss {
-    /// The key goes on from its last save.
-    #[default]
-    Resume,
-    /// The key waits until the machine returns or is declared lost, or until a save is restored.
-    Wait,
-}
-
-impl OnLoss {
-    /// The setting in a stored executable; `None` unless it has `files`. Every replica must read it alike, so nothing else is
-    /// looked at.
-    pub fn of_executable(json: &str) -> Option<Self> {
-        let executable: Value = json.contains("\"files\"").then(|| serde_json::from_str(json).ok())??;
-        let files = executable.get("run_options")?.get("files")?.as_object()?;
-        Some(if files.get("on_loss").is_some_and(|it| it == "wait") { Self::Wait } else { Self::Resume })
-    }
-}
 
 /// It outlives backends. The default stands for a key without a record.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
@@ -42,13 +17,13 @@ pub struct FilesRecord {
     pub home: Option<Home>,
     /// The home may be ahead of the head.
     pub is_open: bool,
-    /// Generations up to this one may have been given up before they were saved. All later ones but the open one were saved.
+    /// Generations up to this one may have lost writes that were not saved. Those of later ones are in the head or at the open home.
     pub abandoned: Generation,
     /// A home was given up, and its late save could be the largest in the store. No program starts before another is committed.
     pub needs_marker: bool,
     /// An object of the head is missing or corrupt. The next save reuses nothing.
     pub is_damaged: bool,
-    /// Why the home has not closed the record.
+    /// Why the home has not saved its changes.
     pub trouble: Option<Trouble>,
     /// The last time that the key went on without its home.
     pub loss: Option<Loss>,

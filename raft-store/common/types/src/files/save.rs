@@ -88,6 +88,8 @@ pub enum SaveKind {
     Import,
     /// An operator has deleted the files. It is empty.
     Delete,
+    /// A backend was running, and was stopped for the capture.
+    Running,
 }
 
 /// One saved state of a key's directory.
