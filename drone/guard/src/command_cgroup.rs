@@ -18,7 +18,7 @@ use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 
 /// Where version 2 of the control groups is mounted: alone, or beside version 1.
-const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
+pub(crate) const MOUNTS: [&str; 2] = ["/sys/fs/cgroup", "/sys/fs/cgroup/unified"];
 
 /// See the module.
 #[derive(Debug, Clone)]
@@ -125,7 +125,7 @@ impl ControlGroup {
 }
 
 /// A cgroup and those that its processes have created in it, as `holdfast run` does. Parents come first.
-fn subtree(top: &Path) -> Vec<PathBuf> {
+pub(crate) fn subtree(top: &Path) -> Vec<PathBuf> {
     let (mut found, mut unread) = (Vec::new(), vec![top.to_owned()]);
     while let Some(dir) = unread.pop() {
         let entries = fs::read_dir(&dir).into_iter().flatten().flatten();

@@ -28,9 +28,11 @@ use crate::container_processes::{self, Init};
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
 use crate::engine::{Answer, Call, NOT_FOUND};
+use crate::freezer::Freezer;
 use crate::hunt::{Hunt, Remains};
 use crate::log::log_line;
 use crate::precedence;
+use crate::stop::StopSocket;
 use crate::timeline::{Step, Timeline};
 use crate::watchdog::{self, WATCHDOG_NAME};
 use crate::{Arm, ContainerTarget, EndNow, Report, Update};
@@ -55,7 +57,12 @@ const EXIT_CODE_MS_MAX: i64 = 10_000;
 const EXIT_CODE_KILLED_MS_MAX: i64 = 300;
 
 /// Guards the container of `arm` to its end.
-pub(super) fn guard(arm: Arm, target: ContainerTarget, input: &mut Input) -> io::Result<()> {
+pub(super) fn guard(
+    arm: Arm,
+    target: ContainerTarget,
+    input: &mut Input,
+    mut stops: Option<StopSocket>,
+) -> io::Result<()> {
     let timer = BootTimer::new()?;
     let timeline = Timeline::new(arm.update);
     let deadline = SharedDeadline::new(timeline.hard_at())?;
@@ -89,6 +96,12 @@ pub(super) fn guard(arm: Arm, target: ContainerTarget, input: &mut Input) -> io:
         let now = boot_ms();
         guard.take_updates(input);
         guard.go_on(now);
+        if let Phase::Running(init) = &guard.phase
+            && let Some(stops) = stops.take()
+        {
+            let id = &guard.target.id;
+            stops.serve(Freezer::cgroup_of(init.pid, id).unwrap_or_else(|| Freezer::Container(id.clone())));
+        }
         if matches!(guard.phase, Phase::Over) && guard.remains.remove_permit() {
             if let Ok(watchdog) = watchdog {
                 let _ = kill(watchdog, Signal::SIGKILL);

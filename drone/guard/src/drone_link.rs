@@ -97,7 +97,21 @@ fn write_outcome(dir: &Path, reports: &[String]) -> io::Result<()> {
 /// A path to the socket that is short enough, however long the directory's is: through a descriptor of the directory,
 /// which has to stay open meanwhile.
 pub fn socket_path(dir: &File) -> PathBuf {
-    PathBuf::from(format!("/proc/self/fd/{}/{SOCKET}", dir.as_raw_fd()))
+    path_in(dir, SOCKET)
+}
+
+pub(crate) fn path_in(dir: &File, name: &str) -> PathBuf {
+    PathBuf::from(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
+}
+
+/// Creates a socket for drones in the backend's directory.
+pub(crate) fn bind(dir: &Path, name: &str) -> io::Result<UnixListener> {
+    let dir = File::open(dir)?;
+    let path = path_in(&dir, name);
+    processes::if_there(fs::remove_file(&path))?;
+    let listener = UnixListener::bind(&path)?;
+    fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+    Ok(listener)
 }
 
 /// Bytes, of which lines are taken.
@@ -201,14 +215,7 @@ impl Input {
             container: arm.container.clone(),
         });
         let listen = || -> io::Result<UnixListener> {
-            let dir = File::open(dir)?;
-            let path = socket_path(&dir);
-            match fs::remove_file(&path) {
-                Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-                _ => {}
-            }
-            let listener = UnixListener::bind(&path)?;
-            fs::set_permissions(&path, fs::Permissions::from_mode(0o600))?;
+            let listener = bind(dir, SOCKET)?;
             listener.set_nonblocking(true)?;
             self.epoll.add(listener.as_fd(), EpollEvent::new(EpollFlags::EPOLLIN, 1))?;
             Ok(listener)
@@ -326,7 +333,7 @@ impl Input {
 }
 
 /// Refuses what may not command this guard.
-fn check_peer(stream: &UnixStream) -> io::Result<()> {
+pub(crate) fn check_peer(stream: &UnixStream) -> io::Result<()> {
     let refuse = |problem: String| Err(io::Error::new(io::ErrorKind::PermissionDenied, problem));
     let (pid, uid) = peer_credentials(stream)?;
     if uid != 0 && uid != nix::unistd::geteuid().as_raw() {

@@ -6,6 +6,7 @@
 //! | v1 | below the drone's cgroup, in the hierarchy of each controller | |
 //! | v2 | threaded, in [`CONTROL`] below the drone's | a cgroup with processes can have only threaded controllers below it |
 //! | v2, with limits | beside the drone's | `memory` is not a threaded controller |
+//! | v2, where the backend has no other cgroup of that version | [`FREEZER_PARENT`], below the drone's | a backend with files is frozen for its saves |
 //!
 //! The drone does not move itself into a cgroup below its own: a service manager could then not start the next drone while
 //! backends run.
@@ -22,6 +23,7 @@ const SHARED_PARENT: &str = "holdfast-backends";
 /// too, and at each restart systemd removes it if it is empty. With the backends inside, it stays threaded as long as they run,
 /// whichever version of the drone comes next.
 const CONTROL: &str = ".control";
+const FREEZER_PARENT: &str = "holdfast-freezer";
 /// A guard that ends removes the parent if it is empty, so creating a cgroup in it is tried this often.
 const CREATE_ATTEMPTS_MAX: u32 = 10;
 
@@ -30,6 +32,8 @@ pub(crate) enum Controller {
     Memory,
     Cpu,
     Pids,
+    /// That of version 2, which every cgroup has.
+    Freezer,
 }
 
 impl Controller {
@@ -38,6 +42,7 @@ impl Controller {
             Self::Memory => "memory",
             Self::Cpu => "cpu",
             Self::Pids => "pids",
+            Self::Freezer => "freezer",
         }
     }
 }
@@ -63,7 +68,8 @@ impl Hierarchies {
     fn parse(&self, controller: Controller) -> Option<Hierarchy> {
         let is_named = |list: &str| list.split(',').any(|name| name == controller.name());
         let groups = || self.groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':'));
-        let of_v1 = groups().find(|(controllers, _)| is_named(controllers));
+        let of_v1 =
+            groups().find(|(controllers, _)| is_named(controllers) && controller != Controller::Freezer);
         let (_, own) = of_v1.or_else(|| groups().find(|(controllers, _)| controllers.is_empty()))?;
         self.mounts.lines().find_map(|line| {
             let (place, file_system) = line.split_once(" - ")?;
@@ -75,7 +81,7 @@ impl Hierarchies {
                 return None;
             }
             let is_v2 = match (file_system.next()?, file_system.nth(1)?) {
-                ("cgroup", options) if is_named(options) => false,
+                ("cgroup", options) if is_named(options) && controller != Controller::Freezer => false,
                 ("cgroup2", _) if of_v1.is_none() => true,
                 _ => return None,
             };
@@ -103,6 +109,7 @@ impl Hierarchy {
     /// The parent of the backends with or without limits.
     pub(crate) fn parent(&self, has_limits: bool) -> PathBuf {
         match (self.is_v2, has_limits) {
+            _ if self.controller == Controller::Freezer => self.own.join(FREEZER_PARENT),
             (false, _) => self.own.join(SHARED_PARENT),
             (true, false) => self.own.join(CONTROL).join(SHARED_PARENT),
             (true, true) => self.own_and_above().nth(1).unwrap_or(&self.own).join(SHARED_PARENT),
@@ -124,8 +131,9 @@ impl Hierarchy {
 
     /// Creates a backend's cgroup in its [parent](Self::parent), and opens the file by which a process with one thread enters it.
     pub(crate) fn create(&self, group: &str, has_limits: bool) -> io::Result<File> {
-        let is_threaded = self.is_v2 && !has_limits;
-        // A threaded cgroup changes what others can create beside it.
+        let is_freezer = self.controller == Controller::Freezer;
+        let is_threaded = self.is_v2 && !has_limits && !is_freezer;
+        // A threaded cgroup changes what others can create beside it, except below the machine's root, which has no type.
         if is_threaded && !is_delegated(&self.own) {
             return Err(at(&self.own)(io::Error::other("it is not delegated (systemd: Delegate=cpu pids)")));
         }
@@ -135,7 +143,14 @@ impl Hierarchy {
             fs::create_dir_all(&dir).map_err(at(&dir))?;
         }
         // Moving a whole process takes a global lock, which waits for an RCU grace period. Moving one's own thread does not.
-        let entrance = if is_threaded {
+        let entrance = if is_freezer && self.own.join("cgroup.type").exists() {
+            "cgroup.procs"
+        } else if is_freezer {
+            [&parent, &dir]
+                .into_iter()
+                .try_for_each(|below| write(&below.join("cgroup.type"), "threaded"))?;
+            "cgroup.threads"
+        } else if is_threaded {
             let control = self.own.join(CONTROL);
             for below in [&control, &parent, &dir] {
                 write(&below.join("cgroup.type"), "threaded")?;

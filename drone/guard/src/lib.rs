@@ -28,6 +28,7 @@
 //! 6. [`Report::Holds`] comes only after the kernel, or a container's watchdog, has the deadline that it names, and not
 //!    once everything is being killed or has ended.
 //! 7. What the backend consumes does not delay its kill: see the modules `resource_limits` and [`precedence`].
+//! 8. A stop for a save of the backend's files is bounded, and delays no kill: see the module `stop`.
 //!
 //! A container is held the same way, but is no child of its guard: see the module `container`.
 //!
@@ -44,6 +45,7 @@ mod deadline;
 mod drone_link;
 mod engine;
 mod forked;
+mod freezer;
 mod hierarchy;
 pub mod hunt;
 mod isolation;
@@ -57,6 +59,7 @@ pub mod precedence;
 pub mod processes;
 mod resource_limits;
 mod start_error;
+mod stop;
 mod timeline;
 mod tracer;
 mod user;
@@ -74,6 +77,7 @@ pub use resource_limits::{
     ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups,
     remove_groups,
 };
+pub use stop::{STOP_MAX, while_stopped};
 pub use timeline::{Step as TimelineStep, Timeline};
 pub use user::Credentials;
 pub use watchdog::WATCHDOG_NAME;
@@ -146,7 +150,8 @@ pub struct Arm {
     pub mount_base: Option<PathBuf>,
     /// The backend's directory below `mount_base`.
     pub mount: Option<PathBuf>,
-    /// The directory of its key's files, below `hide`. It stays visible in place of a `mount`.
+    /// The directory of its key's files, below `hide`. It stays visible in place of a `mount`. With it, drones can have the
+    /// backend stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<PathBuf>,
     /// Its limit of open files, if not the guard's.

@@ -5,6 +5,7 @@ use crate::clock::{BootTimer, boot_ms};
 use crate::container;
 use crate::deadline::SharedDeadline;
 use crate::drone_link::{Input, report};
+use crate::freezer::Freezer;
 use crate::isolation::{Isolation, change_dir, give_up_privileges, show_own_processes};
 use crate::log::log_line;
 use crate::output::{Output, both};
@@ -13,6 +14,7 @@ use crate::precedence;
 use crate::processes;
 use crate::resource_limits::{BackendGroups, ResourceLimits, lift_cpu_limit, remove_groups};
 use crate::start_error;
+use crate::stop::StopSocket;
 use crate::timeline::{Step, Timeline};
 use crate::user::Credentials;
 use crate::{Arm, Containment, Job, Method, Report, Streams, tracer};
@@ -78,8 +80,9 @@ fn run(streams: Streams) -> io::Result<()> {
     arm.update = input.armed(arm.update);
     let backend = std::env::args().nth(2).unwrap_or_default();
     input.listen(&backend, &arm);
+    let stops = StopSocket::bind(&arm);
     if let Some(target) = arm.container.take() {
-        return container::guard(arm, target, &mut input);
+        return container::guard(arm, target, &mut input, stops);
     }
     let mut children = SigSet::empty();
     children.add(Signal::SIGCHLD);
@@ -125,7 +128,7 @@ fn run(streams: Streams) -> io::Result<()> {
         killing: false,
         looks_fail: false,
     };
-    guard.guard(&mut input, &signals, &timer)
+    guard.guard(&mut input, &signals, &timer, stops)
 }
 
 struct Guard {
@@ -152,7 +155,13 @@ struct Guard {
 }
 
 impl Guard {
-    fn guard(mut self, input: &mut Input, signals: &SignalFd, timer: &BootTimer) -> io::Result<()> {
+    fn guard(
+        mut self,
+        input: &mut Input,
+        signals: &SignalFd,
+        timer: &BootTimer,
+        stops: Option<StopSocket>,
+    ) -> io::Result<()> {
         // What the drone has said in the meantime counts before the start.
         self.take_updates(input)?;
         let (started, mut output) = match self.arm.log.is_some().then(Output::new).transpose() {
@@ -178,6 +187,7 @@ impl Guard {
             Ok(pid) => {
                 self.backend = Some(pid);
                 report(&Report::Started { pid: pid.as_raw() });
+                stops.into_iter().for_each(|stops| stops.serve(self.freezer(pid)));
             }
             Err(NotStarted { late, problem }) => {
                 if self.arm.log.is_some() {
@@ -352,7 +362,14 @@ impl Guard {
 
     /// The control groups that the backend enters before its exec.
     fn groups(&self) -> io::Result<Option<BackendGroups>> {
-        self.arm.limits.as_ref().map(ResourceLimits::make_groups).transpose()
+        self.arm.limits.as_ref().map(|limits| limits.make_groups(self.arm.files.is_some())).transpose()
+    }
+
+    fn freezer(&self, main: Pid) -> Freezer {
+        let cgroup =
+            self.arm.limits.as_ref().and_then(|limits| Freezer::cgroup_of(main.as_raw(), &limits.group));
+        let deputy = self.container.deputy().map(Pid::as_raw);
+        cgroup.unwrap_or(Freezer::Descendants { guard: Pid::this().as_raw(), deputy })
     }
 
     fn command(&self, output: Option<io::PipeWriter>) -> io::Result<Command> {

@@ -61,7 +61,7 @@ impl BackendGroups {
                 (Ok(Err(e)), _) if entrance.is_required => return Err(e),
                 (_, Controller::Cpu) => precedence::yield_cpu(),
                 (_, Controller::Pids) => self.tasks_max.into_iter().for_each(precedence::limit_tasks),
-                (_, Controller::Memory) => {}
+                (_, Controller::Memory | Controller::Freezer) => {}
             }
         }
         Ok(())
@@ -74,6 +74,7 @@ impl ResourceLimits {
             Controller::Memory => self.memory_bytes,
             Controller::Cpu => self.cpu_percent,
             Controller::Pids => self.processes,
+            Controller::Freezer => None,
         }
     }
 
@@ -85,8 +86,8 @@ impl ResourceLimits {
         self.may_be_sibling || !(is_v2 && self.has_limits())
     }
 
-    /// Creates the cgroups. Fails only if a limit cannot be enforced.
-    pub(crate) fn make_groups(&self) -> io::Result<BackendGroups> {
+    /// Creates the cgroups. Fails only if a limit cannot be enforced. `freezes` asks for one of version 2.
+    pub(crate) fn make_groups(&self, freezes: bool) -> io::Result<BackendGroups> {
         let hierarchies = Hierarchies::read();
         let mut groups = BackendGroups { entrances: Vec::new(), tasks_max: tasks_max(&hierarchies) };
         for controller in CONTROLLERS {
@@ -102,6 +103,13 @@ impl ResourceLimits {
                 }
                 file => groups.entrances.push(Entrance { controller, is_required, file }),
             }
+        }
+        let is_v2 =
+            |it: &Entrance| it.file.is_ok() && hierarchies.find(it.controller).is_ok_and(|it| it.is_v2);
+        if freezes && !groups.entrances.iter().any(is_v2) {
+            let file =
+                hierarchies.find(Controller::Freezer).and_then(|found| found.create(&self.group, false));
+            groups.entrances.push(Entrance { controller: Controller::Freezer, is_required: false, file });
         }
         Ok(groups)
     }
@@ -168,6 +176,7 @@ fn limit(hierarchy: &Hierarchy, dir: &Path, value: u64) -> io::Result<()> {
         (Controller::Cpu, false) => set("cpu.cfs_quota_us", value.saturating_mul(CPU_PERCENT_US)),
         (Controller::Cpu, true) => set("cpu.max", value.saturating_mul(CPU_PERCENT_US)),
         (Controller::Pids, _) => set("pids.max", value),
+        (Controller::Freezer, _) => Ok(()),
     }
 }
 
@@ -221,7 +230,10 @@ pub fn lift_cpu_limit(group: &str) {
 
 fn all_hierarchies() -> impl Iterator<Item = Hierarchy> {
     let hierarchies = Hierarchies::read();
-    CONTROLLERS.into_iter().flat_map(move |controller| hierarchies.find(controller))
+    CONTROLLERS
+        .into_iter()
+        .chain([Controller::Freezer])
+        .flat_map(move |controller| hierarchies.find(controller))
 }
 
 /// Removes the cgroups of a backend that has ended, and their parents if it was the last. A failure is ignored.
@@ -255,7 +267,7 @@ fn remove_abandoned(hierarchy: &Hierarchy) {
 /// name `probe`. Returns why that failed, for each controller for which it did.
 pub fn prepare_groups(probe: &str) -> Vec<String> {
     all_hierarchies().for_each(|hierarchy| remove_abandoned(&hierarchy));
-    let groups = ResourceLimits { group: probe.to_owned(), ..ResourceLimits::default() }.make_groups();
+    let groups = ResourceLimits { group: probe.to_owned(), ..ResourceLimits::default() }.make_groups(false);
     remove_groups(probe);
     let entrances = groups.into_iter().flat_map(|groups| groups.entrances);
     entrances.filter_map(|it| it.file.err().map(|e| format!("{}: {e}", it.controller.name()))).collect()

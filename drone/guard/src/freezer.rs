@@ -1,0 +1,226 @@
+//! Stops all processes of a backend, and lets them go on. SIGKILL ends them even while they are stopped.
+//!
+//! The freezer of cgroup v2 is preferred, since it is atomic and the processes cannot see it. That of v1 is never used: it delays
+//! SIGKILL.
+
+use crate::command_cgroup::{MOUNTS, subtree};
+use crate::container_processes;
+use crate::hierarchy::write;
+use crate::processes::{self, if_there};
+use nix::errno::Errno;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeSet, HashSet};
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+const FREEZE: &str = "cgroup.freeze";
+/// The kernel announces a frozen cgroup at most every 10 ms, so it is polled, with pauses that grow to this.
+const POLL_MAX: Duration = Duration::from_millis(2);
+
+/// How a backend's processes are found and stopped.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Freezer {
+    Cgroup(PathBuf),
+    /// SIGSTOP to the guard's descendants, but for the one that holds the deadline.
+    Descendants {
+        guard: i32,
+        deputy: Option<i32>,
+    },
+    /// SIGSTOP to the processes of the container with this id.
+    Container(String),
+}
+
+impl Freezer {
+    /// The cgroup of this process, or one above it, whose name contains `name`, if it can be frozen.
+    pub(crate) fn cgroup_of(pid: i32, name: &str) -> Option<Self> {
+        let groups = String::from_utf8(processes::read(pid, "cgroup").ok()??).ok()?;
+        let path = Path::new(groups.lines().find_map(|line| line.strip_prefix("0::/"))?);
+        let is_named = |dir: &&Path| dir.file_name().is_some_and(|it| it.to_string_lossy().contains(name));
+        let top = path.ancestors().filter(is_named).last()?;
+        let mut dirs = MOUNTS.iter().map(|mount| Path::new(mount).join(top));
+        dirs.find(|dir| File::options().write(true).open(dir.join(FREEZE)).is_ok()).map(Self::Cgroup)
+    }
+
+    fn members(&self) -> io::Result<Vec<i32>> {
+        match self {
+            Self::Cgroup(top) => {
+                // A threaded cgroup does not list processes. One thread stands for each.
+                let (mut members, mut seen) = (Vec::new(), HashSet::new());
+                for dir in subtree(top) {
+                    for thread in fs::read_to_string(dir.join("cgroup.threads"))?.lines().flat_map(str::parse)
+                    {
+                        if seen.insert(thread) {
+                            members.push(thread);
+                            seen.extend(threads(thread)?);
+                        }
+                    }
+                }
+                Ok(members)
+            }
+            Self::Descendants { guard, deputy } => {
+                let all = processes::descendants(&processes::lineage()?, *guard);
+                Ok(all.iter().map(|process| process.pid).filter(|pid| Some(*pid) != *deputy).collect())
+            }
+            Self::Container(id) => container_processes::members(id),
+        }
+    }
+
+    /// Lets everything go on, for a caller who does not know what was stopped.
+    pub(crate) fn thaw_all(&self) -> io::Result<()> {
+        let signalled = if let Self::Cgroup(_) = self { Vec::new() } else { self.members()? };
+        drop(Frozen { freezer: self, members: Vec::new(), signalled });
+        Ok(())
+    }
+
+    /// Returns once no process runs. A system call that writes to a file finishes first.
+    pub(crate) fn freeze(&self, until: Instant) -> io::Result<Frozen<'_>> {
+        let mut frozen = Frozen { freezer: self, members: Vec::new(), signalled: Vec::new() };
+        if let Self::Cgroup(dir) = self {
+            write(&dir.join(FREEZE), "1")?;
+            frozen.wait(until)?;
+            frozen.members = self.members()?;
+            return Ok(frozen);
+        }
+        // A process may fork until it has stopped.
+        loop {
+            let known: HashSet<i32> = frozen.members.iter().copied().collect();
+            let new: Vec<i32> = self.members()?.into_iter().filter(|pid| !known.contains(pid)).collect();
+            if new.is_empty() {
+                return Ok(frozen);
+            }
+            for pid in new {
+                frozen.members.push(pid);
+                // One that the backend has stopped itself must not get SIGCONT.
+                if !is_stopped(pid)? {
+                    match kill(Pid::from_raw(pid), Signal::SIGSTOP) {
+                        Ok(()) | Err(Errno::ESRCH) => frozen.signalled.push(pid),
+                        Err(e) => return Err(io::Error::other(format!("SIGSTOP to process {pid}: {e}"))),
+                    }
+                }
+            }
+            frozen.wait(until)?;
+        }
+    }
+}
+
+/// The processes go on when it is dropped.
+pub(crate) struct Frozen<'a> {
+    freezer: &'a Freezer,
+    members: Vec<i32>,
+    signalled: Vec<i32>,
+}
+
+impl Frozen<'_> {
+    fn wait(&self, until: Instant) -> io::Result<()> {
+        let mut pause = Duration::from_micros(25);
+        while Instant::now() < until {
+            if self.holds()? {
+                return Ok(());
+            }
+            std::thread::sleep(pause);
+            pause = POLL_MAX.min(pause + pause / 2);
+        }
+        Err(io::Error::other("a process does not stop; it may be waiting for a disk"))
+    }
+
+    /// Whether everything is stopped.
+    pub(crate) fn holds(&self) -> io::Result<bool> {
+        match self.freezer {
+            Freezer::Cgroup(dir) => {
+                Ok(fs::read_to_string(dir.join("cgroup.events"))?.lines().any(|line| line == "frozen 1"))
+            }
+            _ => self.members.iter().try_fold(true, |all, pid| Ok(all && is_stopped(*pid)?)),
+        }
+    }
+
+    /// The inode numbers of the files that any process has mapped shared. A read-only mapping may become writable without a trace.
+    pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
+        let mut inodes = BTreeSet::new();
+        for &pid in &self.members {
+            // A first thread that has exited shows no mappings.
+            for thread in threads(pid)? {
+                let maps = processes::read(pid, &format!("task/{thread}/maps"))?.unwrap_or_default();
+                inodes.extend(String::from_utf8_lossy(&maps).lines().filter_map(shared_inode));
+                if !maps.is_empty() {
+                    break;
+                }
+            }
+        }
+        Ok(inodes)
+    }
+}
+
+impl Drop for Frozen<'_> {
+    /// Either fails only for what has ended.
+    fn drop(&mut self) {
+        if let Freezer::Cgroup(dir) = self.freezer {
+            let _ = write(&dir.join(FREEZE), "0");
+        }
+        // Children first, so that their parents do not find them stopped.
+        for pid in self.signalled.iter().rev() {
+            let _ = kill(Pid::from_raw(*pid), Signal::SIGCONT);
+        }
+    }
+}
+
+/// All threads of the process to which this one belongs.
+fn threads(thread: i32) -> io::Result<Vec<i32>> {
+    let entries = if_there(fs::read_dir(format!("/proc/{thread}/task")).and_then(Iterator::collect))?;
+    let entries: Vec<fs::DirEntry> = entries.unwrap_or_default();
+    Ok(entries.iter().filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect())
+}
+
+/// Whether all of its threads are stopped or have ended.
+fn is_stopped(pid: i32) -> io::Result<bool> {
+    threads(pid)?.into_iter().try_fold(true, |all, thread| {
+        let stat = processes::read(pid, &format!("task/{thread}/stat"))?;
+        Ok(all
+            && stat.is_none_or(|stat| matches!(processes::stat_field(&stat, 3), Some("T" | "t" | "Z" | "X"))))
+    })
+}
+
+/// Reads a line of `/proc/PID/maps`.
+fn shared_inode(line: &str) -> Option<u64> {
+    let mut fields = line.split_ascii_whitespace();
+    fields.nth(1).filter(|rights| rights.ends_with('s'))?;
+    fields.nth(2)?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_shared_mappings_count() {
+        assert_eq!(shared_inode("7f00-7f08 rw-s 00000000 fe:00 4711   /data/a b-shm"), Some(4711));
+        assert_eq!(shared_inode("7f00-7f08 r--s 00000000 fe:00 12 /data/db"), Some(12));
+        assert_eq!(shared_inode("7f00-7f08 rw-p 00000000 fe:00 13 /lib/libc.so"), None);
+    }
+
+    #[test]
+    fn signals_stop_all_descendants_and_a_stop_that_another_ends_is_noticed() {
+        use std::io::BufRead;
+        use std::process::{Command, Stdio};
+        let script = "sleep 300 & sleep 300 & echo; wait";
+        let mut top = Command::new("sh").args(["-c", script]).stdout(Stdio::piped()).spawn().unwrap();
+        io::BufReader::new(top.stdout.take().unwrap()).read_line(&mut String::new()).unwrap();
+        let freezer = Freezer::Descendants { guard: top.id().cast_signed(), deputy: None };
+        let frozen = freezer.freeze(Instant::now() + Duration::from_secs(20)).unwrap();
+        let members = frozen.members.clone();
+        let held = frozen.holds().unwrap();
+        kill(Pid::from_raw(members[0]), Signal::SIGCONT).unwrap();
+        let still_holds = frozen.holds().unwrap();
+        drop(frozen);
+        let stays_stopped = is_stopped(members[1]).unwrap();
+        for pid in &members {
+            kill(Pid::from_raw(*pid), Signal::SIGKILL).unwrap();
+        }
+        top.wait().unwrap();
+        assert_eq!((members.len(), held, still_holds, stays_stopped), (2, true, false, false));
+    }
+}

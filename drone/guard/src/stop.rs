@@ -1,0 +1,117 @@
+//! Both sides of the socket on which a drone has a guard stop its backend, to capture the backend's files.
+//!
+//! ```text
+//!   drone ── connects ──▶ guard
+//!         ◀── how it stops the backend ──
+//!         ◀── the mapped files, once everything is stopped; or why not ──
+//!         ── any byte, when the capture is done ──▶
+//!         ◀── whether the stop has lasted until now, once the backend goes on ──
+//! ```
+//!
+//! Neither side needs the other to end a stop. The guard does so when the connection ends, and after [`STOP_MAX`]. The drone does so
+//! if the guard stays silent. The guard has a thread for this, so that a stop never delays a deadline.
+
+use crate::drone_link::{bind, check_peer, path_in};
+use crate::freezer::Freezer;
+use crate::log::log_line;
+use crate::{Arm, line};
+use serde::de::DeserializeOwned;
+use socket2::{Domain, SockAddr, Socket, Type};
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
+use std::os::fd::OwnedFd;
+use std::os::unix::net::{UnixListener, UnixStream};
+use std::time::{Duration, Instant};
+
+/// The longest stop, from the moment at which the guard begins it.
+pub const STOP_MAX: Duration = Duration::from_secs(2);
+/// How much longer the drone waits for the guard.
+const PATIENCE: Duration = Duration::from_millis(500);
+const SOCKET: &str = "stop.sock";
+
+/// Inode numbers; `None` if a process hides its mappings.
+type Mapped = Option<BTreeSet<u64>>;
+
+/// The guard's side. Connections wait until it serves them.
+pub(crate) struct StopSocket(UnixListener);
+
+impl StopSocket {
+    /// Returns `None` unless the backend has files. Without the socket they are saved only at its end, and the drone reports that.
+    pub(crate) fn bind(arm: &Arm) -> Option<Self> {
+        let dir = arm.files.as_ref().and(arm.log.as_ref())?.parent()?;
+        bind(dir, SOCKET).inspect_err(|e| log_line(&format!("no socket for stops: {e}"))).ok().map(Self)
+    }
+
+    /// This process must not fork afterwards.
+    pub(crate) fn serve(self, freezer: Freezer) {
+        let serve = move || {
+            for stream in self.0.incoming() {
+                match stream {
+                    // The drone learns of a failure from the end of the connection.
+                    Ok(stream) => drop(stop_for(stream, &freezer)),
+                    Err(_) => std::thread::sleep(PATIENCE),
+                }
+            }
+        };
+        if let Err(e) = std::thread::Builder::new().name("stops".to_owned()).spawn(serve) {
+            log_line(&format!("no thread for stops: {e}"));
+        }
+    }
+}
+
+fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
+    check_peer(&drone)?;
+    // It never blocks while the backend is stopped, but for the one read with a timeout.
+    drone.set_nonblocking(true)?;
+    drone.write_all(&line(freezer)?)?;
+    let until = Instant::now() + STOP_MAX;
+    let frozen = match freezer.freeze(until) {
+        Ok(frozen) => frozen,
+        Err(e) => return drone.write_all(&line(&Err::<Mapped, _>(e.to_string()))?),
+    };
+    // A longer list might not fit into the socket's buffer.
+    let mapped = frozen.mapped().ok().filter(|mapped| mapped.len() <= 4096);
+    drone.write_all(&line(&Ok::<Mapped, String>(mapped))?)?;
+    drone.set_nonblocking(false)?;
+    drone.set_read_timeout(Some(until.saturating_duration_since(Instant::now())))?;
+    let has_lasted = drone.read_exact(&mut [0]).is_ok() && frozen.holds()?;
+    drop(frozen);
+    drone.write_all(&line(&has_lasted)?)
+}
+
+/// The drone's side: runs `work` while the backend with this directory is stopped, and fails unless the stop has outlasted it. `work`
+/// gets the time by which it must be done, and the inodes of the files that the backend has mapped, if they are known. It blocks.
+pub fn while_stopped(dir: &File, work: impl FnOnce(Instant, Option<&BTreeSet<u64>>)) -> io::Result<()> {
+    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+    socket.set_write_timeout(Some(PATIENCE))?;
+    socket.connect(&SockAddr::unix(path_in(dir, SOCKET))?)?;
+    let mut guard = BufReader::new(UnixStream::from(OwnedFd::from(socket)));
+    let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
+    let until = Instant::now() + STOP_MAX;
+    let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + PATIENCE)? {
+        Err(problem) => Ok(Err(problem)),
+        Ok(mapped) => {
+            work(until, mapped.as_ref());
+            // After its timeout the guard has closed the connection, and its last line is still to be read.
+            let _ = guard.get_mut().write_all(&[1]);
+            let has_lasted: bool = receive(&mut guard, PATIENCE)?;
+            Ok(has_lasted
+                .then_some(())
+                .ok_or_else(|| format!("the stop has ended first; it lasts at most {STOP_MAX:?}")))
+        }
+    };
+    let result: io::Result<_> = exchange();
+    result.inspect_err(|_| drop(freezer.thaw_all()))?.map_err(io::Error::other)
+}
+
+fn receive<T: DeserializeOwned>(guard: &mut BufReader<UnixStream>, within: Duration) -> io::Result<T> {
+    guard.get_ref().set_read_timeout(Some(within))?;
+    let mut text = String::new();
+    match guard.read_line(&mut text) {
+        Ok(0) => Err(io::Error::other("its guard has closed the connection")),
+        Ok(_) => Ok(serde_json::from_str(&text)?),
+        Err(e) if e.kind() == ErrorKind::WouldBlock => Err(io::Error::other("its guard does not respond")),
+        Err(e) => Err(e),
+    }
+}
