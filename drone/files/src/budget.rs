@@ -1,6 +1,7 @@
 //! Bounds the memory of all transfers in this process.
 //!
-//! Saves and downloads have separate lanes, so that stalled saves cannot hold up a start. A transfer first takes a turn. It may then
+//! Downloads, saves of running backends and other saves have separate lanes, so that a drain cannot hold up a start or a
+//! response. A transfer first takes a turn. It may then
 //! ask to be the one with a large tree, and for buffers. It waits for neither while it holds a buffer that only it could release, so
 //! there is no deadlock. The waits have no limit of their own: they are fair, and the store's requests have timeouts.
 
@@ -10,13 +11,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, OnceLock};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-/// How many transfers of one lane run at once.
-const TURNS_MAX: usize = 12;
 /// Only one transfer of a lane at a time has a tree that is larger than this. It is some 5,000 files, or 1 GB.
 pub(crate) const SMALL_TREE_BYTES: usize = 512 << 10;
 
-pub(crate) static SAVES: Lane = Lane::new(16 << 20);
-pub(crate) static DOWNLOADS: Lane = Lane::new(20 << 20);
+pub(crate) static SAVES: Lane = Lane::new(12, 16 << 20);
+/// Most of these are small, and only wait for the store.
+pub(crate) static LIVE_SAVES: Lane = Lane::new(32, 32 << 20);
+pub(crate) static DOWNLOADS: Lane = Lane::new(12, 20 << 20);
 
 pub(crate) type Permit = SemaphorePermit<'static>;
 
@@ -28,9 +29,9 @@ pub(crate) struct Lane {
 }
 
 impl Lane {
-    const fn new(buffer_bytes: usize) -> Self {
+    const fn new(turns: usize, buffer_bytes: usize) -> Self {
         Self {
-            turns: Semaphore::const_new(TURNS_MAX),
+            turns: Semaphore::const_new(turns),
             large_tree: Semaphore::const_new(1),
             buffer_bytes: Semaphore::const_new(buffer_bytes),
             steps: AtomicU64::new(0),

@@ -1,35 +1,67 @@
-//! Reads a directory into a save. It reads every byte, since neither sizes nor times show every write.
+//! Walks a directory and reads its files.
 
 use crate::disk::{Cursor, disk_error, file_type, inode, inspect, names, open_in, open_root};
-use crate::error::Result;
+use crate::error::{FilesError, Result};
 use crate::packer::Packer;
-use crate::tree::{BLOCK_BYTES, Kind, Node, ROOT, Text};
+use crate::tree::{BLOCK_BYTES, Kind, Node, ROOT, Text, Tree};
 use rustix::fs::{self, FileType, OFlags, SeekFrom, Stat};
 use rustix::io::Errno;
 use std::collections::HashMap;
 use std::fs::File;
 use std::io;
-use std::os::fd::BorrowedFd;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-/// Blocks. It reads the files of a directory before its subdirectories, which is the order in which an export needs them.
-pub(crate) fn capture(root_path: &Path, packer: &mut Packer) -> Result<()> {
+/// Receives what a walk finds.
+pub(crate) trait Sink {
+    fn tree(&mut self) -> &mut Tree;
+
+    /// Is called once for each node, in their order, when the tree has it.
+    fn node(&mut self, number: u32, stat: &Stat, place: &Place<'_>) -> Result<()>;
+
+    /// Is called for each name in a directory.
+    fn name(&mut self) -> Result<()>;
+}
+
+/// A save of a directory that nothing changes. It reads every byte, since neither sizes nor times show every write.
+impl Sink for Packer {
+    fn tree(&mut self) -> &mut Tree {
+        &mut self.tree
+    }
+
+    fn node(&mut self, number: u32, stat: &Stat, place: &Place<'_>) -> Result<()> {
+        let size = self.tree.nodes[number as usize].size;
+        if size == 0 {
+            return Ok(());
+        }
+        let file = place.open(inode(stat))?;
+        place.read_blocks(&file, size, |position, data| self.add_block(number, position, data))
+    }
+
+    fn name(&mut self) -> Result<()> {
+        self.step(0)
+    }
+}
+
+/// Blocks. It visits the files of a directory before its subdirectories, which is the order in which an export needs them.
+pub(crate) fn walk(root_path: &Path, sink: &mut impl Sink) -> Result<()> {
     let failed = |path: &[u8], error| disk_error("read", root_path, path, error);
     let root = open_root(root_path).map_err(|error| failed(b".", error))?;
-    packer.tree.nodes[ROOT as usize] =
-        node(Kind::Directory, &fs::fstat(&root).map_err(|error| failed(b".", error))?);
-    let mut capture = Capture { root_path, packer, linked: HashMap::new(), buffer: vec![0; BLOCK_BYTES] };
-    let (mut cursor, mut remaining) = (Cursor::new(&root), vec![ROOT]);
+    let stat = fs::fstat(&root).map_err(|error| failed(b".", error))?;
+    sink.tree().nodes[ROOT as usize] = node(Kind::Directory, &stat);
+    sink.node(ROOT, &stat, &Place { root_path, dir: root.as_fd(), dir_path: b".", name: b"." })?;
+    let (mut cursor, mut remaining, mut linked) = (Cursor::new(&root), vec![ROOT], HashMap::new());
     while let Some(parent) = remaining.pop() {
-        let path = capture.packer.tree.path(parent);
-        let dir = cursor.directory(&capture.packer.tree, parent).map_err(|error| failed(&path, error))?;
+        let path = sink.tree().path(parent);
+        let dir = cursor.directory(sink.tree(), parent).map_err(|error| failed(&path, error))?;
         for name in names(dir).map_err(|error| failed(&path, error))? {
             let name = name.map_err(|error| failed(&path, error))?;
-            capture.packer.step(0)?;
-            let Some(node) = capture.read_node(dir, &path, name.to_bytes())? else { continue };
-            let entry = capture.packer.tree.add_entry(parent, name.to_bytes(), node)?;
-            if capture.packer.tree.node(entry).kind == Kind::Directory {
+            sink.name()?;
+            let place = Place { root_path, dir, dir_path: &path, name: name.to_bytes() };
+            let Some(node) = place.add_node(sink, &mut linked)? else { continue };
+            let entry = sink.tree().add_entry(parent, place.name, node)?;
+            if sink.tree().node(entry).kind == Kind::Directory {
                 remaining.push(entry);
             }
         }
@@ -37,23 +69,25 @@ pub(crate) fn capture(root_path: &Path, packer: &mut Packer) -> Result<()> {
     Ok(())
 }
 
-struct Capture<'a> {
-    root_path: &'a Path,
-    packer: &'a mut Packer,
-    /// The nodes of the inodes that have several names.
-    linked: HashMap<(u64, u64), u32>,
-    buffer: Vec<u8>,
+/// A name in an open directory.
+pub(crate) struct Place<'a> {
+    pub root_path: &'a Path,
+    pub dir: BorrowedFd<'a>,
+    pub dir_path: &'a [u8],
+    pub name: &'a [u8],
 }
 
-impl Capture<'_> {
-    /// Returns nothing for sockets, devices and mount points.
-    fn read_node(&mut self, dir: BorrowedFd<'_>, dir_path: &[u8], name: &[u8]) -> Result<Option<u32>> {
-        let failed =
-            |error: io::Error| disk_error("read", self.root_path, &[dir_path, name].join(&b'/'), error);
-        let Some((pinned, stat)) = inspect(dir, name).map_err(|error| failed(error.into()))? else {
+impl Place<'_> {
+    pub fn failed(&self, error: impl Into<io::Error>) -> FilesError {
+        disk_error("read", self.root_path, &[self.dir_path, self.name].join(&b'/'), error)
+    }
+
+    /// Returns nothing for sockets, devices and mount points. `linked` has the nodes of the inodes with several names.
+    fn add_node(&self, sink: &mut impl Sink, linked: &mut HashMap<(u64, u64), u32>) -> Result<Option<u32>> {
+        let Some((pinned, stat)) = inspect(self.dir, self.name).map_err(|error| self.failed(error))? else {
             return Ok(None);
         };
-        if let Some(&node) = self.linked.get(&inode(&stat)) {
+        if let Some(&node) = linked.get(&inode(&stat)) {
             return Ok(Some(node));
         }
         let (kind, target) = match file_type(&stat) {
@@ -61,26 +95,41 @@ impl Capture<'_> {
             FileType::RegularFile => (Kind::File, Vec::new()),
             FileType::Fifo => (Kind::Fifo, Vec::new()),
             FileType::Symlink => {
-                let target = fs::readlinkat(&pinned, "", Vec::new()).map_err(|error| failed(error.into()))?;
+                let target = fs::readlinkat(&pinned, "", Vec::new()).map_err(|error| self.failed(error))?;
                 (Kind::Symlink, target.into_bytes())
             }
             _ => return Ok(None),
         };
-        let node = node(kind, &stat);
-        let number = self.packer.tree.add_node(node, &target)?;
+        let number = sink.tree().add_node(node(kind, &stat), &target)?;
         if kind != Kind::Directory && stat.st_nlink > 1 {
-            self.linked.insert(inode(&stat), number);
+            linked.insert(inode(&stat), number);
         }
-        if node.size == 0 {
-            return Ok(Some(number));
-        }
+        sink.node(number, &stat, self).map(|()| Some(number))
+    }
 
-        let file = open_same(dir, name, &stat).map_err(failed)?;
+    /// If something else has taken the file's place, these flags keep it from blocking, and it is never read.
+    pub fn open(&self, expected: (u64, u64)) -> Result<File> {
+        let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY;
+        let file = open_in(self.dir, self.name, flags).map_err(|error| self.failed(error))?;
+        match fs::fstat(&file).map_err(|error| self.failed(error))? {
+            stat if inode(&stat) == expected && file_type(&stat) == FileType::RegularFile => Ok(file.into()),
+            _ => Err(self.failed(io::Error::other("it was replaced meanwhile"))),
+        }
+    }
+
+    /// Passes each block that is no hole to `each` with its position. That returns false for a block of zeros.
+    pub fn read_blocks(
+        &self,
+        file: &File,
+        size: u64,
+        mut each: impl FnMut(u64, &[u8]) -> Result<bool>,
+    ) -> Result<()> {
+        let mut buffer = vec![0; size.min(BLOCK_BYTES as u64) as usize];
         // Seeking pays only where a hole is likely: at the start of a long file, and after a block of zeros.
-        let (mut position, mut seek) = (0, node.size > BLOCK_BYTES as u64);
-        while position < node.size {
+        let (mut position, mut seek) = (0, size > BLOCK_BYTES as u64);
+        while position < size {
             if std::mem::take(&mut seek) {
-                position = match fs::seek(&file, SeekFrom::Data(position)) {
+                position = match fs::seek(file, SeekFrom::Data(position)) {
                     Ok(data) => data - data % BLOCK_BYTES as u64,
                     Err(Errno::NXIO) => break,
                     // The file system cannot find holes, so they are read.
@@ -88,22 +137,12 @@ impl Capture<'_> {
                 };
                 continue;
             }
-            let data = &mut self.buffer[..(node.size - position).min(BLOCK_BYTES as u64) as usize];
-            file.read_exact_at(data, position).map_err(failed)?;
-            seek = !self.packer.add_block(number, position, data)?;
+            let data = &mut buffer[..(size - position).min(BLOCK_BYTES as u64) as usize];
+            file.read_exact_at(data, position).map_err(|error| self.failed(error))?;
+            seek = !each(position, data)?;
             position += BLOCK_BYTES as u64;
         }
-        Ok(Some(number))
-    }
-}
-
-/// If something else has taken the file's place since `stat`, these flags keep it from blocking, and it is never read.
-fn open_same(dir: BorrowedFd<'_>, name: &[u8], stat: &Stat) -> io::Result<File> {
-    let file = open_in(dir, name, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::NOCTTY)?;
-    if inode(&fs::fstat(&file)?) == inode(stat) {
-        Ok(file.into())
-    } else {
-        Err(io::Error::other("it was replaced meanwhile"))
+        Ok(())
     }
 }
 

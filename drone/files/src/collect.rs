@@ -3,12 +3,15 @@
 use crate::error::{FilesError, Result};
 use crate::retention;
 use crate::store::{KeyStore, ObjectName};
+use futures::{StreamExt, TryStreamExt};
 use holdfast_types::files::{Save, SaveId};
 use std::collections::BTreeSet;
 
 /// How long the objects of an expired save stay, so that a download, export or restore that has begun can finish.
 const GRACE_MS: u64 = 60 * 60 * 1000;
 const DELETIONS_PER_OWNER_CHECK: usize = 100;
+/// Deletions in flight. They must keep up with a backend that is saved for every write.
+const DELETIONS_MAX: usize = 16;
 
 /// The saves whose manifest object is in a listing. It may be there only for its blocks.
 fn manifests(listing: &[(ObjectName, u64)]) -> BTreeSet<SaveId> {
@@ -57,7 +60,12 @@ impl KeyStore {
         }
         // A later restore may refer to a save that has expired since, if this collection is overdue. A damaged manifest cannot be
         // restored, and if it was abandoned it would otherwise stop this collection permanently.
-        for &later in present.iter().filter(|id| **id > anchor) {
+        // Of a running backend's many saves, all but the first and the last refer only to objects that their parents do.
+        let later: Vec<SaveId> = present.iter().copied().filter(|id| *id > anchor).collect();
+        let ends =
+            later.chunk_by(|a, b| a.generation == b.generation).flat_map(|all| [all[0], all[all.len() - 1]]);
+        let ends: BTreeSet<SaveId> = ends.collect();
+        for later in ends {
             match self.spare(later, &mut garbage).await {
                 Err(FilesError::Damaged(_)) => {}
                 result => result?,
@@ -69,8 +77,9 @@ impl KeyStore {
         garbage.sort_by_key(|object| object.part != 0);
         for batch in garbage.chunks(DELETIONS_PER_OWNER_CHECK) {
             self.store.check_owner(cluster_id, epoch).await?;
-            for &object in batch {
-                self.delete(object).await?;
+            for alike in batch.chunk_by(|a, b| (a.part == 0) == (b.part == 0)) {
+                let deletions: Vec<_> = alike.iter().map(|object| self.delete(*object)).collect();
+                futures::stream::iter(deletions).buffer_unordered(DELETIONS_MAX).try_collect::<()>().await?;
             }
         }
         Ok(kept.iter().map(|(_, until_ms)| until_ms - as_of_ms).min())

@@ -16,6 +16,9 @@ mod export;
 mod fetch;
 mod http;
 mod import;
+mod listing;
+mod live;
+mod live_capture;
 mod manifest;
 mod owner;
 mod packer;
@@ -28,6 +31,8 @@ mod tree;
 
 pub use disk::{hand_over, remove_tree};
 pub use error::FilesError;
+pub use live::LiveFiles;
+pub use live_capture::{StoppedWork, Writers};
 pub use manifest::NewSave;
 pub use owner::Owner;
 pub use progress::Progress;

@@ -98,6 +98,13 @@ pub(crate) struct Manifest {
 }
 
 impl Manifest {
+    fn new(summary: Summary, tree_start: usize) -> Self {
+        let tree = tree_start..tree_start + summary.tree_len as usize;
+        let Summary { save, earlier, objects: mut sources, tree_hash, tail_len, .. } = summary;
+        sources.push(Object { save: save.id, part: 0, start: tree.end as u32, len: tail_len });
+        Self { save, earlier, sources, tree, tree_hash }
+    }
+
     /// All objects that the save needs, the manifest included.
     pub fn objects(&self) -> impl Iterator<Item = ObjectName> {
         self.sources.iter().map(Object::name)
@@ -162,13 +169,11 @@ impl KeyStore {
         if (summary.namespace.as_str(), summary.name.as_str()) != self.names() || summary.save.id != id {
             return Err(damaged("it belongs to another key or save"));
         }
-        let tree = tree_start..tree_start + summary.tree_len as usize;
-        let Summary { save, earlier, objects: mut sources, tree_hash, tail_len, .. } = summary;
-        sources.push(Object { save: id, part: 0, start: tree.end as u32, len: tail_len });
-        if sources.iter().any(|object| object.len as usize > PACK_BYTES) {
+        let manifest = Manifest::new(summary, tree_start);
+        if manifest.sources.iter().any(|object| object.len as usize > PACK_BYTES) {
             return Err(damaged("it names an object that is too long"));
         }
-        Ok((Manifest { save, earlier, sources, tree, tree_hash }, prefix))
+        Ok((manifest, prefix))
     }
 
     /// Reads exactly that range of an object, without a request if the object's known `prefix` has it.
@@ -190,9 +195,9 @@ impl KeyStore {
         save: Save,
         earlier: Vec<Save>,
         content: Content,
-    ) -> Result<Save> {
+    ) -> Result<Manifest> {
         let (Content { objects, tree, tail }, (namespace, name)) = (content, self.names());
-        let summary = encode(&Summary {
+        let summary = Summary {
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             save,
@@ -201,11 +206,12 @@ impl KeyStore {
             tree_len: tree.len() as u32,
             tree_hash: blake3::hash(&tree).into(),
             tail_len: tail.len() as u32,
-        })?;
-        let checked = [&VERSION.to_le_bytes()[..], &(summary.len() as u32).to_le_bytes(), &summary].concat();
+        };
+        let encoded = encode(&summary)?;
+        let checked = [&VERSION.to_le_bytes()[..], &(encoded.len() as u32).to_le_bytes(), &encoded].concat();
         let head = [&MAGIC[..], blake3::hash(&checked).as_bytes(), &checked].concat();
         self.put(ObjectName { save: save.id, part: 0 }, vec![head.into(), tree, tail]).await?;
-        Ok(save)
+        Ok(Manifest::new(summary, HEADER_BYTES + encoded.len()))
     }
 
     pub(crate) fn damaged(&self, object: ObjectName, why: impl Display) -> FilesError {

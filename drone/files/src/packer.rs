@@ -5,7 +5,7 @@ use crate::error::Result;
 use crate::fetch::COPIED_SPAN_BYTES_MAX;
 use crate::manifest::{Content, Object, PACK_BYTES, encode};
 use crate::store::{KeyStore, ObjectName};
-use crate::tree::{BLOCK_BYTES, Block, BlockHash, DATA_BYTES_MAX, Span, Tree, block_hash, too_large};
+use crate::tree::{BLOCK_BYTES, Block, BlockHash, Span, Tree, block_hash, check_data};
 use futures::channel::mpsc::UnboundedSender;
 use futures::executor::block_on;
 use holdfast_types::files::{Save, SaveId};
@@ -17,12 +17,28 @@ const OBJECTS_BASE_MAX: u64 = 32;
 
 pub(crate) static ZEROS: [u8; BLOCK_BYTES] = [0; BLOCK_BYTES];
 
+pub(crate) fn is_zeros(data: &[u8]) -> bool {
+    data == &ZEROS[..data.len()]
+}
+
 /// What a save may reuse of its parent.
 #[derive(Default)]
 pub(crate) struct Reusable {
-    pub objects: Vec<Object>,
+    objects: Vec<Object>,
     /// Sorted by hash.
-    pub blocks: Vec<Block>,
+    blocks: Vec<Block>,
+}
+
+impl Reusable {
+    /// It sorts the blocks, which takes a while if they are many.
+    pub fn new(objects: Vec<Object>, mut blocks: Vec<Block>) -> Self {
+        blocks.sort_unstable_by_key(|block| block.hash);
+        Self { objects, blocks }
+    }
+
+    pub fn has(&self, hash: &BlockHash) -> bool {
+        self.blocks.binary_search_by_key(hash, |block| block.hash).is_ok()
+    }
 }
 
 /// The blocks of one object, with their share of the budget.
@@ -71,13 +87,10 @@ impl Packer {
 
     /// Adds the block at `position` of a file, on a blocking thread. Returns false if it has only zeros, and so is left out.
     pub fn add_block(&mut self, node: u32, position: u64, data: &[u8]) -> Result<bool> {
-        if data == &ZEROS[..data.len()] {
+        if is_zeros(data) {
             return self.step(0).map(|()| false);
         }
-        self.data_bytes += data.len() as u64;
-        if self.data_bytes > DATA_BYTES_MAX {
-            return Err(too_large(format_args!("{} GiB of data", DATA_BYTES_MAX >> 30)));
-        }
+        self.count(data.len())?;
         let hash = block_hash(data);
         let (object, offset) = match self.find(&hash) {
             Some(known) => known.location(),
@@ -94,6 +107,21 @@ impl Packer {
             offset,
         });
         self.step(data.len()).map(|()| true)
+    }
+
+    /// Adds a block without its data, on a blocking thread. Returns false if that is needed.
+    pub fn reuse_block(&mut self, node: u32, index: u32, hash: &BlockHash) -> Result<bool> {
+        let Some(block) = self.find(hash).map(|known| Block { node, index, ..*known }) else {
+            return Ok(false);
+        };
+        self.count(self.tree.block_len(&block))?;
+        self.tree.blocks.push(block);
+        self.step(0).map(|()| true)
+    }
+
+    fn count(&mut self, bytes: usize) -> Result<()> {
+        self.data_bytes += bytes as u64;
+        check_data(self.data_bytes)
     }
 
     fn find(&self, hash: &BlockHash) -> Option<&Block> {
@@ -179,7 +207,7 @@ impl Packer {
     }
 
     /// Encodes the tree, on a blocking thread, and fills in the sizes of `save`. The permit covers the content's tail.
-    pub fn finish(mut self, save: Save) -> Result<(Save, Content, Option<Permit>)> {
+    pub fn finish(mut self, save: Save) -> Result<(Save, Content, Vec<Block>, Option<Permit>)> {
         let (tail, permit) = self.take_pack().map(|pack| (pack.bytes, pack.permit)).unzip();
         let mut objects = Vec::new();
         self.tree.blocks.sort_unstable_by_key(|block| block.object);
@@ -193,6 +221,7 @@ impl Packer {
         Ok((
             save,
             Content { objects, tree: encode(&self.tree)?, tail: tail.unwrap_or_default().into() },
+            self.tree.blocks,
             permit,
         ))
     }

@@ -8,51 +8,60 @@
 //!    state after the next save.
 //! 3. A restore, import or resume displaced it less than `keep_ms` ago, and that was among the last 20 of them. The save that
 //!    displaced it is kept as long, since nothing else in the list records the displacement.
+//! 4. It was the last save of its hour, which ended less than a day ago.
+//! 5. It was made less than a day ago, and is the last save under its token, of the last 10 tokens. The saves of a running backend
+//!    soon displace all others under the first rule.
 //!
 //! Dropping expired saves from a list never extends the life of the others, so a save that has expired stays expired.
 
 use crate::manifest::NewSave;
-use holdfast_types::files::{Save, SaveKind};
+use holdfast_types::files::{Save, SaveId, SaveKind};
 
-const DAY_MS: u64 = 24 * 60 * 60 * 1000;
+const HOUR_MS: u64 = 60 * 60 * 1000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 /// How long daily and displaced saves are kept, unless the operator says otherwise.
 pub const KEEP_MS_DEFAULT: u64 = 7 * DAY_MS;
 const RECENT_MAX: usize = 10;
 const DISPLACED_MAX: usize = 20;
 /// Bounds a manifest's list whatever `keep_ms` is. It holds a year of daily saves; the oldest go first.
-const EARLIER_MAX: usize = 366 + RECENT_MAX + 2 * DISPLACED_MAX;
+const EARLIER_MAX: usize = 366 + 25 + 2 * RECENT_MAX + 2 * DISPLACED_MAX;
 
 fn displaces(kind: SaveKind) -> bool {
     matches!(kind, SaveKind::Restore | SaveKind::Import | SaveKind::Resume)
 }
 
 /// Pairs each save of a head's list with the time at which it expires.
-fn expiries(head_ms: u64, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> Vec<(Save, u64)> {
-    let (mut next_ms, mut next_kind, mut displaced) = (head_ms, head_kind, 0);
+fn expiries(head: SaveId, head_kind: SaveKind, list: &[Save], keep_ms: u64) -> Vec<(Save, u64)> {
+    let (mut next, mut next_kind, mut displaced, mut tokens) = (head, head_kind, 0, 0);
     let mut expiries = Vec::new();
     for (index, save) in list.iter().enumerate().filter(|_| head_kind != SaveKind::Delete) {
         let made_ms = save.id.sequence;
         // The next save may come from a machine whose clock is behind.
-        let superseded_ms = next_ms.max(made_ms);
+        let superseded_ms = next.sequence.max(made_ms);
         let midnight_ms = superseded_ms - superseded_ms % DAY_MS;
+        let hour_ms = superseded_ms - superseded_ms % HOUR_MS;
+        let is_last_of_token = save.id.generation != next.generation;
+        tokens += usize::from(is_last_of_token);
         displaced += usize::from(displaces(next_kind));
         let rules = [
             (index < RECENT_MAX, superseded_ms, DAY_MS),
             (midnight_ms > made_ms, midnight_ms, keep_ms),
             (displaces(next_kind) && displaced <= DISPLACED_MAX, superseded_ms, keep_ms),
             (displaces(save.kind) && displaced < DISPLACED_MAX, made_ms, keep_ms),
+            (hour_ms > made_ms, made_ms - made_ms % HOUR_MS + HOUR_MS, DAY_MS),
+            (is_last_of_token && tokens <= RECENT_MAX, made_ms, DAY_MS),
         ];
         let ends =
             rules.iter().filter(|(applies, ..)| *applies).map(|(_, from, ms)| from.saturating_add(*ms));
         expiries.push((*save, ends.max().unwrap_or(0)));
-        (next_ms, next_kind) = (made_ms, save.kind);
+        (next, next_kind) = (save.id, save.kind);
     }
     expiries
 }
 
 /// The saves of its list that `head` still keeps at `now_ms`, newest first, each with the time at which it expires.
 pub(crate) fn kept(head: &Save, list: &[Save], now_ms: u64, keep_ms: u64) -> Vec<(Save, u64)> {
-    let mut kept = expiries(head.id.sequence, head.kind, list, keep_ms);
+    let mut kept = expiries(head.id, head.kind, list, keep_ms);
     kept.retain(|(_, until_ms)| *until_ms > now_ms);
     kept
 }
@@ -61,7 +70,7 @@ pub(crate) fn kept(head: &Save, list: &[Save], now_ms: u64, keep_ms: u64) -> Vec
 pub(crate) fn earlier(parent: Option<(&Save, &[Save])>, new: &NewSave) -> Vec<Save> {
     let Some((parent, list)) = parent else { return Vec::new() };
     let list: Vec<Save> = std::iter::once(parent).chain(list).copied().collect();
-    let expiries = expiries(new.id.sequence, new.kind, &list, new.keep_ms).into_iter();
+    let expiries = expiries(new.id, new.kind, &list, new.keep_ms).into_iter();
     let kept = expiries.filter(|(save, until_ms)| save == parent || *until_ms > new.now_ms);
     kept.map(|(save, _)| save).take(EARLIER_MAX).collect()
 }
@@ -69,15 +78,17 @@ pub(crate) fn earlier(parent: Option<(&Save, &[Save])>, new: &NewSave) -> Vec<Sa
 #[cfg(test)]
 mod tests {
     use super::*;
-    use holdfast_types::files::{Generation, SaveId};
+    use holdfast_types::files::Generation;
     use proptest::prelude::*;
-
-    const HOUR_MS: u64 = DAY_MS / 24;
 
     /// Makes saves at these times, and returns each with its list.
     fn chain(saves: impl IntoIterator<Item = (u64, SaveKind)>, keep_ms: u64) -> Vec<(Save, Vec<Save>)> {
         let mut chain: Vec<(Save, Vec<Save>)> = Vec::new();
-        for (token, (now_ms, kind)) in (1..).zip(saves) {
+        let mut token = 0;
+        for (now_ms, kind) in saves {
+            token += u64::from(
+                chain.last().is_none_or(|(last, _)| last.kind != SaveKind::Running || displaces(kind)),
+            );
             let id = SaveId { generation: Generation { epoch: 1, token }, sequence: now_ms };
             let new = NewSave { id, kind, parent: None, reuses: true, now_ms, keep_ms };
             let list = earlier(chain.last().map(|(save, list)| (save, &list[..])), &new);
@@ -101,16 +112,24 @@ mod tests {
         assert_eq!((list.len(), list.last()), (DISPLACED_MAX + 1, Some(&chain[0].0)));
     }
 
+    #[test]
+    fn a_busy_backend_leaves_its_predecessors_last_save_and_one_for_each_hour() {
+        let busy = (1..=180).map(|minute| (HOUR_MS + minute * 60_000 - 1, SaveKind::Running));
+        let chain = chain([(HOUR_MS + 1, SaveKind::End)].into_iter().chain(busy), KEEP_MS_DEFAULT);
+        let older: Vec<u64> = chain[180].1.iter().skip(RECENT_MAX).map(|save| save.as_of_ms).collect();
+        assert_eq!(older, [3 * HOUR_MS - 1, 2 * HOUR_MS - 1, HOUR_MS + 1]);
+    }
+
     proptest! {
         /// A collection goes by an older save than `history` does, and must not delete what `history` offers.
         #[test]
         fn a_later_save_keeps_nothing_longer_than_an_earlier_one_did(
-            steps in prop::collection::vec((prop_oneof![0..HOUR_MS, 0..3 * DAY_MS], 0..3u8), 1..120),
+            steps in prop::collection::vec((prop_oneof![1..60_000u64, 1..HOUR_MS, 1..3 * DAY_MS], 0..6usize), 1..120),
             keep_ms in 0..10 * DAY_MS,
         ) {
             let saves = steps.iter().scan(0, |now_ms, (pause_ms, kind)| {
                 *now_ms += pause_ms;
-                Some((*now_ms, if *kind == 0 { SaveKind::Restore } else { SaveKind::End }))
+                Some((*now_ms, [SaveKind::Restore, SaveKind::End].get(*kind).copied().unwrap_or(SaveKind::Running)))
             });
             for pair in chain(saves, keep_ms).windows(2) {
                 let [(parent, parents_list), (head, list)] = pair else { unreachable!() };

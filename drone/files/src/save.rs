@@ -1,15 +1,15 @@
 //! Writes a save: its packs while its source is still being read, and its manifest last.
 
 use crate::budget::{DOWNLOADS, SAVES, Turn, blocking};
-use crate::capture::capture;
+use crate::capture::walk;
 use crate::error::{FilesError, Result};
 use crate::import::import;
-use crate::manifest::{Content, FIRST_READ_BYTES, Manifest, NewSave, Object, encode};
+use crate::manifest::{Content, FIRST_READ_BYTES, Manifest, NewSave, encode};
 use crate::packer::{Pack, Packer, Reusable};
 use crate::progress::Progress;
 use crate::retention;
 use crate::store::{KeyStore, ObjectName};
-use crate::tree::Tree;
+use crate::tree::{Block, Tree};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::HashMap;
@@ -18,6 +18,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// Requests for objects' sizes that one save has in flight.
+const SIZE_REQUESTS_MAX: usize = 16;
 /// How long a failed save tries to delete its packs. A later collection finds those that remain.
 const CLEAN_UP_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -27,18 +29,19 @@ impl KeyStore {
         let (turn, _cancel) = SAVES.enter(progress).await?;
         let source = || {
             let dir = dir.to_owned();
-            move |packer: &mut Packer| capture(&dir, packer)
+            move |packer: &mut Packer| walk(&dir, packer)
         };
         let (parent, reusable) = self.reusable(&new, &turn).await?;
         let mut writer = SaveWriter::new(self, new, parent, turn);
-        match writer.write(reusable, source()).await {
+        let written = match writer.write(reusable, source()).await {
             // A block that had to move out of one of the parent's objects could not be read.
             Err(FilesError::Damaged(error)) => {
                 tracing::warn!(error, "saving every block again, since the previous save is damaged");
                 writer.write(Reusable::default(), source()).await
             }
             result => result,
-        }
+        };
+        Ok(written?.0.save)
     }
 
     /// Saves the content of an uncompressed tar archive, without unpacking it to disk.
@@ -52,7 +55,7 @@ impl KeyStore {
     ) -> Result<Save> {
         let (turn, _cancel) = SAVES.enter(progress).await?;
         let mut writer = SaveWriter::new(self, new, self.parent(&new).await?, turn);
-        writer.write(Reusable::default(), move |packer| import(from, new.now_ms, packer)).await
+        Ok(writer.write(Reusable::default(), move |packer| import(from, new.now_ms, packer)).await?.0.save)
     }
 
     /// Writes a save that has the content and the time of `from`, or an empty one. It copies no block.
@@ -62,42 +65,44 @@ impl KeyStore {
             let earlier = earlier(self.parent(&new).await?.as_ref(), &new);
             // A key that goes on without any save has nothing of any time.
             let as_of_ms = if new.kind == SaveKind::Delete { new.now_ms } else { 0 };
-            return self
-                .put_manifest(
-                    Save { as_of_ms, ..empty(&new) },
-                    earlier,
-                    Content { objects: Vec::new(), tree, tail },
-                )
-                .await;
+            let content = Content { objects: Vec::new(), tree, tail };
+            return Ok(self.put_manifest(Save { as_of_ms, ..empty(&new) }, earlier, content).await?.save);
         };
         // A start may wait for this, so it must not queue behind saves.
         let (turn, _cancel) = DOWNLOADS.enter(&Progress::default()).await?;
-        let sizes = self.sizes().await?;
-        if !sizes.contains_key(&ObjectName { save: from, part: 0 }) {
+        let read = self.encoded_tree(from, FIRST_READ_BYTES, &turn).await;
+        if matches!(read, Err(FilesError::Damaged(_)))
+            && self.size(ObjectName { save: from, part: 0 }).await?.is_none()
+        {
             return Err(FilesError::NoSuchSave(format!(
                 "key {:?} has no save {from}; `holdfast files history` lists its saves",
                 self.names().1
             )));
         }
-        let (source, tree, _) = self.encoded_tree(from, FIRST_READ_BYTES, &turn).await?;
-        if let Some(object) = source.sources.iter().find(|object| !is_listed(&sizes, object)) {
-            return Err(self.damaged(object.name(), "it is missing or has the wrong size"));
+        let (source, tree, _) = read?;
+        if let Some(at) = self.are_present(&source, &new).await?.iter().position(|is_present| !is_present) {
+            return Err(self.damaged(source.sources[at].name(), "it is missing or has the wrong size"));
         }
         let parent = if new.parent == Some(from) { Some(source.clone()) } else { self.parent(&new).await? };
         // The source's manifest keeps its position, so the tree needs no change.
         let mut objects = source.sources;
         objects.pop_if(|manifest| manifest.len == 0);
         let save = Save { id: new.id, kind: new.kind, ..source.save };
-        self.put_manifest(
-            save,
-            earlier(parent.as_ref(), &new),
-            Content { objects, tree, tail: Default::default() },
-        )
-        .await
+        let content = Content { objects, tree, tail: Default::default() };
+        Ok(self.put_manifest(save, earlier(parent.as_ref(), &new), content).await?.save)
     }
 
-    async fn sizes(&self) -> Result<HashMap<ObjectName, u64>> {
-        Ok(self.list().await?.into_iter().collect())
+    /// Whether each of a save's objects exists with the right size.
+    async fn are_present(&self, source: &Manifest, new: &NewSave) -> Result<Vec<bool>> {
+        // A running backend can leave so many objects that a listing takes minutes.
+        let sizes: Vec<Option<u64>> = if [source.save.kind, new.kind].contains(&SaveKind::Running) {
+            let requests: Vec<_> = source.sources.iter().map(|object| self.size(object.name())).collect();
+            futures::stream::iter(requests).buffered(SIZE_REQUESTS_MAX).try_collect().await?
+        } else {
+            let listing: HashMap<_, _> = self.list().await?.into_iter().collect();
+            source.sources.iter().map(|object| listing.get(&object.name()).copied()).collect()
+        };
+        Ok(source.sources.iter().zip(sizes).map(|(object, size)| size == Some(object.size())).collect())
     }
 
     async fn parent(&self, new: &NewSave) -> Result<Option<Manifest>> {
@@ -105,7 +110,7 @@ impl KeyStore {
         unless_damaged(self.manifest(id).await)
     }
 
-    async fn reusable(&self, new: &NewSave, turn: &Turn) -> Result<(Option<Manifest>, Reusable)> {
+    pub(crate) async fn reusable(&self, new: &NewSave, turn: &Turn) -> Result<(Option<Manifest>, Reusable)> {
         let read = match new.parent {
             Some(id) if new.reuses => unless_damaged(self.tree(id, FIRST_READ_BYTES, turn).await)?,
             _ => None,
@@ -115,21 +120,14 @@ impl KeyStore {
             return Ok((self.parent(new).await?, Reusable::default()));
         };
         let objects = parent.sources.clone();
-        // The directory may be deleted after this save, so it is the last chance to replace an object that the store has lost.
-        if new.kind == SaveKind::End {
-            let sizes = self.sizes().await?;
-            let listed: Vec<bool> = objects.iter().map(|object| is_listed(&sizes, object)).collect();
-            blocks.retain(|block| listed[block.object as usize]);
-        }
-        let sorted = blocking(move || {
-            blocks.sort_unstable_by_key(|block| block.hash);
-            Ok(blocks)
-        });
-        Ok((Some(parent), Reusable { objects, blocks: sorted.await? }))
+        // The directory may be gone after this save, so it is the last chance to replace an object that the store has lost.
+        let are_present = self.are_present(&parent, new).await?;
+        blocks.retain(|block| are_present[block.object as usize]);
+        Ok((Some(parent), blocking(move || Ok(Reusable::new(objects, blocks))).await?))
     }
 }
 
-struct SaveWriter<'a> {
+pub(crate) struct SaveWriter<'a> {
     key: &'a KeyStore,
     new: NewSave,
     earlier: Vec<Save>,
@@ -139,16 +137,16 @@ struct SaveWriter<'a> {
 }
 
 impl<'a> SaveWriter<'a> {
-    fn new(key: &'a KeyStore, new: NewSave, parent: Option<Manifest>, turn: Arc<Turn>) -> Self {
+    pub fn new(key: &'a KeyStore, new: NewSave, parent: Option<Manifest>, turn: Arc<Turn>) -> Self {
         Self { key, new, earlier: earlier(parent.as_ref(), &new), turn, last_part: 0 }
     }
 
-    /// `source` fills the packer on a blocking thread.
-    async fn write(
+    /// `source` fills the packer on a blocking thread. Returns the save with its blocks.
+    pub async fn write(
         &mut self,
         reusable: Reusable,
         source: impl FnOnce(&mut Packer) -> Result<()> + Send + 'static,
-    ) -> Result<Save> {
+    ) -> Result<(Manifest, Vec<Block>)> {
         let (key, new, turn) = (self.key, self.new, &self.turn);
         let before = ObjectName { save: new.id, part: self.last_part };
         turn.progress.begin(0);
@@ -174,9 +172,9 @@ impl<'a> SaveWriter<'a> {
         // the box, the compiler cannot prove that this future is `Send`.
         match futures::future::try_join(upload.boxed(), pack).await {
             // If this fails, the manifest may exist all the same, so its packs must stay.
-            Ok(((), (save, content, _permit))) => {
-                let save = key.put_manifest(save, self.earlier.clone(), content).await?;
-                turn.step(0).map(|()| save)
+            Ok(((), (save, content, blocks, _permit))) => {
+                let manifest = key.put_manifest(save, self.earlier.clone(), content).await?;
+                turn.step(0).map(|()| (manifest, blocks))
             }
             Err(error) => {
                 let parts = futures::stream::iter(before.part + 1..=self.last_part).map(Ok);
@@ -195,10 +193,6 @@ fn empty(new: &NewSave) -> Save {
 
 fn earlier(parent: Option<&Manifest>, new: &NewSave) -> Vec<Save> {
     retention::earlier(parent.map(|parent| (&parent.save, &parent.earlier[..])), new)
-}
-
-fn is_listed(sizes: &HashMap<ObjectName, u64>, object: &Object) -> bool {
-    sizes.get(&object.name()) == Some(&object.size())
 }
 
 /// A damaged parent must not prevent the save that replaces it. A store that merely fails is no reason to forget the parent.

@@ -315,6 +315,28 @@ impl KeyStore {
         Ok(objects)
     }
 
+    /// Returns `None` if the object is missing.
+    pub(crate) async fn size(&self, object: ObjectName) -> Result<Option<u64>> {
+        let (store, name) = (&self.store, format!("{}/{object}", self.folder));
+        let request = async {
+            // The response to a HEAD has no body, which alone tells a missing object from a missing bucket.
+            match store.objects.get_opts(&store.path(&name)?, GetOptions::new().with_range(Some(0..1))).await
+            {
+                Err(error) if http::is_missing_object(&error) => store.require_root().await.map(|()| None),
+                Ok(found) => {
+                    let size = found.meta.size;
+                    // Otherwise the connection could not be used again.
+                    found.bytes().await.map(|_| Some(size)).map_err(|error| store.failure(&error))
+                }
+                Err(error) => match store.objects.head(&store.path(&name)?).await {
+                    Ok(empty) if empty.size == 0 => Ok(Some(0)),
+                    _ => Err(store.failure(&error)),
+                },
+            }
+        };
+        store.counted(request).await
+    }
+
     /// Succeeds if the object is already gone.
     pub(crate) async fn delete(&self, object: ObjectName) -> Result<()> {
         let (store, name) = (&self.store, format!("{}/{object}", self.folder));

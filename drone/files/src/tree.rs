@@ -127,6 +127,14 @@ pub(crate) fn too_large(limit: std::fmt::Arguments<'_>) -> FilesError {
     ))
 }
 
+pub(crate) fn check_data(bytes: u64) -> Result<()> {
+    if bytes <= DATA_BYTES_MAX {
+        Ok(())
+    } else {
+        Err(too_large(format_args!("{} GiB of data", DATA_BYTES_MAX >> 30)))
+    }
+}
+
 pub(crate) fn is_valid_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..") && name.len() <= 255 && !name.iter().any(|byte| b"/\0".contains(byte))
 }

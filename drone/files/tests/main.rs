@@ -13,6 +13,7 @@ mod archives;
 mod common;
 mod directories;
 mod format;
+mod live;
 mod saves;
 mod store;
 mod transfers;

@@ -1,0 +1,234 @@
+//! Captures a directory as it is at one instant, while its writers are stopped for as short a time as possible.
+//!
+//! The listing is always made during the stop. A file's content is then one of three:
+//!
+//! | the file | its content |
+//! | --- | --- |
+//! | has the stamp of an earlier read that [can be trusted](KnownFile::is_trusted) | is known |
+//! | is large, not mapped, and not known to change in place | is read after the stop, and counts if its stamp stays the same |
+//! | any other | is read during the stop |
+//!
+//! New blocks go to a spool, because a stop must not wait for the store.
+
+use crate::budget::Turn;
+use crate::capture::Place;
+use crate::error::{FilesError, Result};
+use crate::listing::{Inode, Listing, Stamp, TICK, has_trusted_times, is_distant};
+use crate::packer::{Packer, Reusable, is_zeros};
+use crate::tree::{BLOCK_BYTES, BlockHash, block_hash, check_data};
+use std::collections::hash_map::Entry;
+use std::collections::{BTreeSet, HashMap};
+use std::fs::File;
+use std::io::{self, Read, Seek, SeekFrom, Write};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tempfile::SpooledTempFile;
+
+/// So much is read during a stop even if it could be read afterwards, which risks a second stop.
+const STOPPED_BYTES_MAX: u64 = 16 << 20;
+/// The last of these stops leaves nothing for afterwards.
+const STOPS_MAX: u32 = 3;
+/// A larger spool is a file without a name.
+const SPOOL_MEMORY_MAX: usize = 1 << 20;
+/// An asynchronous write sets a file's times when it begins. It is taken to be complete after this.
+pub(crate) const SETTLE: Duration = Duration::from_secs(1);
+
+/// The work during a stop. It gets the time by which it must be done, and the inode numbers of the files that the writers have mapped
+/// shared; `None` if any file may be.
+pub type StoppedWork<'a> = &'a mut dyn FnMut(Instant, Option<&BTreeSet<u64>>);
+
+/// The processes that write to a directory.
+pub trait Writers: Send + Sync {
+    /// Runs `work` while all of them are stopped, and fails unless the stop has outlasted it. It blocks.
+    fn while_stopped(&self, work: StoppedWork<'_>) -> io::Result<()>;
+}
+
+/// What a read of a file has found.
+pub(crate) struct KnownFile {
+    pub stamp: Stamp,
+    /// A write may have left no trace in the stamp.
+    pub was_mapped: bool,
+    /// Any write since the read has changed the stamp.
+    pub is_trusted: bool,
+    /// The index and hash of each block that has more than zeros.
+    pub blocks: Vec<(u32, BlockHash)>,
+}
+
+/// Reads and hashes a file. Returns `None` if it does not have this stamp throughout.
+pub(crate) fn hash_file(
+    place: &Place<'_>,
+    file: &File,
+    stamp: Stamp,
+    mut each: impl FnMut(&[u8], Option<BlockHash>) -> Result<()>,
+) -> Result<Option<Vec<(u32, BlockHash)>>> {
+    let is_same = || rustix::fs::fstat(file).is_ok_and(|stat| Stamp::of(&stat) == stamp);
+    let mut blocks = Vec::new();
+    let read = place.read_blocks(file, stamp.size, |position, data| {
+        let hash = (!is_zeros(data)).then(|| block_hash(data));
+        each(data, hash)?;
+        blocks.extend(hash.map(|hash| ((position / BLOCK_BYTES as u64) as u32, hash)));
+        // A large file is given up early.
+        if blocks.len() % 256 == 255 && !is_same() {
+            return Err(place.failed(io::Error::other("it has changed")));
+        }
+        Ok(hash.is_some())
+    });
+    if is_same() { read.map(|()| Some(blocks)) } else { Ok(None) }
+}
+
+pub(crate) struct LiveCapture<'a> {
+    dir: &'a Path,
+    turn: &'a Turn,
+    parent: &'a Reusable,
+    /// All their blocks are in the parent or in the spool.
+    pub known: HashMap<Inode, KnownFile>,
+    pub spool: Spool,
+}
+
+/// The blocks that the parent does not have.
+pub(crate) struct Spool {
+    file: SpooledTempFile,
+    places: HashMap<BlockHash, (u64, usize)>,
+    bytes: u64,
+}
+
+impl Spool {
+    fn add(&mut self, hash: BlockHash, data: &[u8]) -> Result<()> {
+        if let Entry::Vacant(place) = self.places.entry(hash) {
+            self.file.write_all(data).map_err(spool_error)?;
+            place.insert((self.bytes, data.len()));
+            self.bytes += data.len() as u64;
+        }
+        Ok(())
+    }
+
+    /// Adds a block of the capture to a save.
+    pub fn pack(&mut self, packer: &mut Packer, node: u32, index: u32, hash: &BlockHash) -> Result<()> {
+        if packer.reuse_block(node, index, hash)? {
+            return Ok(());
+        }
+        let &(start, len) =
+            self.places.get(hash).ok_or_else(|| spool_error(io::ErrorKind::NotFound.into()))?;
+        let mut data = vec![0; len];
+        self.file
+            .seek(SeekFrom::Start(start))
+            .and_then(|_| self.file.read_exact(&mut data))
+            .map_err(spool_error)?;
+        packer.add_block(node, u64::from(index) * BLOCK_BYTES as u64, &data).map(drop)
+    }
+}
+
+fn spool_error(error: io::Error) -> FilesError {
+    FilesError::Disk(format!("cannot keep the changed blocks until they are uploaded: {error}"))
+}
+
+impl<'a> LiveCapture<'a> {
+    /// A large spool is created beside `dir`.
+    pub fn new(
+        dir: &'a Path,
+        turn: &'a Turn,
+        parent: &'a Reusable,
+        known: HashMap<Inode, KnownFile>,
+    ) -> Self {
+        let file = tempfile::spooled_tempfile_in(SPOOL_MEMORY_MAX, dir.parent().unwrap_or(dir));
+        Self { dir, turn, parent, known, spool: Spool { file, places: HashMap::new(), bytes: 0 } }
+    }
+
+    /// Blocks. Afterwards `known` has exactly the files of the listing.
+    pub fn run(&mut self, writers: &dyn Writers) -> Result<Listing> {
+        let not_stopped = |why| FilesError::Disk(format!("cannot stop the backend for a save: {why}"));
+        for stop in 1..=STOPS_MAX {
+            let mut captured = None;
+            let stopped = writers.while_stopped(&mut |until, mapped| {
+                captured = Some(self.while_stopped(until, mapped, stop < STOPS_MAX))
+            });
+            let captured = captured.transpose()?;
+            stopped.map_err(not_stopped)?;
+            let (listing, later) = captured.ok_or_else(|| not_stopped(io::ErrorKind::Other.into()))?;
+            if self.read(&listing, &later, None, |_| false)? {
+                let files = listing.files().into_iter();
+                self.known = files.filter_map(|(_, stamp)| self.known.remove_entry(&stamp.inode)).collect();
+                return Ok(listing);
+            }
+        }
+        Err(not_stopped(io::Error::other("its files keep changing")))
+    }
+
+    /// Returns the listing, and the files that are still to be read.
+    fn while_stopped(
+        &mut self,
+        until: Instant,
+        mapped: Option<&BTreeSet<u64>>,
+        may_defer: bool,
+    ) -> Result<(Listing, Vec<(u32, Stamp)>)> {
+        let listing = Listing::of(self.dir, || step(self.turn, Some(until), 0))?;
+        let mapped = mapped.filter(|_| has_trusted_times(self.dir));
+        let is_mapped = |stamp: &Stamp| mapped.is_none_or(|mapped| mapped.contains(&stamp.inode.1));
+        let known = |stamp: &Stamp| self.known.get(&stamp.inode);
+        let mut files = listing.files();
+        files.retain(|(_, stamp)| !known(stamp).is_some_and(|it| it.is_trusted && it.stamp == *stamp));
+        files.sort_by_key(|(_, stamp)| stamp.size);
+        let mut bytes = 0u64;
+        let (mut later, mut now): (Vec<_>, Vec<_>) = files.into_iter().partition(|(_, stamp)| {
+            bytes = bytes.saturating_add(stamp.size);
+            let changes_in_place = known(stamp).is_some_and(|it| it.stamp != *stamp);
+            may_defer && bytes > STOPPED_BYTES_MAX && !is_mapped(stamp) && !changes_in_place
+        });
+        if later.iter().any(|(_, stamp)| !is_distant(stamp.changed, TICK)) {
+            std::thread::sleep(TICK);
+            now.extend(later.extract_if(.., |(_, stamp)| !is_distant(stamp.changed, TICK)));
+        }
+        // In the order of the directories.
+        for files in [&mut now, &mut later] {
+            files.sort_unstable_by_key(|(entry, _)| *entry);
+        }
+        if self.read(&listing, &now, Some(until), is_mapped)? {
+            Ok((listing, later))
+        } else {
+            Err(FilesError::Disk("a file has changed while its backend was stopped".into()))
+        }
+    }
+
+    /// Returns whether all of the files still had their stamps.
+    fn read(
+        &mut self,
+        listing: &Listing,
+        files: &[(u32, Stamp)],
+        until: Option<Instant>,
+        is_mapped: impl Fn(&Stamp) -> bool,
+    ) -> Result<bool> {
+        let (mut are_same, mut bytes) = (true, 0);
+        listing.revisit(self.dir, files, |place, stamp| {
+            let (was_mapped, has_settled) = (is_mapped(&stamp), is_distant(stamp.changed, SETTLE));
+            let each = |data: &[u8], hash: Option<BlockHash>| {
+                bytes += hash.map_or(0, |_| data.len() as u64);
+                check_data(bytes)?;
+                step(self.turn, until, data.len())?;
+                hash.filter(|hash| !self.parent.has(hash)).map_or(Ok(()), |hash| self.spool.add(hash, data))
+            };
+            let blocks = match place.and_then(|place| Ok((place.open(stamp.inode)?, place))) {
+                Ok((file, place)) => hash_file(&place, &file, stamp, each)?,
+                // After the stop it may have been moved.
+                Err(_) if until.is_none() => None,
+                Err(error) => return Err(error),
+            };
+            are_same &= blocks.is_some();
+            // One that has changed is remembered too, so that the next stop reads it.
+            let is_trusted = blocks.is_some() && has_settled && !was_mapped;
+            self.known.insert(
+                stamp.inode,
+                KnownFile { stamp, was_mapped, is_trusted, blocks: blocks.unwrap_or_default() },
+            );
+            Ok(())
+        })?;
+        Ok(are_same)
+    }
+}
+
+fn step(turn: &Turn, until: Option<Instant>, bytes: usize) -> Result<()> {
+    if until.is_some_and(|until| Instant::now() >= until) {
+        let why = "there are too many files, or too much of them keeps changing or is mapped";
+        return Err(FilesError::Disk(format!("the backend would be stopped for too long: {why}")));
+    }
+    turn.step(bytes)
+}
