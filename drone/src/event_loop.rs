@@ -542,7 +542,7 @@ impl EventLoop {
         let running =
             Running { address, lease: spawn.options.lease, live: spawn.options.live.clone(), prober: None };
         self.running.insert(backend.clone(), running);
-        let needs_files = spawn.options.files.is_some();
+        let files_config = spawn.options.files;
         let watched = (address, spawn.options);
         let spec = BackendSpec {
             id: spawn.backend,
@@ -551,7 +551,7 @@ impl EventLoop {
             token: spawn.token,
             static_token: spawn.static_token,
             address,
-            needs_files,
+            files_config,
             files: None,
         };
         let (desired_sender, desired) = watch::channel(desired);

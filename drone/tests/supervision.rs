@@ -83,7 +83,7 @@ fn spec(backend: &str) -> BackendSpec {
         }),
         key: KeyConfig::default(),
         token: 1,
-        needs_files: false,
+        files_config: None,
         files: None,
         static_token: None,
         address: "127.0.0.1:20001".parse().unwrap(),

@@ -73,6 +73,8 @@ pub enum Observation {
     StartedTooLate,
     /// It could not be started, or its guard failed; with the reason.
     Failed(String),
+    /// It must be terminated for this reason, which a new start of its key does not have.
+    Obsolete(String),
     /// Its guard began a graceful end at the soft deadline by itself.
     SoftDeadline,
     /// Its guard is killing it: grace is over, or the hard deadline has come.
@@ -212,7 +214,11 @@ impl Lifecycle {
                 self.problem = Some(problem);
                 return self.end(TerminationKind::Soft, TerminationReason::StartupTimeout);
             }
-            Observation::StartupTimeout(_) => {}
+            Observation::Obsolete(problem) if !self.exited && self.end.is_none() => {
+                self.problem = Some(problem);
+                return self.end(TerminationKind::Soft, TerminationReason::InternalError);
+            }
+            Observation::StartupTimeout(_) | Observation::Obsolete(_) => {}
             Observation::StartedTooLate => self.fail(TerminationReason::KeyExpired, TOO_LATE.to_owned()),
             Observation::Failed(problem) => self.fail(TerminationReason::InternalError, problem),
             Observation::SoftDeadline if !self.exited => {

@@ -21,7 +21,7 @@ const POLL: Duration = Duration::from_secs(1);
 /// If no controller replies within this, the copy is uploaded without one.
 const READ_MAX: Duration = Duration::from_secs(2);
 /// How long a save relies on an earlier check of the store's owner.
-const OWNER_AGE_MAX: Duration = Duration::from_secs(30);
+pub(super) const OWNER_AGE_MAX: Duration = Duration::from_secs(30);
 
 impl FilesKeeper {
     /// Starts the key's closer, unless it runs or the key has a backend. Returns whether it runs now.
@@ -126,7 +126,9 @@ impl FilesKeeper {
         };
         let reply = self.link.ask_within(READ_MAX, read).await;
         if let Err(Failure::NoReply(_)) = reply {
-            self.upload(turn, None, generation, base, true).await?;
+            // The note's base may be so far behind the head that its objects are being deleted.
+            let last = turn.slot.state.lock().last_committed;
+            self.upload(turn, None, generation, base.max(last), last >= base).await?;
         }
         self.logged(reply?)
     }
@@ -164,6 +166,7 @@ impl FilesKeeper {
             }
             reopens = true;
         }
+        self.report_reboot(turn, &logged).await?;
         if reopens {
             turn.slot.state.lock().may_be_open = true;
             logged = self.apply(key, logged.log.epoch, FilesChange::Reopen { head }).await?;

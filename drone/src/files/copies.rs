@@ -55,6 +55,9 @@ pub(super) struct CopyNote {
     pub(super) facts: Note,
     /// The backend that had the copy last, or for which it was prepared.
     pub(super) backend: String,
+    /// How often that backend is saved, for a drone that adopts it.
+    #[serde(default)]
+    pub(super) every_seconds: u32,
     /// A sync that begins after this moment makes the copy's base durable.
     #[serde(skip)]
     pub(super) unsynced_since: Option<Instant>,
@@ -280,7 +283,7 @@ mod tests {
     fn note(opened: Option<Generation>) -> CopyNote {
         let facts =
             Note { data_id: random_id(), boot_id: "b".repeat(36), base: None, opened, is_synced: true };
-        CopyNote { facts, backend: "ba-1".into(), unsynced_since: None }
+        CopyNote { facts, backend: "ba-1".into(), every_seconds: u32::MAX, unsynced_since: None }
     }
 
     fn copies_with(data_dir: &Path, notes: &[(&str, &CopyNote)]) -> Arc<Copies> {

@@ -20,6 +20,11 @@ pub(super) enum Failure {
     NoReply(String),
     #[error("the record of the files keeps changing; try again")]
     Changed,
+    /// Only a new start can mend that.
+    #[error(
+        "its files cannot be saved any more, since their store was taken over or the key has gone on without it"
+    )]
+    Outdated,
     /// Something else has to happen first, and nothing is at fault.
     #[error("{0}")]
     NotYet(&'static str),

@@ -30,7 +30,9 @@ impl FilesKeeper {
     /// Does a job in a task of its own, and responds in the session that has asked for it.
     pub fn take_job(self: &Arc<Self>, Numbered { id, body: job }: Numbered<FilesJob>) {
         let Some(session) = self.link.session.borrow().clone() else { return };
-        let (keeper, permit) = (Arc::clone(self), Arc::clone(&self.job_permits).try_acquire_owned());
+        let permits =
+            if let FilesJob::Save { .. } = job { &self.save_job_permits } else { &self.job_permits };
+        let (keeper, permit) = (Arc::clone(self), Arc::clone(permits).try_acquire_owned());
         tokio::spawn(async move {
             let result = match &permit {
                 Ok(_) => keeper.do_job(job).await,
@@ -44,6 +46,7 @@ impl FilesKeeper {
     async fn do_job(self: &Arc<Self>, job: FilesJob) -> Result<Vec<Save>> {
         let (key, token, kind, source) = match job {
             FilesJob::Look { key } => return self.look(&key).await,
+            FilesJob::Save { key, token } => return self.save_running(&key, token).await,
             FilesJob::History { key } => {
                 let logged = repeat(PATIENCE, || self.read_owned(&key)).await?;
                 return self.history(&key, &logged, self.head(&key, &logged).await?).await;

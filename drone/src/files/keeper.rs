@@ -7,6 +7,7 @@ use super::link::ControllerLink;
 use super::settings::FilesSettings;
 use super::slot::{KeySlot, SlotState, Turn, blocking};
 use crate::data_dir::{BackendsDir, DataDir};
+use crate::runtime::BackendSpec;
 use holdfast_agent::Boot;
 use holdfast_api::files_record::{
     Fate, FilesChange, FilesRecord, Generation, Here, Save, SaveId, SaveKind, TroubleKind, Verdict,
@@ -17,6 +18,7 @@ use holdfast_files::{KeyStore, NewSave};
 use parking_lot::Mutex;
 use prometheus_client::metrics::counter::{ConstCounter, Counter};
 use prometheus_client::metrics::gauge::ConstGauge;
+use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::collections::HashMap;
 use std::io;
@@ -31,6 +33,9 @@ const SAVES_MAX: usize = 8;
 const DOWNLOADS_MAX: usize = 8;
 /// Jobs that run at a time. One more fails.
 const JOBS_MAX: usize = 256;
+/// The same for jobs that wait for a save of a running backend.
+const SAVE_JOBS_MAX: usize = 4_096;
+const STOP_SECONDS: [f64; 10] = [0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 1.0, 2.0];
 
 /// Looks after the files of all keys on this drone.
 pub struct FilesKeeper {
@@ -50,10 +55,12 @@ pub struct FilesKeeper {
     pub(super) save_permits: Semaphore,
     pub(super) download_permits: Semaphore,
     pub(super) job_permits: Arc<Semaphore>,
+    pub(super) save_job_permits: Arc<Semaphore>,
     pub(super) counters: FilesCounters,
+    pub(super) stop_seconds: Histogram,
     /// Destructors start tasks too, which must not panic while the drone exits.
     pub(super) tasks: Handle,
-    backends: BackendsDir,
+    pub(super) backends: BackendsDir,
 }
 
 #[derive(Default)]
@@ -110,7 +117,9 @@ impl FilesKeeper {
             save_permits: Semaphore::new(SAVES_MAX),
             download_permits: Semaphore::new(DOWNLOADS_MAX),
             job_permits: Arc::new(Semaphore::new(JOBS_MAX)),
+            save_job_permits: Arc::new(Semaphore::new(SAVE_JOBS_MAX)),
             counters: FilesCounters::default(),
+            stop_seconds: Histogram::new(STOP_SECONDS),
             tasks: Handle::current(),
             backends: data_dir.backends(),
         }
@@ -147,9 +156,13 @@ impl FilesKeeper {
         self.settings.store.key(&key.namespace, &key.name)
     }
 
+    pub(super) async fn read(&self, key: &KeyConfig) -> Result<Logged> {
+        self.logged(self.link.ask(FilesQuery::Read { key: key.clone() }).await?)
+    }
+
     /// Reads a record in order to write to the key's files, which needs a store that this cluster owns.
     pub(super) async fn read_owned(&self, key: &KeyConfig) -> Result<Logged> {
-        let logged = self.logged(self.link.ask(FilesQuery::Read { key: key.clone() }).await?)?;
+        let logged = self.read(key).await?;
         if !logged.log.is_owner {
             self.health.acquire(&self.link, &logged.log, false).await?;
             return Err(Failure::Changed);
@@ -253,6 +266,17 @@ impl FilesKeeper {
         Ok(())
     }
 
+    /// Tells the log if the home's usable copy has come through a reboot while it was open.
+    pub(super) async fn report_reboot(&self, turn: &Turn, logged: &Logged) -> Result<()> {
+        let has_rebooted =
+            turn.slot.note().is_some_and(|note| note.is_open() && note.facts.boot_id != self.boot.id);
+        let (generation, head) = (logged.record.generation, logged.record.head_id());
+        if has_rebooted && logged.is_current() && logged.record.abandoned < generation {
+            self.apply(&turn.slot.key, logged.log.epoch, FilesChange::Rebooted { generation, head }).await?;
+        }
+        Ok(())
+    }
+
     /// Names a save so that it comes after its parent, and after every earlier attempt, which may still reach the store.
     pub(super) fn new_save(
         &self,
@@ -275,13 +299,17 @@ impl FilesKeeper {
         turn: &Turn,
         base: Option<SaveId>,
         opened: Option<Generation>,
-        backend: Option<&str>,
+        backend: Option<&BackendSpec>,
     ) -> io::Result<()> {
-        let (boot_id, backend) = (self.boot.id.clone(), backend.map(str::to_owned));
+        let backend =
+            backend.map(|spec| (spec.id.clone(), spec.files_config.unwrap_or_default().every_seconds));
+        let boot_id = self.boot.id.clone();
         let write = move |slot: &KeySlot| {
             slot.change_note(|note| {
                 note.rebase(base, opened, &boot_id);
-                note.backend = backend.unwrap_or_else(|| note.backend.clone());
+                if let Some(backend) = backend {
+                    (note.backend, note.every_seconds) = backend;
+                }
                 true
             })
         };
@@ -337,6 +365,8 @@ impl FilesKeeper {
         );
         let help = "Downloads of a key's files that have failed";
         metrics.register("files_download_failures", help, counters.download_failures.clone());
+        let help = "Time for which backends were stopped to capture their files";
+        metrics.register("files_stop_seconds", help, self.stop_seconds.clone());
         let help = "Bytes sent to the store for files";
         metrics.register("files_uploaded_bytes", help, ConstCounter::new(store.uploaded_bytes));
         let help = "Bytes received from the store for files";

@@ -1,7 +1,9 @@
-//! The drone's side of a key's files: it prepares a copy before a backend starts, and saves the copy after the backend has ended.
+//! The drone's side of a key's files: it prepares a copy before a backend starts, and saves the copy while the backend runs and after
+//! it has ended.
 //!
 //! ```text
 //!   runtime ──▶ start ─┐             ┌─▶ link ────▶ controller (the record)
+//!      └────▶ running ┤             │
 //!   duties ───▶ close ─┼─▶ keeper ───┼─▶ health ──▶ store (the saves)
 //!   event loop ─▶ jobs ┘             └─▶ slot ────▶ copies (this drone's disk)
 //! ```
@@ -12,7 +14,7 @@
 //! Invariants:
 //!
 //! 1. A program starts only after the log has opened the record for its token, and the copy's note durably says so.
-//! 2. A copy is saved only when nothing of its backend is left, and a backend starts only when no save reads the copy.
+//! 2. A save closes the record only when nothing of its backend is left, and a backend starts only when no such save reads the copy.
 //! 3. A copy with an open note is deleted only if it is outdated. Any other that cannot be used is set aside.
 //! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
 //! 5. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two steps.
@@ -25,6 +27,7 @@ mod health;
 mod jobs;
 mod keeper;
 mod link;
+mod running;
 mod runtime;
 mod settings;
 mod slot;

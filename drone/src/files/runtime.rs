@@ -1,7 +1,8 @@
-//! A runtime that gives backends their key's files, and has them saved after each end.
+//! A runtime that gives backends their key's files, and has them saved while they run and after each end.
 
 use super::failure::Failure;
 use super::keeper::FilesKeeper;
+use super::running::Saver;
 use super::slot::KeySlot;
 use crate::adopt::Link;
 use crate::output_reader::Output;
@@ -11,7 +12,7 @@ use futures::future::BoxFuture;
 use holdfast_agent::{Desired, DroneClock, Left, Observation};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::sleep;
 use tracing::warn;
 
@@ -30,6 +31,15 @@ impl BackendWatch {
     pub fn new(keeper: &Arc<FilesKeeper>, backend: &str) -> Self {
         *keeper.watches.lock().entry(backend.to_owned()).or_default() += 1;
         Self { keeper: Arc::clone(keeper), backend: backend.to_owned(), is_gone: false }
+    }
+
+    /// Returns `None` unless the backend has files.
+    async fn saver(&self) -> Option<Saver> {
+        self.keeper.loaded.cancelled().await;
+        let key = self.keeper.left_open.lock().get(&self.backend).cloned()?;
+        let turn = self.keeper.slot(&key).turn().await;
+        turn.slot.note().filter(|note| note.backend == self.backend)?;
+        Saver::new(&self.keeper, turn, None)
     }
 
     fn end(mut self, is_gone: bool) {
@@ -111,15 +121,16 @@ impl WithFiles {
             prepared = Box::pin(keeper.prepare(slot, &spec, ttl)) => Some(prepared),
             () = sleep(PREPARE_MAX) => Some(Err(Failure::Other(format!("it took more than {PREPARE_MAX:?}")))),
         };
-        let files = match prepared {
-            Some(Ok(files)) => files,
+        let (files, saver) = match prepared {
+            Some(Ok(prepared)) => prepared,
             Some(Err(failure)) => return fail(&spec.id, &failure.to_string(), &observations).await,
             None => return tell(&observations, Observation::Gone).await,
         };
         slot.state.lock().is_vacant = false;
         // `files` keeps the turn until the slot says what is left, so that this cannot overwrite what a successor has set.
         spec.files = Some(files.clone());
-        let is_gone = ends_gone(|sender| self.inner.run(spec, desired, sender), &observations).await;
+        let is_gone =
+            ends_gone(|sender| self.inner.run(spec, desired, sender), async { saver }, &observations).await;
         slot.state.lock().is_vacant = is_gone;
         drop(files);
     }
@@ -132,15 +143,29 @@ async fn fail(backend: &str, cause: &str, observations: &mpsc::Sender<Observatio
     tell(observations, Observation::Gone).await;
 }
 
-/// Runs a watch over a backend and passes its observations on. Returns whether nothing of the backend is left.
+/// Runs a watch over a backend and passes its observations on, and runs its saver from its start to its end. Returns whether nothing
+/// of the backend is left.
 async fn ends_gone(
     watch: impl FnOnce(mpsc::Sender<Observation>) -> BoxFuture<'static, ()>,
+    saver: impl Future<Output = Option<Saver>>,
     observations: &mpsc::Sender<Observation>,
 ) -> bool {
     let (sender, mut observed) = mpsc::channel(observations.max_capacity());
+    let started = Notify::new();
+    let save = async {
+        started.notified().await;
+        if let Some(saver) = saver.await {
+            Box::pin(saver.run()).await;
+            tell(observations, Observation::Obsolete(Failure::Outdated.to_string())).await;
+        }
+        std::future::pending().await
+    };
     let pass_on = async {
         while let Some(observation) = observed.recv().await {
             let is_last = matches!(observation, Observation::Gone | Observation::MayBeLeft);
+            if observation == Observation::Started {
+                started.notify_one();
+            }
             let is_gone = observation == Observation::Gone;
             tell(observations, observation).await;
             if is_last {
@@ -149,7 +174,14 @@ async fn ends_gone(
         }
         false
     };
-    tokio::join!(watch(sender), pass_on).1
+    let until_the_end = async {
+        tokio::select! {
+            biased;
+            is_gone = pass_on => is_gone,
+            never = save => never,
+        }
+    };
+    tokio::join!(watch(sender), until_the_end).1
 }
 
 impl Runtime for WithFiles {
@@ -159,7 +191,7 @@ impl Runtime for WithFiles {
         desired: watch::Receiver<Desired>,
         observations: mpsc::Sender<Observation>,
     ) -> BoxFuture<'static, ()> {
-        if spec.needs_files {
+        if spec.files_config.is_some() {
             Box::pin(self.clone().run_with_files(spec, desired, observations))
         } else {
             self.inner.run(spec, desired, observations)
@@ -176,7 +208,10 @@ impl Runtime for WithFiles {
         let Some(keeper) = &self.keeper else { return self.inner.adopt(id, link, desired, observations) };
         let (inner, watch) = (Arc::clone(&self.inner), BackendWatch::new(keeper, &id));
         Box::pin(async move {
-            watch.end(ends_gone(|sender| inner.adopt(id, link, desired, sender), &observations).await);
+            let is_gone =
+                ends_gone(|sender| inner.adopt(id, link, desired, sender), watch.saver(), &observations)
+                    .await;
+            watch.end(is_gone);
         })
     }
 

@@ -9,7 +9,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
-use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, oneshot};
+use tokio::sync::{Notify, OwnedMutexGuard, Semaphore, mpsc, oneshot};
 use tokio::task::{AbortHandle, spawn_blocking};
 
 /// One permit for each thread that may wait for the copies. If the disk hangs, the drone needs the other threads.
@@ -32,6 +32,12 @@ pub(super) struct Uploaded {
     pub(super) reuses: bool,
 }
 
+/// The way to the saver of the backend with this token. The permits of jobs bound it.
+pub(super) struct SaverQueue {
+    pub(super) token: u64,
+    pub(super) askers: mpsc::UnboundedSender<oneshot::Sender<JobResult>>,
+}
+
 #[derive(Default)]
 pub(super) struct SlotState {
     /// Absent without a copy.
@@ -48,6 +54,9 @@ pub(super) struct SlotState {
     pub(super) askers: Vec<oneshot::Sender<JobResult>>,
     pub(super) uploaded: Option<Uploaded>,
     pub(super) last_attempt: Option<SaveId>,
+    /// Of a running backend. The note's base may be older.
+    pub(super) last_committed: Option<SaveId>,
+    pub(super) saver: Option<SaverQueue>,
     /// The limit that the files exceed. Only a backend or the operator can change that, so they are not read again until then.
     pub(super) exceeded: Option<String>,
     /// The last save has failed for this machine's sake, and not for the store's.
@@ -174,7 +183,7 @@ mod tests {
         let key = KeyConfig { name: "a".into(), ..KeyConfig::default() };
         let facts =
             Note { data_id: "d".into(), boot_id: "b".into(), base: None, opened: None, is_synced: true };
-        let note = CopyNote { facts, backend: "ba-1".into(), unsynced_since: None };
+        let note = CopyNote { facts, backend: "ba-1".into(), every_seconds: 10, unsynced_since: None };
         copies.begin(&key, &note).unwrap().install(&key, true).unwrap();
         let slot = Arc::new(KeySlot::new(key, copies));
         slot.refresh().unwrap();

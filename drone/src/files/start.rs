@@ -4,10 +4,11 @@ use super::copies::{CopyNote, DATA};
 use super::failure::{Failure, Result, repeat};
 use super::health::Tenant;
 use super::keeper::{FilesKeeper, Logged};
+use super::running::Saver;
 use super::slot::{KeySlot, Turn};
 use crate::runtime::{BackendSpec, FilesDir};
 use holdfast_api::files_record::{Fate, FilesChange, Generation, Note, Save, SaveKind, TroubleKind, Verdict};
-use holdfast_files::{FilesError, Progress};
+use holdfast_files::{FilesError, LiveFiles, Progress};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tracing::warn;
@@ -19,13 +20,13 @@ const PATIENCE_MIN: Duration = Duration::from_secs(90);
 const NEWER_FILES: Failure = Failure::NotYet("another drone may still have newer files; try again");
 
 impl FilesKeeper {
-    /// Returns the directory for the backend, which keeps the key's turn.
+    /// Returns the directory for the backend and its saver, which both keep the key's turn.
     pub(super) async fn prepare(
-        &self,
+        self: &Arc<Self>,
         slot: &Arc<KeySlot>,
         spec: &BackendSpec,
         ttl: Duration,
-    ) -> Result<FilesDir> {
+    ) -> Result<(FilesDir, Option<Saver>)> {
         let patience = PATIENCE_MIN.max(ttl.saturating_mul(PATIENCE_TTLS));
         self.loaded.cancelled().await;
         let turn = slot.turn().await;
@@ -47,7 +48,9 @@ impl FilesKeeper {
         }
         let Logged { record, .. } = repeat(patience, || self.open(&turn, spec)).await?;
         let (generation, parent) = (record.generation, record.head_id());
-        self.note(&turn, parent, Some(generation), Some(&spec.id)).await?;
+        let is_saved =
+            !record.is_damaged && slot.note().is_some_and(|it| !it.is_open() && it.facts.base == parent);
+        self.note(&turn, parent, Some(generation), Some(spec)).await?;
         if record.needs_marker {
             let marker = self.new_save(slot, generation, SaveKind::Resume, parent);
             let save = self.health.request(self.store_of(&slot.key).copy(parent, marker)).await?;
@@ -68,7 +71,12 @@ impl FilesKeeper {
                 "the key's home was lost: going on from its files of {as_of}"
             );
         }
-        Ok(FilesDir { path: slot.dir.join(DATA), as_of, _turn: turn.guard })
+        let saved =
+            turn.on_disk(move |slot| Ok(is_saved.then(|| LiveFiles::saved(&slot.dir.join(DATA))))).await?;
+        Ok((
+            FilesDir { path: slot.dir.join(DATA), as_of, _turn: turn.guard.clone() },
+            Saver::new(self, turn, saved),
+        ))
     }
 
     /// Decides once. A copy that it has downloaded is equal to the head the next time, unless the head has moved.
@@ -84,7 +92,9 @@ impl FilesKeeper {
             self.fetch(turn, &logged, head, &spec.id).await?;
         }
         let (continues, token) = (fate == Some(Fate::Home), spec.token);
-        if logged.record.is_open && !continues {
+        if continues {
+            self.report_reboot(turn, &logged).await?;
+        } else if logged.record.is_open {
             self.health.probe().await?;
         }
         turn.slot.state.lock().may_be_open = true;
@@ -145,7 +155,8 @@ impl FilesKeeper {
         let (data_id, boot_id) = (self.boot.data_id.clone(), self.boot.id.clone());
         let facts =
             Note { data_id, boot_id, base: head.map(|head| head.id), opened: None, is_synced: is_empty };
-        let mut note = CopyNote { facts, backend: backend.to_owned(), unsynced_since: None };
+        let mut note =
+            CopyNote { facts, backend: backend.to_owned(), every_seconds: 0, unsynced_since: None };
         let (copies, first) = (Arc::clone(&self.copies), note.clone());
         let incoming = turn.on_disk(move |slot| copies.begin(&slot.key, &first)).await?;
         if let Some(save) = source {

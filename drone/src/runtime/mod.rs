@@ -15,6 +15,7 @@ use crate::output_reader::Output;
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
 use holdfast_api::KeyConfig;
+use holdfast_api::files::FilesConfig;
 use holdfast_api::http::Executable;
 use holdfast_guard::Credentials;
 use std::io;
@@ -38,13 +39,13 @@ pub struct BackendSpec {
     pub static_token: Option<String>,
     /// Where it has to listen.
     pub address: SocketAddr,
-    /// Whether it must not start without its key's files.
-    pub needs_files: bool,
+    /// Set if it must not start without its key's files.
+    pub files_config: Option<FilesConfig>,
     /// Those files, once they are prepared.
     pub files: Option<FilesDir>,
 }
 
-/// The directory with a key's files. It is not saved, nor given to another backend, while a clone of this exists.
+/// The directory with a key's files. It is not closed, nor given to another backend, while a clone of this exists.
 #[derive(Debug, Clone)]
 pub struct FilesDir {
     pub(crate) path: PathBuf,

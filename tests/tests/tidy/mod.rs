@@ -21,7 +21,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-core", &["types"]),
     ("holdfast-backup", &["core", "types"]),
     ("holdfast-raft-store", &["backup", "core", "resolver", "tls", "types"]),
-    ("holdfast-proxy", &["api", "logging", "program", "tls"]),
+    ("holdfast-proxy", &["api", "logging", "program", "tls", "types"]),
     ("holdfast-client", &["api", "resolver", "tls"]),
     ("holdfast-cli", &["api", "backup", "client", "files", "guard", "logging", "program", "resolver", "tls"]),
     (
@@ -31,7 +31,7 @@ const ARROWS: &[(&str, &[&str])] = &[
     ("holdfast-guard", &["logging", "types"]),
     ("holdfast-agent", &["api", "types"]),
     ("holdfast-files", &["resolver", "tls", "types"]),
-    ("holdfast-drone", &["agent", "api", "files", "guard", "logging", "program"]),
+    ("holdfast-drone", &["agent", "api", "files", "guard", "logging", "program", "types"]),
     ("holdfast-model", &["agent", "api", "core", "types"]),
     ("holdfast-simulation", &["agent", "api", "controller", "core", "guard", "raft-store", "types"]),
     (

@@ -340,7 +340,7 @@ mod tests {
             token: 42,
             static_token: None,
             address: "127.0.0.1:23456".parse().unwrap(),
-            needs_files: false,
+            files_config: None,
             files: None,
         };
         let expected = [

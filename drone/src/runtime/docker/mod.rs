@@ -391,6 +391,7 @@ impl DockerRuntime {
             cwd: paths.dir,
             log: Some(paths.output_log),
             container: Some(target),
+            files: spec.files.as_ref().map(|files| files.path.clone()),
             update: desired.update(self.clock),
             ..Arm::default()
         };

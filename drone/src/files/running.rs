@@ -1,0 +1,231 @@
+//! Saves the files of a running backend: at intervals, and whenever a response waits for that.
+//!
+//! Invariants:
+//!
+//! 1. A job succeeds only by a round that began after it had arrived.
+//! 2. A round succeeds only if a committed save has all that the copy had when the round began.
+//! 3. After any failure the next round commits a save. Until then a commit whose reply was lost may still change the head.
+
+use super::close::OWNER_AGE_MAX;
+use super::copies::DATA;
+use super::failure::{Failure, Result};
+use super::health::Tenant;
+use super::keeper::{FilesKeeper, Logged};
+use super::slot::{SaverQueue, Turn};
+use crate::data_dir::BackendsDir;
+use holdfast_api::KeyConfig;
+use holdfast_api::backoff::Backoff;
+use holdfast_api::files_record::{FilesChange, Generation, Save, SaveKind, TroubleKind};
+use holdfast_api::files_socket::JobResult;
+use holdfast_files::{FilesError, LiveFiles, NewSave, Progress, StoppedWork, Writers};
+use holdfast_types::planted::{Bug, planted};
+use parking_lot::Mutex;
+use prometheus_client::metrics::histogram::Histogram;
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::{Instant, sleep_until, timeout_at};
+use tracing::{debug, info, warn};
+
+/// How soon a backend that has started on unsaved files is saved. One that keeps crashing may never reach its interval.
+const UNSAVED_DELAY: Duration = Duration::from_secs(1);
+const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
+/// Captures that keep failing take at most one part in so many of the backend's time.
+const REST_FACTOR_MAX: u32 = 32;
+
+impl FilesKeeper {
+    /// Does a `FilesJob::Save`.
+    pub(super) async fn save_running(&self, key: &KeyConfig, token: u64) -> Result<Vec<Save>> {
+        let (asker, result) = oneshot::channel();
+        // Dropping the asker fails the job.
+        let queue = self
+            .slot(key)
+            .state
+            .lock()
+            .saver
+            .as_ref()
+            .filter(|it| it.token == token)
+            .map(|it| it.askers.clone());
+        drop(queue.map(|queue| queue.send(asker)));
+        Ok(result.await.map_err(|_| Failure::NotYet("that backend is not running"))??)
+    }
+}
+
+/// Has the guard stop a backend.
+struct Stops {
+    dirs: BackendsDir,
+    backend: String,
+    seconds: Histogram,
+    /// The backend runs at least as long as it was stopped.
+    next_at: Mutex<Instant>,
+}
+
+impl Writers for Stops {
+    fn while_stopped(&self, work: StoppedWork<'_>) -> io::Result<()> {
+        if planted(Bug::CaptureWithoutStop) {
+            work(std::time::Instant::now() + holdfast_guard::STOP_MAX, Some(&BTreeSet::new()));
+            return Ok(());
+        }
+        let (dir, began) = (self.dirs.open_dir(&self.backend)?, Instant::now());
+        let result = holdfast_guard::while_stopped(&dir, work);
+        self.seconds.observe(began.elapsed().as_secs_f64());
+        *self.next_at.lock() = Instant::now() + began.elapsed();
+        result
+    }
+}
+
+pub(super) struct Saver {
+    keeper: Arc<FilesKeeper>,
+    turn: Turn,
+    generation: Generation,
+    interval: Duration,
+    stops: Arc<Stops>,
+    askers: mpsc::UnboundedReceiver<oneshot::Sender<JobResult>>,
+    /// Both are absent after a failure.
+    files: Option<LiveFiles>,
+    logged: Option<Logged>,
+    /// An object of the head cannot be read.
+    is_damaged: bool,
+}
+
+impl Saver {
+    /// For the backend that the copy's note names, if that is open. `saved` is given if the copy equals the head.
+    pub(super) fn new(keeper: &Arc<FilesKeeper>, turn: Turn, saved: Option<LiveFiles>) -> Option<Self> {
+        let note = turn.slot.note()?;
+        let (generation, (sender, askers)) = (note.facts.opened?, mpsc::unbounded_channel());
+        turn.slot.state.lock().saver = Some(SaverQueue { token: generation.token, askers: sender });
+        let stops = Arc::new(Stops {
+            dirs: keeper.backends.clone(),
+            backend: note.backend,
+            seconds: keeper.stop_seconds.clone(),
+            next_at: Mutex::new(Instant::now()),
+        });
+        let (keeper, interval) = (Arc::clone(keeper), Duration::from_secs(note.every_seconds.max(1).into()));
+        Some(Self {
+            keeper,
+            turn,
+            generation,
+            interval,
+            stops,
+            askers,
+            files: saved,
+            logged: None,
+            is_damaged: false,
+        })
+    }
+
+    /// Returns only if the backend's files can never be saved while it runs. It may be dropped at any time.
+    pub(super) async fn run(mut self) {
+        let slot = Arc::clone(&self.turn.slot);
+        let (namespace, key) = (slot.key.namespace.as_str(), slot.key.name.as_str());
+        let mut due = Instant::now() + if self.files.is_some() { self.interval } else { UNSAVED_DELAY };
+        let (mut pauses, mut failures) = (FAILURE_PAUSES, 0u32);
+        loop {
+            let mut askers = Vec::new();
+            let _ = timeout_at(due, self.askers.recv_many(&mut askers, usize::MAX)).await;
+            let began = Instant::now();
+            due = began + self.interval;
+            let result = self.round(!askers.is_empty()).await;
+            if planted(Bug::SaveBeginsTooEarly) {
+                askers.extend(std::iter::from_fn(|| self.askers.try_recv().ok()));
+            }
+            for asker in askers {
+                let _ = asker.send(result.as_ref().map(|()| Vec::new()).map_err(Failure::for_controller));
+            }
+            let mut next_at = *self.stops.next_at.lock();
+            match result {
+                Ok(()) => {
+                    if std::mem::take(&mut failures) > 1 {
+                        info!(namespace, key, "the files of its running backend are saved again");
+                    }
+                    pauses.reset();
+                }
+                Err(Failure::Outdated) => return,
+                Err(failure) => {
+                    (self.files, self.logged, due) = (None, None, began);
+                    self.is_damaged |= failure.is_damage();
+                    self.keeper.counters.save_failures.inc();
+                    let mut pause = pauses.next_pause();
+                    if let Failure::Files(FilesError::Disk(_) | FilesError::TooLarge(_)) = failure {
+                        pause =
+                            pause.max(began.elapsed() * 2u32.saturating_pow(failures).min(REST_FACTOR_MAX));
+                    }
+                    next_at = next_at.max(Instant::now() + pause);
+                    failures = failures.saturating_add(1);
+                    // The first failure may be due to the backend's end.
+                    if failures == 2 {
+                        warn!(
+                            namespace,
+                            key,
+                            "cannot save the files of its running backend, and will try again: {failure}"
+                        );
+                    }
+                    if failures > 1 && failure.is_trouble() {
+                        // The next round reports it if this one cannot.
+                        let _ = self
+                            .report(&failure)
+                            .await
+                            .inspect_err(|e| debug!(namespace, key, "not reported: {e}"));
+                    }
+                }
+            }
+            if next_at > Instant::now() {
+                sleep_until(next_at).await;
+            }
+        }
+    }
+
+    async fn round(&mut self, is_asked: bool) -> Result<()> {
+        let (keeper, slot) = (&self.keeper, &self.turn.slot);
+        let mut files = self.files.take().unwrap_or_else(|| LiveFiles::unsaved(&slot.dir.join(DATA)));
+        let (has_changed, files) =
+            self.turn.on_disk(move |_| Ok((files.may_have_changed(is_asked), files))).await?;
+        if !has_changed {
+            self.files = Some(files);
+            // From now on the copy can be trusted after a reboot. While it changes, that would cost a sync for each save.
+            let head = self.logged.as_ref().and_then(|logged| logged.record.head_id());
+            if !is_asked && head.is_some() && slot.note().is_some_and(|note| note.facts.base != head) {
+                keeper.note(&self.turn, head, Some(self.generation), None).await?;
+            }
+            return Ok(());
+        }
+        let mut logged = match self.logged.take() {
+            Some(logged) => logged,
+            None => keeper.read_owned(&slot.key).await?,
+        };
+        if !logged.is_current() || logged.record.generation != self.generation {
+            return Err(Failure::Outdated);
+        }
+        let (tenant, parent) = (Tenant::of(&logged.log), logged.record.head_id());
+        // While the store fails, a round costs a probe instead of a stop.
+        keeper.health.heal(tenant).await?;
+        keeper.health.check_owner(tenant, OWNER_AGE_MAX).await?;
+        let reuses = !self.is_damaged && !logged.record.is_damaged;
+        let new = NewSave { reuses, ..keeper.new_save(slot, self.generation, SaveKind::Running, parent) };
+        let (store, progress, stops) = (keeper.store_of(&slot.key), Progress::default(), self.stops.clone());
+        let (save, files) =
+            keeper.health.transfer(&progress, files.save(&store, new, stops, &progress)).await?;
+        if let Some(save) = save {
+            logged =
+                keeper.apply(&slot.key, self.generation.epoch, FilesChange::Commit { parent, save }).await?;
+            slot.state.lock().last_committed = Some(save.id);
+            keeper.counters.saves.inc();
+        }
+        (self.files, self.logged, self.is_damaged) = (Some(files), Some(logged), false);
+        Ok(())
+    }
+
+    /// The key is held, so no other drone could do better.
+    async fn report(&self, failure: &Failure) -> Result<()> {
+        let (keeper, key) = (&self.keeper, &self.turn.slot.key);
+        let is_too_large = matches!(failure, Failure::Files(FilesError::TooLarge(_)));
+        let kind = if is_too_large { TroubleKind::TooLarge } else { TroubleKind::Pending };
+        let logged = keeper.read(key).await?;
+        if logged.record.generation == self.generation {
+            keeper.report(key, &logged, kind, failure.to_string()).await?;
+        }
+        Ok(())
+    }
+}
