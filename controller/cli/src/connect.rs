@@ -239,8 +239,24 @@ mod tests {
     fn files_are_asked_for_only_by_their_flag() {
         let files = |argv: &[&str]| json!(parsed(argv).unwrap().spawn_config.unwrap().files);
         assert_eq!(files(&["--", "sh"]), json!(null));
-        assert_eq!(files(&["--files", "--", "sh"]), json!({"on_loss": "resume"}));
-        assert_eq!(files(&["--files", "--on-loss", "wait", "--", "sh"]), json!({"on_loss": "wait"}));
+        assert_eq!(
+            files(&["--files", "--", "sh"]),
+            json!({"save": "response", "every_seconds": 10, "on_loss": "resume"})
+        );
+        assert_eq!(
+            files(&[
+                "--files",
+                "--save",
+                "interval",
+                "--every-seconds",
+                "5",
+                "--on-loss",
+                "wait",
+                "--",
+                "sh"
+            ]),
+            json!({"save": "interval", "every_seconds": 5, "on_loss": "wait"})
+        );
     }
 
     #[test]

@@ -2,9 +2,10 @@
 
 use crate::env_file;
 use crate::error::CliError;
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, value_parser};
 use holdfast_api::FieldError;
-use holdfast_api::files::{FilesConfig, OnLoss};
+use holdfast_api::files::{FilesConfig, OnLoss, SaveMode};
+use holdfast_api::files_record::EVERY_SECONDS_MAX;
 use holdfast_api::http::{LiveCheck, ReadyCheck, SpawnConfig};
 use holdfast_api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
 use holdfast_api::limits::BODY_BYTES_MAX;
@@ -53,9 +54,15 @@ struct How {
     /// PATH, even "true", and keys with the same PATH share it
     #[arg(long, value_name = "PATH", num_args = 0..=1, require_equals = true, default_missing_value = "")]
     mount: Option<String>,
-    /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved when the backend ends and follows the key to other drones
+    /// Give the key a directory, $HOLDFAST_FILES_DIR, that is saved as it changes and follows the key to other drones
     #[arg(long, conflicts_with = "mount")]
     files: bool,
+    /// Whether a response to a method other than GET, HEAD or OPTIONS waits until --files are saved; by default it does (response)
+    #[arg(long, value_name = "response|interval", value_parser = save_mode, requires = "files")]
+    save: Option<SaveMode>,
+    /// Save what has changed in --files this often, with either --save; by default 10
+    #[arg(long, value_name = "NUMBER", value_parser = value_parser!(u32).range(1..=i64::from(EVERY_SECONDS_MAX)), requires = "files")]
+    every_seconds: Option<u32>,
     /// If the machine with unsaved --files is lost: go on from the last save, or wait for the machine; by default resume
     #[arg(long, value_name = "resume|wait", value_parser = on_loss, requires = "files")]
     on_loss: Option<OnLoss>,
@@ -174,8 +181,7 @@ impl SpawnArgs {
         config.grace_seconds = how.grace_seconds.map(i32::unsigned_abs);
         config.ready_timeout_seconds = how.ready_timeout_seconds.map(i32::unsigned_abs);
         config.ttl_ms = how.ttl_ms;
-        config.files =
-            how.files.then(|| FilesConfig::default().with_on_loss(how.on_loss.unwrap_or_default()));
+        config.files = how.files.then(|| how.files_config());
         config.live = how.live.as_deref().map(|path| {
             let mut live = LiveCheck::new(path);
             live.every_seconds = how.live_every_seconds.map(i32::unsigned_abs);
@@ -187,6 +193,14 @@ impl SpawnArgs {
 }
 
 impl How {
+    fn files_config(&self) -> FilesConfig {
+        let default = FilesConfig::default();
+        default
+            .with_save(self.save.unwrap_or(default.save))
+            .with_every_seconds(self.every_seconds.unwrap_or(default.every_seconds))
+            .with_on_loss(self.on_loss.unwrap_or(default.on_loss))
+    }
+
     fn environment(&self) -> Result<Map<String, Value>, CliError> {
         let mut variables = Vec::new();
         for path in &self.env_file {
@@ -229,6 +243,10 @@ fn ready_check(text: &str) -> Result<ReadyCheck, String> {
         path if path.starts_with('/') => Ok(ReadyCheck::Http(path.to_owned())),
         _ => Err("must be a path that begins with '/', tcp or none".to_owned()),
     }
+}
+
+fn save_mode(text: &str) -> Result<SaveMode, String> {
+    serde_json::from_value(text.into()).map_err(|_| "must be response or interval".to_owned())
 }
 
 fn on_loss(text: &str) -> Result<OnLoss, String> {

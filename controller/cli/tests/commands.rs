@@ -41,9 +41,9 @@ pub fn assert_fails(output: &Output, code: i32, word: &str) {
     assert_eq!(stdout(output), "", "{output:?}");
 }
 
-const KEY: &str = r#"{"name":"room","namespace":"n","tag":"","backend":"ba-1","drone":"dr-a","token":7,
+pub(crate) const KEY: &str = r#"{"name":"room","namespace":"n","tag":"","backend":"ba-1","drone":"dr-a","token":7,
     "allow_renew":true,"acquired_at":1000,"expires_at":61000,"expires_in_ms":42000}"#;
-const BACKEND: &str = r#"{"id":"ba-1","key":{"name":"room","namespace":"n","tag":""},"cluster":"localhost:7100",
+pub(crate) const BACKEND: &str = r#"{"id":"ba-1","key":{"name":"room","namespace":"n","tag":""},"cluster":"localhost:7100",
     "drone":"dr-a","status":"ready","address":"127.0.0.1:4000","fencing_token":7,"created_at":1000,"status_at":2000}"#;
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! `holdfast files`, with a `file://` store and no cluster, or a controller that responds as the test says.
 
-use crate::commands::{assert_fails, command, run, stderr, stdout};
+use crate::commands::{BACKEND, KEY, assert_fails, command, run, stderr, stdout};
 use holdfast_api::ApiErrorKind::{NoDroneAvailable, NotFound, NotHolder};
 use holdfast_api::LeaseConfig;
 use holdfast_api::files::{FilesCommit, SaveId, SaveKind};
@@ -107,6 +107,11 @@ async fn wrong_use_changes_nothing() {
         ("connect --key k --files", "required"),
         ("connect --on-loss wait -- sh", "--files"),
         ("connect --files --on-loss never -- sh", "must be resume or wait"),
+        ("connect --save interval -- sh", "--files"),
+        ("connect --every-seconds 5 -- sh", "--files"),
+        ("connect --files --save always -- sh", "must be response or interval"),
+        ("connect --files --every-seconds 0 -- sh", "1..=86400"),
+        ("connect --files --every-seconds 86401 -- sh", "1..=86400"),
         ("connect --files --mount -- sh", "cannot be used with"),
         ("files restore k --save yesterday", "holdfast files history"),
         ("files export k", "--files-store"),
@@ -227,6 +232,30 @@ async fn unsaved_files_are_shown_and_a_restore_says_that_it_sets_them_aside() {
         "{restored:?}"
     );
     assert!(stderr(&restored).contains("If dr-a still has them, it sets them aside"), "{restored:?}");
+}
+
+#[tokio::test]
+async fn a_running_key_shows_the_age_of_its_save_and_is_asked_again_if_its_start_cancelled_one() {
+    let requests = std::sync::atomic::AtomicUsize::new(0);
+    let controller = Fake::start(move |_, asked| match asked.line.split('?').next().unwrap() {
+        "POST /ctrl/key/files/save" => {
+            let is_first = requests.fetch_add(1, std::sync::atomic::Ordering::SeqCst) == 0;
+            json(&info(if is_first { "saving" } else { "running" }).to_string())
+        }
+        "GET /ctrl/files" => json(&value!({"files": [info("running")]}).to_string()),
+        "GET /ctrl/key/files" => json(&info("running").to_string()),
+        "GET /ctrl/key" => json(KEY),
+        "GET /ctrl/backends" => json(&format!(r#"{{"backends":[{BACKEND}]}}"#)),
+        _ => refusal(NotFound),
+    })
+    .await;
+    for args in [&["files", "list"][..], &["files", "show", "k"]] {
+        let shown = run(&controller.url, args).await;
+        assert!(stdout(&shown).ends_with(" ago\n"), "{shown:?}");
+    }
+    let saved = run(&controller.url, &["files", "save", "k"]).await;
+    assert!(stdout(&saved).starts_with("the files of k are saved, and its backend keeps"), "{saved:?}");
+    assert_eq!(posts(&controller), ["key/files/save"; 2]);
 }
 
 #[tokio::test]

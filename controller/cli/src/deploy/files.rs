@@ -32,7 +32,7 @@ impl TrialFiles {
         Some(info.state)
     }
 
-    /// Waits for the save of the terminated backend `old`, which the next start would abort. The leader starts a kept key without
+    /// Waits for the final save of the terminated backend `old`, which the next start would abort. The leader starts a kept key without
     /// waiting, and so does a request to a key URL.
     pub(super) async fn wait_for_save(&mut self, client: &Client, old: &str) {
         let began = Instant::now();
@@ -72,7 +72,7 @@ impl TrialFiles {
         let token = save.id.generation.token;
         let lacks = match old_token {
             Some(old) if token < old || (token == old && save.kind != SaveKind::End) => {
-                " It lacks what was written after that time: the trial started before the previous backend was saved."
+                " It lacks anything written after that time: the trial started before the previous backend's final save."
             }
             _ => "",
         };
@@ -99,7 +99,7 @@ mod tests {
     use serde_json::json;
 
     /// Backends 10 and 40 run version 1. Backends 20 and 30 try version 2.
-    fn advice(saved_tokens: &[u64]) -> String {
+    fn advice(saved_tokens: &[u64], kind: SaveKind) -> String {
         let backends = [(10, 1), (20, 2), (30, 2), (40, 1)].map(|(token, version)| {
             let backend = json!({"id": "ba", "key": {"name": "k", "namespace": "n"}, "cluster": "c", "drone": "dr-a",
                 "status": "terminated", "fencing_token": token, "created_at": 0, "status_at": 0, "template_version": version});
@@ -108,22 +108,24 @@ mod tests {
         let mut files = TrialFiles::new(backends[0].key.clone(), 2);
         for token in saved_tokens {
             let id = format!("1-{token}-7").parse().unwrap();
-            files.saves.insert(id, Save { id, kind: SaveKind::End, as_of_ms: 0, bytes: 1, files: 1 });
+            files.saves.insert(id, Save { id, kind, as_of_ms: 0, bytes: 1, files: 1 });
         }
         files.text(&backends).unwrap()
     }
 
     #[test]
     fn the_save_from_before_the_first_start_of_the_trial_is_named() {
-        let whole = advice(&[5, 10, 20, 30]);
+        let whole = advice(&[5, 10, 20, 30], SaveKind::End);
         assert!(whole.contains("holdfast files restore k --namespace n --save 1-10-7\n"), "{whole}");
         assert!(
             whole.contains("\n  holdfast backends terminate \"$(holdfast keys show k --namespace n | "),
             "{whole}"
         );
         assert!(!whole.contains("It lacks"), "{whole}");
-        let aborted = advice(&[5, 20]);
+        let aborted = advice(&[5, 20], SaveKind::End);
         assert!(aborted.contains("--save 1-5-7\n") && aborted.contains("It lacks"), "{aborted}");
-        assert!(advice(&[20]).ends_with("No save from before the trial is known."));
+        let running = advice(&[10, 20], SaveKind::Running);
+        assert!(running.contains("--save 1-10-7\n") && running.contains("It lacks"), "{running}");
+        assert!(advice(&[20], SaveKind::End).ends_with("No save from before the trial is known."));
     }
 }

@@ -25,7 +25,7 @@ pub(crate) enum FilesCommand {
     },
     /// Show how far a key's files are saved
     Show(KeyArgs),
-    /// Save the files of a key whose backend has ended, and wait until that is done
+    /// Save a key's files now, whether its backend runs or has ended, and wait until that is done
     Save {
         #[command(flatten)]
         key: KeyArgs,
@@ -83,7 +83,8 @@ pub(crate) struct ChangeArgs {
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
-An S3 store needs the same AWS_* variables as the drones. What a running backend has written is not saved yet.
+An S3 store needs the same AWS_* variables as the drones. To include all that a running backend has written,
+run `holdfast files save` first.
 
 Example:
   holdfast files export notes --files-store s3://backups/holdfast -o notes.tar")]

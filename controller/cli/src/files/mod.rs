@@ -98,13 +98,14 @@ pub(crate) fn plain(error: CliError) -> CliError {
     }
 }
 
-/// A controller waits for less than a grace period, so the request is repeated while the backend is terminating.
+/// A controller waits for less than a grace period, so the request is repeated while the backend is terminating and may still write.
 async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientError> {
     let (began, request) = (Instant::now(), FilesRequest::new(&of.name, &of.namespace));
     loop {
         let asked = client.save_files(&request).await;
-        let is_held = asked.as_ref().is_err_and(|error| error.kind() == Some(ApiErrorKind::KeyHeld));
-        if !is_held || began.elapsed() >= END_WAIT {
+        let is_running = asked.as_ref().is_ok_and(|info| info.state == FilesState::Running);
+        let has_failed = asked.as_ref().is_err_and(|it| it.kind() == Some(ApiErrorKind::NoDroneAvailable));
+        if !(is_running || has_failed) || began.elapsed() >= END_WAIT {
             return asked;
         }
         match client.get_key(&of.name, &of.namespace).await {
@@ -114,6 +115,7 @@ async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientE
                     return asked;
                 }
             }
+            Err(_) if has_failed => return asked,
             Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => {}
             Err(error) => return Err(error),
         }
@@ -123,17 +125,29 @@ async fn ask_to_save(client: &Client, of: &KeyArgs) -> Result<FilesInfo, ClientE
 
 async fn save(client: &Client, of: &KeyArgs, wait_ms: u64, out: &Out) -> Result<(), CliError> {
     let (began, spinner) = (Instant::now(), progress::spinner("saving"));
-    let mut info = ask_to_save(client, of).await?;
-    while info.state == FilesState::Saving && began.elapsed() < Duration::from_millis(wait_ms) {
+    let has_time = || began.elapsed() < Duration::from_millis(wait_ms);
+    let ask = async || loop {
+        match ask_to_save(client, of).await {
+            // A running backend's save has outlasted the request.
+            Err(ClientError::OutcomeUnknown { .. }) if has_time() => tokio::time::sleep(POLL).await,
+            asked => break asked,
+        }
+    };
+    let mut info = ask().await?;
+    while info.state == FilesState::Saving && has_time() {
         tokio::time::sleep(POLL).await;
         info = client.files(&of.name, &of.namespace).await?;
+        if info.state == FilesState::Running {
+            // A start has cancelled the save. Only the response to a request shows that a running backend's files are saved.
+            info = ask().await?;
+        }
     }
     drop(spinner);
     let named = key(&of.namespace, &of.name);
     let why = match info.state {
         FilesState::Saved | FilesState::Deleted => return report(&info, &word(&info.state), out),
+        FilesState::Running => return report(&info, "saved, and its backend keeps running", out),
         FilesState::Saving => format!("the save is not done after {}, and continues", duration(wait_ms)),
-        FilesState::Running => "a backend has started, and they are saved when it ends".to_owned(),
         _ => clean(info.problem.as_deref().unwrap_or("`holdfast files show` shows their state")),
     };
     Err(CliError::Failed(format!("the files of {named} are not saved: {why}")))

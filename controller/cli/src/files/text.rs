@@ -1,7 +1,7 @@
 //! Files and their saves, as text for people. A save's time is a time of day already, and needs no [`Clock`].
 
-use crate::clock::Clock;
-use crate::format::{clean, count, key, time, word};
+use crate::clock::{Clock, wall_ms};
+use crate::format::{clean, count, duration, key, time, word};
 use crate::output::{Column, fields};
 use holdfast_api::files::{FilesInfo, FilesState, Save};
 use indicatif::HumanBytes;
@@ -31,9 +31,16 @@ pub(super) fn row(info: &FilesInfo) -> Vec<String> {
         word(&info.state),
         info.drone.clone().unwrap_or_default(),
         info.head.map_or_else(|| "-".to_owned(), |head| HumanBytes(head.bytes).to_string()),
-        info.head.map_or_else(|| "never".to_owned(), |head| time(head.as_of_ms)),
+        info.head.map_or_else(|| "never".to_owned(), |head| time(head.as_of_ms) + &age(info)),
         info.problem.clone().unwrap_or_default(),
     ]
+}
+
+/// `, 3s ago` for the last save of a running backend, and otherwise nothing.
+fn age(info: &FilesInfo) -> String {
+    let head = info.head.filter(|_| info.state == FilesState::Running);
+    head.map(|head| format!(", {} ago", duration(wall_ms().saturating_sub(head.as_of_ms))))
+        .unwrap_or_default()
 }
 
 pub(super) fn save_row(save: &Save) -> Vec<String> {
@@ -61,7 +68,7 @@ pub(crate) fn state_fields(
     [
         (label, format!("{}{problem}", word(&info.state))),
         ("written on", info.drone.clone().unwrap_or_default()),
-        ("last save", info.head.as_ref().map_or_else(|| "none".to_owned(), described)),
+        ("last save", info.head.map_or_else(|| "none".to_owned(), |head| described(&head) + &age(info))),
         ("last loss", loss.unwrap_or_default()),
     ]
 }
