@@ -37,7 +37,8 @@ impl Client {
         Ok(self.ask_store::<FilesHistory>(call).await?.saves)
     }
 
-    /// Has the drone with a key's unsaved files try to save them now. While a backend runs, the request is refused as `KeyHeld`.
+    /// Has the drone with a key's unsaved files save them now, also while a backend runs. If the state in the response is `Saving`,
+    /// the save is not done yet.
     pub async fn save_files(&self, request: &FilesRequest) -> Result<FilesInfo, ClientError> {
         self.ask_store(self.post(["ctrl", "key", "files", "save"], request)?).await
     }

@@ -6,7 +6,7 @@
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
 pub use holdfast_api::files::{
     FilesCommit, FilesConfig, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo,
-    OnLoss, Save, SaveId, SaveKind,
+    OnLoss, Save, SaveId, SaveKind, SaveMode,
 };
 pub use holdfast_api::files_record::Generation;
 pub use holdfast_api::health::{Finding, Health};

@@ -8,20 +8,23 @@ import holdfast
 
 KEY, NAMESPACE = "a/b ?&#%+é", "py &x"
 SCRIPT = 'echo row >> "$HOLDFAST_FILES_DIR/rows"'
-CONFIG = {"executable": {"command": ["sh", "-c", SCRIPT]}, "ready": "none", "files": {"on_loss": "wait"}}
+FILES = {"save": "interval", "every_seconds": 3600, "on_loss": "wait"}
+CONFIG = {"executable": {"command": ["sh", "-c", SCRIPT]}, "ready": "none", "files": FILES}
 check = unittest.TestCase()
 client, aio = holdfast.Client(), holdfast.aio.Client()
 
 
 def add_row() -> holdfast.Save:
     backend = client.connect(KEY, CONFIG, namespace=NAMESPACE)
-    check.assertEqual((backend.spawned, backend.files), (True, {"on_loss": "wait"}))
+    check.assertEqual((backend.spawned, backend.files), (True, FILES))
     check.assertEqual(list(client.follow_status(backend.backend_id))[-1].exit_code, 0)
     while client.key_status(KEY, namespace=NAMESPACE).held or client.files(KEY, namespace=NAMESPACE).state != "saved":
         time.sleep(0.1)
     return client.save_files(KEY, namespace=NAMESPACE).head
 
 
+client.put_template("rows", CONFIG)
+check.assertEqual(client.template("rows").spawn_config["files"], FILES)
 with check.assertRaises(holdfast.Refused) as refusal:
     client.files(KEY, namespace=NAMESPACE)
 check.assertEqual(refusal.exception.code, "NotFound")

@@ -154,7 +154,7 @@ export class Client {
   listFiles(options?: ListOptions & KeyOptions): AsyncGenerator<Files, void>;
   /** Returns the saves of a key that can be restored, newest first. */
   filesHistory(name: string, options?: InNamespace): Promise<Save[]>;
-  /** Has the drone with a key's unsaved files save them now. Refused with `KeyHeld` while a backend runs. */
+  /** Has the drone with a key's unsaved files save them now, also while a backend runs. The state `saving` means not yet. */
   saveFiles(name: string, options?: InNamespace): Promise<Files>;
   /**
    * Gives a free key the files of the save with the id `save`, by default the last one. Unsaved changes are abandoned. `store` is
@@ -350,7 +350,7 @@ export interface KeyStatus extends Omit<Key, "tag"> {
 /** One saved state of a key's directory. `as_of_ms` is when it was captured, in milliseconds since 1970. */
 export interface Save {
   id: string;
-  kind: "end" | "resume" | "restore" | "import" | "delete";
+  kind: "running" | "end" | "resume" | "restore" | "import" | "delete";
   as_of_ms: number;
   bytes: number;
   files: number;
@@ -379,6 +379,10 @@ export interface FilesStore {
 
 /** Gives a key a directory that follows it from drone to drone. */
 export interface FilesConfig {
+  /** Whether the proxy holds responses to methods other than GET, HEAD and OPTIONS until the files are saved (the default). */
+  save?: "response" | "interval";
+  /** What has changed is saved this often while the backend runs: 1 to 86,400, by default 10. */
+  every_seconds?: number;
   /** If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`. */
   on_loss?: "resume" | "wait";
 }

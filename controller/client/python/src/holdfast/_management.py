@@ -133,7 +133,7 @@ class Management:
         return self._run(call).read(lambda history: [Save.of(row) for row in history["saves"]])
 
     def save_files(self, name: str, *, namespace: str = "") -> Files:
-        """Has the drone with a key's unsaved files save them now. Refused with `KeyHeld` while a backend runs."""
+        """Has the drone with a key's unsaved files save them now, also while a backend runs. The state `saving` means not yet."""
         call = Call("POST", ("ctrl", "key", "files", "save"), body={"name": name, "namespace": namespace}, attempt_s=FILES_ATTEMPT_S)
         return self._run(call).read(Files.of)
 

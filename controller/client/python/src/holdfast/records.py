@@ -112,7 +112,7 @@ class Save(_Json):
     """One saved state of a key's directory. `as_of_ms` is when it was captured, in milliseconds since 1970."""
 
     id: str
-    kind: Literal["end", "resume", "restore", "import", "delete"]
+    kind: Literal["running", "end", "resume", "restore", "import", "delete"]
     as_of_ms: int
     bytes: int
     files: int

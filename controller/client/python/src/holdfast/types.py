@@ -49,6 +49,10 @@ class Key(_Json):
 class FilesConfig(TypedDict, total=False):
     """Gives a key a directory that follows it from drone to drone."""
 
+    #: Whether the proxy holds responses to methods other than GET, HEAD and OPTIONS until the files are saved (the default).
+    save: Literal["response", "interval"]
+    #: What has changed is saved this often while the backend runs: 1 to 86,400, by default 10.
+    every_seconds: int
     #: If the drone with unsaved changes is lost: go on from the last save (the default), or refuse with `FilesUnavailable`.
     on_loss: Literal["resume", "wait"]
 
