@@ -22,17 +22,26 @@
 const FILES_FORMAT_LEVEL = 3;
 /** How long the history may take, in milliseconds: longer than a controller waits for drones and their store. */
 const HISTORY_MS_MAX = 40000;
+/** Least time between two reads of a running key's history, in milliseconds. Its last save may change at every poll. */
+const RUNNING_HISTORY_MS = 10000;
 
 /** The tone of each state, and what it means. */
 const FILES_STATES = {
   saved: ["good", "The store has everything, so the key can start on any drone of that store."],
-  running: ["busy", "A backend is using these files. They are saved when it ends, and cannot be changed here until then."],
+  running: ["busy", "A backend is using these files. They are saved whenever they have changed, and can be restored or deleted once it has ended."],
   saving: ["busy", "The backend has ended, and its drone is saving the files."],
   unsaved: ["bad", "The drone that has these files cannot save them."],
   lost: ["bad", "The drone that has unsaved changes is lost."],
   deleted: ["idle", "The files were deleted. The key's next backend starts with none."],
 };
-const SAVE_KINDS = { end: "a backend ended", resume: "resumed after a loss", restore: "restored", import: "imported", delete: "deleted" };
+const SAVE_KINDS = {
+  running: "a backend was running",
+  end: "a backend ended",
+  resume: "resumed after a loss",
+  restore: "restored",
+  import: "imported",
+  delete: "deleted",
+};
 
 /** @type {(namespace: string, name: string) => string} */
 const filesLink = (namespace, name) => `#/files/${encodeURIComponent(namespace)}/${encodeURIComponent(name)}`;
@@ -59,7 +68,10 @@ const FILES_COLUMNS = [
     name: "State",
     kind: "status",
     order: byText((/** @type {Files} */ files) => files.state),
-    set: (cell, { state }) => setState(cell.firstChild ?? cell.appendChild(h("span")), FILES_STATES[state]?.[0] ?? "late", state),
+    set: (cell, { state, problem }) => {
+      const tone = state === "running" && problem ? "bad" : (FILES_STATES[state]?.[0] ?? "late");
+      setState(cell.firstChild ?? cell.appendChild(h("span")), tone, state);
+    },
   },
   {
     name: "Drone",
@@ -130,8 +142,10 @@ class FilesDetails {
     // A drone reads the history from the store. That may take long, so the poll does not wait, and asks once for each save.
     const { head } = this.files ?? {};
     const isKnown = this.loaded?.isWhole && this.loaded.headId === head?.id;
-    if (!this.files || isKnown || this.isLoading) return;
+    const isRecent = this.files?.state === "running" && performance.now() - (this.askedAt ?? -Infinity) < RUNNING_HISTORY_MS;
+    if (!this.files || isKnown || isRecent || this.isLoading) return;
     this.isLoading = true;
+    this.askedAt = performance.now();
     this.loadHistory(head).finally(() => (this.isLoading = false));
   }
 
@@ -163,7 +177,7 @@ class FilesDetails {
       ["Problem", files.problem && sentence(clean(files.problem))],
       ["Drone", clean(files.drone)],
       ["Store", clean(files.store)],
-      ["Last save", head ? saveInWords(head) : "none yet"],
+      ["Last save", head ? `${ago(Date.now() - head.as_of_ms)}: ${saveInWords(head)}` : "none yet"],
       ["Last loss", loss && `${ago(data.since(loss.at_ms))}: the key went on from ${from}, without the changes on ${clean(loss.drone)}`],
     ]);
     // The history of an earlier save would offer that one as the newest.
@@ -173,7 +187,8 @@ class FilesDetails {
       saves && { name: "Restore", role: "admin", isHarmful: true, does: () => this.askToRestore(saves) },
       { name: "Delete", role: "admin", isHarmful: true, does: () => this.askToDelete() },
     ];
-    return this.actions.set(["running", "deleted"].includes(files.state) ? [] : actions.filter(Boolean));
+    if (files.state === "running") return this.actions.set(actions.slice(0, 1));
+    return this.actions.set(files.state === "deleted" ? [] : actions.filter(Boolean));
   }
 
   askToSave() {
@@ -183,7 +198,7 @@ class FilesDetails {
       verb: "Save files",
       does: async (/** @type {FormData} */ _, /** @type {() => void} */ waits) => {
         const { state } = await act("/ctrl/key/files/save", this.key, { waits });
-        return `The files of ${this.label} are ${state === "saved" ? "saved" : "not saved yet"}`;
+        return `The files of ${this.label} are ${["saved", "running"].includes(state) ? "saved" : "not saved yet"}`;
       },
     });
   }
