@@ -1,7 +1,8 @@
 #!/usr/bin/env bash
 # `make demo`: a cluster of three controllers and two drones on this machine, a backend that holds a key, the death of the
-# leader under it, and the death of a drone's machine. Every ✓ is a check; the first one that fails ends the demo with exit
-# code 1. The demo ends by itself and leaves nothing running. It needs the binaries in target/release and what every Debian has.
+# leader under it, and the death of a machine with its disk under a SQLite database. Every ✓ is a check; the first one that fails
+# ends the demo with exit code 1. The demo ends by itself and leaves nothing running. It needs the binaries in target/release,
+# Python, and what every Debian has.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/lib.sh
@@ -11,6 +12,7 @@ unset "${!HOLDFAST_@}"
 readonly BIN=$PWD/target/release
 readonly CONTROLLERS=3
 readonly DRONES=2
+readonly ROWS=20
 # Where to look for free ports: below the kernel's ephemeral range. The proxy listens on the base port, controllers on
 # base + 1, 2, 3 and, for their peers, on base + 101, 102, 103.
 readonly BASE_PORT_FIRST=17100 BASE_PORT_STEP=200 BASE_PORT_LAST=31900
@@ -101,7 +103,6 @@ connect() {
     token=$(json_field fencing_token <"$work/connect.json")
     spawned=$(json_field spawned <"$work/connect.json")
     address=$(json_field address <"$work/connect.json")
-    drone=$(json_field drone <"$work/connect.json")
     if [ -z "$backend_id" ] || [ -z "$token" ] || [ -z "$address" ]; then
         fail "connect answered without backend, token or address: $(cat "$work/connect.json")"
     fi
@@ -113,10 +114,32 @@ ask() {
     self=${answer% requests=*}
 }
 
-# Until the key expires, a connect returns the backend of the dead machine.
-taken_over() {
-    connect short --ttl 6s
-    [ "$backend_id" != "$first_backend" ]
+# rows METHOD [BODY]: sends a request to the key URL, and prints the body of a 200 response. It goes to the proxy's address,
+# because not every resolver knows the names below `localhost`.
+rows() {
+    local host=${key_url#http://} body=${2:-} response
+    # shellcheck disable=SC2016 # expanded by the inner shell
+    response=$(timeout "$CONNECT_TIMEOUT_S" bash -c '
+        exec 3<>"/dev/tcp/127.0.0.1/$1" || exit 1
+        printf "%s /%s HTTP/1.1\r\nHost: %s\r\nConnection: close\r\nContent-Length: %s\r\n\r\n%s" "${@:2}" >&3
+        cat <&3' - "$base_port" "$1" "${host#*/}" "${host%%/*}" "${#body}" "$body") || fail "$1 of the key URL got no response"
+    [[ $response == HTTP/1.?" 200"* ]] || fail "$1 of the key URL failed: $response"
+    printf '%s\n' "${response#*$'\r\n\r\n'}"
+}
+
+# Sets drone and token to those of the holder of the key 'list'.
+find_holder() {
+    holdfast keys show list --json >"$work/key.json" || fail "the key 'list' is not held"
+    drone=$(json_field drone <"$work/key.json")
+    token=$(json_field token <"$work/key.json")
+}
+
+# have_ended PID...
+have_ended() {
+    local pid
+    for pid; do
+        ! grep -qs '^State:[[:space:]]*[^Z[:space:]]' "/proc/$pid/status" || return 1
+    done
 }
 
 stop() {
@@ -144,9 +167,11 @@ cleanup() {
     exit "$code"
 }
 
-for binary in holdfast holdfast-controller holdfast-drone; do
+for binary in holdfast holdfast-controller holdfast-drone holdfast-proxy; do
     [ -x "$BIN/$binary" ] || fail "$BIN/$binary is missing; run: make build"
 done
+
+python=$(python3 -c 'import sqlite3, sys; print(sys.executable)') || fail "python3 is missing; run: make demo"
 
 dev_pid='' stray=''
 work=$(mktemp -d "${TMPDIR:-/tmp}/holdfast-demo.XXXXXXXX")
@@ -214,28 +239,45 @@ check "a new backend was started" "$spawned" true
 [ "$token" -gt "$first_token" ] || fail "its fencing token $token is not larger than $first_token"
 ok "its fencing token is larger: $token > $first_token"
 
-say "6. A machine dies under the key 'short', which has a ttl of 6 s"
-connect short --ttl 6s
-first_backend=$backend_id first_token=$token first_drone=$drone first_address=$address
-note "backend $backend_id on drone $drone, fencing token $token"
+say "6. Write $ROWS rows to a SQLite program, through the URL of the key 'list', which has files and a ttl of 6 s"
+holdfast templates put rows - >"$work/put.out" 2>&1 <<END || fail "templates put failed: $(cat "$work/put.out")"
+{"executable": {"command": ["$python", "$PWD/deploy/demo-rows.py"]}, "files": true, "ttl_ms": 6000}
+END
+holdfast connect --key list --template rows --key-url 1h --wait --wait-for-drone --json >"$work/connect.json" 2>"$work/connect.err" \
+    || fail "connect failed: $(cat "$work/connect.err")"
+key_url=$(json_field key_url <"$work/connect.json")
+find_holder
+first_token=$token first_drone=$drone
+note "${key_url%%\?*} leads to deploy/demo-rows.py on drone $drone, fencing token $token"
+# The processes are found first, so that the machine dies right after the last response.
 drone_pid=$(pid_of holdfast-drone "--name $drone") || fail "no process of drone $drone is found"
 mapfile -t machine < <(family "$drone_pid")
-note "kill -9 of that drone, its guards and its backends: ${machine[*]}"
+disk=$(grep -zxF -A 1 -- --data-dir "/proc/$drone_pid/cmdline" | tail -zn 1 | tr -d '\0')
+[[ $disk == "$data_dir"/drone-* ]] || fail "the data directory of drone $drone is not one of this demo: '$disk'"
+for ((row = 1; row <= ROWS; row++)); do
+    rows POST "row $row" >/dev/null
+done
+ok "all $ROWS writes are acknowledged"
+
+say "7. Destroy that machine and its disk"
 # All are stopped first, so that none can report the death of another. Some then die with their parents.
 kill -STOP "${machine[@]}"
 kill -KILL "${machine[@]}" 2>/dev/null || true
 began=$(now_ms)
-! http_get "$first_address" >/dev/null || fail "the backend on $first_address has survived"
-wait_until "$CONNECT_TIMEOUT_S" taken_over || fail "the key has no new backend after $CONNECT_TIMEOUT_S s"
-ask
+note "kill -9 of drone $drone, its guards and its backends: ${machine[*]}"
+wait_until "$STOP_TIMEOUT_S" have_ended "${machine[@]}" || fail "one of these processes has survived"
+note "rm -rf $disk"
+rm -rf "$disk"
+found=$(rows GET)
+took_ms=$(($(now_ms) - began))
+check "the same URL has all $ROWS rows, $took_ms ms after the kill" "$found" "$(seq -f 'row %g' "$ROWS")"
+find_holder
 [ "$drone" != "$first_drone" ] || fail "the new backend is on the dead drone $drone"
-ok "the key runs on drone $drone $(($(now_ms) - began)) ms later"
-note "it says: $answer"
 [ "$token" -gt "$first_token" ] || fail "its fencing token $token is not larger than $first_token"
-ok "its fencing token is larger: $token > $first_token"
+ok "the key runs on drone $drone, with a larger fencing token: $token > $first_token"
 
-say "7. Stop everything"
+say "8. Stop everything"
 stop
 [ -z "$stray" ] || fail "these processes had to be killed after $STOP_TIMEOUT_S s: $stray"
 ok "nothing is left running"
-printf '\nThat was the demo. By hand: see "A first session" in README.md.\n'
+printf '\nThat was the demo. By hand: see the examples in README.md.\n'

@@ -1,6 +1,6 @@
 //! The examples and commands of the documents, run as their readers run them.
 
-use holdfast_tests::harness::{Cluster, LONG, binary, command, wait_until};
+use holdfast_tests::harness::{Cluster, LONG, Process, binary, command, wait_until};
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::path::Path;
@@ -178,18 +178,51 @@ async fn the_commands_of_locks_md_succeed() {
     assert!(said.contains("nightly has token "), "{said}");
 }
 
+/// An example of the README. Its first block is none: that builds, and runs these tests.
+fn readme_block(index: usize) -> &'static str {
+    let examples: Vec<_> = blocks(include_str!("../../README.md")).skip(1).collect();
+    assert_eq!(examples.len(), 2, "each block needs a test");
+    examples[index]
+}
+
+#[tokio::test]
+async fn the_first_example_of_the_readme_keeps_its_rows_without_their_machine() {
+    let plan = Cluster::builder().controllers(1).drones(2).files();
+    let mut cluster = plan.controller_flag("--default-key-domain", "keys.localhost").start().await;
+    let (_proxy, address) = cluster.start_proxy();
+    wait_until("the proxy is ready", LONG, async || {
+        let response = cluster.http.get(&format!("http://{address}/ready")).await;
+        if response.status.is_success() { Ok(()) } else { Err(response) }
+    })
+    .await;
+    let disk = |drone: &Process| cluster.dir().join(&drone.label);
+    let cases: Vec<_> = (cluster.drones.iter())
+        .map(|it| format!("{}) pid={} dir='{}';;", it.label, it.pid().unwrap(), disk(it).display()))
+        .collect();
+    // A reader looks the drone's pid and directory up.
+    let lookup = format!("case $(holdfast keys show list --json | jq -r .drone) in {} esac", cases.join(" "));
+    let example = readme_block(0).replace("PID", "$pid").replace("DIR", "\"$dir\"");
+    let script = format!(
+        "export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n\
+         curl() {{ command curl -fsS --noproxy '*' --max-time 90 --connect-to ::{address} \"$@\"; }}\n{}",
+        example.replace("\nkill ", &format!("\n{lookup}\nkill "))
+    );
+    let said = succeed(&cluster, &script).await;
+    assert!(said.ends_with("milk\neggs\n"), "{said}");
+    assert_eq!(cluster.drones.iter().filter(|it| disk(it).exists()).count(), 1);
+}
+
 #[tokio::test]
 async fn the_first_session_of_the_readme_goes_as_it_says() {
     let mut cluster = Cluster::builder().start().await;
     let leader = cluster.leader().await;
     let pid = cluster.controllers[leader].pid().unwrap().to_string();
-    // The first block builds, and runs this test.
-    let session: String = blocks(include_str!("../../README.md")).skip(1).collect();
+    let session = readme_block(1);
     // On a busy machine a heartbeat may be late.
     let script = format!("export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n{}", session.replace("PID", &pid));
     let said = succeed(&cluster, &script).await;
     cluster.controllers[leader].wait(LONG).await;
     let backends = said.lines().filter_map(|line| line.strip_prefix("backend ")?.split_whitespace().next());
     let is_first: Vec<bool> = backends.map(|backend| backend == "ba-first").collect();
-    assert_eq!(is_first, [true, true, true, false], "{said}");
+    assert_eq!(is_first, [true, true, false], "{said}");
 }
