@@ -242,6 +242,11 @@ impl Forwarded for PeerRequests {
         read_index_here(&self.replica).await
     }
 
+    async fn relay_here(&self, message: Vec<u8>) -> Option<Vec<u8>> {
+        let response = self.replica.relay_handler.get()?(message);
+        Some(response.await)
+    }
+
     fn may_lead(&self) -> bool {
         self.replica.may_lead()
     }

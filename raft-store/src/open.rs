@@ -176,6 +176,8 @@ async fn start(
         clients: RpcClients::new(endpoint.clone()),
         bulk_clients: RpcClients::new(endpoint.clone()),
         election_clients,
+        relay_clients: RpcClients::new(endpoint.clone()),
+        relay_handler: Default::default(),
         election: election.clone(),
         probes: Probes::default(),
         endpoint: endpoint.clone(),

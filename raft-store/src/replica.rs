@@ -23,6 +23,7 @@ use crate::transport::endpoint::Endpoint;
 use crate::transport::leader_link::LeaderLink;
 use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
 use bytes::Bytes;
+use futures::future::BoxFuture;
 use holdfast_core::codec::encode_at;
 use holdfast_core::command::Proposal;
 use holdfast_types::planted::{Bug, planted};
@@ -33,8 +34,8 @@ use openraft::raft::{ClientWriteResponse, TransferLeaderRequest};
 use openraft::type_config::TypeConfigExt;
 use openraft::{RaftMetrics, RaftTypeConfig};
 use std::fs::File;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -43,6 +44,9 @@ const IN_TOUCH_FACTOR: u32 = 4;
 
 /// What openraft says of itself.
 pub type Metrics = RaftMetrics<TypeConfig>;
+
+/// See [`crate::store::Store::serve_relayed`].
+pub type RelayHandler = Box<dyn Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync>;
 
 /// What a replica has on disk.
 pub struct Storage {
@@ -74,6 +78,9 @@ pub struct Replica {
     pub bulk_clients: RpcClients,
     /// For pulses, votes and heartbeats, which must not wait behind proposals.
     pub election_clients: Arc<RpcClients>,
+    /// For relayed messages, thousands of which may wait for seconds.
+    pub relay_clients: RpcClients,
+    pub relay_handler: OnceLock<RelayHandler>,
     pub election: Arc<Election>,
     pub probes: Probes,
     /// Gives entries their time.
@@ -224,6 +231,11 @@ impl Replica {
     pub fn client_for(&self, lane: Lane, target: u64) -> Option<Arc<RpcClient>> {
         let clients = if lane.is_bulky() { &self.bulk_clients } else { &self.clients };
         Some(clients.get(target, self.node(target)?))
+    }
+
+    /// As [`Self::client`], for relayed messages.
+    pub fn relay_client(&self, target: u64) -> Option<Arc<RpcClient>> {
+        Some(self.relay_clients.get(target, self.node(target)?))
     }
 
     /// Encodes a proposal at the format level that this replica has applied, which is never above the one in force.

@@ -13,7 +13,8 @@ use crate::replica::Replica;
 use crate::state::wakeups::{RenewalsWanted, Wakeups};
 use crate::system::background::Background;
 use crate::system::raft_thread::RaftThread;
-use crate::transport::wire::{ProposeRefusal, ProposedReply};
+use crate::transport::wire::{ProposeRefusal, ProposedReply, Reply, Request};
+use futures::future::BoxFuture;
 use holdfast_core::command::Proposal;
 use holdfast_core::outcome::Wakeup;
 use holdfast_core::view::View;
@@ -157,6 +158,25 @@ impl Store {
     /// If there is a listener already.
     pub fn listen(&self, listener: impl Fn(&[Wakeup]) + Send + Sync + 'static) {
         self.wakeups.listen(listener);
+    }
+
+    /// Sends a message to the handler of another member, outside the log, and returns its response. `None` if there is none
+    /// within `deadline`; the handler may have received the message all the same.
+    pub async fn relay(&self, member: u64, message: Vec<u8>, deadline: Duration) -> Option<Vec<u8>> {
+        let client = self.replica.relay_client(member)?;
+        match client.request(&Request::Relay(message), deadline).await {
+            Ok(Reply::Relayed(response)) => response,
+            _ => None,
+        }
+    }
+
+    /// Sets the handler for what other members [relay](Self::relay). It must bound its own waits, and must not hold this store,
+    /// which could then never be dropped. Only the first call has an effect.
+    pub fn serve_relayed(
+        &self,
+        handler: impl Fn(Vec<u8>) -> BoxFuture<'static, Vec<u8>> + Send + Sync + 'static,
+    ) {
+        self.replica.relay_handler.get_or_init(|| Box::new(handler));
     }
 
     /// While the result exists, the listener is notified of each renewal of a key too. Otherwise it is not: a million held keys

@@ -70,6 +70,9 @@ pub trait Forwarded: Send + Sync + 'static {
     /// Confirms leadership and says up to where a reader must have applied, if this replica leads.
     fn read_index_here(&self) -> impl Future<Output = Option<ReadIndexReply>> + Send;
 
+    /// The response of the controller around this replica, if there is one.
+    fn relay_here(&self, message: Vec<u8>) -> impl Future<Output = Option<Vec<u8>>> + Send;
+
     /// Whether this replica would be a good leader.
     fn may_lead(&self) -> bool;
 
@@ -316,6 +319,7 @@ impl<F: Forwarded> PeerServer<F> {
             Request::LeaderGone(leader) => Reply::LeaderGone(self.forwarded.witness(leader)),
             Request::Pulse(pulse) => Reply::Pulse(self.election.respond(from, pulse)),
             Request::Probe(_) => Reply::Probe,
+            Request::Relay(message) => Reply::Relayed(self.forwarded.relay_here(message).await),
             Request::Checksums { from, published } => {
                 Reply::Checksums(self.checksums.exchange(from, published))
             }

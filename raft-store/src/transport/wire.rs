@@ -212,6 +212,8 @@ pub enum Request {
     Pulse(Pulse),
     /// In protocol 3. Bytes without a meaning, which show whether the link carries that many.
     Probe(Vec<u8>),
+    /// In protocol 3. A message to the controller around the receiving replica.
+    Relay(Vec<u8>),
 }
 
 impl Request {
@@ -231,7 +233,7 @@ impl Request {
             | Self::RaiseFormatLevel { .. }
             | Self::LeaderGone(_) => 1,
             Self::Pulse(_) => 2,
-            Self::Probe(_) => 3,
+            Self::Probe(_) | Self::Relay(_) => 3,
         }
     }
 }
@@ -261,6 +263,8 @@ pub enum Reply {
     LeaderGone(Option<Witness>),
     Pulse(Pulse),
     Probe,
+    /// None if no controller serves there yet.
+    Relayed(Option<Vec<u8>>),
 }
 
 /// What a follower that has seen its leader end says of itself.
