@@ -6,6 +6,7 @@ use crate::drones::backend_usage::BackendUsage;
 use crate::drones::closed_sessions::ClosedSessions;
 use crate::drones::drone_clocks::DroneClocks;
 use crate::drones::live_sessions::LiveSessions;
+use crate::drones::relayed_jobs;
 use crate::drones::schedule::DroneCache;
 use crate::error::Failure;
 use crate::key_feed::KeyFeed;
@@ -166,6 +167,8 @@ impl App {
         };
         let (resolving, until) = (keep_names_resolved(store.clone(), forward_auth), stopping.clone());
         tasks.spawn(async move { until.run_until_cancelled(resolving).await });
+        let sessions = LiveSessions::default();
+        relayed_jobs::serve(&store, sessions.clone());
         Self(Arc::new(Shared {
             http: http_client(&settings),
             connects: ClientLimit::new(per_client, ("connects in progress", "--connects-per-client")),
@@ -184,7 +187,7 @@ impl App {
             closed_sessions,
             proposals,
             drones: Arc::default(),
-            sessions: LiveSessions::default(),
+            sessions,
             clocks: DroneClocks::default(),
             metrics,
             proxies,

@@ -12,7 +12,8 @@
 //! ```
 //!
 //! Every controller serves every path. Writes reach the leader as proposals. A few requests that only another controller can
-//! answer are forwarded to it over HTTP (`http/passed_on.rs`). No type of openraft or RocksDB appears here.
+//! answer are forwarded to it over HTTP (`http/passed_on.rs`), and a proxy's request for a save on the members' own connections
+//! (`drones/relayed_jobs.rs`). No type of openraft or RocksDB appears here.
 //!
 //! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
 //! request shares; `websocket`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks

@@ -12,7 +12,7 @@ use holdfast_client::api::http::{
     BackendPage, ClusterView, ConnectOptions, ConnectRequest, Connected, DockerExecutable, Executable,
     InitOptions, KeyPage, LiveCheck, ProcessExecutable, RunOptions, SpawnConfig,
 };
-use holdfast_client::api::proxy::MessageToProxy;
+use holdfast_client::api::proxy::{MessageFromProxy, MessageToProxy, ProxyHandshake};
 use holdfast_client::api::templates::{Extended, Restriction};
 use holdfast_client::{Client, KeyFilter, api, types};
 use holdfast_program::fake_controller::{self as fake, CONNECTED, Fake};
@@ -150,6 +150,15 @@ fn what_drones_and_proxies_get_has_the_same_json() {
     );
     let route = json!({"backend_id": "ba-1", "address": "127.0.0.1:80", "secret_token": "s", "cluster": "c",
         "user": "ann", "user_data": {"a": 1}, "subdomain": "s"});
+    let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": "px-a"});
+    assert_same::<ProxyHandshake, today::proxy::ProxyHandshake>(handshake, json!({}));
+    for message in [
+        json!({"RouteInfoRequest": {"token": "t"}}),
+        json!({"KeepAlive": "ba-1"}),
+        json!({"CertManagerRequest": "CertLeaseRequest"}),
+    ] {
+        assert_same::<MessageFromProxy, today::proxy::MessageFromProxy>(message, json!({}));
+    }
     assert_same::<MessageToProxy, today::proxy::MessageToProxy>(
         json!({"RouteInfoResponse": {"token": "t"}}),
         json!({"RouteInfoResponse": {"token": "t", "route_info": route}}),

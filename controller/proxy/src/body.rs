@@ -4,13 +4,13 @@
 use crate::access_log::Record;
 use crate::backend::{Connection, InUse};
 use crate::cookie;
+use crate::held_body::{Aborted, HeldBody};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 /// The body of a response, with the log record that is written at its end.
-#[derive(Debug)]
 pub(crate) struct ResponseBody<C> {
     content: Content,
     record: Record,
@@ -19,10 +19,10 @@ pub(crate) struct ResponseBody<C> {
 }
 
 /// What a response holds.
-#[derive(Debug)]
 pub(crate) enum Content {
     Own(Option<Bytes>),
     Backend(BackendBody),
+    Held(Box<HeldBody<BackendBody>>),
 }
 
 impl Content {
@@ -36,7 +36,6 @@ impl Content {
 #[derive(Debug)]
 pub(crate) struct BackendBody {
     incoming: Incoming,
-    has_ended: bool,
     /// Reported one poll late: at an error the HTTP library drops what it has not sent yet, even the head.
     error: Option<hyper::Error>,
     /// Returned to the backend at the end of the body, if it can take another request.
@@ -46,18 +45,57 @@ pub(crate) struct BackendBody {
 
 impl BackendBody {
     pub(crate) fn new(incoming: Incoming, connection: Option<Connection>, backend: InUse) -> Self {
-        Self { incoming, has_ended: false, error: None, connection, backend }
+        let mut body = Self { incoming, error: None, connection, backend };
+        if body.incoming.is_end_stream() {
+            body.return_connection();
+        }
+        body
+    }
+
+    /// At the end of the body, since the response may still wait for a save. A connection that is dropped before that is closed,
+    /// which tells the backend that no one reads the rest.
+    fn return_connection(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            self.backend.return_connection(connection);
+        }
     }
 }
 
-impl Drop for BackendBody {
-    fn drop(&mut self) {
-        // Otherwise the connection is closed, which tells the backend that no one reads the rest.
-        if (self.has_ended || self.incoming.is_end_stream())
-            && let Some(connection) = self.connection.take()
-        {
-            self.backend.return_connection(connection);
+impl Body for BackendBody {
+    type Data = Bytes;
+    type Error = hyper::Error;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        if let Some(error) = self.error.take() {
+            return Poll::Ready(Some(Err(error)));
         }
+        match ready!(Pin::new(&mut self.incoming).poll_frame(cx)).transpose() {
+            Ok(mut frame) => {
+                if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
+                    cookie::protect(trailers);
+                }
+                if frame.as_ref().is_none_or(Frame::is_trailers) || self.incoming.is_end_stream() {
+                    self.return_connection();
+                }
+                Poll::Ready(frame.map(Ok))
+            }
+            Err(error) => {
+                self.error = Some(error);
+                cx.waker().wake_by_ref();
+                Poll::Pending
+            }
+        }
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.incoming.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.incoming.size_hint()
     }
 }
 
@@ -69,33 +107,16 @@ impl<C> ResponseBody<C> {
 
 impl<C: Unpin> Body for ResponseBody<C> {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = Aborted;
 
     fn poll_frame(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
-    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+    ) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
         let frame = match &mut self.content {
             Content::Own(text) => text.take().map(|text| Ok(Frame::data(text))),
-            Content::Backend(body) => {
-                if let Some(error) = body.error.take() {
-                    return Poll::Ready(Some(Err(error)));
-                }
-                match ready!(Pin::new(&mut body.incoming).poll_frame(cx)).transpose() {
-                    Ok(mut frame) => {
-                        if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
-                            cookie::protect(trailers);
-                        }
-                        body.has_ended = frame.as_ref().is_none_or(Frame::is_trailers);
-                        frame.map(Ok)
-                    }
-                    Err(error) => {
-                        body.error = Some(error);
-                        cx.waker().wake_by_ref();
-                        return Poll::Pending;
-                    }
-                }
-            }
+            Content::Backend(body) => ready!(Pin::new(body).poll_frame(cx).map_err(Aborted::Backend)),
+            Content::Held(body) => ready!(body.poll_frame(cx)),
         };
         if let Some(data) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
             self.record.add_bytes(data.len());
@@ -106,14 +127,16 @@ impl<C: Unpin> Body for ResponseBody<C> {
     fn is_end_stream(&self) -> bool {
         match &self.content {
             Content::Own(text) => text.is_none(),
-            Content::Backend(body) => body.incoming.is_end_stream(),
+            Content::Backend(body) => body.is_end_stream(),
+            Content::Held(body) => body.is_end_stream(),
         }
     }
 
     fn size_hint(&self) -> SizeHint {
         match &self.content {
             Content::Own(text) => SizeHint::with_exact(text.as_ref().map_or(0, |text| text.len() as u64)),
-            Content::Backend(body) => body.incoming.size_hint(),
+            Content::Backend(body) => body.size_hint(),
+            Content::Held(body) => body.size_hint(),
         }
     }
 }

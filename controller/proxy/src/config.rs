@@ -3,10 +3,11 @@
 use crate::trusted::Network;
 use clap::Parser;
 use holdfast_api::names::{check_cluster, check_name};
+use holdfast_api::proxy::SAVE_TIMEOUT_MS_MAX;
 use holdfast_api::{ControllerUrl, FieldError};
 use holdfast_logging::{Filter, Format};
 use holdfast_program::discovery::CONTROLLERS_MAX;
-use holdfast_program::settings::{ControllerAccess, checked, listen_addr};
+use holdfast_program::settings::{ControllerAccess, checked, duration_ms, listen_addr};
 use hyper::Uri;
 use hyper::header::HeaderValue;
 use std::ffi::OsString;
@@ -54,6 +55,14 @@ pub struct Config {
     /// Addresses or CIDR ranges of load balancers whose X-Forwarded-For and X-Forwarded-Proto are passed to backends
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = Network::parse)]
     pub(crate) trusted_proxies: Vec<Network>,
+    /// How long a response waits for a save of its backend's files before the client gets 502
+    #[arg(
+        long = "save-timeout",
+        value_name = "DURATION",
+        default_value = "30s",
+        value_parser = duration_ms("save-timeout", 100..=SAVE_TIMEOUT_MS_MAX)
+    )]
+    pub(crate) save_timeout_ms: u64,
     /// Address to serve /metrics and /ready on; disabled by default
     #[arg(long, value_name = "HOST:PORT", value_parser = listen_addr("metrics-listen"))]
     pub metrics_listen: Option<SocketAddr>,
@@ -130,6 +139,7 @@ mod tests {
         for (arg, message) in [
             ("--name=dr-a", "name must begin with 'px', got \"dr-a\""),
             ("--trusted-proxies=::1,lb", "must list IP addresses or ranges such as 10.0.0.0/8, got \"lb\""),
+            ("--save-timeout=1ms", "save-timeout must be 100..=300000 ms, got 1 ms"),
             ("--tls-cert=c.pem", "tls-cert and tls-key must be given together"),
             ("--root-redirect-url=/x", "root-redirect-url must be http://… or https://…, got \"/x\""),
         ] {

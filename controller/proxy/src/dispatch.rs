@@ -93,7 +93,7 @@ impl Proxy {
         });
         let in_use = InUse::new(route.backend.clone(), &self.places).ok_or(Own::Busy)?;
         let responded = self.forward(token, &route, hold, request).await?;
-        let mut response = relay.finish(self, responded, Some(token), in_use, record)?;
+        let mut response = relay.finish(self, &route, responded, Some(token), in_use, record).await?;
         Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
         Ok(response)
     }

@@ -1,13 +1,17 @@
-//! The steps before and after forwarding that do not depend on how the backend was found: upgrades and early hints.
+//! The steps before and after forwarding that do not depend on how the backend was found: upgrades, early hints and the
+//! wait for a save.
 
 use crate::access_log::Record;
 use crate::backend::{Connection, InUse};
 use crate::body::{BackendBody, Content};
 use crate::early_hints::EarlyHints;
+use crate::held_body::HeldBody;
 use crate::proxy::Proxy;
 use crate::request;
 use crate::request_body::RequestBody;
 use crate::response::{self, Own};
+use crate::route::Route;
+use holdfast_types::planted::{Bug, planted};
 use hyper::body::{Body, Incoming};
 use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::{request::Parts, uri::PathAndQuery};
@@ -44,10 +48,11 @@ impl Relay {
         (request, Self { method, client, hints })
     }
 
-    /// Makes the response for the client. `token` is the one in the path, if any.
-    pub(crate) fn finish(
+    /// Makes the response for the client, once its head may be sent. `token` is the one in the path, if any.
+    pub(crate) async fn finish(
         self,
         proxy: &Arc<Proxy>,
+        route: &Route,
         (response, connection): (Response<Incoming>, Option<Connection>),
         token: Option<&str>,
         in_use: InUse,
@@ -68,7 +73,16 @@ impl Relay {
             proxy.spawn_tunnel(client, backend, is_websocket, in_use);
             Response::new(Content::own(""))
         } else {
-            Response::new(Content::Backend(BackendBody::new(body, connection, in_use)))
+            let body = BackendBody::new(body, connection, in_use);
+            let is_read = matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS);
+            Response::new(match &route.writer {
+                Some(writer) if !is_read && !planted(Bug::ResponseDoesNotWait) => {
+                    // Boxed, or the future of every other request would be as large.
+                    let held = Box::pin(HeldBody::hold_head(body, proxy.saves.clone(), writer.clone()));
+                    Content::Held(Box::new(held.await?))
+                }
+                _ => Content::Backend(body),
+            })
         };
         *response.status_mut() = parts.status;
         *response.headers_mut() = parts.headers;

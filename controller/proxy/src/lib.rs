@@ -17,6 +17,8 @@
 //! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never held as a whole;
 //!    connections, held requests and known routes have bounds.
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
+//! 5. If a route asks for it, no client learns the result of a write before the backend's files are saved (see `held_body`). Such
+//!    responses are the exception to 4.
 
 mod access_log;
 mod backend;
@@ -28,6 +30,7 @@ mod dispatch;
 mod early_hints;
 mod half_close;
 mod headers;
+mod held_body;
 mod in_flight;
 mod interim_responses;
 mod key_url;
@@ -42,6 +45,7 @@ mod request_body;
 mod response;
 mod route;
 mod route_table;
+mod saves;
 mod server;
 mod session;
 mod socket;

@@ -25,6 +25,8 @@ pub(crate) struct Metrics {
     pub(crate) upgraded: Gauge,
     /// Requests that wait for a route.
     pub(crate) held: Gauge,
+    save_waits: Histogram,
+    save_failures: Counter,
 }
 
 impl Default for Metrics {
@@ -40,6 +42,8 @@ impl Default for Metrics {
             refused: Counter::default(),
             upgraded: Gauge::default(),
             held: Gauge::default(),
+            save_waits: Histogram::new(BUCKETS_S),
+            save_failures: Counter::default(),
         }
     }
 }
@@ -79,6 +83,11 @@ impl Metrics {
         self.times.observe(after.as_secs_f64());
     }
 
+    pub(crate) fn waited_for_save(&self, time: Duration, is_saved: bool) {
+        self.save_waits.observe(time.as_secs_f64());
+        self.save_failures.inc_by(u64::from(!is_saved));
+    }
+
     /// With what is not counted here.
     pub(crate) fn registry(&self, state: &State) -> Registry {
         let mut registry = Registry::with_prefix("holdfast_proxy");
@@ -99,6 +108,10 @@ impl Metrics {
         registry.register("responses", help, self.answers.clone());
         let help = "Time from the head of a request to that of its response";
         registry.register("response_seconds", help, self.times.clone());
+        let help = "Time that the head or the end of a response has waited for a save of the backend's files";
+        registry.register("save_wait_seconds", help, self.save_waits.clone());
+        let help = "Responses that were replaced by a 502 or aborted, because no save was confirmed";
+        registry.register("save_failures", help, self.save_failures.clone());
         registry
     }
 }

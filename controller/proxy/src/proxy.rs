@@ -6,6 +6,7 @@ use crate::metrics::{Counted, Metrics, State};
 use crate::response::Own;
 use crate::route::Route;
 use crate::route_table::{Answer, Found, Lookup, Progress, Routes};
+use crate::saves::Saves;
 use crate::trusted::Network;
 use crate::tunnel;
 use crate::workers::Workers;
@@ -32,6 +33,7 @@ pub(crate) struct Proxy {
     pub(crate) places: Arc<Places>,
     /// Notified when a controller must be asked about a token.
     pub(crate) questions: Notify,
+    pub(crate) saves: Arc<Saves>,
     /// Whether there is a session with a controller.
     is_connected: AtomicBool,
     /// Cancelled when the proxy takes no more connections.
@@ -50,13 +52,16 @@ impl Proxy {
         limits: Limits,
         root_redirect: Option<HeaderValue>,
         trusted_proxies: Vec<Network>,
+        save_timeout_ms: u64,
         workers: Workers,
     ) -> Self {
+        let metrics = Arc::<Metrics>::default();
         Self {
+            saves: Arc::new(Saves::new(save_timeout_ms, metrics.clone())),
             places: Arc::new(Places::new(&limits)),
             cluster,
             limits,
-            metrics: Arc::default(),
+            metrics,
             root_redirect,
             trusted_proxies,
             routes: Mutex::new(Routes::new()),

@@ -259,6 +259,7 @@ mod tests {
             subdomain: subdomain.map(str::to_owned),
             ttl_ms: None,
             exact_host: false,
+            save_token: None,
         };
         let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
         Route::new(info, backend)

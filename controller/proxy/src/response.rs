@@ -58,6 +58,8 @@ pub(crate) enum Own {
     NotReplaced,
     #[error("the backend went away before it responded; it may have processed the request")]
     Interrupted,
+    #[error("the backend may have processed the request, but the write may not be saved")]
+    NotSaved,
     #[error("no session has this address")]
     Unknown,
     #[error("this address has expired; connect again for a new one")]
@@ -132,9 +134,11 @@ impl Own {
             Self::Starting | Self::Busy | Self::NoController | Self::NotReady => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
-            Self::Unreachable | Self::Invalid | Self::Interrupted | Self::UnreadableRoute => {
-                StatusCode::BAD_GATEWAY
-            }
+            Self::Unreachable
+            | Self::Invalid
+            | Self::Interrupted
+            | Self::NotSaved
+            | Self::UnreadableRoute => StatusCode::BAD_GATEWAY,
             Self::TimedOut => StatusCode::GATEWAY_TIMEOUT,
             Self::SlowBody => StatusCode::REQUEST_TIMEOUT,
             Self::Ready => StatusCode::OK,
@@ -194,6 +198,11 @@ impl Own {
             Self::Interrupted => (
                 "This session was interrupted",
                 "Your request may have been carried out, so it was not sent again. Reload the page to continue.",
+                Sign::Problem,
+            ),
+            Self::NotSaved => (
+                "Your change may not be saved",
+                "Your request may have been carried out, so it was not sent again. Check the result before you repeat it.",
                 Sign::Problem,
             ),
             Self::Expired if for_key => ("This address has expired", OPEN_AGAIN, Sign::Ended),

@@ -1,6 +1,7 @@
 //! One route, with what its backend learns about the holder of the token.
 
 use crate::backend::Backend;
+use crate::saves::Writer;
 use holdfast_api::proxy::RouteInfo;
 use hyper::header::{HeaderName, HeaderValue};
 use std::sync::Arc;
@@ -24,6 +25,8 @@ pub(crate) struct Route {
     pub(crate) exact_host: bool,
     /// The `x-verified-…` headers that are the same for all requests.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
+    /// Set if responses wait for saves.
+    pub(crate) writer: Option<Arc<Writer>>,
 }
 
 impl Route {
@@ -43,6 +46,9 @@ impl Route {
             subdomain: info.subdomain,
             exact_host: info.exact_host,
             headers,
+            writer: info
+                .save_token
+                .map(|save_token| Arc::new(Writer { backend: info.backend_id, save_token })),
         }
     }
 
@@ -95,6 +101,7 @@ mod tests {
             subdomain: None,
             ttl_ms: None,
             exact_host: false,
+            save_token: None,
         };
         let backend = Arc::new(Backend::new("ba-1".into(), info.address));
         Route::new(info, backend).headers

@@ -366,6 +366,7 @@ mod tests {
             subdomain: None,
             ttl_ms: None,
             exact_host: false,
+            save_token: None,
         })
     }
 

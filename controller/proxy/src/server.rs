@@ -83,6 +83,7 @@ impl Server {
             limits,
             config.root_redirect_url,
             config.trusted_proxies,
+            config.save_timeout_ms,
             Workers::start().await.map_err(|error| StartError::Listen {
                 address,
                 error: io::Error::other(format!("a worker thread cannot start: {error}")),
@@ -116,12 +117,16 @@ impl Server {
     }
 
     /// Takes no more connections, and waits for those that are open: as long as [`Limits::stop`] for requests in flight and
-    /// upgraded connections, or until `hurry` completes.
+    /// upgraded connections, then for responses that still wait for a save, or until `hurry` completes.
     pub async fn stop(mut self, hurry: impl Future<Output = ()>) {
         self.proxy.stopping.cancel();
         self.proxy.connections.close();
+        let drained = async {
+            let _ = timeout(self.proxy.limits.stop, self.proxy.connections.wait()).await;
+            self.proxy.saves.drain().await;
+        };
         tokio::select! {
-            _ = timeout(self.proxy.limits.stop, self.proxy.connections.wait()) => {}
+            () = drained => {}
             () = hurry => {}
         }
         self.proxy.ending.cancel();

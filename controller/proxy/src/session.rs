@@ -93,7 +93,8 @@ impl Session {
             message_bytes_max: MESSAGE_BYTES_MAX,
             needs_large_packets: false,
         };
-        let handshake = ProxyHandshake { version: VersionInfo::current(), name: self.name.clone() };
+        let handshake =
+            ProxyHandshake { version: VersionInfo::current(), name: self.name.clone(), saves: true };
         let (socket, handshake) = self.discovery.open_socket(url, purpose, &handshake).await?;
         info!(controller = url, name = handshake.name, "connected");
         let lease_ms = handshake.lease.map(|lease| lease.expiry_ms);
@@ -110,11 +111,15 @@ impl Session {
     async fn write(&self, mut sink: SplitSink<Socket, Message>) -> SocketError {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let saves = &self.proxy.saves;
+        let mut unanswered = saves.in_flight();
         loop {
             let mut frames = Vec::new();
             tokio::select! {
                 () = self.proxy.questions.notified() => {}
+                () = saves.is_due.notified() => {}
                 _ = ticks.tick() => {
+                    saves.expire(Instant::now());
                     frames.push(Message::Ping(Vec::new().into()));
                     let now_ms = self.proxy.now_ms();
                     let mut routes = self.proxy.routes();
@@ -123,6 +128,8 @@ impl Session {
                     frames.extend(due.into_iter().filter_map(|id| frame(&MessageFromProxy::KeepAlive(id))));
                 }
             }
+            let requests = unanswered.drain(..).chain(saves.take_requests());
+            frames.extend(requests.filter_map(|request| frame(&MessageFromProxy::SaveRequest(request))));
             let questions = self.proxy.routes().take_questions();
             frames.extend(questions.into_iter().filter_map(|token| {
                 let token = token.as_ref().to_owned();
@@ -158,6 +165,7 @@ impl Session {
                 Ok(MessageToProxy::TokenValid { token, user, expires_in_ms }) => {
                     self.proxy.routes().validated(&token, Valid { user, expires_in_ms });
                 }
+                Ok(MessageToProxy::SaveResponse { id, saved }) => self.proxy.saves.responded(id, saved),
                 // This proxy asks for no certificates.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a

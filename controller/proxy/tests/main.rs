@@ -10,6 +10,7 @@ mod key_urls;
 mod peers;
 mod prefix;
 mod requests;
+mod saves;
 mod take_over;
 mod tls;
 mod upgrades;

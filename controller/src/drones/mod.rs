@@ -6,6 +6,7 @@ pub mod drone_clocks;
 pub mod kept_files;
 pub mod live_sessions;
 pub mod name_owner;
+pub mod relayed_jobs;
 pub mod reserved;
 pub mod routed_ports;
 pub mod schedule;

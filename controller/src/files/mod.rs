@@ -3,9 +3,11 @@
 //! ```text
 //!   drone ──query──▶ queries ──▶ read or proposal          state ──▶ status ──▶ listings, drains, health, metrics
 //!   drone ◀──job──── jobs ◀── replace ◀── an operator's request
+//!   drone ◀──job──── writes ◀── a proxy whose response waits for a save
 //! ```
 
 pub mod jobs;
 pub mod queries;
 pub mod replace;
 pub mod status;
+pub mod writes;

@@ -78,7 +78,7 @@ pub fn why_unavailable<R: ReadState>(
 ) -> Result<Option<Refusal>, StateError> {
     let (Some(record), Some(demand)) = (view.files(key)?, view.demand()?) else { return Ok(None) };
     let Some((_, last)) = view.last_backend(key)? else { return Ok(None) };
-    let Some((workload, on_loss)) = last.start.and_then(|start| Some((start.workload, start.files?))) else {
+    let Some((workload, files)) = last.start.and_then(|start| Some((start.workload, start.files?))) else {
         return Ok(None);
     };
     let home = record.home.map(|home| view.home_drone(&home)).transpose()?.flatten();
@@ -86,7 +86,7 @@ pub fn why_unavailable<R: ReadState>(
         cluster: &last.cluster,
         pool: home.as_ref().map_or("", |(_, drone)| &drone.pool),
         labels: &Default::default(),
-        executable_json: &serde_json::json!({"run_options": {"files": {"on_loss": on_loss}}}).to_string(),
+        executable_json: &serde_json::json!({"run_options": {"files": files}}).to_string(),
         demand: &demand.with_own_ttl(last.ttl_ms),
     };
     view.need_files(key, &mut view.need(key, workload, None, 0)?, wanted, now_ms)

@@ -55,7 +55,7 @@ pub fn routes() -> Vec<Route> {
             .refuses(503, UNAVAILABLE)
             .serve(Users::Readers, history),
         change("/ctrl/key/files/save", "saveFiles", "Have a drone save a key's files now")
-            .about("A save that takes longer than 15 s continues after the response, whose `state` shows that.")
+            .about("A save that takes longer than 15 s continues after the response, whose `state` shows that. If a backend is running, the response is then `OutcomeUnknown`.")
             .serve(Users::Admins, save),
         change("/ctrl/key/files/restore", "restoreFiles", "Make an earlier save a key's files")
             .about("Unsaved changes are given up, and their drone sets them aside.")
@@ -189,17 +189,17 @@ async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Re
     let key = key_of(&name, &namespace)?;
     replace::wait_for_end(&app, &key).await?;
     let point = app.read(Consistency::Linearizable).await?;
-    match info(&point, key.clone())? {
-        saved @ FilesInfo { state: FilesState::Saved | FilesState::Deleted, .. } => {
-            return Ok(Json(saved).into_response());
-        }
-        FilesInfo { state: FilesState::Running, .. } => {
-            let message = "a backend is using the files, and they are saved when it ends; terminate it to save them now";
-            return Err(Failure::new(ApiErrorKind::KeyHeld, message));
-        }
-        _ => {}
+    let before = info(&point, key.clone())?;
+    if matches!(before.state, FilesState::Saved | FilesState::Deleted) {
+        return Ok(Json(before).into_response());
     }
-    let home = point.view.files(&key)?.and_then(|record| record.home).unwrap_or_default();
+    let is_running = before.state == FilesState::Running;
+    let record = point.view.files(&key)?.unwrap_or_default();
+    let job = match is_running {
+        true => FilesJob::Save { key: key.clone(), token: record.generation.token },
+        false => FilesJob::Look { key: key.clone() },
+    };
+    let home = record.home.unwrap_or_default();
     let not_saved =
         |why: &str| Failure::files_unavailable(format!("drone {} cannot save them: {why}", home.drone));
     let drone = point.view.home_drone(&home)?.filter(|(_, drone)| drone.standing().condition.files.is_some());
@@ -207,10 +207,14 @@ async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Re
     if let Some(response) = elsewhere(&app, Some(drone.session.controller), &request, write.body).await {
         return Ok(response);
     }
-    match timeout(JOBS_DEADLINE, jobs::ask(&app, &drone, FilesJob::Look { key: key.clone() })).await {
+    match timeout(JOBS_DEADLINE, jobs::ask(&app, &drone, job)).await {
         Ok(None) => Err(not_saved("it is not connected")),
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
-        // A large save outlasts the request.
+        // A large save outlasts the request, which the state of a running key would not show.
+        Err(_) if is_running => Err(Failure::new(
+            ApiErrorKind::OutcomeUnknown,
+            format!("drone {} has not finished the save yet; see `holdfast files show`", home.drone),
+        )),
         Ok(Some(Ok(_))) | Err(_) => Ok(Json(info(&read_back(&app).await?, key)?).into_response()),
     }
 }

@@ -5,6 +5,7 @@
 use crate::app::App;
 use crate::drones::schedule::{DronePresence, TimedView};
 use crate::drones::shortage::Shortage;
+use crate::files::writes::save_token;
 use crate::secrets::key_url::{self, KeyToken};
 use crate::starts::{self, PlacedStart, Placer};
 use crate::wakeups::{Subscription, Topic};
@@ -240,6 +241,7 @@ fn decide<R: ReadState>(
             if is_ending { NoRoute::Ending } else { NoRoute::Starting },
         ));
     };
+    let Some(backend) = view.backend(&holder.backend_id)? else { return Ok(Next::Pause(NoRoute::Ending)) };
     let route = RouteInfo {
         backend_id: holder.backend_id,
         address,
@@ -250,6 +252,7 @@ fn decide<R: ReadState>(
         subdomain: None,
         ttl_ms,
         exact_host: true,
+        save_token: save_token(&backend),
     };
     Ok(Next::Respond(Found::Route(Ok(Box::new(route)))))
 }

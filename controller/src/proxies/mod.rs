@@ -57,7 +57,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         }
     };
     let greeted = handshake::receive(app, &mut connection.stream, check).await;
-    let (ProxyHandshake { version, name }, answer) =
+    let (ProxyHandshake { version, name, saves }, answer) =
         match greeted.and_then(|greeting| Ok((greeting, handshake::answer(app, false)?))) {
             Ok(greeted) => greeted,
             Err(end) => return end,
@@ -73,7 +73,7 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         Client::Proxy { cluster } => {
             let (version, git_hash) = (version.version, version.git_hash);
             let is_old = version == VERSION_UP_TO_0_3;
-            let session = ProxySession::new(app.clone(), cluster.clone(), name.clone(), is_old);
+            let session = ProxySession::new(app.clone(), cluster.clone(), name.clone(), is_old, saves);
             let _connected = app.proxies.enter(ConnectedProxy { cluster, name, version, git_hash });
             service::run(app, session, stream, out).await
         }

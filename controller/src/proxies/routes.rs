@@ -4,6 +4,7 @@
 //! One linearizable read is enough for that. This replica's later states are newer, whichever of them gives the answer.
 
 use crate::app::App;
+use crate::files::writes::save_token;
 use crate::secrets::connection_token::{self, Token};
 use crate::settings::config::Access;
 use crate::wakeups::Topic;
@@ -110,6 +111,7 @@ fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -
         }
     };
     RouteInfo {
+        save_token: save_token(&backend),
         backend_id: id.to_owned(),
         address,
         secret_token,

@@ -8,12 +8,14 @@
 //! 2. Requests about the certificate are proposed and answered in their order.
 //! 3. Everything that waits is bounded. What does not fit is not answered, and the proxy asks again.
 //! 4. A backend of a departed drone has no route once this session knows of a newer one at its address.
+//! 5. A route whose responses wait for saves goes only to a proxy that holds them, and may ask for those saves.
 
 use super::addresses::Addresses;
 use super::certificates;
 use super::key_urls::{self, Found, Search};
 use super::routes;
 use crate::app::App;
+use crate::files::writes;
 use crate::websocket::End;
 use crate::websocket::service::Service;
 use futures::StreamExt;
@@ -22,6 +24,7 @@ use futures::stream::FuturesUnordered;
 use holdfast_api::key_url::Question;
 use holdfast_api::proxy::{
     CertManagerRequest, CertManagerResponse, MessageFromProxy, MessageToProxy, NoRoute, ROUTES_AWAITED_MAX,
+    RouteInfo, SaveRequest,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_core::kv::StateError;
@@ -43,8 +46,10 @@ const UNKNOWN_KEEP_ALIVES_MAX: usize = 1024;
 const CERTIFICATE_REQUESTS_MAX: usize = 16;
 /// Most ended backends that are read in one go after this session has missed changes.
 const MISSED_MAX: usize = 4096;
-/// Shortest time between two warnings that requests are refused for want of a drone.
-const NO_DRONE_WARNING_INTERVAL: Duration = Duration::from_secs(10);
+/// Requests for saves that can wait. A proxy has at most one for each backend.
+const SAVES_MAX: usize = 20_000;
+/// Shortest time between two warnings of one kind that requests are refused.
+const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct ProxySession {
     app: App,
@@ -52,6 +57,10 @@ pub struct ProxySession {
     name: String,
     /// Whether the proxy is of version 0.3 or older, and so knows neither `KeyWaits` nor the newer reasons.
     is_old: bool,
+    /// Whether it holds responses until their writes are saved.
+    holds_responses: bool,
+    saves_in_flight: usize,
+    withheld_warned_at: Option<Instant>,
     /// Tokens that are looked up.
     lookups: HashMap<String, Lookup>,
     no_drone_warned_at: Option<Instant>,
@@ -82,6 +91,7 @@ enum Done {
     Lookup { token: String, found: Found, search: Search },
     KeepAlive { backend: String },
     Certificate(Option<CertManagerResponse>),
+    Save { id: u64, saved: bool },
 }
 
 /// What is known of a backend that a proxy names.
@@ -103,12 +113,24 @@ fn life(backend: Option<&BackendRecord>) -> Life {
     }
 }
 
+/// Whether a warning is due, which then counts as logged.
+fn take_warning(warned_at: &mut Option<Instant>) -> bool {
+    let is_due = warned_at.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL);
+    if is_due {
+        *warned_at = Some(Instant::now());
+    }
+    is_due
+}
+
 impl ProxySession {
-    pub fn new(app: App, cluster: String, name: String, is_old: bool) -> Self {
+    pub fn new(app: App, cluster: String, name: String, is_old: bool, holds_responses: bool) -> Self {
         Self {
             cluster,
             name,
             is_old,
+            holds_responses,
+            saves_in_flight: 0,
+            withheld_warned_at: None,
             lookups: HashMap::new(),
             no_drone_warned_at: None,
             has_refused_lookup: false,
@@ -218,6 +240,41 @@ impl ProxySession {
         Ok(())
     }
 
+    /// Why this proxy must not get the route (invariant 5).
+    fn withhold(&mut self, route: &RouteInfo) -> Option<NoRoute> {
+        route.save_token?;
+        let (reason, why) = if !self.holds_responses {
+            // Either is a 503, so that the client may try another proxy.
+            let reason = if self.is_old { NoRoute::Failing } else { NoRoute::FilesUnavailable };
+            (reason, "cannot hold responses; upgrade it, or use `save: interval`")
+        } else if route.cluster != self.cluster {
+            (NoRoute::WrongHost, "belongs to another cluster")
+        } else {
+            return None;
+        };
+        if take_warning(&mut self.withheld_warned_at) {
+            tracing::warn!(
+                backend = route.backend_id,
+                "no route: the backend's responses wait for saves, and this proxy {why}"
+            );
+        }
+        Some(reason)
+    }
+
+    fn begin_save(&mut self, request: SaveRequest) {
+        let id = request.id;
+        if self.saves_in_flight >= SAVES_MAX {
+            self.answers.push_back(MessageToProxy::SaveResponse { id, saved: false });
+            return;
+        }
+        self.saves_in_flight += 1;
+        let (app, cluster) = (self.app.clone(), self.cluster.clone());
+        self.in_flight.push(Box::pin(async move {
+            let saved = writes::are_saved(&app, &cluster, &request).await;
+            Ok(Done::Save { id, saved: saved.map_err(|failure| End::go_elsewhere(failure.message))? })
+        }));
+    }
+
     fn begin_certificate_request(&mut self) {
         if self.is_certificate_in_flight {
             return;
@@ -251,8 +308,7 @@ impl ProxySession {
             }
             Done::Lookup { token, found: Found::NoDrone { template, shortage }, search } => {
                 self.app.metrics.refused(ApiErrorKind::NoDroneAvailable);
-                if self.no_drone_warned_at.is_none_or(|at| at.elapsed() >= NO_DRONE_WARNING_INTERVAL) {
-                    self.no_drone_warned_at = Some(Instant::now());
+                if take_warning(&mut self.no_drone_warned_at) {
                     tracing::warn!(template, "no drone can take the key of a key URL: {shortage}");
                 }
                 if self.is_old {
@@ -280,6 +336,9 @@ impl ProxySession {
                     }
                     route = Err(NoRoute::Ended);
                 }
+                if let Some(reason) = route.as_ref().ok().and_then(|found| self.withhold(found)) {
+                    route = Err(reason);
+                }
                 let requests = self.lookups.remove(&token).map_or(1, |lookup| lookup.requests);
                 let reason = route.as_ref().err().copied();
                 let answer = MessageToProxy::RouteInfoResponse { token, route_info: route.ok(), reason };
@@ -291,6 +350,10 @@ impl ProxySession {
                     Life::Lives { .. } => self.keep_alive(backend)?,
                     Life::Ended | Life::Unknown => self.remove(backend),
                 }
+            }
+            Done::Save { id, saved } => {
+                self.saves_in_flight -= 1;
+                self.answers.push_back(MessageToProxy::SaveResponse { id, saved });
             }
             Done::Certificate(answer) => {
                 self.is_certificate_in_flight = false;
@@ -331,6 +394,7 @@ impl Service for ProxySession {
         match request {
             MessageFromProxy::RouteInfoRequest(request) => self.look_up(request.token),
             MessageFromProxy::KeepAlive(backend) => self.keep_alive(backend)?,
+            MessageFromProxy::SaveRequest(request) => self.begin_save(request),
             MessageFromProxy::CertManagerRequest(request) => {
                 if self.certificate_requests.len() < CERTIFICATE_REQUESTS_MAX {
                     self.certificate_requests.push_back(request);

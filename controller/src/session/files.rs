@@ -11,8 +11,8 @@ use holdfast_program::link::Lane;
 use std::collections::{BTreeMap, VecDeque};
 use tokio::sync::oneshot;
 
-/// Most jobs of one session that may be without a result.
-const JOBS_MAX: usize = 256;
+/// Most jobs of one session that may be without a result. Each proxy can have one for each of the drone's backends.
+const JOBS_MAX: usize = 4096;
 /// About the size of one key in a reply, in bytes.
 const KEY_BYTES: usize = 1024;
 
@@ -74,7 +74,10 @@ impl Files {
         to: oneshot::Sender<JobResult>,
         drone: &mut Drone,
     ) -> Result<(), End> {
-        self.jobs.retain(|_, to| !to.is_closed());
+        // Every wait for a job is bounded, so one that the drone never finishes comes to the front.
+        while let Some(abandoned) = self.jobs.first_entry().filter(|oldest| oldest.get().is_closed()) {
+            abandoned.remove();
+        }
         if self.jobs.len() >= JOBS_MAX {
             // Here and below, the request may have given up.
             let _ = to.send(Err(FilesFailure::Failed(format!("it has {JOBS_MAX} jobs already"))));

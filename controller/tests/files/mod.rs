@@ -2,6 +2,7 @@
 
 mod placement;
 mod routes;
+mod running;
 mod socket;
 
 use crate::common::{ADMIN, CLUSTER, Client, LOCAL_TIME_MS, Server, wait_until};

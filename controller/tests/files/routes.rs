@@ -14,7 +14,7 @@ async fn a_bad_request_is_refused_by_name_and_locks_nothing() {
         FilesDrone::owner(&server, "dr-a", STORE).await,
         FilesDrone::connect(&server, "dr-b", Some(OTHER_STORE)).await,
     );
-    for files in [json!("yes"), json!({"on_loss": "never"}), json!({"save": "response"})] {
+    for files in [json!("yes"), json!({"on_loss": "never"}), json!({"save": "never"})] {
         assert_refused(
             connect(&server, "k", files.clone(), 0).await,
             400,
@@ -90,7 +90,7 @@ async fn a_restore_locks_the_key_and_goes_to_another_drone_if_one_fails() {
     let mut home = FilesDrone::owner(&server, "dr-a", STORE).await;
     start(&server, "k", json!(true)).await;
     let written = home.open("k", Value::Null, false).await;
-    for action in ["save", "restore", "delete"] {
+    for action in ["restore", "delete"] {
         let refusal =
             ask(&server, ADMIN, &format!("POST /ctrl/key/files/{action}"), json!({"name": "k"})).await;
         assert_refused(refusal, 409, "KeyHeld", "erminate");

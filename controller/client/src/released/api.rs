@@ -47,10 +47,12 @@ pub mod http {
 }
 
 pub mod proxy {
-    pub use crate::released::sockets::{MessageToProxy, RouteInfo, RouteInfoResponse};
+    pub use crate::released::sockets::{
+        MessageFromProxy, MessageToProxy, ProxyHandshake, RouteInfo, RouteInfoResponse,
+    };
     pub use holdfast_api::proxy::{
-        CertManagerRequest, CertManagerResponse, MessageFromDns, MessageFromProxy, MessageToDns,
-        ProxyHandshake, ROUTES_AWAITED_MAX, RouteInfoRequest,
+        CertManagerRequest, CertManagerResponse, MessageFromDns, MessageToDns, ROUTES_AWAITED_MAX,
+        RouteInfoRequest,
     };
 }
 

@@ -4,7 +4,7 @@ use holdfast_api::drone::{
     ActionMessage, AskAgain, BackendActivity, BackendEvent, BackendsPage, Heartbeat, LogLines, ReadLogs,
     RenewKeyRequest, RenewKeyResponse, RenewKeysRequest, RenewKeysResponse, VersionInfo,
 };
-use holdfast_api::proxy::CertManagerResponse;
+use holdfast_api::proxy::{CertManagerRequest, CertManagerResponse, RouteInfoRequest};
 use holdfast_api::{LeaseConfig, Offer};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -62,6 +62,19 @@ pub enum MessageToDrone {
     },
     AckBackends {},
     ReadLogs(ReadLogs),
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProxyHandshake {
+    pub version: VersionInfo,
+    pub name: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MessageFromProxy {
+    RouteInfoRequest(RouteInfoRequest),
+    KeepAlive(String),
+    CertManagerRequest(CertManagerRequest),
 }
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -69,7 +69,7 @@ pub(crate) async fn answer(
         let delivery = Delivery::Once { connect_within: left() };
         request = match forward(backend, request, delivery, &proxy.limits).await {
             Ok(responded) => {
-                let mut response = relay.finish(proxy, responded, None, in_use, record)?;
+                let mut response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
                 responses::isolate(&mut response, &access.via);
                 return Ok(response);
             }

@@ -6,7 +6,9 @@ use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::routing::get;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
-use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo};
+use holdfast_api::proxy::{
+    MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo, SaveRequest,
+};
 use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::HashMap;
@@ -143,6 +145,15 @@ impl Controller {
         self.shared.received.lock().iter().filter(is_question).count()
     }
 
+    /// All that have come, in their order.
+    pub fn save_requests(&self) -> Vec<SaveRequest> {
+        let request = |message: &MessageFromProxy| match message {
+            MessageFromProxy::SaveRequest(request) => Some(request.clone()),
+            _ => None,
+        };
+        self.shared.received.lock().iter().filter_map(request).collect()
+    }
+
     /// How many keep-alives have come for the backend.
     pub fn keep_alives(&self, backend: &str) -> usize {
         let message = MessageFromProxy::KeepAlive(backend.to_owned());
@@ -167,7 +178,7 @@ async fn socket(
 async fn serve(app: &App, mut socket: WebSocket) {
     let Some(Ok(Message::Text(text))) = socket.recv().await else { return };
     let handshake: ProxyHandshake = serde_json::from_str(&text).unwrap();
-    assert!(handshake.name.starts_with("px-"));
+    assert!(handshake.name.starts_with("px-") && handshake.saves);
     let answer = ControllerHandshake {
         version: VersionInfo::current(),
         name: "co-1".into(),

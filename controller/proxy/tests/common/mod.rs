@@ -57,6 +57,7 @@ pub fn route(address: SocketAddr) -> Option<RouteInfo> {
         subdomain: None,
         ttl_ms: None,
         exact_host: false,
+        save_token: None,
     })
 }
 

@@ -10,6 +10,8 @@ use std::net::SocketAddr;
 
 /// Most tokens whose routes one of our proxies awaits at once. A controller looks up as many for it.
 pub const ROUTES_AWAITED_MAX: usize = 20_000;
+/// The longest [`SaveRequest::timeout_ms`] that a controller honours.
+pub const SAVE_TIMEOUT_MS_MAX: u64 = 300_000;
 
 /// First frame from a proxy or a DNS server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -18,6 +20,9 @@ pub struct ProxyHandshake {
     pub version: VersionInfo,
     /// The name of the proxy or DNS server.
     pub name: String,
+    /// Ours: the proxy holds responses as [`RouteInfo::save_token`] asks. Other proxies get no route that has one.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub saves: bool,
 }
 
 /// From the proxy.
@@ -29,6 +34,21 @@ pub enum MessageFromProxy {
     KeepAlive(String),
     /// About the certificate of the cluster's domain.
     CertManagerRequest(CertManagerRequest),
+    /// Ours: asks for a save of all that a backend has written so far.
+    SaveRequest(SaveRequest),
+}
+
+/// See [`MessageFromProxy::SaveRequest`].
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SaveRequest {
+    /// The proxy's number for this request.
+    pub id: u64,
+    /// The backend, which must belong to the proxy's cluster.
+    pub backend: String,
+    /// From its route. It tells the backend from a later one with the same id.
+    pub save_token: u64,
+    /// How long the controller keeps trying, in milliseconds.
+    pub timeout_ms: u64,
 }
 
 /// See [`MessageFromProxy::RouteInfoRequest`].
@@ -95,6 +115,13 @@ pub enum MessageToProxy {
         /// What to tell a request whose time runs out.
         reason: NoRoute,
     },
+    /// Ours: response to [`MessageFromProxy::SaveRequest`].
+    SaveResponse {
+        /// The number of the request.
+        id: u64,
+        /// Whether a committed save has all that the backend had written when the request arrived. If not, that is unknown.
+        saved: bool,
+    },
 }
 
 impl MessageToProxy {
@@ -131,6 +158,9 @@ pub struct RouteInfo {
     /// Ours: whether a route without a subdomain is refused under the cluster's subdomains, which may belong to other tenants.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub exact_host: bool,
+    /// Ours: set if responses to anything but GET, HEAD and OPTIONS must wait for a [`SaveRequest`] that repeats it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub save_token: Option<u64>,
 }
 
 /// Why a connection token or a key URL has no route. Proxies of version 0.3 know only the reasons up to `Failing`.
@@ -265,6 +295,7 @@ mod tests {
             subdomain: None,
             ttl_ms: None,
             exact_host: false,
+            save_token: None,
         };
         is(
             MessageToProxy::RouteInfoResponse {

@@ -1,0 +1,108 @@
+//! Tells a proxy whether a backend's writes are saved, so that it may acknowledge them.
+//!
+//! This replica's own state is enough, however far it lags. A yes comes either from a record that says [`Writes::Saved`], which is
+//! final, or from a drone that has committed a save, which the log has fenced.
+
+use crate::app::App;
+use crate::drones::relayed_jobs::RelayedJob;
+use crate::error::Failure;
+use holdfast_api::KeyConfig;
+use holdfast_api::backoff::Backoff;
+use holdfast_api::files_record::{SaveMode, Writes};
+use holdfast_api::files_socket::FilesJob;
+use holdfast_api::proxy::{SAVE_TIMEOUT_MS_MAX, SaveRequest};
+use holdfast_core::kv::StateError;
+use holdfast_core::records::BackendRecord;
+use std::time::Duration;
+use tokio::time::{sleep, timeout};
+
+/// How often a waiting request reads the record and its home's session again. Commits under a held key wake no one.
+const POLL: Duration = Duration::from_millis(50);
+/// Pauses after jobs that have failed.
+const BACKOFF: Backoff = Backoff::from_ms(10, 500);
+
+/// What the state asks a waiting request to do.
+#[derive(Debug, PartialEq)]
+enum NextMove {
+    Respond { saved: bool },
+    Ask(RelayedJob),
+    Wait,
+}
+
+/// The `save_token` of this backend's routes.
+pub fn save_token(backend: &BackendRecord) -> Option<u64> {
+    (backend.start.as_ref()?.files?.save == SaveMode::Response).then_some(backend.token)
+}
+
+/// Whether a committed save has all that the backend has written so far. False if that is not known within the request's timeout.
+/// `cluster` is that of the proxy.
+pub async fn are_saved(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, Failure> {
+    let within = Duration::from_millis(request.timeout_ms.min(SAVE_TIMEOUT_MS_MAX));
+    timeout(within, wait(app, cluster, request)).await.unwrap_or(Ok(false))
+}
+
+async fn wait(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, Failure> {
+    let is_meant = |it: &BackendRecord| save_token(it) == Some(request.save_token) && it.cluster == cluster;
+    let mut backend = app.store.local().view.backend(&request.backend)?.filter(is_meant);
+    if backend.is_none() {
+        // This replica may lag behind the one that gave the route.
+        let point = Box::pin(app.read_when_possible()).await?;
+        backend = point.view.backend(&request.backend)?.filter(is_meant);
+    }
+    let Some(backend) = backend else { return Ok(false) };
+    let key = KeyConfig { tag: String::new(), ..backend.key };
+    let mut backoff = BACKOFF;
+    loop {
+        let next = next_move(app, &key, request)?;
+        let job = match &next {
+            NextMove::Respond { saved } => return Ok(*saved),
+            NextMove::Ask(job) => job,
+            NextMove::Wait => {
+                sleep(POLL).await;
+                continue;
+            }
+        };
+        let attempt = async {
+            let Err(failure) = job.run(&app.store, &app.sessions).await else { return true };
+            tracing::debug!(backend = request.backend, %failure, "a drone has not saved a backend's files");
+            sleep(backoff.next_pause()).await;
+            false
+        };
+        // The drone may never respond, while the key goes on elsewhere or the drone connects again.
+        let outdated = async {
+            loop {
+                sleep(POLL).await;
+                if !next_move(app, &key, request).is_ok_and(|now| now == next) {
+                    break;
+                }
+            }
+        };
+        tokio::select! {
+            biased;
+            saved = attempt => if saved { return Ok(true) },
+            () = outdated => {}
+        }
+    }
+}
+
+fn next_move(app: &App, key: &KeyConfig, request: &SaveRequest) -> Result<NextMove, StateError> {
+    let view = app.store.local().view;
+    let record = view.files(key)?.unwrap_or_default();
+    let epoch = view.owned_files_store(&record.store)?.map_or(0, |store| store.epoch);
+    Ok(match record.writes_of(request.save_token, epoch) {
+        Writes::Saved => NextMove::Respond { saved: true },
+        Writes::Lost => NextMove::Respond { saved: false },
+        Writes::Unknown => NextMove::Wait,
+        Writes::AtHome { token } => {
+            match record.home.map(|home| view.home_drone(&home)).transpose()?.flatten() {
+                Some((_, drone)) if drone.standing().condition.files.is_some() => NextMove::Ask(RelayedJob {
+                    controller: drone.session.controller,
+                    session: drone.session.id,
+                    job: FilesJob::Save { key: key.clone(), token },
+                    timeout_ms: request.timeout_ms,
+                }),
+                _ => NextMove::Wait,
+            }
+        }
+    })
+}
