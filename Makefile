@@ -22,7 +22,8 @@ endif
 help: ## this list
 	@awk -F ':.*## ' '/^[a-z-]+:.*## / { printf "  make %-14s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 
-demo: build ## build, then watch a key survive the death of the leader; ends by itself
+demo: build ## build, then watch keys survive the death of the leader, and of a machine with its disk; ends by itself
+	@.ci/prerequisites.sh demo
 	@tests/deploy/demo.sh
 
 # With all targets, so that what the tests start is built with the same features as the tests, and once.
