@@ -23,7 +23,7 @@ use crate::drones::shortage::Shortage;
 use crate::error::{Failure, Outage};
 use crate::secrets::ids;
 use crate::wakeups::{Subscription, Topic};
-use holdfast_api::files_record::OnLoss;
+use holdfast_api::files_record::FilesConfig;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
@@ -133,7 +133,8 @@ impl Plan {
 
     /// Whether a backend that it starts would have files.
     fn may_have_files(&self) -> bool {
-        let has_files = |from: &PlannedTemplate| OnLoss::of_executable(&from.record.template.executable_json);
+        let has_files =
+            |from: &PlannedTemplate| FilesConfig::of_executable(&from.record.template.executable_json);
         self.spawn.as_ref().is_some_and(|spawn| spawn.config.files.is_some())
             || self.template.as_ref().and_then(has_files).is_some()
     }

@@ -55,6 +55,5 @@ pub(super) async fn of_holder(
         applied.map_err(|error| Failure::new(ApiErrorKind::OutcomeUnknown, error.to_string()))?;
         backend = view.backend(&holder.backend_id)?;
     }
-    let on_loss = backend.and_then(|backend| backend.start?.files);
-    Ok(on_loss.map(|on_loss| FilesConfig::default().with_on_loss(on_loss)))
+    Ok(backend.and_then(|backend| backend.start?.files))
 }

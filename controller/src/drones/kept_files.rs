@@ -1,7 +1,7 @@
 //! Free kept keys with files. Any number of them may wait for a lost drone, and must hold up neither starts nor room.
 
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{OnLoss, Whereabouts};
+use holdfast_api::files_record::{FilesConfig, OnLoss, Whereabouts};
 use holdfast_core::kv::{ReadState, StateError, Table, keys};
 use holdfast_core::records::Template;
 use holdfast_core::view::View;
@@ -26,7 +26,9 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         template: &Template,
         now_ms: u64,
     ) -> Result<Option<Self>, StateError> {
-        let Some(on_loss) = OnLoss::of_executable(&template.executable_json) else { return Ok(None) };
+        let Some(FilesConfig { on_loss, .. }) = FilesConfig::of_executable(&template.executable_json) else {
+            return Ok(None);
+        };
         Ok(view.cluster()?.map(|cluster| {
             let ttl_ms = cluster.lease.or_ttl(cluster.own_ttl_ms(template.ttl_ms)).expiry_ms;
             Self { view, name, on_loss, ttl_ms, now_ms }

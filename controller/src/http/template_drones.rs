@@ -5,7 +5,7 @@ use crate::app::App;
 use crate::drones::reserved::declared_memory;
 use crate::error::Failure;
 use crate::health::drone_state::{mount_base, mount_bases_differ};
-use holdfast_api::files_record::OnLoss;
+use holdfast_api::files_record::FilesConfig;
 use holdfast_core::records::{DroneRecord, Template};
 use serde_json::Value;
 
@@ -46,7 +46,7 @@ pub fn never_fits(template: &Template, drones: &[DroneRecord]) -> Option<&'stati
 
 /// Says so if the template has `files`, and there are drones, but none with a store.
 pub fn lacks_store(template: &Template, drones: &[DroneRecord]) -> Option<&'static str> {
-    OnLoss::of_executable(&template.executable_json)?;
+    FilesConfig::of_executable(&template.executable_json)?;
     (!drones.is_empty() && drones.iter().all(|drone| drone.standing().condition.files.is_none()))
         .then_some("it has `files`, and no drone with its cluster, pool and labels has a --files-store")
 }

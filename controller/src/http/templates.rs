@@ -13,7 +13,7 @@ use crate::error::{Failure, shortened};
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::files_record::OnLoss;
+use holdfast_api::files_record::FilesConfig;
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
 use holdfast_api::names::check_name;
@@ -150,7 +150,7 @@ impl Draft {
     pub async fn read(app: &App, name: &str, body: &[u8]) -> Result<Self, Failure> {
         check_name("name", name)?;
         let template = parse(body, &app.settings)?;
-        let has_files = OnLoss::of_executable(&template.executable_json).is_some();
+        let has_files = FilesConfig::of_executable(&template.executable_json).is_some();
         app.require_level(if has_files { FORMAT_LEVEL_FILES } else { FORMAT_LEVEL_TEMPLATES }).await?;
         if let Some(domain) = template.key_domain.clone() {
             let mut clusters = BTreeSet::from([template.cluster.clone()]);
