@@ -154,6 +154,11 @@ test-upgrade: prerequisites-test released ## mix the released programs with toda
 bench-files: build ## wakes, uploads and memory of keys' files, compared with restic and Litestream
 	python3 tests/bench/files.py $(BENCH_FLAGS)
 
+# Needs the same, and root for the cgroup freezer.
+.PHONY: bench-saves
+bench-saves: build prerequisites-bench ## writes that wait for a save, compared with Litestream; the stop; 1,000 idle keys
+	python3 tests/bench/saves.py $(BENCH_FLAGS)
+
 soak: released ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
 	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only
 	$(MAKE) fuzz FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600)
