@@ -157,6 +157,8 @@ class Server:
 class Redis(Server):
     def __init__(self) -> None:
         log = ["--appendonly", "yes", "--appendfsync", "always", "--auto-aof-rewrite-min-size", "32kb", "--save", ""]
+        # A rewrite of the log would delete files while they are checked.
+        log += ["--auto-aof-rewrite-percentage", "0" if sys.argv[1] == "check" else "100"]
         self.start(["redis-server", "--port", "0", "--unixsocket", "redis.sock", "--loglevel", "warning", *log], "redis.sock")
 
     def greet(self) -> None:

@@ -35,16 +35,21 @@ async fn a_backend_whose_files_do_not_change_is_never_stopped_and_costs_no_reque
             page.lines().find_map(|line| line.strip_prefix("holdfast_drone_files_stop_seconds_count "));
         (stops.expect(&page).parse::<u64>().unwrap(), service.s3.requests())
     };
+    let post_nothing =
+        async || assert_eq!(service.visitor.send(Method::POST, "/").await.unwrap().status, 200);
     service.visitor.write().await;
-    let before = costs().await;
-    assert!(before.0 > 0);
+    // The first read after a write changes a mark in the file that SQLite keeps mapped.
+    post_nothing().await;
+    let idle = costs().await;
+    assert!(idle.0 > 0);
 
-    // Time must pass for some scans. SQLite keeps a file mapped, and this POST changes nothing.
-    for _ in 0..2 {
-        tokio::time::sleep(Duration::from_millis(1_200)).await;
-        assert_eq!(service.visitor.send(Method::POST, "/").await.unwrap().status, 200);
-    }
-    assert_eq!(costs().await, before);
+    // Time must pass for two scans.
+    tokio::time::sleep(Duration::from_millis(2_500)).await;
+    assert_eq!(costs().await, idle);
+    // Only a stop proves that a mapped file has not changed, but a response then needs no save.
+    post_nothing().await;
+    let before = costs().await;
+    assert_eq!(before.1, idle.1);
     service.visitor.write().await;
     let after = costs().await;
     assert!(after.0 > before.0 && after.1 > before.1, "{before:?} became {after:?}");
