@@ -2,6 +2,7 @@
 //!
 //! Clients note the writes that were acknowledged, and each backend reports what it has found in its [`super::ledger`] before it changes
 //! anything. A write must be in what every backend with a higher token found, even if that backend started before the acknowledgement.
+//! Few saves are ever started on, so a sample of the others is checked for being of one instant too.
 
 use super::ledger::Contents;
 use parking_lot::Mutex;
@@ -35,12 +36,18 @@ pub struct DurabilityCheck {
     /// The backends' `LEDGER`.
     pub starts_file: PathBuf,
     acknowledged: Mutex<Acknowledged>,
+    /// The number of saves in the sample, and the first that was torn.
+    sampled: Mutex<(usize, Option<String>)>,
 }
 
 impl DurabilityCheck {
     /// Reads the backends' reports from this file.
     pub fn new(starts_file: &Path) -> Self {
-        Self { starts_file: starts_file.to_owned(), acknowledged: Mutex::default() }
+        Self {
+            starts_file: starts_file.to_owned(),
+            acknowledged: Mutex::default(),
+            sampled: Mutex::default(),
+        }
     }
 
     /// Notes that a client has seen the write with this number acknowledged by the backend with this token.
@@ -49,6 +56,20 @@ impl DurabilityCheck {
         acknowledged.count += 1;
         let highest = acknowledged.highest.entry(key.to_owned()).or_default().entry(token).or_default();
         *highest = number.max(*highest);
+    }
+
+    /// Notes what a save of the key holds.
+    pub fn sample(&self, key: &str, save: Contents) {
+        let (count, torn) = &mut *self.sampled.lock();
+        *count += 1;
+        if torn.is_none() {
+            *torn = save.torn.map(|why| format!("files that never existed: a save of {key} has {why}"));
+        }
+    }
+
+    /// The number of saves in the sample.
+    pub fn sampled(&self) -> usize {
+        self.sampled.lock().0
     }
 
     /// The number of acknowledged writes.
@@ -76,7 +97,7 @@ impl DurabilityCheck {
                 problems.entry(&start.key).or_insert(problem);
             }
         }
-        problems.into_values().collect()
+        problems.into_values().chain(self.sampled.lock().1.clone()).collect()
     }
 
     fn lost(&self, LedgerStart { key, token, found, .. }: &LedgerStart) -> Option<String> {

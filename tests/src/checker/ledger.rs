@@ -3,13 +3,18 @@
 //! Each backend appends its writes, numbered from 1, to `writes-TOKEN`. After each write, and on a timer, it rewrites `round-0`,
 //! `round-1`, … in that order, with the number of the round and of all writes. So at any instant no such file is ahead of an earlier
 //! one, and none is more than a round or a write behind. A copy that is taken while the backend runs breaks this order.
+//!
+//! Every other one is written through a shared mapping, which changes neither its size nor its times. A capture that only compared
+//! those before and after reading would otherwise notice each write by itself.
 
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Enough that reading them all takes about as long as the time between two rounds.
 const ROUND_FILES: usize = 24;
@@ -27,10 +32,44 @@ pub struct Contents {
 #[derive(Debug)]
 pub struct Ledger {
     writes: File,
-    rounds: Vec<File>,
+    rounds: Vec<RoundFile>,
     round: u64,
     own_writes: u64,
     earlier_writes: u64,
+}
+
+/// It holds one `u64`, so that no stop or kill can split a write: the round in its upper half, and the writes in its lower half.
+#[derive(Debug)]
+enum RoundFile {
+    Written(File),
+    Mapped(&'static AtomicU64),
+}
+
+impl RoundFile {
+    fn open(path: &Path, is_mapped: bool) -> io::Result<Self> {
+        let file = OpenOptions::new().create(true).read(true).write(true).truncate(false).open(path)?;
+        if !is_mapped {
+            return Ok(Self::Written(file));
+        }
+        file.set_len(8)?;
+        let access = libc::PROT_READ | libc::PROT_WRITE;
+        // SAFETY: the descriptor is open, and the kernel chooses the address.
+        let at =
+            unsafe { libc::mmap(std::ptr::null_mut(), 8, access, libc::MAP_SHARED, file.as_raw_fd(), 0) };
+        if at == libc::MAP_FAILED {
+            return Err(io::Error::last_os_error());
+        }
+        // SAFETY: the mapping is aligned to a page, is never removed, and is used only through this reference.
+        Ok(Self::Mapped(unsafe { AtomicU64::from_ptr(at.cast()) }))
+    }
+
+    fn write(&self, value: u64) -> io::Result<()> {
+        match self {
+            Self::Written(file) => file.write_all_at(&value.to_ne_bytes(), 0)?,
+            Self::Mapped(mapped) => mapped.store(value, Ordering::SeqCst),
+        }
+        Ok(())
+    }
 }
 
 fn round_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
@@ -39,9 +78,8 @@ fn round_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
 
 /// The round and the number of writes in one file. A file that is not written yet has zeros.
 fn read_round(path: &Path) -> (u64, u64) {
-    let text = fs::read_to_string(path).unwrap_or_default();
-    let mut numbers = text.split_whitespace().map(|number| number.parse().unwrap_or(u64::MAX));
-    (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0))
+    let value = fs::read(path).unwrap_or_default().try_into().map_or(0, u64::from_ne_bytes);
+    (value >> 32, value & u64::from(u32::MAX))
 }
 
 impl Contents {
@@ -74,10 +112,10 @@ impl Contents {
 impl Ledger {
     /// Continues on what was `found` in the directory.
     pub fn open(dir: &Path, token: u64, found: &Contents) -> io::Result<Self> {
-        let open = |path| OpenOptions::new().create(true).write(true).truncate(false).open(path);
+        let open = |(number, path): (usize, PathBuf)| RoundFile::open(&path, number % 2 == 1);
         let ledger = Self {
             writes: File::create_new(dir.join(format!("writes-{token}")))?,
-            rounds: round_paths(dir).map(open).collect::<io::Result<_>>()?,
+            rounds: round_paths(dir).enumerate().map(open).collect::<io::Result<_>>()?,
             round: round_paths(dir).next().map_or(0, |first| read_round(&first).0),
             own_writes: 0,
             earlier_writes: found.writes.values().sum(),
@@ -102,8 +140,8 @@ impl Ledger {
     }
 
     fn write_round(&self) -> io::Result<()> {
-        let line = format!("{:12} {:12}\n", self.round, self.earlier_writes + self.own_writes);
-        self.rounds.iter().try_for_each(|file| file.write_all_at(line.as_bytes(), 0))
+        let value = (self.round << 32) | (self.earlier_writes + self.own_writes);
+        self.rounds.iter().try_for_each(|file| file.write(value))
     }
 }
 

@@ -3,15 +3,17 @@
 use super::faults::Made;
 use super::schedule::Fault;
 use super::site::{PROXIES, Site, patiently};
+use crate::checker::ledger::Contents;
 use crate::harness::{KEY_DOMAIN, KeyUrl, Responder};
 use crate::hosts::LOCAL_PROXY;
 use futures::future::join_all;
+use futures::stream::{FuturesUnordered, StreamExt};
 use holdfast_api::files::{FilesInfo, FilesState};
 use reqwest::Method;
 use serde_json::json;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
 /// The keys with `on_loss: resume`. Their files change all the time.
 pub(super) const RESUMING: [&str; 3] = [KEPT, "files-url-0", "files-url-1"];
@@ -21,9 +23,11 @@ const WAITING: &str = "files-wait";
 /// How long the backends live, in milliseconds. A kept key that ended within 10 s would back off.
 const LIVES_MS: [u64; 4] = [15_000, 7_000, 25_000, 20_000];
 /// Longest pause between two writes of a client, in milliseconds.
-const PAUSE_MS_MAX: u64 = 400;
+const PAUSE_MS_MAX: u64 = 600;
 /// Long enough for a response that waits while its key moves.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(12);
+/// Least pause between two exports of a save.
+const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
 /// How often the operator checks whether [`WAITING`] waits.
 const OPERATOR_POLL: Duration = Duration::from_secs(2);
 
@@ -52,6 +56,8 @@ impl<'a> FileKeys<'a> {
         for (key, lives_ms) in RESUMING.into_iter().chain([WAITING]).zip(LIVES_MS) {
             let mut env = site.backend_env("", lives_ms, false);
             env["LEDGER"] = json!(site.durability.starts_file);
+            // A process that outlives SIGTERM would delay the last save by the whole grace period.
+            env["SITTERS"] = json!("0");
             if key != WAITING {
                 env["LEDGER_ROUND_MS"] = json!("1");
             }
@@ -89,14 +95,35 @@ impl<'a> FileKeys<'a> {
     pub(super) async fn write(&self, stop: &AtomicBool) {
         let pairs = self.urls.iter().flat_map(|url| (0..PROXIES).map(move |proxy| (url, proxy)));
         let writers = join_all(pairs.map(|(url, proxy)| async move {
+            // A client that waited for each response would not start the key again while one is held.
+            let mut pending = FuturesUnordered::new();
             while !stop.load(Ordering::Relaxed) {
-                let _ = self.send(url, proxy, Method::POST).await;
-                sleep(Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX))).await;
+                pending.push(self.send(url, proxy, Method::POST));
+                let next_at = Instant::now() + Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX));
+                while let Ok(Some(_)) = timeout_at(next_at, pending.next()).await {}
+                sleep_until(next_at).await;
             }
+            while pending.next().await.is_some() {}
         }));
         tokio::select! {
             _ = writers => {}
+            () = self.sample_saves() => {}
             () = self.end_waits() => {}
+        }
+    }
+
+    /// Exports the newest saves of the keys in turn, and has them checked. It never returns.
+    async fn sample_saves(&self) {
+        for key in RESUMING.into_iter().cycle() {
+            let (began, dir) = (Instant::now(), tempfile::tempdir().expect("a directory"));
+            match self.site.store.export(key, dir.path()).await {
+                Ok(()) => {
+                    self.site.durability.sample(key, Contents::of(dir.path()).expect("an unpacked save"))
+                }
+                Err(error) => println!("cannot export {key}: {error}"),
+            }
+            // An export lists the key's saves, which takes longer as the run goes on.
+            sleep(SAMPLE_PAUSE.max(began.elapsed() * 3)).await;
         }
     }
 
@@ -146,18 +173,24 @@ impl<'a> FileKeys<'a> {
         // Two faults may hit a key before it has started again, and a backend may end just before its machine does.
         let bars = [
             ("acknowledged writes to files", writes, writes_min),
+            ("exported saves", check.sampled(), 1),
             ("starts after the loss of a home", losses, destructive.div_ceil(2)),
-            ("starts after the loss of all homes", final_losses, 1),
+            (
+                "starts after the loss of all homes",
+                final_losses,
+                usize::from(self.starts_during_faults.is_some()),
+            ),
         ];
         let too_few = bars.into_iter().filter(|(_, seen, least)| seen < least);
         problems.extend(
             too_few.map(|(what, seen, least)| format!("too few to count: {what}: {seen} of {least}")),
         );
         format!(
-            "{writes} acknowledged writes to {} keys with files, checked at {} starts; {losses} starts followed the loss \
-             of a home during the faults, of which {destructive} aimed at one, and {final_losses} at the end",
+            "{writes} acknowledged writes to {} keys with files, checked at {} starts; {} saves exported; \
+             {losses} starts followed the loss of a home during the faults, of which {destructive} aimed at one, and {final_losses} at the end",
             self.urls.len(),
             starts.len(),
+            check.sampled(),
         )
     }
 }

@@ -1,11 +1,12 @@
 //! The store for keys' files: `test-s3`, behind a TCP relay that can fail for one drone or for all.
 
-use crate::harness::{LONG, Process, binary};
+use crate::harness::{LONG, Namespace, Process, binary, command};
 use crate::hosts::{Host, HostThreads, Network};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::path::Path;
+use std::process::Command;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -39,6 +40,7 @@ type StoreFaults = BTreeMap<u64, (Option<IpAddr>, StoreFault)>;
 #[derive(Debug)]
 pub(super) struct FaultyStore {
     _server: Process,
+    namespace: Namespace,
     variables: Vec<(String, String)>,
     faults: watch::Sender<StoreFaults>,
     next_id: AtomicU64,
@@ -87,12 +89,35 @@ impl FaultyStore {
                 tokio::spawn(StoreConnection { client: client.ip(), faults: watched.clone() }.relay(stream));
             }
         });
-        Ok(Self { _server: server, variables, faults, next_id: AtomicU64::new(0) })
+        Ok(Self {
+            _server: server,
+            namespace: net.namespace(at),
+            variables,
+            faults,
+            next_id: AtomicU64::new(0),
+        })
     }
 
     /// Lets a drone use the store from its next start on.
     pub(super) fn offer_to(&self, drone: &mut Host) {
         self.variables.iter().for_each(|(name, value)| drone.process.set_env(name, value));
+    }
+
+    /// Unpacks a key's newest save into an empty directory. No fault affects this.
+    pub(super) async fn export(&self, key: &str, into: &Path) -> Result<(), String> {
+        let archive = into.join("save.tar");
+        let mut export = command(&binary("holdfast"), Some(&self.namespace));
+        export.envs(self.variables.clone()).env("AWS_ENDPOINT", format!("http://{SERVER}"));
+        export.args(["files", "export", key, "-o"]).arg(&archive);
+        let mut unpack = Command::new("tar");
+        unpack.arg("-xf").arg(&archive).arg("-C").arg(into);
+        let run = move || {
+            [export, unpack].into_iter().try_for_each(|mut command| match command.output() {
+                Ok(output) if output.status.success() => Ok(()),
+                failed => Err(format!("{failed:?}")),
+            })
+        };
+        tokio::task::spawn_blocking(run).await.map_err(|error| error.to_string())?
     }
 
     /// Makes the store fail for one client, or for all.

@@ -29,6 +29,11 @@ pub fn open(starts_file: &str, round_every: Option<Duration>) {
     let ledger = LEDGER.get_or_init(|| Mutex::new(ledger));
     if let Some(every) = round_every {
         spawn(move || {
+            // On a busy machine an ordinary thread would seldom run during a capture that failed to stop it. Only root may do this.
+            // SAFETY: the parameter outlives the call, which affects only this thread.
+            unsafe {
+                libc::sched_setscheduler(0, libc::SCHED_FIFO, &libc::sched_param { sched_priority: 1 })
+            };
             loop {
                 sleep(every);
                 ledger.lock().next_round().expect("rewriting the ledger");
