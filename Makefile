@@ -171,7 +171,7 @@ fuzz: prerequisites ## feed every decoder with inputs that coverage guides, for 
 
 # Needs root. Everything that it makes ends with it. SEED= makes the faults of an earlier run again.
 torture: prerequisites-test build ## break a cluster on hosts of its own for MINUTES=60 and judge what clients saw
-	$(CARGO) build --release --workspace --examples --bin test-backend --bin torture
+	$(CARGO) build --release --workspace --examples --bin test-backend --bin test-s3 --bin torture
 	target/release/torture --minutes $(or $(MINUTES),60) $(if $(SEED),--seed $(SEED)) $(TORTURE_FLAGS)
 
 # The journal is of one build of the program, so a run that was interrupted continues and a changed program begins again.
@@ -191,7 +191,14 @@ sensitivity-tests: prerequisites
 	$(CARGO) test $(PLANTED_TESTS) --no-run
 	tests/planted/run.sh $(CARGO) test $(PLANTED_TESTS)
 
-sensitivity: sensitivity-tests ## plant bugs one after the other, and see which test or seed of the simulation finds each; SEEDS=40
+# Needs root. The programs in target/release then obey PLANTED_BUG, until the next `make build`.
+.PHONY: sensitivity-torture
+sensitivity-torture: prerequisites-test
+	$(CARGO) build --release --workspace --features holdfast-simulation/planted --examples \
+		$(foreach bin,holdfast holdfast-controller holdfast-drone holdfast-proxy test-backend test-s3 torture,--bin $(bin))
+	tests/planted/torture.sh target/release/torture
+
+sensitivity: sensitivity-tests sensitivity-torture ## plant bugs one after the other, and see which test or seed of the simulation finds each; SEEDS=40
 	$(CARGO) build --release --workspace --features holdfast-simulation/planted --examples --bin sensitivity
 	target/release/sensitivity --seeds $(or $(SEEDS),40)
 
