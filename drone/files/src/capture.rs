@@ -3,7 +3,7 @@
 use crate::disk::{Cursor, disk_error, file_type, inode, inspect, names, open_in, open_root};
 use crate::error::{FilesError, Result};
 use crate::packer::Packer;
-use crate::tree::{BLOCK_BYTES, Kind, Node, ROOT, Text, Tree};
+use crate::tree::{BLOCK_BYTES, Block, Kind, Node, ROOT, Text, Tree};
 use rustix::fs::{self, FileType, OFlags, SeekFrom, Stat};
 use rustix::io::Errno;
 use std::collections::HashMap;
@@ -157,4 +157,15 @@ fn node(kind: Kind, stat: &Stat) -> Node {
         size: if kind == Kind::File { stat.st_size as u64 } else { 0 },
         target: Text::default(),
     }
+}
+
+/// Reads what a block's place in the directory has now, which may be anything. It blocks.
+pub(crate) fn read_block(root_path: &Path, tree: &Tree, entry: u32, block: &Block) -> Option<Vec<u8>> {
+    let root = open_root(root_path).ok()?;
+    let mut cursor = Cursor::new(&root);
+    let (dir, name) = (cursor.directory(tree, tree.parent(entry)).ok()?, tree.name(entry));
+    let (_, stat) = inspect(dir, name).ok()?.filter(|(_, stat)| file_type(stat) == FileType::RegularFile)?;
+    let file = Place { root_path, dir, dir_path: b".", name }.open(inode(&stat)).ok()?;
+    let mut data = vec![0; tree.block_len(block)];
+    file.read_exact_at(&mut data, block.position()).ok().map(|()| data)
 }

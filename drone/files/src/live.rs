@@ -18,6 +18,9 @@ use std::sync::Arc;
 /// A start waits for [`LiveFiles::saved`], so that lists no more files than this.
 const SAVED_NAMES_MAX: usize = 1_000;
 
+/// How often saves check the objects that they reuse. One that the store has lost would otherwise spoil them all.
+const CHECK_INTERVAL_MS: u64 = 60_000;
+
 /// What is known of a directory in use, and of the save that it was equal to last.
 pub struct LiveFiles {
     dir: PathBuf,
@@ -33,6 +36,8 @@ struct LastSave {
     reusable: Reusable,
     /// Of its tree and its blocks, wherever they are stored.
     digest: blake3::Hash,
+    /// When the store was last seen to have its objects, in milliseconds since 1970.
+    checked_ms: u64,
 }
 
 impl LiveFiles {
@@ -95,14 +100,19 @@ impl LiveFiles {
     ) -> Result<(Option<Save>, Self)> {
         let (turn, _cancel) = LIVE_SAVES.enter(progress).await?;
         let Self { dir, mut known, last, .. } = self;
-        let (parent, reusable, last_digest) =
-            match last.filter(|last| new.reuses && Some(last.manifest.save.id) == new.parent) {
-                Some(last) => (Some(last.manifest), last.reusable, Some(last.digest)),
-                None => {
-                    known.clear();
-                    key.reusable(&new, &turn).await.map(|(parent, reusable)| (parent, reusable, None))?
-                }
-            };
+        let mut last = last.filter(|last| new.reuses && Some(last.manifest.save.id) == new.parent);
+        if let Some(old) = last.take_if(|last| new.now_ms.abs_diff(last.checked_ms) >= CHECK_INTERVAL_MS) {
+            let is_whole = !key.are_present(&old.manifest, &new).await?.contains(&false);
+            last = is_whole.then_some(LastSave { checked_ms: new.now_ms, ..old });
+        }
+        let (parent, reusable, last_digest, checked_ms) = match last {
+            Some(last) => (Some(last.manifest), last.reusable, Some(last.digest), last.checked_ms),
+            None => {
+                known.clear();
+                let (parent, reusable) = key.reusable(&new, &turn).await?;
+                (parent, reusable, None, new.now_ms)
+            }
+        };
         let capture_turn = Arc::clone(&turn);
         let (mut next, listing, mut spool, reusable, digest) = blocking(move || {
             let mut capture = LiveCapture::new(&dir, &capture_turn, &reusable, known);
@@ -114,7 +124,7 @@ impl LiveFiles {
         })
         .await?;
         if let Some(manifest) = parent.clone().filter(|_| last_digest == Some(digest)) {
-            next.last = Some(LastSave { manifest, reusable, digest });
+            next.last = Some(LastSave { manifest, reusable, digest, checked_ms });
             return Ok((None, next));
         }
         let blocks = next.blocks(&listing);
@@ -122,10 +132,12 @@ impl LiveFiles {
             packer.tree = listing.tree;
             blocks.iter().try_for_each(|(node, index, hash)| spool.pack(packer, *node, *index, hash))
         };
-        let (manifest, blocks) = SaveWriter::new(key, new, parent, turn).write(reusable, source).await?;
+        let mut writer = SaveWriter::new(key, new, parent, turn);
+        writer.live_dir = Some(next.dir.clone());
+        let (manifest, blocks) = writer.write(reusable, source).await?;
         let (save, objects) = (manifest.save, manifest.sources.clone());
         let reusable = blocking(move || Ok(Reusable::new(objects, blocks))).await?;
-        next.last = Some(LastSave { manifest, reusable, digest });
+        next.last = Some(LastSave { manifest, reusable, digest, checked_ms });
         Ok((Some(save), next))
     }
 

@@ -5,7 +5,7 @@
 //! | the file | its content |
 //! | --- | --- |
 //! | has the stamp of an earlier read that [can be trusted](KnownFile::is_trusted) | is known |
-//! | is large, not mapped, and not known to change in place | is read after the stop, and counts if its stamp stays the same |
+//! | is beyond a small budget, and not mapped | is read after the stop, and counts if its stamp stays the same |
 //! | any other | is read during the stop |
 //!
 //! New blocks go to a spool, because a stop must not wait for the store.
@@ -17,7 +17,7 @@ use crate::listing::{Inode, Listing, Stamp, TICK, has_trusted_times, is_distant}
 use crate::packer::{Packer, Reusable, is_zeros};
 use crate::tree::{BLOCK_BYTES, BlockHash, block_hash, check_data};
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
@@ -26,6 +26,10 @@ use tempfile::SpooledTempFile;
 
 /// So much is read during a stop even if it could be read afterwards, which risks a second stop.
 const STOPPED_BYTES_MAX: u64 = 16 << 20;
+/// The same for files that have changed since they were last read, and so are likely to change again.
+const STOPPED_CHANGING_BYTES_MAX: u64 = 64 << 20;
+/// Opening a file takes about as long as reading so much.
+const OPEN_BYTES: u64 = 16 << 10;
 /// The last of these stops leaves nothing for afterwards.
 const STOPS_MAX: u32 = 3;
 /// A larger spool is a file without a name.
@@ -83,6 +87,8 @@ pub(crate) struct LiveCapture<'a> {
     /// All their blocks are in the parent or in the spool.
     pub known: HashMap<Inode, KnownFile>,
     pub spool: Spool,
+    /// The files that have changed before they could be read after a stop.
+    busy: HashSet<Inode>,
 }
 
 /// The blocks that the parent does not have.
@@ -131,7 +137,8 @@ impl<'a> LiveCapture<'a> {
         known: HashMap<Inode, KnownFile>,
     ) -> Self {
         let file = tempfile::spooled_tempfile_in(SPOOL_MEMORY_MAX, dir.parent().unwrap_or(dir));
-        Self { dir, turn, parent, known, spool: Spool { file, places: HashMap::new(), bytes: 0 } }
+        let spool = Spool { file, places: HashMap::new(), bytes: 0 };
+        Self { dir, turn, parent, known, spool, busy: HashSet::new() }
     }
 
     /// Blocks. Afterwards `known` has exactly the files of the listing.
@@ -170,9 +177,10 @@ impl<'a> LiveCapture<'a> {
         files.sort_by_key(|(_, stamp)| stamp.size);
         let mut bytes = 0u64;
         let (mut later, mut now): (Vec<_>, Vec<_>) = files.into_iter().partition(|(_, stamp)| {
-            bytes = bytes.saturating_add(stamp.size);
-            let changes_in_place = known(stamp).is_some_and(|it| it.stamp != *stamp);
-            may_defer && bytes > STOPPED_BYTES_MAX && !is_mapped(stamp) && !changes_in_place
+            bytes = bytes.saturating_add(stamp.size).saturating_add(OPEN_BYTES);
+            let is_changing = known(stamp).is_some_and(|it| it.stamp != *stamp);
+            let budget = if is_changing { STOPPED_CHANGING_BYTES_MAX } else { STOPPED_BYTES_MAX };
+            may_defer && bytes > budget && !is_mapped(stamp) && !self.busy.contains(&stamp.inode)
         });
         if later.iter().any(|(_, stamp)| !is_distant(stamp.changed, TICK)) {
             std::thread::sleep(TICK);
@@ -212,13 +220,13 @@ impl<'a> LiveCapture<'a> {
                 Err(_) if until.is_none() => None,
                 Err(error) => return Err(error),
             };
-            are_same &= blocks.is_some();
-            // One that has changed is remembered too, so that the next stop reads it.
-            let is_trusted = blocks.is_some() && has_settled && !was_mapped;
-            self.known.insert(
-                stamp.inode,
-                KnownFile { stamp, was_mapped, is_trusted, blocks: blocks.unwrap_or_default() },
-            );
+            let Some(blocks) = blocks else {
+                are_same = false;
+                self.busy.insert(stamp.inode);
+                return Ok(());
+            };
+            let is_trusted = has_settled && !was_mapped;
+            self.known.insert(stamp.inode, KnownFile { stamp, was_mapped, is_trusted, blocks });
             Ok(())
         })?;
         Ok(are_same)

@@ -171,7 +171,7 @@ impl Packer {
     }
 
     /// Ends the adding of blocks, on a blocking thread. Returns the blocks that must move out of the parent's objects.
-    pub fn plan_moves(&mut self) -> Vec<Span> {
+    pub fn plan_moves(&mut self, is_running: bool) -> Vec<Span> {
         (self.parent_blocks, self.new_blocks) = Default::default();
         let first_entries = self.tree.first_entries();
         self.tree.blocks.retain(|block| first_entries[block.node as usize].is_some());
@@ -181,11 +181,41 @@ impl Packer {
             used[same[0].object as usize] += self.tree.block_len(&same[0]) as u64;
         }
         let unsent = self.pack.as_ref().map_or(0, |pack| pack.bytes.len() as u64);
-        let moves = choose_moves(self.last_sent.save, &self.objects, &used, unsent, self.tree.data_bytes());
+        let moves = choose_moves(
+            self.last_sent.save,
+            &self.objects,
+            &used,
+            unsent,
+            self.tree.data_bytes(),
+            is_running,
+        );
         let stored = self.tree.blocks.partition_point(|block| (block.object as usize) < self.objects.len());
         let mut spans = self.tree.spans(&self.tree.blocks[..stored], &self.objects, COPIED_SPAN_BYTES_MAX);
         spans.retain(|span| moves[self.tree.blocks[span.blocks.start].object as usize]);
         spans
+    }
+
+    /// Moves a span's blocks without a request, if `read` has them all. It blocks.
+    pub fn move_known_blocks(
+        &mut self,
+        span: &Span,
+        mut read: impl FnMut(&Tree, &Block) -> Option<Vec<u8>>,
+    ) -> Result<bool> {
+        let mut moved = Vec::new();
+        for same in self.tree.blocks[span.blocks.clone()].chunk_by(|a, b| a.hash == b.hash) {
+            let data = read(&self.tree, &same[0]).filter(|data| block_hash(data) == same[0].hash);
+            let Some(data) = data else { return Ok(false) };
+            moved.push((same.len(), data));
+        }
+        let mut at = span.blocks.start;
+        for (count, data) in moved {
+            let location = block_on(self.store(&data))?;
+            self.tree.blocks[at..at + count]
+                .iter_mut()
+                .for_each(|block| (block.object, block.offset) = location);
+            at += count;
+        }
+        self.turn.step(0).map(|()| true)
     }
 
     /// Copies blocks from the parent's objects. They come from the store, since the directory may have changed since it was read.
@@ -233,27 +263,38 @@ fn beginning(hash: &BlockHash) -> [u8; 8] {
 
 /// Chooses the parent's objects that the save `own` should not keep alive: those of which it uses less than half, which bounds the
 /// store's size, and then the least used ones until there are few enough, which bounds a download's requests.
+///
+/// The saves of a running backend do so seldom, and then make room for many more. A few blocks that are moved beside those that change
+/// all the time would be moved again by the next save.
 fn choose_moves(
     own: SaveId,
     objects: &[Object],
     used: &[u64],
     mut unsent: u64,
     data_bytes: u64,
+    is_running: bool,
 ) -> Vec<bool> {
-    let objects_max = OBJECTS_BASE_MAX + 2 * data_bytes / PACK_BYTES as u64;
+    let mut objects_max = OBJECTS_BASE_MAX + 2 * data_bytes / PACK_BYTES as u64;
     let mut candidates: Vec<usize> = (0..objects.len()).filter(|&at| used[at] > 0).collect();
     let mut kept = candidates.len() as u64;
+    // A pack is sent when the next block does not fit, and the manifest is an object even without blocks.
+    let to_come = |unsent: u64| unsent / (PACK_BYTES - BLOCK_BYTES) as u64 + 1;
+    let mut moves = vec![false; objects.len()];
+    if is_running {
+        let unused: u64 = candidates.iter().map(|&at| objects[at].size().saturating_sub(used[at])).sum();
+        if kept + to_come(unsent) <= objects_max && unused <= 2 * data_bytes + PACK_BYTES as u64 {
+            return moves;
+        }
+        objects_max -= OBJECTS_BASE_MAX / 2;
+    }
     // A manifest's summary and tree are weighed separately. Otherwise the commonest object, which has a database's header and one
     // other block, would be just under half used by the next save, and most saves would copy a block.
     let is_wasteful =
         |at: usize| 2 * used[at] < objects[at].len.into() || used[at] < objects[at].start.into();
     candidates.retain(|&at| objects[at].save != own);
     candidates.sort_by_key(|&at| (!is_wasteful(at), used[at]));
-    let mut moves = vec![false; objects.len()];
     for at in candidates {
-        // A pack is sent when the next block does not fit, and the manifest is an object even without blocks.
-        let to_come = unsent / (PACK_BYTES - BLOCK_BYTES) as u64 + 1;
-        if !is_wasteful(at) && kept + to_come <= objects_max {
+        if !is_wasteful(at) && kept + to_come(unsent) <= objects_max {
             break;
         }
         (moves[at], kept, unsent) = (true, kept - 1, unsent + used[at]);

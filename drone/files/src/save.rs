@@ -1,7 +1,7 @@
 //! Writes a save: its packs while its source is still being read, and its manifest last.
 
 use crate::budget::{DOWNLOADS, SAVES, Turn, blocking};
-use crate::capture::walk;
+use crate::capture::{read_block, walk};
 use crate::error::{FilesError, Result};
 use crate::import::import;
 use crate::manifest::{Content, FIRST_READ_BYTES, Manifest, NewSave, encode};
@@ -9,12 +9,12 @@ use crate::packer::{Pack, Packer, Reusable};
 use crate::progress::Progress;
 use crate::retention;
 use crate::store::{KeyStore, ObjectName};
-use crate::tree::{Block, Tree};
+use crate::tree::{Block, Span, Tree};
 use futures::{FutureExt, StreamExt, TryStreamExt};
 use holdfast_types::files::{Save, SaveId, SaveKind};
 use std::collections::HashMap;
 use std::io::Read;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -93,7 +93,7 @@ impl KeyStore {
     }
 
     /// Whether each of a save's objects exists with the right size.
-    async fn are_present(&self, source: &Manifest, new: &NewSave) -> Result<Vec<bool>> {
+    pub(crate) async fn are_present(&self, source: &Manifest, new: &NewSave) -> Result<Vec<bool>> {
         // A running backend can leave so many objects that a listing takes minutes.
         let sizes: Vec<Option<u64>> = if [source.save.kind, new.kind].contains(&SaveKind::Running) {
             let requests: Vec<_> = source.sources.iter().map(|object| self.size(object.name())).collect();
@@ -134,11 +134,13 @@ pub(crate) struct SaveWriter<'a> {
     turn: Arc<Turn>,
     /// The last part whose upload has begun. A second attempt goes on from here, since a request of the first may still arrive.
     last_part: u32,
+    /// The directory of a running backend, whose responses may be waiting.
+    pub live_dir: Option<PathBuf>,
 }
 
 impl<'a> SaveWriter<'a> {
     pub fn new(key: &'a KeyStore, new: NewSave, parent: Option<Manifest>, turn: Arc<Turn>) -> Self {
-        Self { key, new, earlier: earlier(parent.as_ref(), &new), turn, last_part: 0 }
+        Self { key, new, earlier: earlier(parent.as_ref(), &new), turn, last_part: 0, live_dir: None }
     }
 
     /// `source` fills the packer on a blocking thread. Returns the save with its blocks.
@@ -147,14 +149,17 @@ impl<'a> SaveWriter<'a> {
         reusable: Reusable,
         source: impl FnOnce(&mut Packer) -> Result<()> + Send + 'static,
     ) -> Result<(Manifest, Vec<Block>)> {
-        let (key, new, turn) = (self.key, self.new, &self.turn);
+        let (key, new, turn, live_dir) = (self.key, self.new, &self.turn, self.live_dir.clone());
         let before = ObjectName { save: new.id, part: self.last_part };
         turn.progress.begin(0);
         let (sender, packs) = futures::channel::mpsc::unbounded();
         let mut packer = Packer::new(Tree::empty(new.now_ms), turn.clone(), reusable, before, sender);
         let pack = async {
-            let (moves, mut packer) =
-                blocking(move || source(&mut packer).map(|()| (packer.plan_moves(), packer))).await?;
+            let (moves, mut packer) = blocking(move || {
+                source(&mut packer)?;
+                Ok((moves_from_store(&mut packer, live_dir.as_deref())?, packer))
+            })
+            .await?;
             for span in moves {
                 packer.move_blocks(key, span).await?;
             }
@@ -185,6 +190,21 @@ impl<'a> SaveWriter<'a> {
             }
         }
     }
+}
+
+/// Plans the moves, and makes those for which a running backend's directory still has the blocks. Returns the others.
+fn moves_from_store(packer: &mut Packer, live_dir: Option<&Path>) -> Result<Vec<Span>> {
+    let moves = packer.plan_moves(live_dir.is_some());
+    let Some(dir) = live_dir.filter(|_| !moves.is_empty()) else { return Ok(moves) };
+    let (entries, mut left) = (packer.tree.first_entries(), Vec::new());
+    for span in moves {
+        if !packer.move_known_blocks(&span, |tree, block| {
+            read_block(dir, tree, entries[block.node as usize]?, block)
+        })? {
+            left.push(span);
+        }
+    }
+    Ok(left)
 }
 
 fn empty(new: &NewSave) -> Save {

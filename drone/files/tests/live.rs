@@ -44,16 +44,24 @@ struct Live {
     files: Option<LiveFiles>,
     head: Option<Save>,
     writer: Arc<Writer>,
+    ahead_ms: u64,
 }
 
 impl Live {
     async fn new() -> Self {
-        Self { bench: Bench::new().await, files: None, head: None, writer: writer(LONG, |_| Ok(())) }
+        Self {
+            bench: Bench::new().await,
+            files: None,
+            head: None,
+            writer: writer(LONG, |_| Ok(())),
+            ahead_ms: 0,
+        }
     }
 
     async fn try_save(&mut self) -> Result<Option<Save>, FilesError> {
         let files = self.files.take().unwrap_or_else(|| LiveFiles::unsaved(&self.bench.dir));
-        let new = NewSave { kind: SaveKind::Running, ..self.bench.next(self.head) };
+        let next = self.bench.next(self.head);
+        let new = NewSave { kind: SaveKind::Running, now_ms: next.now_ms + self.ahead_ms, ..next };
         let (save, files) =
             files.save(&self.bench.key, new, self.writer.clone(), &Progress::default()).await?;
         (self.files, self.head) = (Some(files), save.or(self.head));
@@ -115,6 +123,22 @@ async fn a_small_change_takes_one_request_and_none_takes_none() {
 }
 
 #[tokio::test]
+async fn a_log_that_grows_takes_one_request_for_each_save_and_few_for_a_download() {
+    let mut live = Live::new().await;
+    let before = live.bench.store.stats();
+    for number in 0..200 {
+        live.bench.write_at("log", number * BLOCK / 2, &noise(number as u64, BLOCK / 2));
+        live.bench.write("index", noise(1_000 + number as u64, BLOCK));
+        live.try_save().await.unwrap();
+    }
+    let saved = live.bench.store.stats();
+    assert_eq!((saved.requests - before.requests, saved.downloaded_bytes), (200, before.downloaded_bytes));
+    assert!(saved.uploaded_bytes < 200 * 3 * BLOCK as u64, "{saved:?}");
+    live.bench.assert_restores(live.head.unwrap()).await;
+    assert!(live.bench.store.stats().requests - saved.requests <= 40);
+}
+
+#[tokio::test]
 async fn writes_through_a_mapping_are_saved_even_after_it_is_gone() {
     let mut live = Live::new().await;
     live.bench.write("map", noise(1, BLOCK));
@@ -157,6 +181,19 @@ async fn a_large_file_that_changes_after_the_stop_takes_a_second_one() {
 }
 
 #[tokio::test]
+async fn most_of_many_small_files_are_read_after_the_stop() {
+    let mut live = Live::new().await;
+    (0..3_000).for_each(|number| live.bench.write(&number.to_string(), number.to_string()));
+    let (dir, is_trusted) = (live.bench.dir.clone(), is_on_ext4_or_xfs(&live.bench.dir));
+    // The largest file comes last. A capture notices a write after the stop only in a file that it has still to read.
+    live.bench.write("last", "12345");
+    live.writer =
+        writer(LONG, move |stop| if stop == 1 { fs::write(dir.join("last"), "54321") } else { Ok(()) });
+    live.try_save().await.unwrap();
+    assert_eq!(*live.writer.stops.lock(), if is_trusted { 2 } else { 1 });
+}
+
+#[tokio::test]
 async fn a_capture_that_the_stop_does_not_outlast_is_not_uploaded() {
     let mut live = Live::new().await;
     live.bench.write("db", "1");
@@ -185,6 +222,17 @@ async fn the_first_save_of_a_backend_replaces_an_object_that_the_store_has_lost(
     live.bench.write("db", noise(1, 6 * MIB));
     live.head = Some(live.bench.save(None).await);
     fs::remove_file(live.bench.objects().last().unwrap()).unwrap();
+    live.save_and_compare().await;
+}
+
+#[tokio::test]
+async fn a_later_save_replaces_a_lost_object_after_a_minute() {
+    let mut live = Live::new().await;
+    live.bench.write("db", noise(1, 6 * MIB));
+    live.save_and_compare().await;
+    fs::remove_file(live.bench.objects().last().unwrap()).unwrap();
+    live.bench.write("other", "1");
+    live.ahead_ms = 60_000;
     live.save_and_compare().await;
 }
 

@@ -402,7 +402,8 @@ async fn the_history_has_recent_daily_and_displaced_saves() {
     let twice_daily = ends(&Vec::from_iter((0..20).map(|n| 6 + 12 * n)));
     // The saves by their hours, the hour of the question, and the history.
     let table: &[(_, u64, &[u64])] = &[
-        (ends(&Vec::from_iter(1..=14)), 14, &[14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4]),
+        (ends(&Vec::from_iter(1..=14)), 14, &[14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1]),
+        (ends(&Vec::from_iter(1..=14)), 27, &[14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3]),
         (ends(&[1, 2, 3]), 25, &[3, 2, 1]),
         (ends(&[1, 2, 3]), 26, &[3, 2]),
         (ends(&[1, 2, 3]), 9000, &[3]),
