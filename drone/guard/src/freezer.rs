@@ -21,6 +21,9 @@ const FREEZE: &str = "cgroup.freeze";
 /// The kernel announces a frozen cgroup at most every 10 ms, so it is polled, with pauses that grow to this.
 const POLL_MAX: Duration = Duration::from_millis(2);
 
+/// Where kernels of different versions wait in `vfork`.
+const VFORK_WAITS: [&[u8]; 3] = [b"kernel_clone", b"wait_for_vfork_done", b"_do_fork"];
+
 /// How a backend's processes are found and stopped.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
@@ -96,7 +99,7 @@ impl Freezer {
             for pid in new {
                 frozen.members.push(pid);
                 // One that the backend has stopped itself must not get SIGCONT.
-                if !is_stopped(pid)? {
+                if !is_stopped(pid, false)? {
                     match kill(Pid::from_raw(pid), Signal::SIGSTOP) {
                         Ok(()) | Err(Errno::ESRCH) => frozen.signalled.push(pid),
                         Err(e) => return Err(io::Error::other(format!("SIGSTOP to process {pid}: {e}"))),
@@ -134,7 +137,7 @@ impl Frozen<'_> {
             Freezer::Cgroup(dir) => {
                 Ok(fs::read_to_string(dir.join("cgroup.events"))?.lines().any(|line| line == "frozen 1"))
             }
-            _ => self.members.iter().try_fold(true, |all, pid| Ok(all && is_stopped(*pid)?)),
+            _ => self.members.iter().try_fold(true, |all, pid| Ok(all && is_stopped(*pid, true)?)),
         }
     }
 
@@ -176,11 +179,19 @@ fn threads(thread: i32) -> io::Result<Vec<i32>> {
 }
 
 /// Whether all of its threads are stopped or have ended.
-fn is_stopped(pid: i32) -> io::Result<bool> {
-    threads(pid)?.into_iter().try_fold(true, |all, thread| {
-        let stat = processes::read(pid, &format!("task/{thread}/stat"))?;
-        Ok(all
-            && stat.is_none_or(|stat| matches!(processes::stat_field(&stat, 3), Some("T" | "t" | "Z" | "X"))))
+fn is_stopped(pid: i32, is_signalled: bool) -> io::Result<bool> {
+    threads(pid)?.into_iter().try_fold(true, |all, thread| Ok(all && is_at_rest(pid, thread, is_signalled)?))
+}
+
+/// A thread in `vfork` cannot stop until its child has begun another program. If it `is_signalled`, it stops before it does anything.
+fn is_at_rest(pid: i32, thread: i32, is_signalled: bool) -> io::Result<bool> {
+    let read = |file: &str| processes::read(pid, &format!("task/{thread}/{file}"));
+    Ok(match read("stat")?.as_ref().map(|stat| processes::stat_field(stat, 3)) {
+        None | Some(Some("T" | "t" | "Z" | "X")) => true,
+        Some(Some("D")) if is_signalled => {
+            read("wchan")?.is_some_and(|place| VFORK_WAITS.contains(&&place[..]))
+        }
+        Some(_) => false,
     })
 }
 
@@ -216,7 +227,7 @@ mod tests {
         kill(Pid::from_raw(members[0]), Signal::SIGCONT).unwrap();
         let still_holds = frozen.holds().unwrap();
         drop(frozen);
-        let stays_stopped = is_stopped(members[1]).unwrap();
+        let stays_stopped = is_stopped(members[1], false).unwrap();
         for pid in &members {
             kill(Pid::from_raw(*pid), Signal::SIGKILL).unwrap();
         }
