@@ -143,14 +143,14 @@ impl StoreHealth {
         }
         let (at, owner) = (Instant::now(), self.request(self.store.owner()).await?);
         if !tenant.is(&owner) {
-            return Err(self.disown(&owner));
+            return Err(self.disown(&owner, tenant));
         }
         *self.confirmed.lock() = Some((owner, at));
         Ok(())
     }
 
-    fn disown(&self, owner: &Owner) -> Failure {
-        let text = format!("{} {}", self.store.url(), why_not_ours(owner));
+    fn disown(&self, owner: &Owner, tenant: Tenant<'_>) -> Failure {
+        let text = format!("{} {}", self.store.url(), why_not_ours(owner, tenant));
         *self.confirmed.lock() = None;
         self.set_problem(Some(StoreProblem { text: text.clone(), is_disowned: true }));
         Failure::Other(text)
@@ -190,17 +190,20 @@ impl StoreHealth {
             Owner::Cluster { ref id, epoch } if *id == log.cluster_id && epoch > log.epoch => {
                 link.ask(FilesQuery::Own { epoch }).await.map(drop)
             }
-            _ => Err(self.disown(&owner)),
+            _ => Err(self.disown(&owner, Tenant::of(log))),
         }
     }
 }
 
-fn why_not_ours(owner: &Owner) -> String {
+fn why_not_ours(owner: &Owner, tenant: Tenant<'_>) -> String {
     let remedy = "if this cluster is to use it, run `holdfast files take-over`";
     match owner {
-        Owner::Nobody => format!(
-            "has no owner any more: it was emptied, or it is not the storage that the other drones use; {remedy}"
-        ),
+        Owner::Nobody => "has no owner any more: mount it, or correct its endpoint. Only if it was emptied permanently, run \
+            `holdfast files take-over`"
+            .to_owned(),
+        Owner::Cluster { id, epoch } if tenant.cluster_id == Some(id) && *epoch < tenant.epoch => {
+            format!("is not the storage that this cluster took over last, but one that it owned in epoch {epoch}; {remedy}")
+        }
         Owner::Cluster { id, epoch } => format!("belongs to cluster {id} since epoch {epoch}; {remedy}"),
         Owner::Contested { epoch } => format!("was claimed by several clusters in epoch {epoch}; {remedy}"),
     }
@@ -231,7 +234,10 @@ mod tests {
         fail(FilesError::Store("error-1".into())).await.unwrap_err();
         fail(FilesError::Store("error-2".into())).await.unwrap_err();
         assert!(problem().contains("error-1") && !health.is_disowned(), "{}", problem());
-        health.disown(&Owner::Cluster { id: "c-2".into(), epoch: 3 });
+        health.disown(
+            &Owner::Cluster { id: "c-2".into(), epoch: 3 },
+            Tenant { cluster_id: Some("c-1"), epoch: 2 },
+        );
         assert!(problem().contains("cluster c-2") && problem().contains("take-over") && health.is_disowned());
     }
 }

@@ -32,8 +32,9 @@ use tracing::{debug, info, warn};
 /// How soon a backend that has started on unsaved files is saved. One that keeps crashing may never reach its interval.
 const UNSAVED_DELAY: Duration = Duration::from_secs(1);
 const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
-/// Captures that keep failing take at most one part in so many of the backend's time.
+/// After captures that keep failing, the backend runs so many times as long as the last one took; and less long if a response waits.
 const REST_FACTOR_MAX: u32 = 32;
+const ASKED_REST_FACTOR_MAX: u32 = 4;
 
 impl FilesKeeper {
     /// Does a `FilesJob::Save`.
@@ -147,12 +148,14 @@ impl Saver {
                     (self.files, self.logged, due) = (None, None, began);
                     self.is_damaged |= failure.is_damage();
                     self.keeper.counters.save_failures.inc();
-                    let mut pause = pauses.next_pause();
+                    next_at = next_at.max(Instant::now() + pauses.next_pause());
                     if let Failure::Files(FilesError::Disk(_) | FilesError::TooLarge(_)) = failure {
-                        pause =
-                            pause.max(began.elapsed() * 2u32.saturating_pow(failures).min(REST_FACTOR_MAX));
+                        let rest = |most: u32| {
+                            Instant::now() + began.elapsed() * 2u32.saturating_pow(failures).min(most)
+                        };
+                        (next_at, due) = (next_at.max(rest(ASKED_REST_FACTOR_MAX)), rest(REST_FACTOR_MAX));
                     }
-                    next_at = next_at.max(Instant::now() + pause);
+                    debug!(namespace, key, "a save of its running backend has failed: {failure}");
                     failures = failures.saturating_add(1);
                     // The first failure may be due to the backend's end.
                     if failures == 2 {
@@ -201,7 +204,10 @@ impl Saver {
         let (tenant, parent) = (Tenant::of(&logged.log), logged.record.head_id());
         // While the store fails, a round costs a probe instead of a stop.
         keeper.health.heal(tenant).await?;
-        keeper.health.check_owner(tenant, OWNER_AGE_MAX).await?;
+        // Another file system may have been mounted in a directory's place, which is cheap to find out.
+        let age_max =
+            if keeper.settings.store.url().starts_with("file:") { Duration::ZERO } else { OWNER_AGE_MAX };
+        keeper.health.check_owner(tenant, age_max).await?;
         let reuses = !self.is_damaged && !logged.record.is_damaged;
         let new = NewSave { reuses, ..keeper.new_save(slot, self.generation, SaveKind::Running, parent) };
         let (store, progress, stops) = (keeper.store_of(&slot.key), Progress::default(), self.stops.clone());
