@@ -59,8 +59,8 @@ pub async fn reserve(
         Outcome::Refused(Refusal::Held { holder }) => Err(Failure::new(
             ApiErrorKind::KeyHeld,
             format!(
-                "the key is held by, or kept for, {holder}. Terminate its backend, or wait until that has ended; if the key is kept, run \
-                 `holdfast keys prevent-renewal` before that"
+                "the key is held by, or kept for, {holder}. Terminate its backend, or wait until that has ended; if the key is kept \
+                 or has key URLs, run `holdfast keys prevent-renewal` before that"
             ),
         )),
         other => Err(Failure::unexpected(&other)),

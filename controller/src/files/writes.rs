@@ -3,16 +3,18 @@
 //! This replica's own state is enough, however far it lags. A yes comes either from a record that says [`Writes::Saved`], which is
 //! final, or from a drone that has committed a save, which the log has fenced.
 
+use super::status::held_by;
 use crate::app::App;
 use crate::drones::relayed_jobs::RelayedJob;
 use crate::error::Failure;
 use holdfast_api::KeyConfig;
 use holdfast_api::backoff::Backoff;
-use holdfast_api::files_record::{SaveMode, Writes};
+use holdfast_api::files_record::{HomeState, SaveMode, Writes};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::proxy::{SAVE_TIMEOUT_MS_MAX, SaveRequest};
 use holdfast_core::kv::StateError;
 use holdfast_core::records::BackendRecord;
+use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
@@ -53,7 +55,7 @@ async fn wait(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, F
     let key = KeyConfig { tag: String::new(), ..backend.key };
     let mut backoff = BACKOFF;
     loop {
-        let next = next_move(app, &key, request)?;
+        let next = next_move(app, &key, request, backend.ttl_ms)?;
         let job = match &next {
             NextMove::Respond { saved } => return Ok(*saved),
             NextMove::Ask(job) => job,
@@ -72,7 +74,7 @@ async fn wait(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, F
         let outdated = async {
             loop {
                 sleep(POLL).await;
-                if !next_move(app, &key, request).is_ok_and(|now| now == next) {
+                if !next_move(app, &key, request, backend.ttl_ms).is_ok_and(|now| now == next) {
                     break;
                 }
             }
@@ -85,14 +87,27 @@ async fn wait(app: &App, cluster: &str, request: &SaveRequest) -> Result<bool, F
     }
 }
 
-fn next_move(app: &App, key: &KeyConfig, request: &SaveRequest) -> Result<NextMove, StateError> {
-    let view = app.store.local().view;
+fn next_move(
+    app: &App,
+    key: &KeyConfig,
+    request: &SaveRequest,
+    ttl_ms: Option<u64>,
+) -> Result<NextMove, StateError> {
+    let ReadPoint { view, now_ms, .. } = app.store.local();
+    let ttl_ms = view.cluster()?.map_or(u64::MAX, |cluster| cluster.lease.or_ttl(ttl_ms).expiry_ms);
     let record = view.files(key)?.unwrap_or_default();
     let epoch = view.owned_files_store(&record.store)?.map_or(0, |store| store.epoch);
     Ok(match record.writes_of(request.save_token, epoch) {
         Writes::Saved => NextMove::Respond { saved: true },
         Writes::Lost => NextMove::Respond { saved: false },
         Writes::Unknown => NextMove::Wait,
+        // The record says so only when the key is started again, and the client should not wait for that.
+        Writes::AtHome { token }
+            if held_by(&view, key, now_ms)? != Some(token)
+                && view.home_state(&record, ttl_ms, now_ms)? != HomeState::Present =>
+        {
+            NextMove::Respond { saved: false }
+        }
         Writes::AtHome { token } => {
             match record.home.map(|home| view.home_drone(&home)).transpose()?.flatten() {
                 Some((_, drone)) if drone.standing().condition.files.is_some() => NextMove::Ask(RelayedJob {

@@ -115,7 +115,7 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
             if *count > examples.len() as u64 { ", such as" } else { ":" },
         );
         let message = format!("the files of {count} key{s} are not saved{which} {}", examples.join(", "));
-        let advice = "repair the drone or the store; `holdfast drones lost` or `holdfast files restore` gives the changes up";
+        let advice = "repair the drone or the store. If only the drone is at fault, `holdfast drones lost` or `holdfast files restore` gives the changes up";
         problems.push(Finding::new("files_unsaved", message).with_advice(advice));
     }
 }

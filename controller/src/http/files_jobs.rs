@@ -193,11 +193,10 @@ async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Re
     if matches!(before.state, FilesState::Saved | FilesState::Deleted) {
         return Ok(Json(before).into_response());
     }
-    let is_running = before.state == FilesState::Running;
     let record = point.view.files(&key)?.unwrap_or_default();
-    let job = match is_running {
-        true => FilesJob::Save { key: key.clone(), token: record.generation.token },
-        false => FilesJob::Look { key: key.clone() },
+    let job = match before.state {
+        FilesState::Running => FilesJob::Save { key: key.clone(), token: record.generation.token },
+        _ => FilesJob::Look { key: key.clone() },
     };
     let home = record.home.unwrap_or_default();
     let not_saved =
@@ -210,12 +209,15 @@ async fn save(State(app): State<App>, request: Parts, write: Write) -> Result<Re
     match timeout(JOBS_DEADLINE, jobs::ask(&app, &drone, job)).await {
         Ok(None) => Err(not_saved("it is not connected")),
         Ok(Some(Err(failure))) => Err(not_saved(&message(&failure.to_string()))),
+        Ok(Some(Ok(_))) => Ok(Json(info(&read_back(&app).await?, key)?).into_response()),
         // A large save outlasts the request, which the state of a running key would not show.
-        Err(_) if is_running => Err(Failure::new(
-            ApiErrorKind::OutcomeUnknown,
-            format!("drone {} has not finished the save yet; see `holdfast files show`", home.drone),
-        )),
-        Ok(Some(Ok(_))) | Err(_) => Ok(Json(info(&read_back(&app).await?, key)?).into_response()),
+        Err(_) => match info(&read_back(&app).await?, key)? {
+            FilesInfo { state: FilesState::Running, .. } => Err(Failure::new(
+                ApiErrorKind::OutcomeUnknown,
+                format!("drone {} has not finished the save yet; see `holdfast files show`", home.drone),
+            )),
+            after => Ok(Json(after).into_response()),
+        },
     }
 }
 

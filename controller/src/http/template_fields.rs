@@ -85,7 +85,12 @@ pub fn ignored(config: &Value) -> Vec<String> {
         } else if has(&OF_PROCESS) {
             "is ignored: it is for processes, and `image` runs as a container".to_owned()
         } else {
-            format!("is unknown; the nearest valid field is {}", nearest(config, pointer, name))
+            match nearest(config, pointer, name) {
+                field if field == name => {
+                    format!("is unknown; the nearest valid field is {field}, beside `executable`")
+                }
+                field => format!("is unknown; the nearest valid field is {field}"),
+            }
         };
         format!("{:?} {problem}", dotted(pointer, &shortened(name)))
     };
@@ -124,7 +129,10 @@ mod tests {
             (process("environment", json!({"A": "hunter2"})), "valid field is executable.env"),
             (process("memory_limit", json!("hunter2")), memory),
             (process("resource_limits", json!({"memory_limit": "hunter2"})), memory),
-            (process("max_idle_seconds", json!("hunter2")), "valid field is max_idle_seconds"),
+            (
+                process("max_idle_seconds", json!("hunter2")),
+                "valid field is max_idle_seconds, beside `executable`",
+            ),
             (process("image", json!("hunter2")), "as a process on the drone's machine"),
             (json!({"executable": {"image": "i", "cwd": "hunter2"}}), "runs as a container"),
             (json!({"live": {"http": "/", "failure": "hunter2"}}), "valid field is live.failures"),

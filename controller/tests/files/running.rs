@@ -117,6 +117,20 @@ async fn the_record_decides_while_the_home_does_not_respond() {
 }
 
 #[tokio::test]
+async fn a_request_gets_a_no_once_the_home_is_lost_although_nothing_starts_the_key() {
+    let server = Server::start_with_tokens().await;
+    let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    let backend = run(&mut drone).await;
+    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", true).await;
+    request_save(&mut proxy, &backend, 300_000).await;
+    save_job(&mut drone, backend.1).await;
+    drop(drone);
+    ok(&server, &format!("POST /ctrl/c/{CLUSTER}/d/dr-a/lost"), json!({})).await;
+    assert!(!is_saved(&mut proxy).await);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn a_successor_on_the_same_copy_saves_for_its_predecessor() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;

@@ -28,7 +28,8 @@ const TAKE_OVER_RISK: &str = "\
 This cluster becomes the owner of the store. The cluster that has owned it until now can then neither save nor delete there, \
 and what its backends have not saved yet is not seen here.\n\
 Do this if this cluster replaces the other, as after `holdfast snapshot restore`. Do not do it on a test cluster that uses \
-the store of a cluster in production.";
+the store of a cluster in production, nor if the store only looks empty, as one that is not mounted does: keys would go on without \
+their saves.";
 
 pub(crate) async fn run(
     client: impl FnOnce() -> Result<Client, CliError>,
@@ -194,8 +195,8 @@ fn request(args: &ChangeArgs) -> Result<FilesRequest, CliError> {
 /// What a restore or import would set aside, if anything. It is printed once that has happened.
 async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>, CliError> {
     let mut info = client.files(&of.name, &of.namespace).await;
-    if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) {
-        // This waits for a backend that is ending, and for its save. If it fails, the state or the next request says why.
+    if info.as_ref().is_ok_and(|info| info.state == FilesState::Running) && is_ending(client, of).await? {
+        // This waits for the backend's end, and for its save. If it fails, the state or the next request says why.
         let _ = progress::until("saving", ask_to_save(client, of)).await;
         info = client.files(&of.name, &of.namespace).await;
     }
@@ -203,6 +204,15 @@ async fn unsaved_changes(client: &Client, of: &KeyArgs) -> Result<Option<String>
         Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => Ok(None),
         info => Ok(text::unsaved_changes(&info?)),
     }
+}
+
+/// Whether the key's backend was asked to end, or is gone.
+async fn is_ending(client: &Client, of: &KeyArgs) -> Result<bool, ClientError> {
+    let backend = match client.get_key(&of.name, &of.namespace).await {
+        Err(error) if error.kind() == Some(ApiErrorKind::NotFound) => None,
+        held => client.get_backend(&held?.backend).await?,
+    };
+    Ok(backend.is_none_or(|it| it.termination_kind.is_some() || it.status >= BackendStatus::Terminating))
 }
 
 /// The client has not retried the request, and the operator should check before doing so.
