@@ -119,8 +119,9 @@ fn short_keys_survive_a_leader_that_is_killed_frozen_or_cut_off() {
 }
 
 /// A member whose disk was lost votes again under its old id. Random schedules of lost disks and cuts must break this
-/// invariant. The range of seeds is wide because each change of the code gives every seed another run.
-fn without_the_identity_check_seeds_break(invariant: &str) {
+/// invariant. The range of seeds is wide because each change of the code gives every seed another run. The search begins with
+/// `first`, since it can take minutes: set that to a seed that finds the violation.
+fn without_the_identity_check_seeds_break(invariant: &str, first: u64) {
     let options = |seed| Options {
         checks_identity: false,
         has_templates: false,
@@ -129,18 +130,18 @@ fn without_the_identity_check_seeds_break(invariant: &str) {
         only_exclusion: invariant == "exclusion",
         ..Options::new(seed)
     };
-    let mut failures = (0..400).filter_map(|seed| run(&options(seed)).result.err());
+    let mut failures = (first..400).chain(0..first).filter_map(|seed| run(&options(seed)).result.err());
     assert!(failures.any(|failure| failure.violation.invariant == invariant));
 }
 
 #[test]
 fn without_the_identity_check_acknowledged_entries_are_replaced() {
-    without_the_identity_check_seeds_break("replicas_agree");
+    without_the_identity_check_seeds_break("replicas_agree", 0);
 }
 
 #[test]
 fn without_the_identity_check_a_key_has_two_holders() {
-    without_the_identity_check_seeds_break("exclusion");
+    without_the_identity_check_seeds_break("exclusion", 301);
 }
 
 #[test]
