@@ -188,7 +188,7 @@ fn readme_block(index: usize) -> &'static str {
 #[tokio::test]
 async fn the_first_example_of_the_readme_keeps_its_rows_without_their_machine() {
     let plan = Cluster::builder().controllers(1).drones(2).files();
-    let mut cluster = plan.controller_flag("--default-key-domain", "keys.localhost").start().await;
+    let mut cluster = plan.controller_flag("--default-key-domain", "keys.localhost:9090").start().await;
     let (_proxy, address) = cluster.start_proxy();
     wait_until("the proxy is ready", LONG, async || {
         let response = cluster.http.get(&format!("http://{address}/ready")).await;

@@ -24,7 +24,7 @@ async fn a_key_starts_only_on_drones_of_its_store_and_at_home_if_it_can() {
 
     assert_eq!(start(&server, "k", json!({"on_loss": "wait"})).await, "dr-a");
     let found = ok(&server, "POST /ctrl/connect", json!({"key": key("k")})).await;
-    assert_eq!(found["files"], json!({"on_loss": "wait"}));
+    assert_eq!(found["files"], json!({"on_loss": "wait", "save": "response", "every_seconds": 10}));
     let token = home.open("k", Value::Null, true).await;
     home.end("k").await;
     home.close("k", token).await;
