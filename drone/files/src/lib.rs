@@ -1,4 +1,5 @@
-//! Saves a key's directory to an object store and brings it back. This crate knows nothing of Raft or of backends.
+//! Saves a key's directory to an object store and brings it back. This crate knows nothing of Raft, nor of how a backend is
+//! stopped.
 //!
 //! A save is a *tree* of entries whose files are cut into *blocks*. New blocks are uploaded in *packs*, and the *manifest*, which is
 //! written last, says where each block is. `docs/internals/files-format.md` describes the bytes.

@@ -3,13 +3,13 @@
 //!
 //! ```text
 //!   runtime ──▶ start ─┐             ┌─▶ link ────▶ controller (the record)
-//!      └────▶ running ┤             │
+//!      └───▶ running ─┤             │
 //!   duties ───▶ close ─┼─▶ keeper ───┼─▶ health ──▶ store (the saves)
 //!   event loop ─▶ jobs ┘             └─▶ slot ────▶ copies (this drone's disk)
 //! ```
 //!
-//! The agent knows nothing of this: to it, a backend is `loading` for a little longer. `Note::fate` and `FilesRecord::head_by`
-//! decide what a copy is good for, and this module only carries that out.
+//! To the agent, a backend is `loading` for a little longer, and obsolete if its files can never be saved. `Note::fate` and
+//! `FilesRecord::head_by` decide what a copy is good for, and this module only carries that out.
 //!
 //! Invariants:
 //!
