@@ -2,11 +2,10 @@
 
 use super::connection_token::{KEY_URL, NotIssued, seal, unseal};
 use holdfast_api::KeyConfig;
-use holdfast_api::key_url::{PARAMETER, TOKEN_BYTES_MAX, host_name};
+use holdfast_api::key_url::{PARAMETER, TOKEN_BYTES_MAX, host_name, label};
 use holdfast_core::command::Starter;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use sha2::{Digest, Sha256};
 
 /// The content of a key URL's token. Most fields are those of a connection token.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -59,12 +58,7 @@ impl KeyToken {
     }
 }
 
-/// `LABEL.DOMAIN`. The label is 128 bits of the SHA-256 of namespace and name, each after its length as a big-endian `u32`.
+/// `LABEL.DOMAIN`.
 pub fn host(key: &KeyConfig, domain: &str) -> String {
-    let mut hash = Sha256::new();
-    for part in [&key.namespace, &key.name] {
-        hash.update(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
-        hash.update(part);
-    }
-    format!("{}.{domain}", data_encoding::BASE32_NOPAD.encode(&hash.finalize()[..16])).to_ascii_lowercase()
+    format!("{}.{domain}", label(key)).to_ascii_lowercase()
 }

@@ -1,5 +1,6 @@
 //! Messages on the drone socket: text frames of JSON, the handshake first, then externally tagged messages.
 
+use crate::alarms::{AlarmQuery, AlarmReply};
 use crate::files_socket::{FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered};
 pub use holdfast_types::lease::{HEARTBEAT_MS_MAX, heartbeat_ms};
 use holdfast_types::{
@@ -99,6 +100,9 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows the messages about files. A drone announces that by `files` in its condition.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub files: bool,
+    /// Ours: the controller knows [`MessageFromDrone::AlarmQuery`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub alarms: bool,
 }
 
 /// From the drone.
@@ -135,6 +139,8 @@ pub enum MessageFromDrone {
     FilesQuery(Numbered<FilesQuery>),
     /// Ours: the answer to [`MessageToDrone::FilesJob`].
     FilesJobDone(Numbered<JobResult>),
+    /// Ours: answered by [`MessageToDrone::AlarmReply`].
+    AlarmQuery(Numbered<AlarmQuery>),
 }
 
 /// See [`MessageFromDrone::Heartbeat`].
@@ -304,6 +310,8 @@ pub enum MessageToDrone {
     FilesReply(Numbered<Result<FilesReply, FilesFailure>>),
     /// Ours: answered by [`MessageFromDrone::FilesJobDone`].
     FilesJob(Numbered<FilesJob>),
+    /// Ours: the answer to [`MessageFromDrone::AlarmQuery`].
+    AlarmReply(Numbered<AlarmReply>),
 }
 
 /// See [`MessageToDrone::RoutedPorts`].

@@ -7,7 +7,7 @@ mod connect;
 
 pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable, ProcessLimits};
 use crate::limits::DRAIN_DEADLINE_MS_MAX;
-pub use crate::run_options::{LiveCheck, ReadyCheck, RunOptions};
+pub use crate::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use crate::schemas;
 use holdfast_types::{BackendStatus, FieldError, KeyConfig, Offer, TerminationKind, TerminationReason};
 use serde::{Deserialize, Serialize};

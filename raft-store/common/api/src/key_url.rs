@@ -1,7 +1,8 @@
 //! What controllers and proxies agree on about key URLs, `https://LABEL.KEY_DOMAIN/?holdfast-token=TOKEN`.
 
-use holdfast_types::FieldError;
 use holdfast_types::names::{check_cluster, check_subdomain};
+use holdfast_types::{FieldError, KeyConfig};
+use sha2::{Digest, Sha256};
 use std::fmt;
 
 /// The query parameter that carries the token.
@@ -10,6 +11,17 @@ pub const PARAMETER: &str = "holdfast-token";
 pub const TOKEN_BYTES_MAX: usize = 4000;
 /// Length of a label: 128 bits in base32.
 pub const LABEL_BYTES: usize = 26;
+
+/// A key's label, which is also its backends' `HOLDFAST_KEY_ID`: 128 bits of the SHA-256 of namespace and name, each after its
+/// length as a big-endian `u32`.
+pub fn label(key: &KeyConfig) -> String {
+    let mut hash = Sha256::new();
+    for part in [&key.namespace, &key.name] {
+        hash.update(u32::try_from(part.len()).unwrap_or(u32::MAX).to_be_bytes());
+        hash.update(part);
+    }
+    data_encoding::BASE32_NOPAD.encode(&hash.finalize()[..16]).to_ascii_lowercase()
+}
 
 /// `HOST[:PORT]` as browsers compare it for cookies: in lower case and without the port. A final dot is dropped too.
 pub fn host_name(authority: &str) -> String {

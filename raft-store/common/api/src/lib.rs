@@ -16,6 +16,7 @@
 #![warn(missing_docs)]
 
 pub mod access_tokens;
+pub mod alarms;
 mod builders;
 pub mod credentials;
 pub mod drone;
@@ -44,6 +45,6 @@ pub use error::{ApiError, ApiErrorKind};
 pub use holdfast_types::files as files_record;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
-    DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, TerminationKind,
-    TerminationReason, address, backend, backoff, boot_clock, lease, names, offer, written,
+    DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, StartCause,
+    TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, names, offer, written,
 };

@@ -8,7 +8,7 @@ use crate::limits::{
 };
 use crate::schemas;
 use holdfast_types::names::check_text;
-use holdfast_types::{FieldError, LeaseConfig};
+use holdfast_types::{FieldError, LeaseConfig, StartCause};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::time::Duration;
@@ -49,6 +49,23 @@ pub struct RunOptions {
     /// Set if the key has files. Only drones with a store get such a backend.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<FilesConfig>,
+    /// What the backend may ask for on its socket.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow: Vec<Permission>,
+    /// Why a backend was started from its template. Absent for any other, which a connect has started.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub started_by: Option<StartCause>,
+}
+
+/// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "lowercase")]
+#[non_exhaustive]
+pub enum Permission {
+    /// `PUT /awake`: suspend the idle limit for a while.
+    Awake,
+    /// `PUT /alarm`, and `holdfast keys wake`: start the key at a given time. Only for templates.
+    Alarm,
 }
 
 /// The readiness check of a backend.
@@ -166,12 +183,22 @@ impl RunOptions {
         LeaseConfig::deserialize(executable.get(KEY)?.get("lease")?).ok()
     }
 
-    /// Sets the `lease` of a stored executable. Options that only a newer controller knows are kept.
+    /// Sets the `lease` of a stored executable.
     pub fn add_lease(executable: &mut Value, lease: LeaseConfig) {
+        Self::add(executable, "lease", serde_json::json!(lease));
+    }
+
+    /// Sets `started_by` in a stored executable.
+    pub fn add_started_by(executable: &mut Value, cause: StartCause) {
+        Self::add(executable, "started_by", serde_json::json!(cause));
+    }
+
+    /// Options that only a newer controller knows are kept.
+    fn add(executable: &mut Value, name: &str, value: Value) {
         if let Some(fields) = executable.as_object_mut()
             && let Value::Object(options) = fields.entry(KEY).or_insert_with(|| serde_json::json!({}))
         {
-            options.insert("lease".to_owned(), serde_json::json!(lease));
+            options.insert(name.to_owned(), value);
         }
     }
 

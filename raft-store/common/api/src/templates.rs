@@ -116,6 +116,9 @@ pub struct KeptKeyInfo {
     /// Number of consecutive most recent backends that exited or failed soon after their start. Needs format level 3.
     #[serde(default)]
     pub crashes: u32,
+    /// Whether it is kept only because its alarm is due.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub by_alarm: bool,
 }
 
 /// The backend that holds a kept key.

@@ -25,6 +25,7 @@ pub mod offer;
 pub mod planted;
 pub mod quantity;
 pub mod schemas;
+mod start_cause;
 pub mod written;
 
 pub use access::{AccessGrant, AccessRole};
@@ -38,3 +39,4 @@ pub use field_error::FieldError;
 pub use key::KeyConfig;
 pub use lease::{Deadlines, LeaseConfig};
 pub use offer::{Labels, Offer};
+pub use start_cause::StartCause;

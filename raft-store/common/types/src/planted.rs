@@ -99,6 +99,12 @@ bugs! {
     /// A save of an earlier token is committed and becomes the head.
     CommitIgnoresToken,
 
+    // Alarms.
+    /// A backend that has lost its key can still change the key's alarm.
+    AlarmIgnoresHolder,
+    /// An alarm counts as done when its backend has crashed or was terminated.
+    AnyExitEndsAnAlarm,
+
     // Planted without knowing the suites.
     /// A drone that has restarted gets deadlines from a heartbeat of its earlier incarnation.
     HeartbeatSurvivesRestart,

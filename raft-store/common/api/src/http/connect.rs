@@ -4,7 +4,7 @@ use crate::builders::builders;
 use crate::executable::Executable;
 use crate::files::{FilesConfig, FilesSetting};
 use crate::limits::{USER_BYTES_MAX, WAIT_MS_DEFAULT, WAIT_MS_MAX};
-use crate::run_options::{LiveCheck, ReadyCheck, RunOptions};
+use crate::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
 use crate::schemas;
 use holdfast_types::lease::BACKEND_TTL_MS_MIN;
 use holdfast_types::names::{check_cluster, check_name, check_pool, check_subdomain, check_text};
@@ -188,6 +188,9 @@ pub struct SpawnConfig {
     )]
     #[schema(value_type = Option<FilesSetting>)]
     pub files: Option<FilesConfig>,
+    /// Ours: what the backend may ask for on its socket. `alarm` is only for templates. Needs format level 3.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allow: Vec<Permission>,
 }
 
 impl SpawnConfig {
@@ -211,6 +214,7 @@ impl SpawnConfig {
         with_ttl_ms(ttl_ms: u64) = Some(ttl_ms);
         with_live(live: LiveCheck) = Some(live);
         with_files(files: FilesConfig) = Some(files);
+        with_allow(allow: impl IntoIterator<Item = Permission>) = allow.into_iter().collect();
     }
 
     /// How the drone watches and ends the backend.
@@ -223,6 +227,8 @@ impl SpawnConfig {
             request_id: None,
             lease: None,
             files: self.files,
+            allow: self.allow.clone(),
+            started_by: None,
         }
     }
 

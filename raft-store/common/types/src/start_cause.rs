@@ -1,0 +1,23 @@
+//! Why a backend was started.
+
+use bincode::{Decode, Encode};
+use serde::{Deserialize, Serialize};
+
+/// Why a backend was started.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize, Encode, Decode)]
+#[serde(rename_all = "snake_case")]
+#[non_exhaustive]
+pub enum StartCause {
+    /// A connect request.
+    #[default]
+    Connect,
+    /// A request to its key URL.
+    KeyUrl,
+    /// Its key is kept.
+    Keep,
+    /// Its key's alarm was due. This takes precedence over the other causes, since the backend must do the alarm's work.
+    Alarm,
+    /// It was started from a template below format level 3, or for a reason that only a newer controller knows.
+    #[serde(other)]
+    Unknown,
+}
