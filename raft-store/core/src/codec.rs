@@ -64,6 +64,8 @@ pub const FORMAT_LEVEL_VERSIONS: u32 = 3;
 pub const FORMAT_LEVEL_WALL_CLOCK: u32 = 3;
 /// From this level on, keys can have files.
 pub const FORMAT_LEVEL_FILES: u32 = 3;
+/// From this level on, keys can have alarms.
+pub const FORMAT_LEVEL_ALARMS: u32 = 3;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = FORMAT_LEVEL_EXTENSIBLE;
 

@@ -2,16 +2,18 @@
 //!
 //! The order of variants and fields is the format of the log: [`crate::codec`] says how to change it.
 
+mod alarms;
 mod extensible;
 mod files;
 mod released;
 
+pub use alarms::AlarmCommand;
 pub use files::{FilesAction, FilesCommand};
 
 use crate::codec::{
-    FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES, FORMAT_LEVEL_FIRST,
-    FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format,
-    decode, newer, read_body, write_version,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS,
+    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::records::{ConnectedProxy, Template};
 use crate::state_error::StateError;
@@ -274,6 +276,8 @@ pub enum Command {
     },
     /// Changes the record of a key's files, or of their store.
     Files(Box<FilesCommand>),
+    /// Changes a key's alarm, or rings those that are due.
+    Alarm(AlarmCommand),
 }
 
 impl Command {
@@ -321,6 +325,7 @@ impl Command {
             | Self::CreateAccessToken { templates: Some(_), .. } => FORMAT_LEVEL_TEMPLATES,
             Self::TryTemplate { .. } | Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
             Self::Files(_) => FORMAT_LEVEL_FILES,
+            Self::Alarm(_) => FORMAT_LEVEL_ALARMS,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         }

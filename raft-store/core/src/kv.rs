@@ -40,6 +40,10 @@
 //! | `files_homes` | `{data id}\0{namespace}\0{name}` | empty; one for each record with a home that is open or damaged |
 //! | `files_collections` | `{store}\0{at_ms: u64 BE}{namespace}\0{name}` | empty; one for each record with a `collection` |
 //! | `files_stores` | `{store}` | `FilesStoreRecord` |
+//! | `alarms` | `{namespace}\0{name}` | `AlarmRecord` |
+//! | `alarm_times` | `{template}\0{template_id: u64 BE}{at_ms: u64 BE}{namespace}\0{name}` | empty; one for each alarm |
+//! | `namespace_alarms` | `{namespace}\0` | the number of its alarms, u64 BE |
+//! | `due_alarms` | as `due_starts` | empty; for keys that only their alarm keeps |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -94,11 +98,15 @@ pub enum Table {
     FilesHomes = 34,
     FilesCollections = 35,
     FilesStores = 36,
+    Alarms = 37,
+    AlarmTimes = 38,
+    NamespaceAlarms = 39,
+    DueAlarms = 40,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 37] = [
+    pub const ALL: [Table; 41] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -136,6 +144,10 @@ impl Table {
         Table::FilesHomes,
         Table::FilesCollections,
         Table::FilesStores,
+        Table::Alarms,
+        Table::AlarmTimes,
+        Table::NamespaceAlarms,
+        Table::DueAlarms,
     ];
 
     /// Name of the column family.
@@ -178,6 +190,10 @@ impl Table {
             Table::FilesHomes => "files_homes",
             Table::FilesCollections => "files_collections",
             Table::FilesStores => "files_stores",
+            Table::Alarms => "alarms",
+            Table::AlarmTimes => "alarm_times",
+            Table::NamespaceAlarms => "namespace_alarms",
+            Table::DueAlarms => "due_alarms",
         }
     }
 }
@@ -496,6 +512,7 @@ pub mod keys {
     pub const MEMBER_IDS: &[u8] = b"member_ids";
     pub const CHECKSUMS: &[u8] = b"checksums";
     pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
+    pub const ALARM_COUNTS: &[u8] = b"alarm_counts";
     pub const WALL_CLOCK: &[u8] = b"wall_clock";
     /// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.
     pub const BACKFILL: &[u8] = b"backfill";
@@ -531,7 +548,7 @@ pub mod keys {
         [store.as_bytes(), &[0], &at_ms.to_be_bytes(), key].concat()
     }
 
-    /// An entry of `due_starts`. `key` is a [`pair`].
+    /// An entry of `due_starts`, `due_alarms` or `alarm_times`. `key` is a [`pair`].
     pub fn due_start(template: &str, version: u64, at_ms: u64, key: &[u8]) -> Vec<u8> {
         [template.as_bytes(), &[0], &version.to_be_bytes(), &at_ms.to_be_bytes(), key].concat()
     }

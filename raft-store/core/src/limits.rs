@@ -76,8 +76,14 @@ pub const ACCESS_TOKENS_MAX: usize = 10_000;
 pub const TEMPLATES_MAX: u64 = 1_000;
 /// Most versions that are kept of one template. The current one and the released one before it are always among them.
 pub const TEMPLATE_VERSIONS_MAX: usize = 10;
-/// Most keys that are kept or suspended.
+/// Most keys that operators keep or suspend.
 pub const KEY_RULES_MAX: u64 = 100_000;
+/// Most alarms.
+pub const ALARMS_MAX: u64 = 10_000_000;
+/// Most alarms in one namespace.
+pub const ALARMS_PER_NAMESPACE_MAX: u64 = 2_000_000;
+/// Most alarms that one entry rings or deletes, unless more templates than that have one due.
+pub const ALARMS_PER_ENTRY_MAX: usize = 256;
 /// Most revocations of keys' tokens that are remembered.
 pub const KEY_REVOCATIONS_MAX: u64 = 100_000;
 /// How long one is remembered: a day longer than a key URL can be valid.

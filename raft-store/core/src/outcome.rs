@@ -216,6 +216,8 @@ pub enum Refusal {
         /// It is expected to end by itself within the key's ttl, or the time of a save.
         is_brief: bool,
     },
+    #[error("only a backend that was started from a template can have an alarm")]
+    NoTemplateForAlarm,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

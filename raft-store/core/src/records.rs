@@ -3,6 +3,7 @@
 //! The order of variants and fields is the format of the records: [`crate::codec`] says how to change it. Times (`…_at_ms`)
 //! are cluster time.
 
+mod alarm;
 mod files;
 mod key;
 mod key_event;
@@ -11,13 +12,14 @@ mod placement;
 mod template;
 mod version;
 
+pub use alarm::{AlarmCounts, AlarmRecord};
 pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
 pub use placement::{Demotion, DroneStanding, StartRecord, Workload};
 pub use template::{
-    BackendTemplate, Due, Keep, KeyRevocation, KeyRules, Template, TemplateCounts, TemplateRecord,
+    BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts, TemplateRecord,
 };
 pub use version::{TemplateVersion, Trial, VersionState};
 
@@ -33,7 +35,13 @@ use holdfast_types::{
 use std::net::SocketAddr;
 
 appended_field!(ClusterRecord, max_ttl_ms: Option<u64>);
-appended_field!(BackendRecord, ttl_ms: Option<u64>, template: Option<BackendTemplate>, start: Option<StartRecord>);
+appended_field!(
+    BackendRecord,
+    ttl_ms: Option<u64>,
+    template: Option<BackendTemplate>,
+    start: Option<StartRecord>,
+    alarm_sequence: Option<u64>
+);
 appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
 appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, standing: Option<DroneStanding>);
 appended_field!(RestoredRecord, max_ttl_ms: Option<u64>);
@@ -246,6 +254,8 @@ pub struct BackendRecord {
     pub template: Option<BackendTemplate>,
     /// `None` if it was scheduled below format level 3.
     pub start: Option<StartRecord>,
+    /// The number of its last change of its key's alarm.
+    pub alarm_sequence: Option<u64>,
 }
 
 /// The drone that a backend was given to.

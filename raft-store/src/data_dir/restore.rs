@@ -39,7 +39,7 @@ use holdfast_core::kv::{StateError, Table, keys};
 use holdfast_core::limits::{NAME_HELD_MS, SUPPLIED_ID_KEEP_MS, TOKEN_MAX};
 use holdfast_core::records::{
     AccessTokenRecord, BackendRecord, ClusterRecord, DroneRecord, Due, FIRST_ACCESS_TOKEN, KeyRules,
-    MemberIdsRecord, Presence, ProgressRecord, RestoredRecord, TemplateCounts, Trial,
+    MemberIdsRecord, Presence, ProgressRecord, RestoredRecord, StartQueue, TemplateCounts, Trial,
 };
 use holdfast_types::address::check_host_port;
 use holdfast_types::planted::{Bug, planted};
@@ -328,7 +328,7 @@ fn bad(file: &Path, error: BackupError) -> RestoreError {
 /// Which rows a new cluster gets, and what becomes of them.
 ///
 /// - Kept: terminated backends, supplied ids and subdomains, drones' names and numbers, draining, lost drones, access
-///   tokens but those of administrators, templates, kept and suspended keys, the records of files and their stores.
+///   tokens but those of administrators, templates, kept and suspended keys, alarms, the records of files and their stores.
 /// - Changed: live backends are `terminated` (`lost`) as of the backup. Drones have no session, heartbeat or backends.
 /// - Dropped: keys with their expiry index and events, actions, ends of backends and drains, idempotency records, cluster
 ///   id, token secret, revocations of keys' tokens.
@@ -370,7 +370,9 @@ impl<'a> Carry<'a> {
     fn row(&mut self, row: Row, kept: &mut Vec<TableRow>) -> Result<(), StateError> {
         let Row { table, key, value } = row;
         match table {
-            Table::Meta if key == keys::WALL_CLOCK => kept.push((table, key, value)),
+            Table::Meta if key == keys::WALL_CLOCK || key == keys::ALARM_COUNTS => {
+                kept.push((table, key, value))
+            }
             Table::Meta if key == keys::CLUSTER => self.cluster = Some(decode(&value)?),
             Table::Meta if key == keys::PROGRESS => self.progress = Some(decode(&value)?),
             Table::Meta
@@ -390,6 +392,7 @@ impl<'a> Carry<'a> {
             | Table::Certificates
             | Table::FailedStarts
             | Table::DueStarts
+            | Table::DueAlarms
             | Table::KeyRevocations
             | Table::KeyRevocationEnds
             | Table::KeyEvents => {}
@@ -407,14 +410,14 @@ impl<'a> Carry<'a> {
             }
             Table::KeyRules => {
                 let mut rules = decode::<KeyRules>(&value)?;
-                self.counts.key_rules += 1;
+                self.counts.key_rules += u64::from(rules.is_by_operator());
+                self.counts.kept_keys += u64::from(rules.operators_keep().is_some());
                 if let Some(keep) = &mut rules.keep {
-                    self.counts.kept_keys += 1;
                     keep.due = Some(Due::default());
                 }
-                if let Some(entry) = rules.due_entry(&key) {
-                    self.counts.due_starts += 1;
-                    kept.push((Table::DueStarts, entry, Vec::new()));
+                if let Some((queue, entry)) = rules.due_entry(&key) {
+                    self.counts.due_starts += u64::from(queue == StartQueue::Kept);
+                    kept.push((queue.table(), entry, Vec::new()));
                 }
                 kept.push((table, key, self.encode(&rules)));
             }
@@ -470,6 +473,9 @@ impl<'a> Carry<'a> {
             | Table::Files
             | Table::FilesHomes
             | Table::FilesCollections
+            | Table::Alarms
+            | Table::AlarmTimes
+            | Table::NamespaceAlarms
             | Table::DroneNames
             | Table::LostDrones => kept.push((table, key, value)),
             Table::AccessTokens => {

@@ -9,11 +9,11 @@ use crate::limits::{SUPPLIED_IDS_MAX, TOKEN_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{
     ActionRecord, BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, Claim,
-    KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget, Workload,
+    KeyChange, KeyHolder, KeyRecord, PendingAction, SpawnTarget, StartRecord, Workload,
 };
 use crate::view::{Demand, Wanted, holder_of, was_failing};
 use holdfast_types::planted::{Bug, planted};
-use holdfast_types::{BackendState, KeyConfig};
+use holdfast_types::{BackendState, KeyConfig, StartCause};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// `template` is set for a start, which [`crate::view::View::prospect`] has allowed.
@@ -21,6 +21,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         &mut self,
         acquire: &Acquire,
         template: Option<BackendTemplate>,
+        cause: StartCause,
     ) -> Result<Outcome, StateError> {
         let key = &acquire.key;
         let expired = match self.view().key(&key.namespace, &key.name)? {
@@ -34,7 +35,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         let failed = self.view().failed_start(key)?;
         if template.is_none() {
-            if self.is_kept(key)? {
+            if self.view().key_rules(&key.namespace, &key.name)?.keep.is_some() {
                 return refused(Refusal::Kept);
             }
             if failed.is_some()
@@ -81,7 +82,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return refused(Refusal::Full("the number of living backends with supplied ids".to_owned()));
         }
         // From here on nothing is refused.
-        let start = need.map(|need| need.start);
+        let start = need.map(|need| StartRecord { cause, ..need.start });
         let has_last = failed.is_some() || start.as_ref().is_some_and(|start| start.previous.is_some());
         let failed_starts = match &failed {
             Some(failed) if self.continues_failures(failed, template.as_ref())? => failed.failed_starts,

@@ -1,21 +1,22 @@
 //! Kept keys, which the leader starts whenever they are free, and keys whose starts are suspended.
 //!
-//! A kept key is in `due_starts` exactly while it is free and not suspended, so a new leader knows what to start without a search.
+//! A kept key is in its [`StartQueue`] exactly while it is free and not suspended, so a new leader knows what to start without a search.
 
 use super::step::{Step, count_down};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{KEY_RULES_MAX, START_FAILS_MS};
 use crate::outcome::{Outcome, Refusal, Wakeup};
-use crate::records::{BackendRecord, Due, Keep, KeyRecord, KeyRules, back_off_ms};
+use crate::records::{BackendRecord, Due, Keep, KeyRecord, KeyRules, StartQueue, back_off_ms};
 use holdfast_types::KeyConfig;
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    /// Whether an operator keeps the key.
     pub(super) fn is_kept(&self, key: &KeyConfig) -> Result<bool, StateError> {
-        Ok(self.view().key_rules(&key.namespace, &key.name)?.keep.is_some())
+        Ok(self.view().key_rules(&key.namespace, &key.name)?.operators_keep().is_some())
     }
 
     /// Changes the rules of a key, with their index and counts. Answers whether they differ now.
-    fn change_rules(
+    pub(super) fn change_rules(
         &mut self,
         namespace: &str,
         name: &str,
@@ -28,22 +29,26 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return Ok(Outcome::Updated(false));
         }
         let (row, mut counts) = (keys::pair(namespace, name), self.view().template_counts()?);
-        if old == KeyRules::default() {
+        if new.is_by_operator() && !old.is_by_operator() {
             if counts.key_rules >= KEY_RULES_MAX {
                 let what = format!("the number of kept and suspended keys ({KEY_RULES_MAX})");
                 return Ok(Outcome::Refused(Refusal::Full(what)));
             }
             counts.key_rules += 1;
+        } else if old.is_by_operator() && !new.is_by_operator() {
+            count_down(&mut counts.key_rules, "rules of keys")?;
         }
-        if let Some(entry) = old.due_entry(&row) {
-            self.txn.delete(Table::DueStarts, entry);
-            count_down(&mut counts.due_starts, "due starts")?;
+        if let Some((queue, entry)) = old.due_entry(&row) {
+            self.txn.delete(queue.table(), entry);
+            if queue == StartQueue::Kept {
+                count_down(&mut counts.due_starts, "due starts")?;
+            }
         }
-        if let Some(entry) = new.due_entry(&row) {
-            self.txn.put(Table::DueStarts, entry, Vec::new());
-            counts.due_starts += 1;
+        if let Some((queue, entry)) = new.due_entry(&row) {
+            self.txn.put(queue.table(), entry, Vec::new());
+            counts.due_starts += u64::from(queue == StartQueue::Kept);
         }
-        let [from, to] = [&old, &new].map(|rules| rules.keep.as_ref().map(|keep| &keep.template));
+        let [from, to] = [&old, &new].map(|rules| rules.operators_keep().map(|keep| &keep.template));
         for (template, by) in [(from, -1), (to, 1)] {
             let Some(template) = template.filter(|_| from != to) else { continue };
             let mut record =
@@ -54,7 +59,6 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         if new == KeyRules::default() {
             self.txn.delete(Table::KeyRules, row);
-            count_down(&mut counts.key_rules, "rules of keys")?;
         } else {
             self.txn.put(Table::KeyRules, row, self.encode(&new));
         }
@@ -70,6 +74,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let held = self.view().key(&key.namespace, &key.name)?;
         let due = held.is_none().then(Due::default);
         let outcome = self.change_rules(&key.namespace, &key.name, |rules| {
+            rules.is_by_alarm = false;
             rules.keep.take_if(|keep| keep.template != template || keep.tag != key.tag);
             rules.keep.get_or_insert_with(|| Keep {
                 template: template.to_owned(),
@@ -92,15 +97,24 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(outcome)
     }
 
+    /// Also deletes an alarm that has rung, which would go on restarting the key.
     pub(super) fn unkeep(
         &mut self,
         KeyConfig { namespace, name, .. }: &KeyConfig,
     ) -> Result<Outcome, StateError> {
+        if self.view().stored_alarm(namespace, name)?.is_none_or(|alarm| alarm.rung_index.is_none()) {
+            return self.drop_keep(namespace, name);
+        }
+        let deleted = self.replace_alarm(namespace, name, None)?;
+        self.drop_keep(namespace, name).map(|_| deleted)
+    }
+
+    pub(super) fn drop_keep(&mut self, namespace: &str, name: &str) -> Result<Outcome, StateError> {
         if self.view().key_rules(namespace, name)?.keep.is_some_and(|keep| keep.due.is_some()) {
             // For programs that wait for it.
-            self.wake(Wakeup::KeyFreed { namespace: namespace.clone(), name: name.clone() });
+            self.wake(Wakeup::KeyFreed { namespace: namespace.to_owned(), name: name.to_owned() });
         }
-        self.change_rules(namespace, name, |rules| rules.keep = None)
+        self.change_rules(namespace, name, |rules| (rules.keep, rules.is_by_alarm) = (None, false))
     }
 
     /// Suspends or resumes the starts of a key. `None` if it is not a key that starts itself: nothing then outlasts its holder.
@@ -152,6 +166,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         key: &KeyRecord,
         ended: Option<&BackendRecord>,
     ) -> Result<(), StateError> {
+        ended.map_or(Ok(()), |ended| self.finish_alarm(ended))?;
         let now_ms = self.now_ms;
         // Due starts are found up to the current version, which is below one on trial.
         let current = match ended.filter(|ended| ended.start.is_some()).and_then(BackendRecord::template_name)

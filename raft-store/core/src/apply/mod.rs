@@ -5,7 +5,7 @@
 //!                                           │             │
 //!                          recorded answer ◀┘             └▶ acquire · renew · release · reports · actions ·
 //!                                                            drones · lost drones · proxies · locks · time limits ·
-//!                                                            templates · files · key rules · sweep · checksums · format level
+//!                                                            templates · files · key rules · alarms · sweep · checksums · format level
 //! ```
 //!
 //! Every command checks first and writes after, so a refusal changes nothing but cluster time and checksum. An error
@@ -15,6 +15,7 @@
 mod access_tokens;
 mod acquire;
 mod actions;
+mod alarms;
 mod checksum_split;
 mod claims;
 mod drones;
@@ -47,6 +48,7 @@ use crate::kv::{Head, ReadState, StateError, Table, Txn, keys};
 use crate::limits::BATCH_ITEMS_MAX;
 use crate::outcome::{Outcome, Refusal, Wakeup};
 use crate::view::View;
+use holdfast_types::StartCause;
 use step::Step;
 
 /// Where an entry stands in the log.
@@ -160,7 +162,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     fn run(&mut self, command: &Command) -> Result<Outcome, StateError> {
         match command {
             Command::FormCluster(form) => self.form_cluster(form),
-            Command::Acquire(acquire) => self.acquire(acquire, None),
+            Command::Acquire(acquire) => self.acquire(acquire, None, StartCause::Connect),
             Command::Start(start) => self.start(start),
             Command::PutTemplate { name, template } => self.put_template(name, template),
             Command::TryTemplate { name, template, key, watch_ms } => {
@@ -190,6 +192,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Command::RevokeTokens { backend_id, user } => self.revoke_tokens(backend_id, user),
             Command::Sweep(sweep) => self.sweep(sweep),
             Command::Files(files) => self.files(files),
+            Command::Alarm(alarm) => self.alarm(alarm),
             Command::Tick => Ok(Outcome::Done),
             Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
             Command::Batch(commands) => self.batch(commands),

@@ -2,12 +2,13 @@
 
 use super::step::{Step, count_down};
 use crate::codec::FORMAT_LEVEL_PLACEMENT;
-use crate::command::{Acquire, Spawn, Start};
+use crate::command::{Acquire, Spawn, Start, Starter};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::TEMPLATES_MAX;
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{BackendTemplate, Template, TemplateCounts, TemplateRecord, Trial, VersionState};
 use crate::view::Prospect;
+use holdfast_types::StartCause;
 
 /// A trial passes only with its drone's next heartbeat, and the leader's next round.
 const TRIAL_IDLE_MARGIN_SECONDS: u64 = 5;
@@ -47,6 +48,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         count_down(&mut counts.templates, "templates")?;
         self.put_counts(&counts);
         self.delete_versions(name)?;
+        self.void_alarms()?;
         self.txn.delete(Table::Templates, name.into());
         Ok(Outcome::Updated(true))
     }
@@ -68,7 +70,14 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let watch_seconds =
             trial.as_ref().map_or(0, |trial| trial.watch_ms / 1000 + TRIAL_IDLE_MARGIN_SECONDS);
         let watch_seconds = u32::try_from(watch_seconds).unwrap_or(u32::MAX);
-        let is_kept = self.is_kept(key)?;
+        let rules = self.view().key_rules(&key.namespace, &key.name)?;
+        let is_kept = rules.operators_keep().is_some();
+        let cause = match start.by {
+            _ if rules.keep.is_some() && self.has_rung(key, name)? => StartCause::Alarm,
+            Starter::Connect { .. } => StartCause::Connect,
+            Starter::Url { .. } => StartCause::KeyUrl,
+            Starter::Leader => StartCause::Keep,
+        };
         let spawn = Spawn {
             backend_id: start.backend_id.clone(),
             cluster: template.cluster,
@@ -89,9 +98,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let from = BackendTemplate { name: name.clone(), version, has_urls, drains_until_ms: None };
         let acquire =
             Acquire { key: key.clone(), spawn: Some(spawn), ttl_ms: template.ttl_ms, ..Acquire::default() };
-        let outcome = self.acquire(&acquire, Some(from))?;
+        let outcome = self.acquire(&acquire, Some(from), cause)?;
         if !matches!(outcome, Outcome::Refused(_)) {
-            if is_kept {
+            if rules.keep.is_some() {
                 self.kept_key_started(key, current.version)?;
             }
             if let Some(trial) = trial {

@@ -22,6 +22,8 @@ use holdfast_types::{BackendStatus, TerminationKind, TerminationReason};
 /// The drone kills what has not ended after its grace period.
 const KIND: TerminationKind = TerminationKind::Soft;
 const REASON: TerminationReason = TerminationReason::Swept;
+/// No backend is ended as idle while its alarm is due. Its drone reports it again after the idle limit, but no sooner than this.
+const RUNG_ASK_AGAIN_MS_MIN: u64 = 2_000;
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     pub(super) fn enforce_time_limits(&mut self) -> Result<Outcome, StateError> {
@@ -107,8 +109,14 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let incarnation = incarnation.to_owned();
         backend.activity = Some(ActivityRecord { incarnation, activity_id, idle_since_ms, kept_alive_at_ms });
         let limit_ms = u64::from(max_idle_seconds) * 1000;
-        let due_in_ms =
+        let mut due_in_ms =
             idle_since_ms.map(|since_ms| since_ms.saturating_add(limit_ms).saturating_sub(self.now_ms));
+        if due_in_ms == Some(0)
+            && let Some(template) = backend.template_name()
+            && self.has_rung(&backend.key, template)?
+        {
+            due_in_ms = Some(limit_ms.max(RUNG_ASK_AGAIN_MS_MIN));
+        }
         let ends = due_in_ms == Some(0);
         if ends {
             backend.ends_as_idle = true;

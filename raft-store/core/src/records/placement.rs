@@ -5,7 +5,7 @@ use crate::limits::{CRASH_MS, DEMOTIONS_MAX, PROBE_MS_MAX, PROBE_MS_MIN};
 use bincode::{Decode, Encode};
 use holdfast_types::backoff::Backoff;
 use holdfast_types::files::FilesConfig;
-use holdfast_types::{BackendState, BackendStatus, DroneCondition, TerminationReason};
+use holdfast_types::{BackendState, BackendStatus, DroneCondition, StartCause, TerminationReason};
 use std::fmt;
 use std::net::IpAddr;
 
@@ -48,6 +48,7 @@ pub struct StartRecord {
     pub is_evidence: bool,
     /// Set if it has `files`.
     pub files: Option<FilesConfig>,
+    pub cause: StartCause,
 }
 
 /// What decides how much a drone is preferred.

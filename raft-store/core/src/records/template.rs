@@ -1,13 +1,13 @@
 //! Templates, and what is remembered of a key while it is free.
 
-use crate::codec::OneVersion;
-use crate::kv::keys;
+use crate::codec::{OneVersion, appended_field};
+use crate::kv::{Table, keys};
 use bincode::{Decode, Encode};
 use holdfast_types::Labels;
 
 impl OneVersion for TemplateRecord {}
 impl OneVersion for TemplateCounts {}
-impl OneVersion for KeyRules {}
+appended_field!(KeyRules, is_by_alarm: bool);
 impl OneVersion for KeyRevocation {}
 
 /// A stored `spawn_config`. Most fields are those of [`crate::command::Spawn`].
@@ -39,7 +39,7 @@ pub struct TemplateRecord {
     pub kept_keys: u64,
 }
 
-/// `meta/template_counts`: the rows of the bounded tables in this module.
+/// `meta/template_counts`: the rows of the bounded tables in this module. Keys that only their alarm keeps do not count.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateCounts {
     pub templates: u64,
@@ -61,19 +61,50 @@ pub struct BackendTemplate {
     pub drains_until_ms: Option<u64>,
 }
 
-/// `key_rules/{namespace}\0{name}`: what operators have decided about a key's starts. The default has no row.
+/// `key_rules/{namespace}\0{name}`: what operators and alarms have decided about a key's starts. The default has no row.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRules {
     pub keep: Option<Keep>,
     /// Neither the leader nor a key URL starts it.
     pub is_suspended: bool,
+    /// It has `keep` only because its alarm has rung.
+    pub is_by_alarm: bool,
 }
 
 impl KeyRules {
-    /// Its entry in `due_starts`, if the leader is to start it. `key` is that of its own row.
-    pub fn due_entry(&self, key: &[u8]) -> Option<Vec<u8>> {
+    /// `keep`, unless it is that of an alarm.
+    pub fn operators_keep(&self) -> Option<&Keep> {
+        self.keep.as_ref().filter(|_| !self.is_by_alarm)
+    }
+
+    /// Whether it counts towards [`TemplateCounts::key_rules`].
+    pub fn is_by_operator(&self) -> bool {
+        self.is_suspended || self.operators_keep().is_some()
+    }
+
+    /// Its queue and its entry there, if the leader is to start it. `key` is that of its own row.
+    pub fn due_entry(&self, key: &[u8]) -> Option<(StartQueue, Vec<u8>)> {
         let keep = self.keep.as_ref().filter(|_| !self.is_suspended)?;
-        keep.due.map(|due| keys::due_start(&keep.template, due.version, due.at_ms, key))
+        let queue = if self.is_by_alarm { StartQueue::Alarms } else { StartQueue::Kept };
+        keep.due.map(|due| (queue, keys::due_start(&keep.template, due.version, due.at_ms, key)))
+    }
+}
+
+/// Free keys that the leader is to start.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum StartQueue {
+    /// Those that an operator keeps. They come first, and drones reserve room for them.
+    Kept,
+    /// Those that only their alarm keeps. They have a visitor's priority.
+    Alarms,
+}
+
+impl StartQueue {
+    pub fn table(self) -> Table {
+        match self {
+            Self::Kept => Table::DueStarts,
+            Self::Alarms => Table::DueAlarms,
+        }
     }
 }
 

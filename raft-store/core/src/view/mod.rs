@@ -1,5 +1,6 @@
 //! Typed reads of the state, for the HTTP API, the scheduler and the drone sessions.
 
+mod alarms;
 mod due_actions;
 mod eligible;
 mod expiry;

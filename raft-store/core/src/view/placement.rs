@@ -4,7 +4,7 @@ use super::{View, text};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::FAILED_ON_MAX;
 use crate::records::{BackendRecord, DroneRecord, KeyRecord, StartRecord, Workload};
-use holdfast_types::KeyConfig;
+use holdfast_types::{KeyConfig, StartCause};
 
 /// After so many failed starts in a row a key also tries drones that report a problem, which may not affect it.
 const FAILURES_BEFORE_UNWELL: u32 = 3;
@@ -72,6 +72,7 @@ impl Need {
             crashes: 0,
             is_evidence: false,
             files: None,
+            cause: StartCause::Connect,
         };
         if let Some((id, last)) = last {
             start.previous = Some(id);

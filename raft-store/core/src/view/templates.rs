@@ -5,7 +5,7 @@ use crate::codec::decode;
 use crate::command::Starter;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::outcome::{Outcome, Refusal};
-use crate::records::{KeyRevocation, KeyRules, TemplateCounts, TemplateRecord};
+use crate::records::{KeyRevocation, KeyRules, StartQueue, TemplateCounts, TemplateRecord};
 use holdfast_types::KeyConfig;
 
 /// What a [`crate::command::Command::Start`] would come to.
@@ -50,10 +50,10 @@ impl<R: ReadState> View<R> {
             .collect()
     }
 
-    /// The templates that have free kept keys.
-    pub fn awaited_templates(&self) -> Result<Vec<String>, StateError> {
+    /// The templates that have keys in a queue.
+    pub fn awaited_templates(&self, queue: StartQueue) -> Result<Vec<String>, StateError> {
         let (mut found, mut start) = (Vec::new(), Vec::new());
-        while let Some((entry, _)) = self.0.scan(Table::DueStarts, &start, None, 1)?.pop() {
+        while let Some((entry, _)) = self.0.scan(queue.table(), &start, None, 1)?.pop() {
             let (template, _) = split_due_start(&entry)?;
             start = [template.as_bytes(), &[1]].concat();
             found.push(template.to_owned());
@@ -61,7 +61,7 @@ impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    /// How many kept keys of a template are free and not suspended, up to `limit`.
+    /// How many keys that an operator keeps with a template are free and not suspended, up to `limit`.
     pub fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
         let end = [template.as_bytes(), &[1]].concat();
         Ok(self.0.scan(Table::DueStarts, &keys::pair(template, ""), Some(&end), limit)?.len())
@@ -70,6 +70,7 @@ impl<R: ReadState> View<R> {
     /// Up to `limit` kept keys that are to be started at `now_ms` from a template, whose current version this is.
     pub fn due_keys(
         &self,
+        queue: StartQueue,
         template: &str,
         version: u64,
         now_ms: u64,
@@ -77,7 +78,7 @@ impl<R: ReadState> View<R> {
     ) -> Result<Vec<KeyConfig>, StateError> {
         let end = keys::due_start(template, version, now_ms.saturating_add(1), &[]);
         let mut found = Vec::new();
-        for (entry, _) in self.0.scan(Table::DueStarts, &keys::pair(template, ""), Some(&end), limit)? {
+        for (entry, _) in self.0.scan(queue.table(), &keys::pair(template, ""), Some(&end), limit)? {
             let (_, (namespace, name)) = split_due_start(&entry)?;
             if let Some(keep) = self.key_rules(namespace, name)?.keep {
                 found.push(KeyConfig {
@@ -156,7 +157,11 @@ impl<R: ReadState> View<R> {
             }
             return Ok(Prospect::Settled(held));
         }
-        let rules = self.key_rules(&key.namespace, &key.name)?;
+        let mut rules = self.key_rules(&key.namespace, &key.name)?;
+        // The alarms of a deleted template are deleted in batches.
+        if rules.is_by_alarm && self.alarm(&key.namespace, &key.name)?.is_none() {
+            rules.keep = None;
+        }
         let refusal = match rules.keep {
             _ if rules.is_suspended && !matches!(by, Starter::Connect { .. }) => Some(Refusal::Suspended),
             None if *by == Starter::Leader => Some(Refusal::NotKept),

@@ -1,0 +1,28 @@
+//! See [`super::Command::Alarm`]. Times are wall-clock times, in milliseconds since 1970.
+
+use bincode::{Decode, Encode};
+use holdfast_types::KeyConfig;
+
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub enum AlarmCommand {
+    /// Sets a key's alarm from outside, in place of any other.
+    Wake { key: KeyConfig, template: String, at_ms: u64 },
+    /// Deletes a key's alarm from outside.
+    Cancel {
+        namespace: String,
+        name: String,
+        /// If given, an alarm of another template is left alone.
+        templates: Option<Vec<String>>,
+    },
+    /// A backend sets the alarm of the key that it holds, or deletes it.
+    ByHolder {
+        drone_id: i32,
+        backend_id: String,
+        token: u64,
+        /// The command is ignored after one of that backend with the same or a higher number.
+        sequence: u64,
+        at_ms: Option<u64>,
+    },
+    /// Rings alarms that are due by the leader's wall clock, and deletes void ones, a bounded number of them.
+    Ring { wall_ms: u64 },
+}
