@@ -145,7 +145,8 @@ async fn a_grace_period_ends_although_the_guard_is_stopped() {
 #[tokio::test]
 async fn renewals_that_wait_for_a_stopped_guard_outlast_a_restart_of_the_drone() {
     let (mut fake, dir) = (Fake::start(lease(500, 3_000, 15_000)).await, tempfile::tempdir().unwrap());
-    let (drone, _) = running(&mut fake, dir.path(), "ba-stale-hello", FOREVER).await;
+    // If the connection were dropped, this drone would open another, which would be taken for that of the next drone.
+    let (drone, _conn) = running(&mut fake, dir.path(), "ba-stale-hello", FOREVER).await;
     let guard = drone.guard();
     // The kernel would continue a stopped guard when its parent ends.
     kill9(drone);
