@@ -5,6 +5,7 @@ mod clock;
 mod cluster;
 mod connect;
 
+use crate::alarms::AlarmInfo;
 pub use crate::executable::{DockerExecutable, Executable, ProcessExecutable, ProcessLimits};
 use crate::limits::DRAIN_DEADLINE_MS_MAX;
 pub use crate::run_options::{LiveCheck, Permission, ReadyCheck, RunOptions};
@@ -241,6 +242,9 @@ pub struct KeyInfo {
     /// The version of that template.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub template_version: Option<u64>,
+    /// Its alarm. Listings omit it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alarm: Option<AlarmInfo>,
 }
 
 /// One page of a listing.
@@ -274,6 +278,9 @@ pub struct KeyStatus {
     /// The template that it is kept with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept: Option<String>,
+    /// Its alarm, whether that is waiting or due.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub alarm: Option<AlarmInfo>,
     /// Number of consecutive most recent backends that exited or failed soon after their start. Needs format level 3.
     pub crashes: u32,
     /// Its last ten backends that are on record, newest first. Below format level 3, only its holder or a failed start.
