@@ -189,6 +189,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         parts: false,
         conditions: false,
         files: false,
+        alarms: false,
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();
     socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.unwrap();
