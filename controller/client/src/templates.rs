@@ -1,9 +1,10 @@
-//! Templates, kept keys and key URLs. All need format level 2, and the versions of a template level 3.
+//! Templates, kept keys, alarms and key URLs. All need format level 2, and alarms and the versions of a template level 3.
 
 use crate::client::Client;
 use crate::error::ClientError;
 use crate::transport::{Call, random_idempotency_key};
 use futures::Stream;
+use holdfast_api::alarms::{AlarmInfo, WakeKey};
 use holdfast_api::http::{DrainResult, KeyName};
 use holdfast_api::names::check_name;
 use holdfast_api::template_versions::{
@@ -82,7 +83,7 @@ impl Client {
         self.listing(&["ctrl", "templates"], "templates", Vec::new(), page_rows)
     }
 
-    /// Deletes a template that no kept key names, which ends its key URLs. Its backends keep running.
+    /// Deletes a template that no kept key names, which ends its key URLs and deletes its alarms. Its backends keep running.
     pub async fn delete_template(&self, name: &str) -> Result<(), ClientError> {
         let call = Call { method: Method::DELETE, ..self.post_without_body(path(name)?) };
         self.change_once::<DrainResult>(call).await.map(drop)
@@ -96,6 +97,17 @@ impl Client {
     /// Undoes [`Self::keep_key`], and leaves the key's backend running. Returns whether the key was kept.
     pub async fn unkeep_key(&self, name: &str, namespace: &str) -> Result<bool, ClientError> {
         self.change_key("unkeep", &KeyName { name: name.to_owned(), namespace: namespace.to_owned() }).await
+    }
+
+    /// Sets or moves a key's alarm. From its time on, the key is kept until its backend moves or deletes the alarm, or exits with 0.
+    pub async fn wake_key(&self, request: &WakeKey) -> Result<AlarmInfo, ClientError> {
+        self.change_once(self.post(["ctrl", "key", "wake"], request)?).await
+    }
+
+    /// Deletes a key's alarm, and leaves the key's backend running. Returns whether it had one.
+    pub async fn cancel_alarm(&self, name: &str, namespace: &str) -> Result<bool, ClientError> {
+        let key = KeyName { name: name.to_owned(), namespace: namespace.to_owned() };
+        self.change_key("cancel-alarm", &key).await
     }
 
     /// Streams the keys that are kept or suspended, or only those that are kept with `template`.

@@ -4,6 +4,7 @@
 //! assign to its fields.
 
 pub use holdfast_api::access_tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken};
+pub use holdfast_api::alarms::{AlarmInfo, AlarmTime, WakeKey};
 pub use holdfast_api::files::{
     FilesCommit, FilesConfig, FilesImport, FilesInfo, FilesLoss, FilesRequest, FilesState, FilesStoreInfo,
     OnLoss, Save, SaveId, SaveKind, SaveMode,
@@ -15,7 +16,7 @@ pub use holdfast_api::http::{
     ClockOffsets, ClusterInfo, ClusterState, ConnectRequest, ConnectResponse, DrainRequest, DrainResult,
     DroneInfo, DronePage, DroneState, InitCluster, InitResult, KeyInfo, KeyPage, KeyStatus, LiveCheck,
     LostRequest, MemberChangeResult, MemberChecksum, MemberInfo, NewMember, NoLeaderReason, NodeName,
-    NodeState, ReadyCheck, RoundTrip, SetMember, SpawnConfig, StatusResponse,
+    NodeState, Permission, ReadyCheck, RoundTrip, SetMember, SpawnConfig, StatusResponse,
 };
 pub use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
 pub use holdfast_api::template_versions::{

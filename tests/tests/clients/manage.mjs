@@ -7,7 +7,7 @@ import { Client } from "../../../controller/client/js/src/index.js";
 
 const [key, namespace] = ["a/b ?&#%+é", "js &x"];
 const script = "echo one; echo; echo twö; exec sleep 600";
-const config = { executable: { command: ["sh", "-c", script] }, ready: "none", key_domain: "keys.invalid" };
+const config = { executable: { command: ["sh", "-c", script] }, ready: "none", key_domain: "keys.invalid", allow: ["alarm"] };
 const client = new Client();
 
 async function all(items) {
@@ -45,6 +45,12 @@ async function manageKeys() {
   assert.deepEqual(await all(client.backends({ key })), []);
   assert.deepEqual((await client.backend(backend.id)).key, backend.key);
   assert.equal(await client.backend(backend.id.slice(0, -1)), undefined);
+
+  const alarm = await client.wakeKey("later", "js", { at: new Date("2999-01-31T12:00:00Z"), namespace });
+  assert.deepEqual(alarm, { at: "2999-01-31T12:00:00Z", due: false, template: "js" });
+  assert.deepEqual((await client.keyStatus("later", { namespace })).alarm, alarm);
+  assert.ok((await client.wakeKey("later", "js", { inMs: 3_600_000, namespace })).at < alarm.at);
+  for (const updated of [true, false]) assert.equal(await client.cancelAlarm("later", { namespace }), updated);
 
   for (const [change, suspended] of [["preventRenewal", true], ["allowRenewal", false]]) {
     await client[change]("free", { namespace });

@@ -8,7 +8,7 @@ import holdfast
 
 KEY, NAMESPACE = "a/b ?&#%+é", "py &x"
 SCRIPT = "echo one; echo; echo twö; exec sleep 600"
-CONFIG = {"executable": {"command": ["sh", "-c", SCRIPT]}, "ready": "none", "key_domain": "keys.invalid"}
+CONFIG = {"executable": {"command": ["sh", "-c", SCRIPT]}, "ready": "none", "key_domain": "keys.invalid", "allow": ["alarm"]}
 check = unittest.TestCase()
 client, aio = holdfast.Client(), holdfast.aio.Client()
 
@@ -35,6 +35,12 @@ check.assertEqual([row.id for row in client.backends(template="py")], [backend.i
 check.assertEqual(list(client.backends(key=KEY)), [])
 check.assertEqual(client.backend(backend.id).key, backend.key)
 check.assertIsNone(client.backend(backend.id[:-1]))
+
+alarm = client.wake_key("later", "py", at="2999-01-31T14:00:00+02:00", namespace=NAMESPACE)
+check.assertEqual(alarm, holdfast.Alarm("2999-01-31T12:00:00Z", False, "py"))
+check.assertEqual(client.key_status("later", namespace=NAMESPACE).alarm, alarm)
+check.assertLess(client.wake_key("later", "py", in_s=3600, namespace=NAMESPACE).at, alarm.at)
+check.assertEqual([client.cancel_alarm("later", namespace=NAMESPACE) for _ in range(2)], [True, False])
 
 for change, suspended in [(client.prevent_renewal, True), (client.allow_renewal, False)]:
     change("free", namespace=NAMESPACE)

@@ -113,7 +113,7 @@ export class Client {
   template(name: string, options?: Cancellable): Promise<Template>;
   /** Yields all templates, in the order of their names. */
   templates(options?: ListOptions): AsyncGenerator<Template, void>;
-  /** Deletes a template that no kept key names, which ends its key URLs. Its backends keep running. */
+  /** Deletes a template that no kept key names, which ends its key URLs and deletes its alarms. Its backends keep running. */
   deleteTemplate(name: string, options?: Cancellable): Promise<void>;
   /** Returns the stored versions of a template. */
   templateHistory(name: string, options?: Cancellable): Promise<TemplateHistory>;
@@ -124,6 +124,13 @@ export class Client {
   keepKey(name: string, template: string, options?: InNamespace & { tag?: string }): Promise<boolean>;
   /** Undoes `keepKey`, and leaves the key's backend running. Returns whether the key was kept. */
   unkeepKey(name: string, options?: InNamespace): Promise<boolean>;
+  /**
+   * Sets or moves a key's alarm. Give either `inMs` from now, or `at`, which as a string is RFC 3339 with an offset. From then on, the
+   * key is kept until its backend moves or deletes the alarm, or exits with 0.
+   */
+  wakeKey(name: string, template: string, options: InNamespace & { inMs?: number; at?: Date | string; tag?: string }): Promise<Alarm>;
+  /** Deletes a key's alarm, and leaves the key's backend running. Returns whether it had one. */
+  cancelAlarm(name: string, options?: InNamespace): Promise<boolean>;
   /** Yields the keys that are kept or suspended, or only those that are kept with `template`. */
   keptKeys(options?: ListOptions & { template?: string }): AsyncGenerator<KeptKey, void>;
   /** Returns whether a key is held, why it is not running, and how its last backends ended. */
@@ -320,6 +327,15 @@ export interface KeptKey extends Key {
   starts_in_ms?: number;
   reason?: string;
   crashes?: number;
+  /** Whether it is kept only because its alarm is due. */
+  by_alarm?: boolean;
+}
+
+/** The alarm of a key. `at` is its time in RFC 3339 and UTC. Once it is `due`, the key counts as kept with `template`. */
+export interface Alarm {
+  at: string;
+  due: boolean;
+  template: string;
 }
 
 /** A backend that is running or has terminated recently. */
@@ -343,6 +359,7 @@ export interface KeyStatus extends Omit<Key, "tag"> {
   held: boolean;
   reason?: string;
   kept?: string;
+  alarm?: Alarm;
   crashes: number;
   backends: Backend[];
 }
@@ -413,6 +430,8 @@ export interface SpawnConfig {
    * `BadAnswer` is thrown.
    */
   files?: boolean | FilesConfig;
+  /** What the backend may ask for on `$HOLDFAST_SOCKET`. Only a template can allow `alarm`. Controllers of version 0.3 ignore it. */
+  allow?: ("awake" | "alarm")[];
 }
 
 /** A program that a drone starts. */

@@ -66,6 +66,18 @@ export class Management {
     return this.#changeKey("unkeep", { name, namespace: options.namespace }, options.signal);
   }
 
+  /** @type {Client["wakeKey"]} */
+  wakeKey(name, template, options = {}) {
+    const { inMs, at, namespace, tag, signal } = options;
+    const body = given({ name, namespace, tag, template, in_seconds: inMs == null ? null : inMs / 1000, at });
+    return this.#json(once("POST", ["ctrl", "key", "wake"], body), { at: "string", due: "boolean" }, signal);
+  }
+
+  /** @type {Client["cancelAlarm"]} */
+  cancelAlarm(name, options = {}) {
+    return this.#changeKey("cancel-alarm", { name, namespace: options.namespace }, options.signal);
+  }
+
   /** @type {Client["keptKeys"]} */
   keptKeys(options = {}) {
     return this.#rows(["ctrl", "keys", "kept"], "keys", { template: options.template, limit: options.pageRows }, options.signal);

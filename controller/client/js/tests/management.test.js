@@ -31,6 +31,19 @@ test("a retry has the Idempotency-Key of its call and of no other", async (t) =>
   assert.deepEqual(requests.at(-1).body, { name: "k", user: "" });
 });
 
+test("an alarm is sent with the time that was given, also if that is zero", async (t) => {
+  const alarm = { at: "2027-01-31T12:00:00Z", due: false, template: "app" };
+  const { url, requests } = await fakeController(t, () => [200, alarm]);
+  for (const [options, sent] of [
+    [{ inMs: 0 }, { in_seconds: 0 }],
+    [{ inMs: 1500, namespace: "n", tag: "t" }, { in_seconds: 1.5, namespace: "n", tag: "t" }],
+    [{ at: new Date(alarm.at) }, { at: "2027-01-31T12:00:00.000Z" }],
+  ]) {
+    assert.deepEqual(await new Client(url).wakeKey("k", "app", options), alarm);
+    assert.deepEqual(requests.at(-1).body, { name: "k", template: "app", ...sent });
+  }
+});
+
 test("a name that would select another route is not sent", async (t) => {
   const { url, requests } = await fakeController(t, () => [200, {}]);
   for (const name of ["", ".", "..", "a/versions", "a?b", "a\n", undefined]) {

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import unittest
+from datetime import UTC, datetime
 
 from fake import FakeController, Reply, Request
 
@@ -38,6 +39,15 @@ class ManagementTest(unittest.TestCase):
         self.assertEqual((keys[::2], len(set(keys))), (keys[1::2], 6))
         self.assertEqual(fake.requests[2].body, {"to": 3, "from": 5})
         self.assertEqual(fake.requests[-1].body, {"name": "k", "namespace": "", "user": ""})
+
+    def test_an_alarm_is_sent_with_the_time_that_was_given_also_if_that_is_zero(self) -> None:
+        with FakeController(lambda _: (200, {"at": "2027-01-31T12:00:00Z", "due": False, "template": "app"})) as fake:
+            client = holdfast.Client(fake.url)
+            self.assertEqual(client.wake_key("k", "app", in_s=0), holdfast.Alarm("2027-01-31T12:00:00Z", False, "app"))
+            client.wake_key("k", "app", at=datetime(2027, 1, 31, 12, tzinfo=UTC))
+        key = {"name": "k", "namespace": "", "tag": "", "template": "app"}
+        sent = [request.body for request in fake.requests]
+        self.assertEqual(sent, [{**key, "in_seconds": 0}, {**key, "at": "2027-01-31T12:00:00+00:00"}])
 
     def test_a_name_that_would_select_another_route_is_not_sent(self) -> None:
         with FakeController(lambda _: (200, {})) as fake:

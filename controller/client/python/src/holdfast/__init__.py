@@ -18,10 +18,11 @@ from .errors import (
     Refused,
     Unreachable,
 )
-from .records import Backend, Files, FilesLoss, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory, TemplateVersion
+from .records import Alarm, Backend, Files, FilesLoss, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory, TemplateVersion
 from .types import Connection, FilesConfig, HeldKey, Key, KeyEvent, KeyList, SpawnConfig, Status
 
 __all__ = [
+    "Alarm",
     "Backend",
     "BackendEnded",
     "BadAnswer",

@@ -39,6 +39,8 @@ class AsyncManagement:
     rollback_template = _awaited(Management.rollback_template)
     keep_key = _awaited(Management.keep_key)
     unkeep_key = _awaited(Management.unkeep_key)
+    wake_key = _awaited(Management.wake_key)
+    cancel_alarm = _awaited(Management.cancel_alarm)
     kept_keys = _iterated(Management.kept_keys)
     key_status = _awaited(Management.key_status)
     prevent_renewal = _awaited(Management.prevent_renewal)

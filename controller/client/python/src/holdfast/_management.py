@@ -6,11 +6,12 @@ import re
 import uuid
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing
+from datetime import datetime
 from typing import Any, TypeVar
 
 from ._transport import ANSWER_BYTES_MAX, Answer, Call, Cancellation
 from .errors import BadAnswer, Refused
-from .records import Backend, Files, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory
+from .records import Alarm, Backend, Files, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory
 
 T = TypeVar("T")
 
@@ -36,7 +37,7 @@ class Management:
         return self._rows(("ctrl", "templates"), "templates", Template.of, limit=page_rows)
 
     def delete_template(self, name: str) -> None:
-        """Deletes a template that no kept key names, which ends its key URLs. Its backends keep running."""
+        """Deletes a template that no kept key names, which ends its key URLs and deletes its alarms. Its backends keep running."""
         self._change_once("DELETE", _template_path(name), None)
 
     def template_history(self, name: str) -> TemplateHistory:
@@ -57,6 +58,22 @@ class Management:
     def unkeep_key(self, name: str, *, namespace: str = "") -> bool:
         """Undoes `keep_key`, and leaves the key's backend running. Returns whether the key was kept."""
         return self._change_key("unkeep", name=name, namespace=namespace)
+
+    def wake_key(
+        self, name: str, template: str, *, in_s: float | None = None, at: datetime | str | None = None, namespace: str = "",
+        tag: str = "",
+    ) -> Alarm:
+        """Sets or moves a key's alarm: `in_s` seconds from now, or `at` a time with a time zone, as a `datetime` or in RFC 3339.
+
+        From then on, the key is kept until its backend moves or deletes the alarm, or exits with 0.
+        """
+        time = {"in_seconds": in_s, "at": at.isoformat() if isinstance(at, datetime) else at}
+        body = {"name": name, "namespace": namespace, "tag": tag, "template": template, **_given(time)}
+        return self._change_once("POST", ("ctrl", "key", "wake"), body).read(Alarm.of)
+
+    def cancel_alarm(self, name: str, *, namespace: str = "") -> bool:
+        """Deletes a key's alarm, and leaves the key's backend running. Returns whether it had one."""
+        return self._change_key("cancel-alarm", name=name, namespace=namespace)
 
     def kept_keys(self, *, template: str | None = None, page_rows: int | None = None) -> Iterator[KeptKey]:
         """Yields the keys that are kept or suspended, or only those that are kept with `template`."""

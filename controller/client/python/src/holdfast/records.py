@@ -61,6 +61,17 @@ class KeptKey(_Json):
     starts_in_ms: int | None = None
     reason: str | None = None
     crashes: int = 0
+    #: Whether it is kept only because its alarm is due.
+    by_alarm: bool = False
+
+
+@dataclass(frozen=True)
+class Alarm(_Json):
+    """The alarm of a key. `at` is its time in RFC 3339 and UTC. Once it is `due`, the key counts as kept with `template`."""
+
+    at: str
+    due: bool
+    template: str
 
 
 @dataclass(frozen=True)
@@ -101,10 +112,12 @@ class KeyStatus(_Json):
     reason: str | None = None
     kept: str | None = None
     crashes: int = 0
+    alarm: Alarm | None = None
 
     @classmethod
     def of(cls, json: Mapping[str, Any]) -> Self:
-        return super().of({**json, "backends": [Backend.of(row) for row in json["backends"]]})
+        alarm = json.get("alarm")
+        return super().of({**json, "backends": [Backend.of(row) for row in json["backends"]], "alarm": alarm and Alarm.of(alarm)})
 
 
 @dataclass(frozen=True)

@@ -206,3 +206,5 @@ class SpawnConfig(TypedDict, total=False):
     live: LiveCheck
     #: A directory that follows the key, at `$HOLDFAST_FILES_DIR`. Not together with `mount`.
     files: bool | FilesConfig
+    #: What the backend may ask for on `$HOLDFAST_SOCKET`. Only a template can allow `alarm`. Controllers of version 0.3 ignore it.
+    allow: list[Literal["awake", "alarm"]]
