@@ -87,7 +87,7 @@ async fn lost(client: &Client, args: LostArgs, out: &Out) -> Result<(), CliError
 async fn note_kept_keys(client: &Client, cluster: &str, name: &str, when: &str, out: &Out) {
     let counted = client.list_kept_keys(None, Some(LIST_LIMIT_MAX)).try_fold(0, |sum, kept| {
         let is_here = kept.backend.is_some_and(|backend| backend.cluster == cluster && backend.drone == name);
-        std::future::ready(Ok(sum + u64::from(is_here && !kept.suspended)))
+        std::future::ready(Ok(sum + u64::from(is_here && !kept.suspended && !kept.by_alarm)))
     });
     if let Ok(kept @ 1..) = counted.await {
         out.note(&format!("{name} has {}, which will start on other drones {when}", count(kept, "kept key")));

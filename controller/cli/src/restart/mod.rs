@@ -155,7 +155,9 @@ impl<'a> Restarter<'a> {
         backends.retain(|backend| ruled.get(&id(&backend.key)).is_none_or(may_start));
         // Cluster time can only lag behind this clock, so a key is at worst taken for healthy too early.
         let now_ms = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis() as u64;
-        Ok(keys_of(backends, |key| ruled.contains_key(&id(key)), suspect, now_ms))
+        // A key that only its alarm keeps may be a job, whose exit with 0 is no failure.
+        let is_kept = |key: &KeyConfig| ruled.get(&id(key)).is_some_and(|kept| !kept.by_alarm);
+        Ok(keys_of(backends, is_kept, suspect, now_ms))
     }
 
     /// Starts a key if it is free. Returns the id of its backend, or else why it has none yet.

@@ -124,7 +124,9 @@ pub(crate) async fn run(client: &Client, args: RollArgs, out: &Out) -> Result<()
 
 /// Reads the keys before the version, so that no backend is newer than that. Records of the `last` poll are reused while current.
 async fn observe(client: &Client, name: &str, mut last: Observed) -> Result<Observed, CliError> {
-    let keys = client.list_kept_keys(Some(name.to_owned()), Some(LIST_LIMIT_MAX)).try_collect().await?;
+    let keys = client.list_kept_keys(Some(name.to_owned()), Some(LIST_LIMIT_MAX));
+    // A key that only its alarm keeps may be a job that never settles, and others can become due at any time.
+    let keys = keys.try_filter(|kept| std::future::ready(!kept.by_alarm)).try_collect().await?;
     let mut seen = Observed { keys, version: client.template(name).await?.version, ..Observed::default() };
     for (id, status) in seen.needed_records() {
         let record = match last.records.remove(&id) {
