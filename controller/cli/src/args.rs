@@ -253,7 +253,7 @@ Example:
         #[arg(long)]
         renewals: bool,
     },
-    /// Show a key: its holder or why it is not running, and how its last backends ended
+    /// Show a key: its holder or why it is not running, its alarm, and how its last backends ended
     #[command(after_help = "The exit code is 1 if the key is free. With --json only a held key is printed.")]
     Show(KeyArgs),
     /// Print the output of a key's last backend
@@ -295,9 +295,11 @@ Example:
         #[arg(long, default_value = "", hide_default_value = true)]
         tag: String,
     },
-    /// Undo keep: the key's backend keeps running, but is not restarted
+    /// Undo keep: the key's backend keeps running, but is not restarted. An alarm that is due is deleted
     Unkeep(KeyArgs),
-    /// List the keys that are kept or suspended, with their state
+    /// Set or cancel a key's alarm, which starts the key at a given time
+    Wake(crate::wake::WakeArgs),
+    /// List the keys that are kept or suspended, or whose alarm is due, with their state
     Kept {
         /// Only keys that are kept with this template
         #[arg(long, value_name = "NAME")]

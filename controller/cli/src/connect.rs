@@ -7,7 +7,7 @@ use crate::format::{clean, duration, exit, named, word, yes_no};
 use crate::output::{Out, fields};
 use futures::{Stream, TryStreamExt};
 use holdfast_api::http::{BackendStatusMessage, ConnectRequest, ConnectResponse};
-use holdfast_api::{BackendStatus, KeyConfig};
+use holdfast_api::{ApiErrorKind, BackendStatus, KeyConfig};
 use holdfast_client::{Client, ClientError, RequestOptions};
 use std::pin::pin;
 use std::time::Duration;
@@ -18,6 +18,16 @@ pub(crate) async fn run(client: &Client, args: ConnectArgs, out: &Out) -> Result
     let client = client
         .with_options(RequestOptions { retry_no_drone: args.wait_for_drone, ..client.options().clone() });
     let mut response = client.connect_to(&request).await?;
+    // The response does not repeat `allow`. A controller of version 0.3 ignores it, and lacks the route of a key's status.
+    if request.spawn_config.as_ref().is_some_and(|config| !config.allow.is_empty())
+        && let Err(error) = client.key_status(&response.key.name, &response.key.namespace).await
+        && error.kind() == Some(ApiErrorKind::NotFound)
+    {
+        return Err(CliError::Failed(format!(
+            "the controller does not support --allow, and has connected to the backend {} without it. Upgrade the controllers",
+            response.backend_id
+        )));
+    }
     let asked_ms = request.spawn_config.and_then(|config| config.ttl_ms);
     if let Some((asked_ms, ttl_ms)) = asked_ms.zip(response.ttl_ms).filter(|(asked, got)| asked != got) {
         let why = if response.spawned { "the cluster's longest" } else { "the one it was acquired with" };
@@ -296,6 +306,7 @@ mod tests {
             "--id=ba-mine",
             "--max-idle=5m",
             "--lifetime=0s",
+            "--allow=awake",
             "--static-token",
             "--subdomain=room-1",
             "--auth",
@@ -310,6 +321,7 @@ mod tests {
             ("id", json!("ba-mine")),
             ("max_idle_seconds", json!(300)),
             ("lifetime_limit_seconds", json!(0)),
+            ("allow", json!(["awake"])),
             ("use_static_token", json!(true)),
             ("subdomain", json!("room-1")),
         ] {
@@ -339,6 +351,7 @@ mod tests {
             &["--key", "k", "--env", "A=1"],
             &["--key", "k", "--pool", "p"],
             &["--key", "k", "--static-token"],
+            &["--image", "app", "--allow", "alarm"],
             &["--image", "app", "--cwd", "/"],
             &["--image", "app", "--", "sh"],
             &["--pull", "Never", "--", "sh"],

@@ -102,6 +102,9 @@ fn next_step(error: &ApiError) -> Option<&'static str> {
         ApiErrorKind::ChangeInProgress | ApiErrorKind::ChangeUnsafe => {
             "`holdfast cluster status` shows the members."
         }
+        ApiErrorKind::NotFound if error.message.starts_with("there is no path") => {
+            "The controller is too old for this command. `holdfast cluster status` shows the versions."
+        }
         ApiErrorKind::Overloaded => "Nothing was done. Try again in a moment.",
         _ => return None,
     })
@@ -124,6 +127,8 @@ mod tests {
         let waits = "waiting for \"holdfast cluster init\"";
         assert_eq!(next_step(&refused(ApiErrorKind::NoLeader, waits)), None);
         assert_eq!(next_step(&refused(ApiErrorKind::NotFound, "there is no key")), None);
+        let no_route = refused(ApiErrorKind::NotFound, r#"there is no path "/ctrl/key/wake""#);
+        assert!(next_step(&no_route).unwrap().contains("too old"));
     }
 
     #[test]

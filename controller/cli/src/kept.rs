@@ -4,11 +4,12 @@ use crate::format::{clean, duration, started_from};
 use crate::output::Column;
 use holdfast_api::templates::KeptKeyInfo;
 
-pub(crate) const COLUMNS: [Column; 10] = [
+pub(crate) const COLUMNS: [Column; 11] = [
     Column::Maybe("NAMESPACE"),
     Column::Left("NAME"),
     Column::Maybe("TAG"),
     Column::Left("TEMPLATE"),
+    Column::Maybe("KEPT BY"),
     Column::Maybe("BACKEND"),
     Column::Maybe("RUNS"),
     Column::Maybe("DRONE"),
@@ -25,7 +26,8 @@ pub(crate) fn row(kept: &KeptKeyInfo) -> Vec<String> {
     let (key, template) = (kept.key.clone(), kept.template.clone().unwrap_or_default());
     let last = kept.last_backend.clone().unwrap_or_default();
     let crashes = if kept.crashes == 0 { String::new() } else { kept.crashes.to_string() };
-    vec![key.namespace, key.name, key.tag, template, backend, runs, drone, last, crashes, state(kept)]
+    let by = if kept.by_alarm { "alarm" } else { "" }.to_owned();
+    vec![key.namespace, key.name, key.tag, template, by, backend, runs, drone, last, crashes, state(kept)]
 }
 
 /// Completes "the key is".

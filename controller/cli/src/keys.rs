@@ -103,6 +103,7 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             };
             done(out, &name, &namespace, text)
         }
+        KeysCommand::Wake(args) => crate::wake::run(client, args, out).await,
         KeysCommand::Kept { template, limit } => {
             let keys = client.list_kept_keys(template, listing::page_rows(limit.rows));
             let keys = listing::collect(keys, limit.rows, out).await?;
@@ -137,10 +138,15 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
     held.map(drop).map_err(CliError::from)
 }
 
-fn status_fields(status: &KeyStatus) -> [(&'static str, String); 3] {
+fn status_fields(status: &KeyStatus) -> [(&'static str, String); 4] {
+    let alarm = status
+        .alarm
+        .as_ref()
+        .map(|alarm| format!("{} with {}{}", alarm.at, alarm.template, if alarm.due { ", due" } else { "" }));
     [
         ("state", status.reason.as_deref().unwrap_or("running").to_owned()),
         ("kept with", status.kept.clone().unwrap_or_default()),
+        ("alarm", alarm.unwrap_or_default()),
         ("crashes", if status.crashes == 0 { String::new() } else { format!("{} in a row", status.crashes) }),
     ]
 }
@@ -255,6 +261,7 @@ mod tests {
             ttl_ms: None,
             template: None,
             template_version: None,
+            alarm: None,
         };
         assert_eq!(
             shown(&info),

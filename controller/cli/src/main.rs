@@ -57,6 +57,7 @@ mod spawn_args;
 mod template_file;
 mod templates;
 mod tokens;
+mod wake;
 
 use args::{CONFIG_VARIABLE, Cli, Command};
 use error::CliError;

@@ -6,7 +6,7 @@ use clap::{ArgGroup, Args, value_parser};
 use holdfast_api::FieldError;
 use holdfast_api::files::{FilesConfig, OnLoss, SaveMode};
 use holdfast_api::files_record::EVERY_SECONDS_MAX;
-use holdfast_api::http::{LiveCheck, ReadyCheck, SpawnConfig};
+use holdfast_api::http::{LiveCheck, Permission, ReadyCheck, SpawnConfig};
 use holdfast_api::lease::{BACKEND_TTL_MS_MIN, parse_duration_ms};
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::names::{check_cluster, check_name, check_subdomain};
@@ -69,6 +69,9 @@ struct How {
     /// Terminate the backend after this long without a connection
     #[arg(long = "max-idle", value_name = "DURATION", value_parser = seconds("max-idle"))]
     max_idle_seconds: Option<i32>,
+    /// Let the backend suspend --max-idle through its socket, $HOLDFAST_SOCKET. Only a template can allow alarms
+    #[arg(long, value_name = "awake", value_parser = permission)]
+    allow: Option<Permission>,
     /// Terminate the backend this long after it starts
     #[arg(long = "lifetime", value_name = "DURATION", value_parser = seconds("lifetime"))]
     lifetime_seconds: Option<i32>,
@@ -171,6 +174,7 @@ impl SpawnArgs {
         let mut config = SpawnConfig::new(given(executable))
             .with_pool(pool)
             .with_static_token(how.static_token)
+            .with_allow(how.allow)
             .with_labels(how.label.iter().cloned().collect());
         config.id.clone_from(&how.id);
         config.cluster.clone_from(&how.cluster);
@@ -251,6 +255,10 @@ fn save_mode(text: &str) -> Result<SaveMode, String> {
 
 fn on_loss(text: &str) -> Result<OnLoss, String> {
     serde_json::from_value(text.into()).map_err(|_| "must be resume or wait".to_owned())
+}
+
+fn permission(text: &str) -> Result<Permission, &'static str> {
+    (text == "awake").then_some(Permission::Awake).ok_or("must be awake; only a template can allow alarm")
 }
 
 fn name_and_value(text: &str) -> Result<(String, String), String> {

@@ -61,7 +61,7 @@ pub(crate) enum TemplatesCommand {
         /// Name of the template
         name: String,
     },
-    /// Delete a template that no kept key names. Its key URLs stop working; its backends keep running
+    /// Delete a template and its alarms, unless a kept key names it. Its key URLs stop working; its backends keep running
     Delete {
         /// Name of the template
         name: String,

@@ -22,7 +22,7 @@ fn crashed(token: u64) -> Value {
 fn status(tokens: &[u64]) -> Response {
     let backends: Vec<_> = tokens.iter().copied().map(crashed).collect();
     let status = value!({"name": "k", "namespace": "", "held": false, "reason": "backing off", "crashes": 2,
-        "backends": backends});
+        "backends": backends, "alarm": {"at": "2027-01-31T12:00:00Z", "due": true, "template": "t"}});
     json(&status.to_string())
 }
 
@@ -39,7 +39,7 @@ async fn a_free_key_is_explained_with_times_of_day_and_still_fails_for_scripts()
     let shown = run(&controller.url, &["keys", "show", "k"]).await;
     assert_eq!(
         stdout(&shown),
-        "name     k\nstate    backing off\ncrashes  2 in a row\n\n\
+        "name     k\nstate    backing off\nalarm    2027-01-31T12:00:00Z with t, due\ncrashes  2 in a row\n\n\
          BACKEND  DRONE  SINCE                 STATUS\n\
          ba-9     dr-a   1970-01-01T01:00:09Z  terminated, exit code 3\n\
          ba-1     dr-a   1970-01-01T00:00:01Z  terminated, exit code 3\n"

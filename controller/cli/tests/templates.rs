@@ -26,6 +26,11 @@ fn kept(name: &str, version: u64) -> Value {
         "template": "t", "template_version": version}})
 }
 
+fn by_alarm(mut kept: Value) -> Value {
+    kept["by_alarm"] = true.into();
+    kept
+}
+
 fn crashed() -> Value {
     value!({"id": "ba-1", "key": {"name": "a"}, "cluster": "c", "drone": "dr-a", "status": "terminated", "exit_code": 3,
         "fencing_token": 7, "created_at": 0, "status_at": 1, "template": "t", "template_version": 2})
@@ -74,6 +79,7 @@ async fn each_change_reaches_its_route() {
             value!({"name": "k", "namespace": "", "tag": "g", "template": "t"}),
         ),
         ("keys unkeep k --namespace n", "POST /ctrl/key/unkeep", value!({"name": "k", "namespace": "n"})),
+        ("keys wake k --cancel", "POST /ctrl/key/cancel-alarm", value!({"name": "k", "namespace": ""})),
         ("keys revoke-tokens k", "POST /ctrl/key/revoke", value!({"name": "k", "namespace": ""})),
         (
             "keys revoke-tokens k --user u",
@@ -89,6 +95,69 @@ async fn each_change_reaches_its_route() {
             (route, body)
         );
     }
+}
+
+#[tokio::test]
+async fn wake_needs_one_valid_time_and_says_when_the_key_starts() {
+    let alarm = value!({"at": "2027-01-31T12:00:00Z", "due": false, "template": "t"});
+    let body = alarm.to_string();
+    let controller = Fake::start(move |_, _| json(&body)).await;
+    for (flags, error) in [
+        ("--template t", "either --in or --at"),
+        ("--in 1m", "give --template"),
+        ("--template t --in 1m --at 2027-01-31T12:00:00Z", "either --in or --at"),
+        ("--template t --in 10", "a number has no unit"),
+        ("--template t --at 2027-01-31T12:00:00", "with an offset"),
+        ("--cancel --in 1m", "cannot be used with"),
+    ] {
+        assert_fails(&holdfast(&controller, &format!("keys wake k {flags}")).await, 2, error);
+    }
+    assert!(controller.asked().is_empty());
+
+    let set = holdfast(&controller, "keys wake k --template t --in 1500ms --namespace n --tag g").await;
+    assert!(stdout(&set).contains(" starts from t at 2027-01-31T12:00:00Z; it is then kept"), "{set:?}");
+    let sent = value!({"name": "k", "namespace": "n", "tag": "g", "template": "t", "in_seconds": 1.5});
+    assert_eq!(last_request(&controller), ("POST /ctrl/key/wake".to_owned(), sent));
+    let set = holdfast(&controller, "keys wake k --template t --at 2027-01-31T14:00:00+02:00 --json").await;
+    assert_eq!(serde_json::from_str::<Value>(stdout(&set)).unwrap(), alarm);
+    assert_eq!(last_request(&controller).1["at"], "2027-01-31T14:00:00+02:00");
+}
+
+#[tokio::test]
+async fn a_key_that_only_its_alarm_keeps_is_a_job_and_not_a_service() {
+    let controller = Fake::start(|_, asked| {
+        let mut done = crashed();
+        done["exit_code"] = value!(0);
+        let body = match asked.line.split(['/', '?']).collect::<Vec<_>>()[2..] {
+            ["templates", "t"] => template(2),
+            ["templates", "t", "versions"] => return refusal(ApiErrorKind::ChangeUnsafe),
+            ["keys", "kept", ..] => value!({"keys": [by_alarm(kept("a", 1))]}),
+            ["key", _] => value!({"name": "a", "namespace": "", "tag": "", "token": 7, "allow_renew": true,
+                "acquired_at": 0, "expires_at": 1, "expires_in_ms": 1, "template": "t"}),
+            ["connect"] => return json(&CONNECTED.replacen('{', r#"{"template":"t","ttl_ms":6000,"#, 1)),
+            _ => value!({"backends": [done]}),
+        };
+        json(&body.to_string())
+    })
+    .await;
+    assert!(stdout(&holdfast(&controller, "keys kept").await).contains("  alarm  "));
+    let rolled = holdfast(&controller, "templates roll t").await;
+    assert_eq!(stdout(&rolled), "version 2 of t runs on 0 kept keys; 0 restarted\n", "{rolled:?}");
+    let restarted = holdfast(&controller, "keys restart a").await;
+    assert_eq!(stdout(&restarted), "a is restarted from t@2: ba-1 is terminated\n", "{restarted:?}");
+}
+
+#[tokio::test]
+async fn a_connect_with_allow_fails_if_the_controller_is_too_old_for_it() {
+    let controller = Fake::start(|number, _| match number {
+        1 => json(r#"{"name":"k","namespace":"","held":true,"crashes":0,"backends":[]}"#),
+        3 => refusal(ApiErrorKind::NotFound),
+        _ => json(CONNECTED),
+    })
+    .await;
+    let connect = || holdfast(&controller, "connect --allow awake -- sh");
+    assert!(connect().await.status.success());
+    assert_fails(&connect().await, 1, "does not support --allow");
 }
 
 #[tokio::test]
@@ -160,7 +229,7 @@ async fn drain_and_lost_count_the_kept_keys_if_the_controller_knows_any() {
             if is_released && asked.line.contains("/kept") {
                 return refusal(ApiErrorKind::NotFound);
             }
-            let mut keys = [kept("a", 1), kept("paused", 1), kept("elsewhere", 1)];
+            let mut keys = [kept("a", 1), kept("paused", 1), kept("elsewhere", 1), by_alarm(kept("job", 1))];
             keys[2]["backend"]["cluster"] = value!("other");
             let drone = value!({"id": 1, "name": "dr-a", "cluster": "c", "pool": "", "ready": true, "draining": false,
                 "backend_count": 2, "version": "0"});
