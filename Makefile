@@ -159,6 +159,11 @@ bench-files: build ## wakes, uploads and memory of keys' files, compared with re
 bench-saves: build prerequisites-bench ## writes that wait for a save, compared with Litestream; the stop; 1,000 idle keys
 	python3 tests/bench/saves.py $(BENCH_FLAGS)
 
+# Needs an idle machine.
+.PHONY: bench-alarms
+bench-alarms: build ## what a million waiting alarms cost, and how late 10,000 start that are due in one minute
+	python3 tests/bench/alarms.py $(BENCH_FLAGS)
+
 soak: released ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
 	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only
 	$(MAKE) fuzz FUZZ_SECONDS=$(or $(FUZZ_SECONDS),600)

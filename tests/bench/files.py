@@ -27,7 +27,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from xml.etree import ElementTree
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -189,6 +189,10 @@ def stop(process: "subprocess.Popen[bytes]") -> None:
         process.wait(STOP_S_MAX)
     process.kill()
     process.wait()
+
+
+def memory_mib(pid: int, field: str) -> float:
+    return int(Path(f"/proc/{pid}/status").read_text().split(f"{field}:")[1].split()[0]) / 1024
 
 
 class Http:
@@ -377,17 +381,13 @@ class Drone:
         notes = [json.loads(path.read_text()) for path in self.directory.glob("files/copies/*/note")]
         return all(note["is_synced"] and not note["opened"] for note in notes) and not any(self.directory.glob("files/incoming/*"))
 
-    def memory_mib(self, field: str) -> float:
-        status = Path(f"/proc/{self.process.pid}/status").read_text()
-        return int(status.split(f"{field}:")[1].split()[0]) / 1024
-
     @contextmanager
     def memory_growth(self, growths_mib: list[float]) -> Iterator[None]:
         # This resets VmHWM to VmRSS.
         Path(f"/proc/{self.process.pid}/clear_refs").write_text("5")
-        before = self.memory_mib("VmRSS")
+        before = memory_mib(self.process.pid, "VmRSS")
         yield
-        growths_mib.append(self.memory_mib("VmHWM") - before)
+        growths_mib.append(memory_mib(self.process.pid, "VmHWM") - before)
 
 
 class Backend:
@@ -455,17 +455,25 @@ class Backend:
             wait_until(f"{self.drone.name} to sync its copies", self.drone.is_at_rest)
 
 
+class Controller(NamedTuple):
+    pid: int
+    directory: Path
+    http: Http
+
+
 class Cluster:
     def __init__(self, machine: Machine, size: int, programs: Path = PROGRAMS) -> None:
         self.machine, self.programs = machine, programs
         ports = [machine.free_port() for _ in range(size)]
         peers = [f"127.0.0.1:{machine.free_port()}" for _ in ports]
         self.urls = ",".join(f"http://127.0.0.1:{port}" for port in ports)
+        self.controllers: list[Controller] = []
         for number, (port, peer) in enumerate(zip(ports, peers, strict=True), 1):
             name = f"controller-{number}"
             # They share their disk with gigabytes of writes, which must not cause an election.
             flags = f"--listen 127.0.0.1:{port} --peer-listen {peer} --default-cluster {CLUSTER} --election-timeout 2s".split()
-            machine.start(name, programs / "holdfast-controller", "--data-dir", machine.directory / name, *flags)
+            process = machine.start(name, programs / "holdfast-controller", "--data-dir", machine.directory / name, *flags)
+            self.controllers.append(Controller(process.pid, machine.directory / name, Http(port)))
         first = Http(ports[0])
         wait_until("the controllers", lambda: first.post("/ctrl/cluster/init", {"members": peers}))
         wait_until("a leader", lambda: first.get("/ctrl/cluster").get("leader"))
