@@ -3,7 +3,7 @@
 //! Each lane has a *window*: the bytes that may be in the leader's log and not yet applied. So no flood puts more than one window
 //! ahead of a renewal, and no lane starves. Slow commits lower the rate of a lane, and refuse nothing by themselves.
 
-use holdfast_core::command::{Command, FromDrone};
+use holdfast_core::command::{AlarmCommand, Command, FromDrone};
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -18,7 +18,7 @@ pub enum Lane {
     Reports,
     /// Renewals of keys without a drone. Clients can flood them, so they are kept apart from those of drones.
     LockRenewals,
-    /// Everything else that the role `connect` can propose, and templates with their starts.
+    /// Everything else that the role `connect` can propose, templates with their starts, and changes of alarms.
     Requests,
 }
 
@@ -36,6 +36,9 @@ impl Lane {
             | Command::TryTemplate { .. }
             | Command::RollBack { .. }
             | Command::Keep { .. }
+            | Command::Alarm(
+                AlarmCommand::Wake { .. } | AlarmCommand::Cancel { .. } | AlarmCommand::ByHolder { .. },
+            )
             | Command::Lock(_)
             | Command::Claim { .. }
             | Command::Withdraw { .. }
@@ -114,6 +117,7 @@ mod tests {
             Command::Acquire(Box::default()),
             Command::Lock(Lock { key, holder: "h".into(), expiry_ms: None }),
             Command::Unlock(held.clone()),
+            Command::Alarm(AlarmCommand::Cancel { namespace: "".into(), name: "k".into(), templates: None }),
             Command::Terminate { backend_id: "b".into(), kind, reason },
         ] {
             assert_eq!(Lane::of(&command), Lane::Requests, "{command:?}");
