@@ -7,6 +7,7 @@ use crate::files::status::{each_troubled, info};
 use crate::key_status::why_not_running;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError, keys};
+use holdfast_core::limits::KEY_RULES_MAX;
 use holdfast_core::records::{BackendRecord, DroneRecord, Keep, Template};
 use holdfast_core::view::View;
 use serde_json::Value;
@@ -16,12 +17,16 @@ use std::collections::{BTreeMap, BTreeSet};
 const FAILURES_MIN: u32 = 3;
 /// A kept key is down once it has been due to start for this long, in milliseconds.
 const FREE_MS_MAX: u64 = 10_000;
+/// The same for a key that only its alarm keeps. Many alarms can be due at once, and their keys take turns.
+const ALARM_FREE_MS_MAX: u64 = 60_000;
 /// A kept key is down once its backend has been starting or terminating for this long, in milliseconds.
 const CHANGING_MS_MAX: u64 = 60_000;
 /// A drone has this long after it connects to claim a new store, in milliseconds.
 const CLAIM_MS_MAX: u64 = 15_000;
 /// Rows that one scan reads.
 const SCAN_ROWS: usize = 128;
+/// Most kept keys that are checked. Only alarms that are due can make them more.
+pub const CHECKED_KEYS_MAX: u64 = 2 * KEY_RULES_MAX;
 
 #[derive(Debug, Default)]
 pub struct Fleet {
@@ -33,6 +38,8 @@ pub struct Fleet {
     pub crashing: KeySample,
     /// Kept keys that are suspended.
     pub suspended: u64,
+    /// Whether kept keys beyond [`CHECKED_KEYS_MAX`] were left out.
+    pub has_unchecked_keys: bool,
     /// What is left of the wait after a restore.
     pub quarantine_ms: Option<u64>,
     /// Names of templates, with the version that is on trial.
@@ -98,12 +105,17 @@ impl Fleet {
             page = view.templates(&after, SCAN_ROWS)?;
         }
         let drones = DroneList::read(view, now_ms)?;
-        let mut page = view.ruled_keys(&[], SCAN_ROWS)?;
+        let (mut page, mut checked) = (view.ruled_keys(&[], SCAN_ROWS)?, 0);
         while let Some(after) = page.last().map(|(key, _)| keys::pair(&key.namespace, &key.name)) {
+            if checked >= CHECKED_KEYS_MAX {
+                fleet.has_unchecked_keys = true;
+                break;
+            }
+            checked += page.len() as u64;
             for (key, rules) in page {
                 match rules.keep {
                     Some(_) if rules.is_suspended => fleet.suspended += 1,
-                    Some(keep) => fleet.add_kept_key(view, &drones, &key, &keep)?,
+                    Some(keep) => fleet.add_kept_key(view, &drones, &key, &keep, rules.is_by_alarm)?,
                     None => {}
                 }
             }
@@ -143,14 +155,16 @@ impl Fleet {
         drones: &DroneList,
         key: &KeyConfig,
         keep: &Keep,
+        is_by_alarm: bool,
     ) -> Result<(), StateError> {
         let (now_ms, last) = (self.now_ms, view.last_backend(key)?.map(|(_, backend)| backend));
-        if self.is_down(keep, last.as_ref()) {
+        let is_down = if is_by_alarm { self.is_overdue(keep) } else { self.is_down(keep, last.as_ref()) };
+        if is_down {
             let reason = || why_not_running(view, drones, now_ms, key);
             self.down.add(key, || Ok(reason()?.unwrap_or_else(|| "it has just started".to_owned())))?;
         }
         let crashes = last.map_or(0, |last| last.crashes(now_ms));
-        if crashes < FAILURES_MIN {
+        if crashes < FAILURES_MIN || (is_by_alarm && has_lately_finished(view, key)?) {
             return Ok(());
         }
         self.crashing.add(key, || {
@@ -158,6 +172,11 @@ impl Fleet {
             let cause = ended.map_or_else(|| "cause unknown".to_owned(), |ended| ended.cause_of_end());
             Ok(format!("{crashes} times in a row; {cause}"))
         })
+    }
+
+    /// Whether a key has been unable to start for long, although its alarm is due.
+    fn is_overdue(&self, keep: &Keep) -> bool {
+        keep.due.is_some_and(|due| self.now_ms.saturating_sub(due.at_ms) > ALARM_FREE_MS_MAX)
     }
 
     /// Whether a kept key is not running, and a restart does not explain that.
@@ -176,6 +195,13 @@ impl Fleet {
             (None, _) => false,
         }
     }
+}
+
+/// Whether one of a key's last backends has exited with 0. That is how an alarm's work ends, however short it was.
+fn has_lately_finished<R: ReadState>(view: &View<R>, key: &KeyConfig) -> Result<bool, StateError> {
+    let backends = view.backends_of_key(key, FAILURES_MIN as usize + 1)?;
+    let ended = backends.iter().filter(|(_, backend)| backend.state().status() == BackendStatus::Terminated);
+    Ok(ended.take(FAILURES_MIN as usize).any(|(_, backend)| backend.exited_cleanly()))
 }
 
 #[cfg(test)]
@@ -200,6 +226,14 @@ mod tests {
             BackendRecord { history: vec![(0, BackendState::Scheduled)], ..test_records::backend() };
         assert!(!at(CHANGING_MS_MAX).is_down(&Keep::default(), Some(&starting)));
         assert!(at(CHANGING_MS_MAX + 1).is_down(&Keep::default(), Some(&starting)));
+    }
+
+    #[test]
+    fn an_alarm_is_overdue_only_after_a_long_wait_for_its_start() {
+        let free = Keep { due: Some(Due::default()), ..Keep::default() };
+        assert!(!at(ALARM_FREE_MS_MAX).is_overdue(&free));
+        assert!(at(ALARM_FREE_MS_MAX + 1).is_overdue(&free));
+        assert!(!at(u64::MAX).is_overdue(&Keep::default()), "it is held");
     }
 
     #[test]

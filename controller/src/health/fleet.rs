@@ -1,7 +1,7 @@
 //! Judges the drones, the templates, the kept keys and keys' files.
 
 use super::drone_state::{DRONE_STATES, demotions, drone_problem, mount_base, mount_bases_differ};
-use super::facts::{Fleet, KeySample};
+use super::facts::{CHECKED_KEYS_MAX, Fleet, KeySample};
 use super::{NAMED_MAX, some_of};
 use holdfast_api::health::{Finding, Health};
 use holdfast_core::records::DroneRecord;
@@ -68,6 +68,10 @@ pub fn judge(fleet: &Fleet) -> Health {
             "kept_keys_suspended",
             format!("{} suspended", kept_keys_are(fleet.suspended)),
         ));
+    }
+    if fleet.has_unchecked_keys {
+        let message = format!("so many alarms are due that only {CHECKED_KEYS_MAX} kept keys were checked");
+        notes.push(Finding::new("kept_keys_unchecked", message));
     }
     let trial = |(name, version): &(String, u64)| {
         Finding::new("version_on_trial", format!("version {version} of template {name} is on trial"))
