@@ -38,6 +38,8 @@ const PROPOSE_DEADLINE: Duration = Duration::from_secs(5);
 /// Lists of backends that are compared with the state at once. When all drones connect again, a thread for each would leave no
 /// time to the one that applies entries.
 const LIST_COMPARISONS_MAX: usize = 2;
+/// Backends' changes of alarms that are proposed at once. Connects share their lane, and so never queue behind more than these.
+const ALARM_CHANGES_MAX: usize = 64;
 /// Most readers of output that a client may have on one drone, which has 16 for all.
 const LOG_READERS_MAX: usize = 4;
 /// Most lists of saves that a client may wait for. Each makes a drone read from its store.
@@ -78,7 +80,7 @@ pub struct Shared {
     /// Background tasks and sessions.
     pub tasks: TaskTracker,
     pub open: OpenRequests,
-    /// Connects and acquisitions in progress, of each client.
+    /// Connects, acquisitions and wakes in progress, of each client.
     pub connects: ClientLimit,
     /// Status streams of each client.
     pub status_streams: ClientLimit,
@@ -94,6 +96,8 @@ pub struct Shared {
     pub turns: Turns,
     /// See [`LIST_COMPARISONS_MAX`].
     pub list_comparisons: Arc<Semaphore>,
+    /// See [`ALARM_CHANGES_MAX`].
+    pub alarm_changes: Semaphore,
     cut_off: CutOff,
     cluster: OnceLock<ClusterRecord>,
 }
@@ -199,6 +203,7 @@ impl App {
             open: OpenRequests::default(),
             turns: Turns::default(),
             list_comparisons: Arc::new(Semaphore::new(LIST_COMPARISONS_MAX)),
+            alarm_changes: Semaphore::new(ALARM_CHANGES_MAX),
             cut_off,
             cluster: OnceLock::new(),
         }))

@@ -24,11 +24,12 @@ use crate::error::{Failure, Outage};
 use crate::secrets::ids;
 use crate::wakeups::{Subscription, Topic};
 use holdfast_api::files_record::FilesConfig;
-use holdfast_api::http::{ConnectRequest, ConnectResponse, RunOptions, SpawnConfig};
+use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions, SpawnConfig};
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
 use holdfast_core::codec::{
-    FORMAT_LEVEL_FILES, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_TENANTS,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_TENANTS,
 };
 use holdfast_core::command::{Idempotency, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
@@ -112,6 +113,10 @@ impl Plan {
         }
         if request.spawn_config.as_ref().is_some_and(|config| config.use_static_token) {
             visitor.check_static()?;
+        }
+        if request.spawn_config.as_ref().is_some_and(|config| config.allow.contains(&Permission::Alarm)) {
+            let problem = "can have `alarm` only in a template, from which the alarm starts the key";
+            return Err(Failure::invalid("spawn_config.allow", problem));
         }
         let spawn = request.spawn_config.map(|config| PlannedSpawn::new(config, default_cluster, request_id));
         let key_is_generated = request.key.is_none();
@@ -289,6 +294,9 @@ pub async fn connect(
     }
     if plan.may_have_files() {
         app.require_level(FORMAT_LEVEL_FILES).await?;
+    }
+    if plan.spawn.as_ref().is_some_and(|spawn| !spawn.config.allow.is_empty()) {
+        app.require_level(FORMAT_LEVEL_ALARMS).await?;
     }
     let deadline = Instant::now() + plan.wait;
     if !plan.key_is_generated {

@@ -162,7 +162,7 @@ impl From<Refusal> for Failure {
                 return Self::invalid("Idempotency-Key", "was used for another request");
             }
             Refusal::Full(_) => ApiErrorKind::Overloaded,
-            Refusal::Lease(_) => ApiErrorKind::InvalidRequest,
+            Refusal::Lease(_) | Refusal::NoTemplateForAlarm => ApiErrorKind::InvalidRequest,
             Refusal::NameTaken | Refusal::DeclaredLost => ApiErrorKind::Other,
             Refusal::AccessTokenExists(_) => ApiErrorKind::InvalidRequest,
             Refusal::LastAdmin
@@ -185,7 +185,8 @@ impl From<Refusal> for Failure {
             Refusal::FilesUnavailable { .. } => Some(Outage::Lasting),
             _ => None,
         };
-        Self { retry_after_s, files, ..Self::new(kind, refusal.to_string()) }
+        let hint = if refusal == Refusal::Kept { "; an operator keeps it, or its alarm is due" } else { "" };
+        Self { retry_after_s, files, ..Self::new(kind, format!("{refusal}{hint}")) }
     }
 }
 

@@ -4,6 +4,7 @@ use crate::drones::schedule::{DroneList, DronePresence};
 use crate::drones::shortage::Shortage;
 use crate::files::status::why_unavailable;
 use crate::starts::{Placer, are_frozen};
+use holdfast_api::alarms::rfc3339;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::command::Starter;
 use holdfast_core::kv::{ReadState, StateError};
@@ -103,7 +104,10 @@ fn why_free<R: ReadState>(
         }
         Some(Refusal::FilesUnavailable { cause, .. }) => format!("waiting for its files: {cause}"),
         _ if is_kept => "free, and due to be started".to_owned(),
-        _ => "free: it is not kept, so only a request starts it".to_owned(),
+        _ => match view.alarm(&key.namespace, &key.name)? {
+            Some(alarm) => format!("free until its alarm at {}, or a request", rfc3339(alarm.at_ms)),
+            None => "free: it is not kept, so only a request starts it".to_owned(),
+        },
     })
 }
 

@@ -16,8 +16,8 @@
 //! (`drones/relayed_jobs.rs`). No type of openraft or RocksDB appears here.
 //!
 //! From the bottom: `secrets`, `server`, `settings`, `limits`, `drones`, `reporting`; `proposals`, `key_feed`; `app`, which every
-//! request shares; `websocket`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `lifecycle`. A test checks
-//! that imports form no circle.
+//! request shares; `websocket`, `alarms`, `starts`, `key_status`, `files`, `health`; `connect`, `session`, `proxies`; `http`; `lifecycle`.
+//! A test checks that imports form no circle.
 //!
 //! Invariants (the numbers are those of the design):
 //!
@@ -29,6 +29,7 @@
 //!    reports, acknowledgements). A registration is never retried: a late copy could revive a replaced session and give a
 //!    key two backends.
 
+mod alarms;
 mod app;
 mod connect;
 mod connected_proxies;

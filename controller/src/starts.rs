@@ -3,6 +3,7 @@
 //! Nothing here decides who holds a key. A start is only a proposal, which `apply` checks again, so one from a deposed leader or a
 //! stale replica does no harm.
 
+use crate::alarms;
 use crate::app::App;
 use crate::drones::kept_files::KeptFiles;
 use crate::drones::reserved::declared_memory;
@@ -17,17 +18,21 @@ use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
 use holdfast_core::command::{Command, Start, Starter};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::Outcome;
-use holdfast_core::records::{KeyRecord, Template, TemplateRecord, Workload};
+use holdfast_core::records::{KeyRecord, StartQueue, Template, TemplateRecord, Workload};
 use holdfast_core::view::View;
 use holdfast_raft_store::Answer;
 use rand::Rng;
 use rand::seq::SliceRandom;
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::MissedTickBehavior;
 
 /// Time between two rounds in which the leader starts kept keys.
 pub const ROUND: Duration = Duration::from_millis(100);
+/// Time until the next round, if keys whose alarms are due had to wait for starts in flight. A drone would otherwise get at most
+/// [`STARTS_PER_DRONE_MAX`] in each [`ROUND`] however fast it is, and fewer since a start counts for all of its candidates.
+const HURRIED_ROUND: Duration = Duration::from_millis(25);
 /// Most starts of one round. They take at most half of the lane that they share with connects.
 const STARTS_PER_ROUND_MAX: usize = 128;
 /// Most starts in flight at one drone. After a mass failure it must go on renewing its other keys: each that lapsed would be one
@@ -118,7 +123,7 @@ impl<R: ReadState, F: Fn(i32) -> bool> Placer<'_, R, F> {
         let memory_bytes = if knows_memory { declared_memory(executable_json) } else { 0 };
         let need = view.need(key, Workload::Template(name.to_owned()), Some(version), memory_bytes)?;
         let own_ttl_ms = view.cluster()?.and_then(|cluster| cluster.own_ttl_ms(*ttl_ms));
-        let is_kept = view.key_rules(&key.namespace, &key.name)?.keep.is_some();
+        let is_kept = view.key_rules(&key.namespace, &key.name)?.operators_keep().is_some();
         let wanted = WantedStart { key, cluster, pool, labels, executable_json, own_ttl_ms, is_kept };
         let (candidates, shortage) = match drones.candidates(view, wanted, need, *own_term, presence, rng)? {
             Ok(candidates) => (candidates, None),
@@ -160,34 +165,44 @@ fn in_flight<R: ReadState>(
 pub struct Rounds {
     /// The keys of recent starts.
     started: Vec<KeyConfig>,
-    /// By template; see [`KeptFiles::next_due`].
-    cursors: BTreeMap<String, Vec<u8>>,
+    /// By queue and template; see [`KeptFiles::next_due`].
+    cursors: BTreeMap<(StartQueue, String), Vec<u8>>,
+    /// See [`HURRIED_ROUND`].
+    is_hurried: bool,
 }
 
 /// The starts of one round. Templates take turns at random, so one without a drone, or with many failing keys, blocks no other.
+/// Keys that an operator keeps come before those that only their alarm keeps.
 pub fn due_starts<R: ReadState>(
     view: &View<R>,
     drones: &DroneList,
     presence: &DronePresence<impl Fn(i32) -> bool>,
-    Rounds { started, cursors }: &mut Rounds,
+    Rounds { started, cursors, is_hurried }: &mut Rounds,
     rng: &mut impl Rng,
 ) -> Result<Vec<PlacedStart>, StateError> {
     let now_ms = presence.now_ms;
     let (mut starts, mut load) = (Vec::new(), in_flight(view, now_ms, started)?);
-    let mut templates = if are_frozen(view, now_ms)? { Vec::new() } else { view.awaited_templates()? };
+    let mut awaited = Vec::new();
+    if !are_frozen(view, now_ms)? {
+        for queue in [StartQueue::Kept, StartQueue::Alarms] {
+            let mut templates = view.awaited_templates(queue)?;
+            templates.shuffle(rng);
+            awaited.extend(templates.into_iter().map(|template| (queue, template)));
+        }
+    }
     let placer = Placer { view, drones, presence, own_term: None };
-    templates.shuffle(rng);
     let mut last_cursors = std::mem::take(cursors);
-    for template in templates {
+    for (queue, template) in awaited {
         let Some(record) = view.template(&template)? else { continue };
         let limit = STARTS_PER_ROUND_MAX - starts.len();
         let files = KeptFiles::of(view, &template, &record.template, now_ms)?;
         let due = match &files {
             Some(files) => {
-                let cursor = last_cursors.remove(&template).unwrap_or_default();
-                files.next_due(record.version, cursors.entry(template.clone()).or_insert(cursor), limit)?
+                let of = (queue, template.clone());
+                let cursor = last_cursors.remove(&of).unwrap_or_default();
+                files.next_due(queue, record.version, cursors.entry(of).or_insert(cursor), limit)?
             }
-            None => view.due_keys(&template, record.version, now_ms, limit)?,
+            None => view.due_keys(queue, &template, record.version, now_ms, limit)?,
         };
         for key in due {
             let mut placed = placer.place(&key, &template, &record, rng)?;
@@ -203,6 +218,8 @@ pub fn due_starts<R: ReadState>(
             if !placed.candidates.is_empty() {
                 started.push(key);
                 starts.push(placed);
+            } else if queue == StartQueue::Alarms && placed.shortage.is_none() {
+                *is_hurried = true;
             }
         }
     }
@@ -220,7 +237,7 @@ pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, State
     Ok(passed)
 }
 
-/// Starts kept keys, and ends trials, while this controller leads.
+/// Rings alarms, starts kept keys, and ends trials, while this controller leads.
 pub async fn keep_keys(app: App) {
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -230,11 +247,27 @@ pub async fn keep_keys(app: App) {
         .await
         .is_ok()
     {
-        carried = round(&app, carried).await.unwrap_or_else(|error| {
+        alarms::ring(&app).await;
+        let ended = tokio::select! {
+            ended = round(&app, carried) => ended,
+            never = keep_ringing(&app) => match never {},
+        };
+        carried = ended.unwrap_or_else(|error| {
             tracing::warn!(%error, "kept keys cannot be started");
             Rounds::default()
         });
+        if std::mem::take(&mut carried.is_hurried) {
+            rounds.reset_after(HURRIED_ROUND);
+        }
         rounds.tick().await;
+    }
+}
+
+/// Starts can wait for seconds behind connects. That must not delay the alarms of backends that are already running.
+async fn keep_ringing(app: &App) -> Infallible {
+    loop {
+        tokio::time::sleep(ROUND).await;
+        alarms::ring(app).await;
     }
 }
 
@@ -242,7 +275,10 @@ async fn round(app: &App, mut carried: Rounds) -> Result<Rounds, StateError> {
     let local = app.store.local();
     // What is not released now is found again in the next round.
     join_all(passed_trials(&local.view)?.into_iter().map(|release| propose(app, release))).await;
-    if local.view.template_counts()?.due_starts == 0 {
+    if local.view.template_counts()?.due_starts == 0
+        && (local.view.alarm_counts()?.rung == 0
+            || local.view.awaited_templates(StartQueue::Alarms)?.is_empty())
+    {
         return Ok(carried);
     }
     let drones = app.drones.get(|| TimedView::of(app.store.local())).await?;

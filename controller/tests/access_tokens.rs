@@ -139,6 +139,10 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
                 ("?name=k&namespace=other", Value::Null)
             }
             "/ctrl/key/withdraw" => ("", json!({"name": "k", "namespace": "other", "claim": "c"})),
+            "/ctrl/key/wake" => {
+                ("", json!({"name": "k", "namespace": "other", "template": "t", "in_seconds": 1}))
+            }
+            "/ctrl/key/cancel-alarm" => ("", json!({"name": "k", "namespace": "other"})),
             _ => ("", lock.clone()),
         };
         let path = filled(&path, &backend(&foreign)) + query;

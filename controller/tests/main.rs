@@ -9,6 +9,7 @@
 
 mod access;
 mod access_tokens;
+mod alarms;
 mod backends;
 mod client_limits;
 mod common;

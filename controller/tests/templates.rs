@@ -226,6 +226,11 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
                 "/ctrl/backends" | "/ctrl/keys" | "/ctrl/templates" => continue,
                 "/ctrl/key" | "/ctrl/key/status" => (format!("?name={name}"), Value::Null),
                 "/ctrl/connect" => (String::new(), connect.clone()),
+                "/ctrl/key/wake" => {
+                    (String::new(), json!({"name": name, "template": "other", "in_seconds": 1}))
+                }
+                // It leaves the alarms of other templates alone, which `alarms.rs` checks.
+                "/ctrl/key/cancel-alarm" => continue,
                 _ if method == Method::GET => (String::new(), Value::Null),
                 _ => (String::new(), json!({"name": "free", "holder": "h", "token": 1, "template": "app"})),
             };

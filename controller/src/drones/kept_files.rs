@@ -2,8 +2,8 @@
 
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesConfig, OnLoss, Whereabouts};
-use holdfast_core::kv::{ReadState, StateError, Table, keys};
-use holdfast_core::records::Template;
+use holdfast_core::kv::{ReadState, StateError, keys};
+use holdfast_core::records::{StartQueue, Template};
 use holdfast_core::view::View;
 
 /// Most keys of one template that one call examines.
@@ -46,9 +46,9 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
             && self.view.owned_files_store(&record.store)?.is_some())
     }
 
-    /// How many of the free keys lack nothing but room on a drone whose store `is_offered`.
+    /// How many of the free keys that an operator keeps lack nothing but room on a drone whose store `is_offered`.
     pub fn lacking_room(&self, is_offered: impl Fn(&str) -> bool) -> Result<usize, StateError> {
-        let free = self.view.due_keys(self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
+        let free = self.view.due_keys(StartQueue::Kept, self.name, u64::MAX, u64::MAX, EXAMINED_MAX)?;
         free.iter().map(|key| self.may_start(key, &is_offered).map(usize::from)).sum()
     }
 
@@ -56,6 +56,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
     /// due keys, so those that cannot be placed do not stay in front of the others.
     pub fn next_due(
         &self,
+        queue: StartQueue,
         version: u64,
         cursor: &mut Vec<u8>,
         limit: usize,
@@ -66,7 +67,7 @@ impl<'a, R: ReadState> KeptFiles<'a, R> {
         if start >= end {
             return Ok(found);
         }
-        let entries = self.view.0.scan(Table::DueStarts, &start, Some(&end), EXAMINED_MAX + 1)?;
+        let entries = self.view.0.scan(queue.table(), &start, Some(&end), EXAMINED_MAX + 1)?;
         for (examined, (entry, _)) in entries.into_iter().enumerate() {
             if examined == EXAMINED_MAX || found.len() == limit {
                 *cursor = entry;
@@ -90,7 +91,7 @@ mod tests {
     use super::*;
     use holdfast_api::files_record::FilesRecord;
     use holdfast_core::codec::encode;
-    use holdfast_core::kv::{MemState, Writes};
+    use holdfast_core::kv::{MemState, Table, Writes};
     use holdfast_core::records::{Keep, KeyRules};
 
     #[test]
@@ -113,7 +114,7 @@ mod tests {
         let files =
             KeptFiles { view: &View(state), name: "t", on_loss: OnLoss::Wait, ttl_ms: 1, now_ms: 1 << 20 };
         let mut cursor = Vec::new();
-        let found = [(); 5].map(|()| files.next_due(1, &mut cursor, 2).unwrap().len());
+        let found = [(); 5].map(|()| files.next_due(StartQueue::Kept, 1, &mut cursor, 2).unwrap().len());
         assert_eq!(found, [0, 0, 2, 1, 0]);
         assert_eq!(files.lacking_room(|_| true).unwrap(), 0);
     }

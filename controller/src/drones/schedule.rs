@@ -12,7 +12,7 @@ use holdfast_api::{KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::CANDIDATES_MAX;
 use holdfast_core::outcome::Refusal;
-use holdfast_core::records::DroneRecord;
+use holdfast_core::records::{DroneRecord, StartQueue};
 use holdfast_core::view::{Demand, Need, Rank, View, Wanted, is_eligible};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -195,7 +195,7 @@ impl DroneList {
         if !self.pools.values().flat_map(|pool| &pool.drones).any(is_limited) {
             return Ok(());
         }
-        for name in view.awaited_templates()? {
+        for name in view.awaited_templates(StartQueue::Kept)? {
             let Some(template) = view.template(&name)?.map(|record| record.template) else { continue };
             let bytes = declared_memory(&template.executable_json);
             let files = KeptFiles::of(view, &name, &template, self.now_ms)?;

@@ -41,6 +41,7 @@ pub fn routes() -> Vec<Route> {
             .refuses(404, NO_TEMPLATE)
             .serve(Users::Admins, keep),
         change("/ctrl/key/unkeep", "unkeepKey", "Stop restarting a key, and leave its backend running")
+            .about("Also deletes the key's alarm if that is due.")
             .body::<KeyName>()
             .serve(Users::Admins, unkeep),
         change("/ctrl/key/revoke", "revokeKeyTokens", "Revoke the key URLs and connection tokens of a key")
@@ -113,6 +114,7 @@ fn info(
         key,
         template: is_kept.then_some(keep.template),
         suspended: rules.is_suspended,
+        by_alarm: rules.is_by_alarm,
         held: held.is_some(),
         backend,
         quick_ends: keep.quick_ends,

@@ -6,6 +6,7 @@ use super::backends;
 use super::caller::Caller;
 use super::endpoints::Users;
 use super::operation::{Operation, Route, UPDATED};
+use crate::alarms::describe;
 use crate::app::App;
 use crate::drones::schedule::TimedView;
 use crate::error::Failure;
@@ -73,6 +74,7 @@ fn info<R: ReadState>(
         ttl_ms,
         template: from.template,
         template_version: from.template_version,
+        alarm: None,
     })
 }
 
@@ -199,10 +201,11 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     caller.check_namespace(&namespace)?;
     let point = app.read(query.consistency()?).await?;
     let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
+    let alarm = point.view.alarm(&namespace, &name)?.filter(|alarm| caller.may_use(Some(&alarm.template)));
     let key = NamedKey { namespace, name, record };
     let row = info(&point.view, point.now_ms, &mut HashMap::new(), key)?;
     caller.check_template(row.template.as_deref())?;
-    Ok(Json(row))
+    Ok(Json(KeyInfo { alarm: alarm.map(describe), ..row }))
 }
 
 async fn status(
@@ -218,11 +221,13 @@ async fn status(
         let (view, key) = (&point.view, KeyConfig { name, namespace, tag: String::new() });
         let held = view.key(&key.namespace, &key.name)?;
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
+        let alarm = view.alarm(&key.namespace, &key.name)?;
         let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
-        // The reason may describe the holder, the last backend, or the template that is kept.
+        // The reason may describe the holder, the last backend, the alarm, or the template that is kept.
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
         let of_last = rows.first().map(|(_, last)| last.template_name());
-        for template in [of_program, of_last, kept.as_deref().map(Some)].into_iter().flatten() {
+        let of_alarm = alarm.as_ref().map(|alarm| Some(alarm.template.as_str()));
+        for template in [of_program, of_last, of_alarm, kept.as_deref().map(Some)].into_iter().flatten() {
             caller.check_template(template)?;
         }
         rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
@@ -230,6 +235,7 @@ async fn status(
             held: held.is_some(),
             reason: why_not_running(view, &drones, point.now_ms, &key)?,
             kept,
+            alarm: alarm.map(describe),
             crashes: crashes(view, point.now_ms, &key)?,
             backends: rows.into_iter().map(|(id, backend)| backends::info(id, backend, None)).collect(),
             name: key.name,

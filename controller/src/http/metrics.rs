@@ -19,7 +19,7 @@ use holdfast_api::health::Health;
 use holdfast_api::schemas::of_type;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::TemplateCounts;
-use holdfast_core::records::{DroneRecord, FilesStoreRecord};
+use holdfast_core::records::{AlarmCounts, DroneRecord, FilesStoreRecord};
 use holdfast_core::view::{Demand, View};
 use holdfast_raft_store::{ChecksumState, MemberStatus, NoLeader, StoreMetrics};
 use prometheus_client::encoding::{EncodeGaugeValue, prometheus_text};
@@ -233,6 +233,7 @@ fn overdue_backends<R: ReadState>(
 struct StateCounts {
     keys: u64,
     templates: TemplateCounts,
+    alarms: AlarmCounts,
     /// Backends that have not terminated.
     backends: u64,
     drones: BTreeMap<&'static str, i64>,
@@ -250,6 +251,7 @@ impl StateCounts {
         let mut counts =
             Self { keys: view.progress()?.keys_held, templates: view.template_counts()?, ..Self::default() };
         let Some(demand) = view.demand()? else { return Ok(counts) };
+        counts.alarms = view.alarm_counts()?;
         counts.files_stores = view.files_stores()?.into_iter().map(|(_, store)| store).collect();
         each_troubled(view, now_ms, |_, _| {
             counts.files_unsaved += 1;
@@ -282,6 +284,12 @@ impl StateCounts {
             "key_revocations",
             "Remembered revocations of keys' tokens",
             self.templates.key_revocations,
+        );
+        scrape.gauge("alarms", "Alarms of keys, whether they are waiting or due", self.alarms.alarms);
+        scrape.gauge(
+            "alarms_due",
+            "Alarms whose time has come, and whose work is not done",
+            self.alarms.rung,
         );
         scrape.gauge("backends", "Backends that have not terminated", self.backends);
         let sum =

@@ -4,6 +4,7 @@
 //! the store takes to the leader. Only a few requests are forwarded as HTTP (`passed_on.rs`).
 
 pub mod access;
+mod alarms;
 mod answers;
 pub mod args;
 mod authentication;
@@ -72,7 +73,10 @@ fn sections() -> [(&'static str, Vec<Route>); 10] {
     [
         ("Backends", of(&[connect::routes, backends::routes, sse::routes, logs::routes])),
         ("Keys", of(&[keys::routes, watch::routes])),
-        ("Templates and kept keys", of(&[templates::routes, template_versions::routes, key_rules::routes])),
+        (
+            "Templates and kept keys",
+            of(&[templates::routes, template_versions::routes, key_rules::routes, alarms::routes]),
+        ),
         ("Files", of(&[files::routes, files_jobs::routes])),
         ("Keys without drones", locks::routes()),
         ("Drones", drones::routes()),

@@ -20,7 +20,7 @@ use holdfast_api::names::check_name;
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateInfo, TemplatePage};
 use holdfast_api::{AccessRole, ApiErrorKind};
-use holdfast_core::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_TEMPLATES};
+use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_TEMPLATES};
 use holdfast_core::command::Command;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{DroneRecord, Template, TemplateRecord};
@@ -33,7 +33,7 @@ use std::fmt;
 /// Most templates on a page, which bounds its size.
 const PAGE_MAX: usize = 100;
 /// The fields of a template. Any other is refused: a misspelt limit would be missing from every backend.
-const FIELDS: [&str; 13] = [
+const FIELDS: [&str; 14] = [
     "executable",
     "cluster",
     "pool",
@@ -47,6 +47,7 @@ const FIELDS: [&str; 13] = [
     "ready",
     "live",
     "files",
+    "allow",
 ];
 
 #[derive(Deserialize)]
@@ -152,6 +153,10 @@ impl Draft {
         let template = parse(body, &app.settings)?;
         let has_files = FilesConfig::of_executable(&template.executable_json).is_some();
         app.require_level(if has_files { FORMAT_LEVEL_FILES } else { FORMAT_LEVEL_TEMPLATES }).await?;
+        let spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
+        if spawn_config["allow"].as_array().is_some_and(|allow| !allow.is_empty()) {
+            app.require_level(FORMAT_LEVEL_ALARMS).await?;
+        }
         if let Some(domain) = template.key_domain.clone() {
             let mut clusters = BTreeSet::from([template.cluster.clone()]);
             clusters.extend(app.settings.default_cluster.clone());
@@ -162,7 +167,6 @@ impl Draft {
             });
             checked.await?;
         }
-        let spawn_config = serde_json::from_str(&template.source_json).unwrap_or_default();
         let drones = template_drones::matching(app, &template).await?;
         Ok(Self { template, spawn_config, drones })
     }
@@ -221,7 +225,10 @@ pub fn routes() -> Vec<Route> {
             .answers::<StoredTemplate>("New backends get this version. Running ones keep theirs.")
             .recorded()
             .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
-            .refuses(409, "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files`.")
+            .refuses(
+                409,
+                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files` and `allow`.",
+            )
             .serve(Users::Admins, put),
         Operation::delete(ONE, "deleteTemplate", "Delete a template")
             .of_template()

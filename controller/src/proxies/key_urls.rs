@@ -322,6 +322,7 @@ mod tests {
             crashes: 0,
             is_evidence: false,
             files: None,
+            cause: holdfast_api::StartCause::KeyUrl,
         };
         let template = BackendTemplate { name: "app".into(), version, has_urls: true, drains_until_ms: None };
         BackendRecord {

@@ -10,7 +10,7 @@ use crate::websocket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
-use holdfast_api::{TerminationKind, TerminationReason};
+use holdfast_api::{StartCause, TerminationKind, TerminationReason};
 use holdfast_core::limits::ACTIONS_PER_READ_MAX;
 use holdfast_core::records::{PendingAction, SpawnTarget};
 use holdfast_core::view::DueAction;
@@ -274,6 +274,10 @@ pub fn message(drone_id: i32, due: DueAction) -> Result<ActionMessage, serde_jso
                 let mut executable = serde_json::from_str(&executable_json)?;
                 if due.backend.ttl_ms.is_some() {
                     RunOptions::add_lease(&mut executable, lease);
+                }
+                if due.backend.template.is_some() {
+                    let cause = due.backend.start.as_ref().map_or(StartCause::Unknown, |start| start.cause);
+                    RunOptions::add_started_by(&mut executable, cause);
                 }
                 executable
             },

@@ -10,7 +10,7 @@ use holdfast_api::names::check_name;
 use serde_json::Value;
 
 /// Tags of the messages that this controller knows.
-const KINDS: [&str; 13] = [
+const KINDS: [&str; 14] = [
     "Heartbeat",
     "RenewKey",
     "RenewKeys",
@@ -24,6 +24,7 @@ const KINDS: [&str; 13] = [
     "Condition",
     "FilesQuery",
     "FilesJobDone",
+    "AlarmQuery",
 ];
 /// Longest action id that can be acknowledged, in bytes. Ours are shorter.
 const ACTION_ID_BYTES_MAX: usize = 64;
@@ -78,6 +79,7 @@ fn check(message: &MessageFromDrone) -> Result<(), String> {
             }
             _ => Ok(()),
         },
+        MessageFromDrone::AlarmQuery(query) => check_backend("AlarmQuery.backend", &query.body.backend),
         // Some of them wait for each slow reader.
         MessageFromDrone::Logs(LogLines { lines, problem, .. }) => {
             match lines.iter().chain(problem).map(|line| line.len() + 1).sum::<usize>() {

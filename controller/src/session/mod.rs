@@ -29,6 +29,7 @@
 
 mod acknowledgements;
 mod actions;
+mod alarms;
 mod backend_list;
 mod condition;
 mod drone;

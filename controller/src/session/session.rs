@@ -2,6 +2,7 @@
 
 use super::acknowledgements::{self, Acknowledgements};
 use super::actions::{self, Actions};
+use super::alarms::{self, Alarms};
 use super::backend_list::{BackendList, Compared};
 use super::condition::{self, Condition};
 use super::drone::Drone;
@@ -92,6 +93,7 @@ pub struct Session {
     actions: Actions,
     logs: Logs,
     files: Files,
+    alarms: Alarms,
     usage: SessionUsage,
     in_flight: FuturesUnordered<BoxFuture<'static, Done>>,
 }
@@ -104,6 +106,7 @@ enum Done {
     Notice(drone_notices::Proposed),
     Condition(condition::Proposed),
     Files(files::Replied),
+    Alarm(Option<alarms::Replied>),
     Page(Result<Compared, End>),
 }
 
@@ -143,6 +146,7 @@ impl Session {
             actions: Actions::default(),
             logs: Logs::default(),
             files: Files::default(),
+            alarms: Alarms::default(),
             in_flight: FuturesUnordered::new(),
         }
     }
@@ -317,6 +321,7 @@ impl Session {
             MessageFromDrone::Condition(condition) => self.condition.set(condition),
             MessageFromDrone::FilesQuery(query) => self.files.push(query),
             MessageFromDrone::FilesJobDone(done) => self.files.job_done(done),
+            MessageFromDrone::AlarmQuery(query) => return self.alarms.push(query, &mut self.drone),
             MessageFromDrone::Draining {} => self.notices.stopping(),
             MessageFromDrone::BackendActivity(activity) => self.notices.activity(activity),
             MessageFromDrone::Backends(page) => return self.list.push(page),
@@ -348,6 +353,9 @@ impl Session {
         }
         while let Some(reply) = self.files.next(&self.drone, self.condition.files_store()) {
             self.in_flight.push(reply.map(Done::Files).boxed());
+        }
+        while let Some(reply) = self.alarms.next(&self.drone) {
+            self.in_flight.push(reply.map(Done::Alarm).boxed());
         }
         if let Some(page) = self.list.next(&self.drone) {
             self.in_flight.push(page.map(Done::Page).boxed());
@@ -381,6 +389,7 @@ impl Session {
             Done::Notice(proposed) => return self.notices.finish(proposed, drone),
             Done::Condition(proposed) => return self.condition.finish(proposed, drone),
             Done::Files(reply) => return self.files.finish(reply, drone),
+            Done::Alarm(reply) => return self.alarms.finish(reply, drone),
             Done::Page(compared) => {
                 let unheld = self.list.finish(compared, drone)?;
                 if self.list.is_in_effect() {

@@ -75,6 +75,7 @@ pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
         parts: true,
         conditions: true,
         files: true,
+        alarms: true,
     };
     let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;
     Ok(Message::Text(text.into()))
