@@ -2,12 +2,12 @@
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
 use holdfast_core::command::{
-    Command, FilesAction, FilesCommand, FromDrone, Renew, RenewKey, Start, Starter,
+    AlarmCommand, Command, FilesAction, FilesCommand, FromDrone, Renew, RenewKey, Start, Starter,
 };
 use holdfast_core::kv::Table;
 use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
-use holdfast_core::records::{SubdomainRecord, Template, TemplateCounts, Trial};
+use holdfast_core::records::{AlarmCounts, StartQueue, SubdomainRecord, Template, TemplateCounts, Trial};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
 use holdfast_types::{AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig};
@@ -310,7 +310,10 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     let counts =
         TemplateCounts { templates: 1, key_rules: 5, kept_keys: 4, due_starts: 3, key_revocations: 0 };
     assert_eq!(view().template_counts().unwrap(), counts);
-    assert_eq!(view().due_keys("t", stored.version, 0, 10).unwrap(), ["backs-off", "free", "held"].map(key));
+    assert_eq!(
+        view().due_keys(StartQueue::Kept, "t", stored.version, 0, 10).unwrap(),
+        ["backs-off", "free", "held"].map(key)
+    );
     assert_eq!(view().template("t").unwrap(), Some(stored));
     assert_eq!(view().access_token("hash").unwrap().unwrap().templates, Some(vec!["t".into()]));
     assert!(view().key_rules("", "not-kept").unwrap().is_suspended);
@@ -319,6 +322,62 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     assert!(matches!(early, Outcome::Refused(Refusal::Restored { .. })), "{early:?}");
     propose(new.store(1), allow("suspended", true)).await;
     assert_eq!(view().template_counts().unwrap().due_starts, 4);
+    new.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_waiting_and_due_alarms() {
+    const AT_MS: u64 = 1_700_000_000_000;
+    let mut old = Cluster::plan_members(1, 10_000);
+    old.form().await;
+    let drone_id = drone(old.store(1), "s1").await;
+    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let key = |name: &str| KeyConfig { name: name.into(), ..KeyConfig::default() };
+    let wake =
+        |name, at_ms| Command::Alarm(AlarmCommand::Wake { key: key(name), template: "t".into(), at_ms });
+    let ring = |wall_ms| Command::Alarm(AlarmCommand::Ring { wall_ms });
+    let template = Box::new(Template { cluster: "c".into(), ..Template::default() });
+    let put = Command::PutTemplate { name: "t".into(), template };
+    for command in [put, wake("free", AT_MS), wake("held", AT_MS), wake("waiting", AT_MS + 1), ring(AT_MS)] {
+        propose(old.store(1), command).await;
+    }
+    let start = Start {
+        key: key("held"),
+        template: "t".into(),
+        by: Starter::Leader,
+        backend_id: "ba-1".into(),
+        secret_token: "x".into(),
+        candidates: vec![drone_id],
+        memory_bytes: 0,
+        trial_version: None,
+    };
+    take(old.store(1), drone_id, "s1", Command::Start(Box::new(start))).await;
+    let names = ["free", "held", "waiting"];
+    let alarms = |store: &Store| names.map(|name| store.local().view.alarm("", name).unwrap().unwrap());
+    let stored = alarms(old.store(1));
+    let file = old.dir.path().join("backup");
+    save(old.store(1), &file).await;
+    old.stop_all().await;
+
+    let mut new = Cluster::plan_members(1, 10_000);
+    restore(&options(&file, &new)).await.unwrap();
+    new.open(1).await;
+    drone(new.store(1), "s2").await;
+    let view = || new.store(1).local().view;
+    let due = || view().due_keys(StartQueue::Alarms, "t", stored[0].template_id, 0, 10).unwrap();
+    assert_eq!(alarms(new.store(1)), stored);
+    assert_eq!(
+        view().alarm_counts().unwrap(),
+        AlarmCounts { alarms: 3, rung: 2, next_at_ms: Some(AT_MS + 1) }
+    );
+    assert_eq!(view().namespace_alarms("").unwrap(), 3);
+    assert_eq!(
+        view().template_counts().unwrap(),
+        TemplateCounts { templates: 1, ..TemplateCounts::default() }
+    );
+    assert_eq!(due(), ["free", "held"].map(key));
+    propose(new.store(1), ring(AT_MS + 1)).await;
+    assert_eq!(due(), names.map(key));
     new.stop_all().await;
 }
 

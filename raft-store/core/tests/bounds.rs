@@ -1,20 +1,22 @@
 //! Bounds that are too large for a script.
 
+use crate::common::alarms::{cancel, ring, wake};
+use crate::common::fleet::Fleet;
 use crate::common::templates::{keep, put, revoke_key_tokens, start, template};
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, spawn, stamp,
     with_ceiling,
 };
 use holdfast_core::codec::encode;
-use holdfast_core::command::{Command, Lock, Spawn, Starter, Sweep};
+use holdfast_core::command::{AlarmCommand, Command, Lock, Spawn, Starter, Sweep};
 use holdfast_core::kv::{Table, Writes, keys};
 use holdfast_core::limits::{
-    IDEMPOTENCY_RECORDS_MAX, KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, KEY_RULES_MAX,
-    KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX, SWEEP_RECORDS_MAX,
-    TEMPLATES_MAX,
+    ALARMS_MAX, ALARMS_PER_NAMESPACE_MAX, IDEMPOTENCY_RECORDS_MAX, KEY_REVOCATION_KEEP_MS,
+    KEY_REVOCATIONS_MAX, KEY_RULES_MAX, KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS, REVOKED_USERS_MAX,
+    SUPPLIED_IDS_MAX, SWEEP_RECORDS_MAX, TEMPLATES_MAX,
 };
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{ProgressRecord, TemplateCounts};
+use holdfast_core::records::{AlarmCounts, ProgressRecord, TemplateCounts};
 use holdfast_types::KeyConfig;
 
 fn at_level_2() -> Replica {
@@ -187,4 +189,46 @@ fn revocations_of_keys_are_swept_in_bounded_steps() {
         assert_eq!(replica.view().template_counts().unwrap().key_revocations, left);
     }
     assert_eq!(replica.view().due_sweep(KEY_REVOCATION_KEEP_MS).unwrap(), None);
+}
+
+/// A cluster at format level 3 with the template `t`, in which one row is overwritten.
+fn with_row(table: Table, row: Vec<u8>, value: Vec<u8>) -> Replica {
+    let mut replica = Fleet::at_level(3).replica;
+    replica.apply(1, stamp(0), &plain(put("t", template())));
+    replica.state.commit(Writes::from([((table, row), Some(value))]));
+    replica
+}
+
+#[test]
+fn past_their_bounds_only_new_alarms_are_refused() {
+    let counts = AlarmCounts { alarms: ALARMS_MAX - 1, ..AlarmCounts::default() };
+    let in_all = with_row(Table::Meta, keys::ALARM_COUNTS.to_vec(), encode(&counts));
+    let count = (ALARMS_PER_NAMESPACE_MAX - 1).to_be_bytes().to_vec();
+    let in_namespace = with_row(Table::NamespaceAlarms, keys::pair("", ""), count);
+    for (mut replica, refuses_others) in [(in_all, true), (in_namespace, false)] {
+        let key = KeyConfig { namespace: "other".to_owned(), ..key("more", "") };
+        let elsewhere = Command::Alarm(AlarmCommand::Wake { key, template: "t".to_owned(), at_ms: 1 });
+        for (command, is_refused) in [
+            (wake("last", "t", 1), false),
+            (wake("more", "t", 1), true),
+            (wake("last", "t", 2), false),
+            (ring(2), false),
+            (wake("more", "t", 1), true),
+            (cancel("last", None), false),
+            (wake("more", "t", 1), false),
+            (elsewhere, refuses_others),
+        ] {
+            assert_eq!(is_full(&mut replica, command.clone()), is_refused, "{command:?}");
+        }
+    }
+}
+
+#[test]
+fn due_alarms_do_not_count_as_rules_of_keys() {
+    let counts = TemplateCounts { templates: 1, key_rules: KEY_RULES_MAX, ..TemplateCounts::default() };
+    let mut replica = with_row(Table::Meta, keys::TEMPLATE_COUNTS.to_vec(), encode(&counts));
+    assert!(!is_full(&mut replica, wake("k", "t", 1)) && !is_full(&mut replica, ring(1)));
+    assert!(is_full(&mut replica, keep("k", Some("t"))));
+    assert!(replica.view().key_rules("", "k").unwrap().is_by_alarm);
+    assert_eq!(replica.view().template_counts().unwrap(), counts);
 }

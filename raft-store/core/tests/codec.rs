@@ -11,29 +11,29 @@ use holdfast_core::codec::{
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode_at,
 };
 use holdfast_core::command::{
-    ActivityReport, CertificateRequest, Command, FilesAction, FromDrone, Listed, Lock, LockToken, Proposal,
-    RegisterDrone, Renew, RenewKey, ReportStates, Spawn, Stamp, Starter, StateReport, Sweep, SweepKey,
-    Withdrawal,
+    ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FromDrone, Listed, Lock,
+    LockToken, Proposal, RegisterDrone, Renew, RenewKey, ReportStates, Spawn, Stamp, Starter, StateReport,
+    Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
 use holdfast_core::records::{
-    AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, BackendAccess, BackendDrone,
-    BackendLimits, BackendRecord, BackendTemplate, CertificateRecord, ChecksumSplit, ChecksumsRecord, Claim,
-    ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding, Due, FilesStoreRecord,
-    HeartbeatRecord, IdempotencyRecord, Keep, KeyChange, KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation,
-    KeyRules, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease, PendingAction, Presence,
-    ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation, SpawnTarget, StartRecord,
-    SubdomainRecord, Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState,
-    Workload,
+    AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, AlarmCounts, AlarmRecord,
+    BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
+    ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding,
+    Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, Keep, KeyChange, KeyEventRecord, KeyHolder,
+    KeyRecord, KeyRevocation, KeyRules, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease,
+    PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation,
+    SpawnTarget, StartRecord, SubdomainRecord, Template, TemplateCounts, TemplateRecord, TemplateVersion,
+    Trial, VersionState, Workload,
 };
 use holdfast_types::files::{
     Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
     SaveKind, SaveMode, Trouble, TroubleKind, Verdict,
 };
 use holdfast_types::{
-    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, TerminationKind,
-    TerminationReason,
+    AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, StartCause,
+    TerminationKind, TerminationReason,
 };
 use proptest::prelude::*;
 use std::collections::BTreeSet;
@@ -275,7 +275,12 @@ pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
             Command::DroneCondition { drone_id: 3, session: "s1".to_owned(), condition: condition() },
         ),
     ];
-    commands.into_iter().chain(files_commands()).map(|(name, command)| (name, plain(command))).collect()
+    commands
+        .into_iter()
+        .chain(files_commands())
+        .chain(alarm_commands())
+        .map(|(name, command)| (name, plain(command)))
+        .collect()
 }
 
 fn save(kind: SaveKind) -> Save {
@@ -355,6 +360,49 @@ fn files_records(out: &mut String) {
     part(out, "files", "save-kinds", &kinds);
     part(out, "files", "troubles", &[TroubleKind::Failing, TroubleKind::TooLarge, TroubleKind::Missing]);
     part(out, "files", "on-loss", &[OnLoss::Resume, OnLoss::Wait]);
+}
+
+fn alarm_commands() -> [(&'static str, Command); 4] {
+    let (text, at_ms) = (str::to_owned, 1_700_000_000_000);
+    let cancel = AlarmCommand::Cancel {
+        namespace: text("games"),
+        name: text("room"),
+        templates: Some(vec![text("t")]),
+    };
+    let by_holder = AlarmCommand::ByHolder {
+        drone_id: 3,
+        backend_id: text("b1"),
+        token: 77,
+        sequence: 300,
+        at_ms: Some(at_ms),
+    };
+    [
+        ("alarm_wake", AlarmCommand::Wake { key: key(), template: text("t"), at_ms }),
+        ("alarm_cancel", cancel),
+        ("alarm_by_holder", by_holder),
+        ("alarm_ring", AlarmCommand::Ring { wall_ms: at_ms }),
+    ]
+    .map(|(name, command)| (name, Command::Alarm(command)))
+}
+
+fn alarm_records(out: &mut String) {
+    let (text, at_ms) = (str::to_owned, 1_700_000_000_000);
+    let alarm =
+        AlarmRecord { template: text("t"), template_id: 70, tag: text("v2"), at_ms, rung_index: Some(77) };
+    line(out, "record", "alarm", &alarm);
+    line(out, "record", "alarm-counts", &AlarmCounts { alarms: 300, rung: 2, next_at_ms: Some(at_ms) });
+    let keep = Some(Keep { template: text("t"), ..Keep::default() });
+    line(out, "record", "key-rules-by-alarm", &KeyRules { keep, is_suspended: false, is_by_alarm: true });
+    line(
+        out,
+        "record",
+        "backend-with-alarm-sequence",
+        &BackendRecord { alarm_sequence: Some(300), ..backend() },
+    );
+    part(out, "outcome", "no_template_for_alarm", &Outcome::Refused(Refusal::NoTemplateForAlarm));
+    let causes =
+        [StartCause::Connect, StartCause::KeyUrl, StartCause::Keep, StartCause::Alarm, StartCause::Unknown];
+    part(out, "start", "causes", &causes);
 }
 
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
@@ -493,6 +541,7 @@ fn backend() -> BackendRecord {
         ttl_ms: None,
         template: None,
         start: None,
+        alarm_sequence: None,
     }
 }
 
@@ -549,7 +598,7 @@ fn template_records(out: &mut String) {
     let due = Some(Due { version: 77, at_ms: 1000 });
     let keep =
         Keep { template: text("t"), tag: text("v2"), due, quick_ends: 2, last_backend: Some(text("b1")) };
-    line(out, "record", "key-rules", &KeyRules { keep: Some(keep), is_suspended: true });
+    line(out, "record", "key-rules", &KeyRules { keep: Some(keep), is_suspended: true, is_by_alarm: false });
     line(out, "record", "key-revocation", &KeyRevocation { index: 77, forget_at_ms: 1000 });
     let from = BackendTemplate { name: text("t"), version: 70, has_urls: true, drains_until_ms: Some(1200) };
     let started = BackendRecord { template: Some(from), ..backend() };
@@ -570,6 +619,7 @@ fn records_of_level_3(out: &mut String, drone: DroneRecord) {
         crashes: 2,
         is_evidence: true,
         files: Some(FilesConfig::default().with_on_loss(OnLoss::Wait).with_save(SaveMode::Interval)),
+        cause: StartCause::Alarm,
     };
     line(out, "record", "backend-with-start", &BackendRecord { start: Some(start), ..backend() });
     let workload = Workload::Template(text("t"));
@@ -819,6 +869,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     }
     records_of_level_3(&mut out, drone);
     files_records(&mut out);
+    alarm_records(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

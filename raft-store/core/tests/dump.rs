@@ -8,8 +8,8 @@ use crate::show::{
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
-    AccessTokenRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, KeyRevocation, LeasePage,
-    LostDroneRecord, MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord,
+    AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, KeyRevocation,
+    LeasePage, LostDroneRecord, MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord,
     TemplateVersion, Trial,
 };
 use std::error::Error;
@@ -48,6 +48,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("format level since entry {}", replica.view().format_since()?)
             }
             Table::Meta if key == keys::TEMPLATE_COUNTS => format!("{:?}", replica.view().template_counts()?),
+            Table::Meta if key == keys::ALARM_COUNTS => format!("{:?}", replica.view().alarm_counts()?),
             Table::Meta => {
                 let c = replica.view().cluster()?.ok_or("no cluster")?;
                 format!("cluster={} lease={} keep={}", c.cluster_id, c.lease, seconds(c.terminated_keep_ms))
@@ -174,9 +175,13 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             }
             Table::Trials => format!("{} {:?}", String::from_utf8_lossy(&key), decode::<Trial>(&value)?),
             Table::KeyRules => show_rules(&key, &decode(&value)?),
-            Table::DueStarts => {
+            Table::DueStarts | Table::DueAlarms | Table::AlarmTimes => {
                 let (template, (namespace, name)) = keys::split_due_start(&key).ok_or("an entry")?;
                 format!("{template} {}", show_pair(&keys::pair(namespace, name)))
+            }
+            Table::Alarms => format!("{} {:?}", show_pair(&key), decode::<AlarmRecord>(&value)?),
+            Table::NamespaceAlarms => {
+                format!("{} alarms={}", show_pair(&key), u64::from_be_bytes(value.as_slice().try_into()?))
             }
             Table::KeyRevocations => {
                 let KeyRevocation { index, forget_at_ms } = decode(&value)?;

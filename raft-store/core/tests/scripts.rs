@@ -40,7 +40,7 @@ use holdfast_core::command::{
     RenewKey, ReportStates, Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::keys;
-use holdfast_core::records::Template;
+use holdfast_core::records::{StartQueue, Template};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, KeyConfig, Labels, LeaseConfig, Offer,
     TerminationKind, TerminationReason,
@@ -517,9 +517,9 @@ impl World {
 
     fn due_keys(&self) -> Result<String> {
         let (view, mut due) = (self.replica.view(), Vec::new());
-        for template in view.awaited_templates()? {
+        for template in view.awaited_templates(StartQueue::Kept)? {
             let version = view.template(&template)?.ok_or("no such template")?.version;
-            let keys = view.due_keys(&template, version, self.clock_ms, 100)?;
+            let keys = view.due_keys(StartQueue::Kept, &template, version, self.clock_ms, 100)?;
             due.extend(keys.iter().map(|key| format!("{} from {template}", key.name)));
         }
         Ok(format!("to start: [{}]", due.join(", ")))

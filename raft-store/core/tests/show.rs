@@ -53,6 +53,9 @@ pub fn show_rules(name: &[u8], rules: &KeyRules) -> String {
         let due = keep.due.map_or("held".to_owned(), |due| format!("due={}", seconds(due.at_ms)));
         write!(out, " kept by {} {due} quick_ends={}", keep.template, keep.quick_ends).unwrap();
     }
+    if rules.is_by_alarm {
+        out.push_str(" for its alarm");
+    }
     out + if rules.is_suspended { " suspended" } else { "" }
 }
 

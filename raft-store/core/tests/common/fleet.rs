@@ -7,7 +7,7 @@ use super::{
 };
 use holdfast_core::command::{Command, FormCluster, Spawn};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackendRecord, DroneRecord};
+use holdfast_core::records::{BackendRecord, DroneRecord, StartQueue};
 use holdfast_types::{
     BackendState, BackendStatus, DroneCondition, KeyConfig, TerminationKind, TerminationReason,
 };
@@ -126,11 +126,13 @@ impl Fleet {
         self.acquired(placed(command, 0, trial.map(|trial| trial.version)))
     }
 
-    /// Whether the leader would start a kept key of the template `t` now.
+    /// Whether the leader would start a key of the template `t` now, which an operator or its alarm keeps.
     pub fn is_due(&self, name: &str) -> bool {
         let view = self.replica.view();
         let version = view.template("t").unwrap().unwrap().version;
-        view.due_keys("t", version, self.now_ms, 10).unwrap().contains(&key(name, ""))
+        [StartQueue::Kept, StartQueue::Alarms].into_iter().any(|queue| {
+            view.due_keys(queue, "t", version, self.now_ms, 10).unwrap().contains(&key(name, ""))
+        })
     }
 
     fn report(&mut self, id: &str, state: BackendState) {

@@ -1,5 +1,6 @@
 //! What several test files need: a state under a log, builders of commands, and the invariants of the tables.
 
+pub mod alarms;
 pub mod files;
 pub mod fleet;
 pub mod templates;
@@ -287,6 +288,7 @@ pub const STATUSES: [BackendStatus; 8] = BackendStatus::ALL;
 /// What must hold between the tables after every entry.
 pub fn tables_agree(state: &MemState) {
     templates::tables_agree(state);
+    alarms::tables_agree(state);
     files::tables_agree(state);
     let mut tables: BTreeMap<Table, BTreeMap<&[u8], &[u8]>> = BTreeMap::new();
     for ((table, key), value) in state.rows() {

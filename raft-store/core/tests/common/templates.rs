@@ -63,7 +63,7 @@ pub fn revoke_key_tokens(name: &str, user: Option<&str>) -> Command {
     }
 }
 
-/// Every count is that of its rows, and `due_starts` has exactly the kept keys that are free and not suspended.
+/// Every count is that of its rows, and `due_starts` and `due_alarms` have exactly the kept keys that are free and not suspended.
 pub(super) fn tables_agree(state: &MemState) {
     versions_agree(state);
     let view = View(state);
@@ -71,20 +71,31 @@ pub(super) fn tables_agree(state: &MemState) {
     let index = |table| -> BTreeSet<Vec<u8>> { rows(table).into_iter().map(|(entry, _)| entry).collect() };
     let templates = BTreeMap::from_iter(view.templates("", usize::MAX).unwrap());
 
-    let (mut due_starts, mut kept) = (BTreeSet::new(), Vec::new());
+    let (mut due_starts, mut due_alarms) = (BTreeSet::new(), BTreeSet::new());
+    let (mut kept, mut key_rules) = (Vec::new(), 0);
     for (row, bytes) in rows(Table::KeyRules) {
         let rules: KeyRules = decode(&bytes).unwrap();
         assert_ne!(rules, KeyRules::default());
+        key_rules += u64::from(rules.is_suspended || !rules.is_by_alarm);
         let Some(keep) = rules.keep else { continue };
-        let newest = templates[&keep.template].version;
+        // The template of an alarm can be deleted.
+        let newest = templates.get(&keep.template).map(|record| record.version);
+        assert!(newest.is_some() || rules.is_by_alarm, "{keep:?} has no template");
         assert_eq!(keep.due.is_some(), state.get(Table::Keys, &row).unwrap().is_none(), "{keep:?}");
         if let Some(due) = keep.due.filter(|_| !rules.is_suspended) {
-            assert!(due.version <= newest, "the leader's scan would never reach {keep:?}");
-            due_starts.insert(keys::due_start(&keep.template, due.version, due.at_ms, &row));
+            assert!(
+                newest.is_none_or(|newest| due.version <= newest),
+                "the leader's scan would never reach {keep:?}"
+            );
+            let queue = if rules.is_by_alarm { &mut due_alarms } else { &mut due_starts };
+            queue.insert(keys::due_start(&keep.template, due.version, due.at_ms, &row));
         }
-        kept.push(keep.template);
+        if !rules.is_by_alarm {
+            kept.push(keep.template);
+        }
     }
     assert_eq!(index(Table::DueStarts), due_starts);
+    assert_eq!(index(Table::DueAlarms), due_alarms);
     for (name, record) in &templates {
         assert_eq!(record.kept_keys, kept.iter().filter(|of| *of == name).count() as u64, "{name}");
     }
@@ -97,7 +108,7 @@ pub(super) fn tables_agree(state: &MemState) {
 
     let counts = TemplateCounts {
         templates: templates.len() as u64,
-        key_rules: rows(Table::KeyRules).len() as u64,
+        key_rules,
         kept_keys: kept.len() as u64,
         due_starts: due_starts.len() as u64,
         key_revocations: ends.len() as u64,

@@ -9,6 +9,7 @@
 //!          └──────────▶ invariants ◀────────────┘
 //! ```
 
+mod alarms;
 mod delivery;
 mod drone;
 mod invariants;

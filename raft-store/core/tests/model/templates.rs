@@ -7,7 +7,7 @@ use crate::common::templates::{CONNECT, keep, placed, put, revoke_key_tokens, st
 use holdfast_core::command::{Command, Starter};
 use holdfast_core::limits::BACK_OFF_MS_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::Template;
+use holdfast_core::records::{StartQueue, Template};
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -177,9 +177,11 @@ pub fn expect(outcome: &Outcome, expected: &Outcome) -> Result<(), String> {
 /// After the longest back-off, the leader finds exactly the kept keys that are free and not suspended.
 pub fn invariant_13_free_kept_keys_are_due(sim: &Sim) -> Result<(), String> {
     let (view, mut due) = (sim.replica.view(), BTreeSet::new());
-    for name in view.awaited_templates().unwrap() {
+    for name in view.awaited_templates(StartQueue::Kept).unwrap() {
         let version = view.template(&name).unwrap().unwrap().version;
-        let keys = view.due_keys(&name, version, sim.now_ms() + BACK_OFF_MS_MAX, usize::MAX).unwrap();
+        let keys = view
+            .due_keys(StartQueue::Kept, &name, version, sim.now_ms() + BACK_OFF_MS_MAX, usize::MAX)
+            .unwrap();
         due.extend(keys.into_iter().map(|key| (key.name, name.clone())));
     }
     let Rules { kept, suspended, .. } = &sim.rules;

@@ -128,6 +128,7 @@ impl Decisions {
         let (mut agent, _) = Agent::new(start, now);
         let handshake = ControllerHandshake {
             files: false,
+            alarms: false,
             version: VersionInfo::current(),
             name: "controller".to_owned(),
             cluster_id: Some(CLUSTER.to_owned()),
