@@ -52,6 +52,9 @@ struct Arguments {
     /// with a lasting fault or a broken drone.
     #[arg(long)]
     files: Option<bool>,
+    /// Give every seed two keys with alarms. It then has neither a lasting fault nor a broken drone.
+    #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
+    alarms: bool,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
     #[arg(long)]
     only_exclusion: bool,
@@ -97,6 +100,7 @@ impl Arguments {
             disks_lie: usual.disks_lie || self.disks_lie,
             has_templates: self.templates.unwrap_or(usual.has_templates || broken_drone.is_some()),
             has_files: self.files.unwrap_or(usual.has_files && self.faults.is_empty()),
+            has_alarms: self.alarms,
             broken_drone,
             faults: self.faults.clone(),
             lasting: self.lasting(seed),
@@ -109,7 +113,8 @@ impl Arguments {
         if let Some(kinds) = &self.lasting {
             return Some(Lasting::in_turn(kinds, seed));
         }
-        let has_one = self.faults.is_empty() && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
+        let has_one =
+            self.faults.is_empty() && !self.alarms && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
         has_one.then(|| Lasting::in_turn(&[], seed / SEEDS_PER_LASTING))
     }
 
@@ -117,7 +122,7 @@ impl Arguments {
         if let Some(kinds) = &self.broken_drone {
             return Some(Breakage::in_turn(kinds, seed));
         }
-        let is_named = !self.faults.is_empty() || self.lasting.is_some();
+        let is_named = !self.faults.is_empty() || self.lasting.is_some() || self.alarms;
         let has_one = !is_named && seed % SEEDS_PER_BROKEN_DRONE == SEEDS_PER_BROKEN_DRONE - 1;
         has_one.then(|| Breakage::in_turn(&[], seed / SEEDS_PER_BROKEN_DRONE))
     }
@@ -132,6 +137,7 @@ impl Arguments {
             (self.without_identity_check, " --without-identity-check"),
             (self.disks_lie, " --disks-lie"),
             (self.only_exclusion, " --only-exclusion"),
+            (self.alarms, " --alarms"),
         ] {
             command += if is_set { flag } else { "" };
         }

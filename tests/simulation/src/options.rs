@@ -19,6 +19,9 @@ pub struct Options {
     /// Drones have a store, and clients write to keys with files. One seed in five does, unless it has a lasting fault or a broken
     /// drone. The controllers of such a run are never restored.
     pub has_files: bool,
+    /// Two more keys have alarms, unless the run has a lasting fault or a broken drone. The controllers of such a run are never
+    /// restored.
+    pub has_alarms: bool,
     /// The response to a write waits for a save.
     pub responses_wait: bool,
     /// A save also releases the responses that began to wait after its capture.
@@ -61,6 +64,7 @@ impl Options {
             disks_lie: planted(Bug::LogNotSynced),
             has_templates: Dice::new(seed).chance(500),
             has_files: seed % 5 == 1,
+            has_alarms: false,
             responses_wait: !planted(Bug::ResponseDoesNotWait),
             saves_begin_too_early: planted(Bug::SaveBeginsTooEarly),
             starts_kept_keys: true,
@@ -78,6 +82,6 @@ impl Options {
 
     /// Whether the run is at the newest format level, and has no released drones.
     pub(crate) fn needs_newest_version(&self) -> bool {
-        self.broken_drone.is_some() || self.has_files
+        self.broken_drone.is_some() || self.has_files || self.has_alarms
     }
 }

@@ -56,6 +56,10 @@ pub struct Counts {
     pub suspended_starts: u64,
     /// Kept keys that expired and ran again while invariant 13 was checked.
     pub kept_taken_over: u64,
+    /// Alarms that ended with their backend's exit, and changes of alarms by backends with and without their key.
+    pub alarms_done: u64,
+    pub alarms_changed: u64,
+    pub alarms_fenced: u64,
     pub starts_on_broken_drone: u64,
     /// Trials of versions, by how they ended.
     pub trials_passed: u64,
@@ -117,6 +121,9 @@ impl Counts {
         (self.started_by_leader, self.started_by_url) = (starts.by_leader, starts.by_url);
         (self.void_starts, self.suspended_starts) = (starts.void, starts.suspended);
         self.kept_taken_over = invariants.kept_keys_run.taken_over;
+        let alarms = &invariants.alarms_are_done;
+        (self.alarms_done, self.alarms_changed, self.alarms_fenced) =
+            (alarms.done, alarms.changed, alarms.fenced);
         let versions = &invariants.versions_are_tried;
         (self.trials_passed, self.trials_failed) = (versions.released, versions.failed);
         (self.trials_withdrawn, self.rollbacks) = (versions.withdrawn, versions.rolled_back);
@@ -147,7 +154,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 53] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 56] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -184,6 +191,9 @@ impl Counts {
             ("starts proposed with a void key URL", &mut self.void_starts),
             ("starts proposed for a suspended key", &mut self.suspended_starts),
             ("kept keys that ran in time after their expiry", &mut self.kept_taken_over),
+            ("alarms done", &mut self.alarms_done),
+            ("alarms changed by their holder", &mut self.alarms_changed),
+            ("changes of alarms refused to a former holder", &mut self.alarms_fenced),
             ("starts on a broken drone", &mut self.starts_on_broken_drone),
             ("trials passed", &mut self.trials_passed),
             ("trials failed", &mut self.trials_failed),

@@ -88,6 +88,18 @@ fn keys_run_despite_a_broken_drone_and_broken_versions() {
 }
 
 #[test]
+fn the_work_of_every_alarm_is_done_in_simulated_clusters() {
+    let (passed, printed) = simulate(&["--seeds", "200..206", "--minutes", "5", "--alarms"]);
+    assert!(passed, "{printed}");
+    for event in
+        ["alarms done", "alarms changed by their holder", "changes of alarms refused to a former holder"]
+    {
+        let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
+        assert_ne!(count.trim(), "0", "{event}");
+    }
+}
+
+#[test]
 fn a_connect_that_returns_to_a_broken_drone_is_caught() {
     let broken_drone = Some(Breakage::AtOnce);
     let options = Options { broken_drone, ranks_drones: false, ..Options::new(0) };

@@ -6,12 +6,13 @@ use super::{Controller, propose};
 use crate::dice::Dice;
 use crate::invariants::{Choice, observe};
 use crate::runtime::{SimRuntime, random};
+use crate::world::wall_ms;
 use futures::future::join_all;
 use holdfast_api::KeyConfig;
 use holdfast_controller::simulated::{
     DroneList, DronePresence, PlacedStart, Placer, ROUND, Rounds, due_starts, passed_trials,
 };
-use holdfast_core::command::Starter;
+use holdfast_core::command::{AlarmCommand, Command, Starter};
 use holdfast_core::kv::StateError;
 use holdfast_core::view::Prospect;
 use holdfast_raft_store::ProposeError;
@@ -24,7 +25,7 @@ const DEADLINE: Duration = Duration::from_secs(5);
 /// How often a follower checks whether it leads. Production is notified at once.
 const FOLLOWER_POLL: Duration = Duration::from_millis(500);
 
-/// Starts kept keys, and releases versions that have passed their trials, while this member leads.
+/// Rings alarms, starts kept keys, and releases versions that have passed their trials, while this member leads.
 pub async fn keep_keys(controller: Arc<Controller>) {
     let mut rounds = Rounds::default();
     loop {
@@ -35,9 +36,10 @@ pub async fn keep_keys(controller: Arc<Controller>) {
         let passed = controller.state.read(|view| passed_trials(view).expect("the state can be read"));
         // What is not released now is found again in the next round.
         join_all(passed.into_iter().map(|release| propose(&controller, release, DEADLINE))).await;
+        ring_alarms(&controller).await;
         let now_ms = controller.now_ms();
         let due = controller.state.read(|view| {
-            if view.template_counts()?.due_starts == 0 {
+            if view.template_counts()?.due_starts == 0 && view.alarm_counts()?.rung == 0 {
                 return Ok(Vec::new());
             }
             due_starts(
@@ -52,6 +54,15 @@ pub async fn keep_keys(controller: Arc<Controller>) {
         due.iter().for_each(|placed| observe_choice(&controller, placed, now_ms));
         join_all(due.into_iter().map(|due| propose_start(&controller, due, Starter::Leader))).await;
         SimRuntime::sleep(ROUND).await;
+    }
+}
+
+/// What does not ring now is found again in the next round.
+async fn ring_alarms(controller: &Controller) {
+    let wall_ms = wall_ms(controller.owner.host);
+    let counts = controller.state.read(|view| view.alarm_counts().expect("the state can be read"));
+    if counts.should_ring(wall_ms) {
+        let _ = propose(controller, Command::Alarm(AlarmCommand::Ring { wall_ms }), DEADLINE).await;
     }
 }
 

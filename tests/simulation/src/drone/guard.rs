@@ -3,7 +3,7 @@
 use super::kill_ms;
 use super::stalls::Stall;
 use crate::invariants::{no_early_kill, observe, runs_under_its_key};
-use crate::world::{MS, Moment, SECOND, StartFailure, World};
+use crate::world::{ALARM_KEYS, MS, Moment, SECOND, StartFailure, World};
 use holdfast_agent::{Desired, Input, Observation};
 use holdfast_guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Timeline, TimelineStep, Update};
 
@@ -95,8 +95,10 @@ impl World {
         if let Some(failure) = failure {
             self.plan_failure(machine, backend, failure);
         }
-        // Some end by themselves.
-        if self.dice.chance(200) {
+        if let Some(key) = ALARM_KEYS.into_iter().find(|name| *name == key) {
+            self.begin_alarms_work(machine, backend, key, token);
+        } else if self.dice.chance(200) {
+            // Some end by themselves.
             let (ends_ns, id) = (self.dice.within(1_000..=120_000) * MS, backend.to_owned());
             self.after(ends_ns, move |world| world.backend_exits(machine, &id, Some(0)));
         }

@@ -6,6 +6,7 @@
 //! the entries that are on the disks, at real time.
 
 mod acknowledged_is_durable;
+mod alarms_are_done;
 mod answers_are_current;
 mod exclusion;
 mod files_follow_their_key;
@@ -89,6 +90,7 @@ pub struct Invariants {
     pub newest_session_counts: newest_session_counts::NewestSessionCounts,
     pub starts_are_allowed: starts_are_allowed::StartsAreAllowed,
     pub kept_keys_run: kept_keys_run::KeptKeysRun,
+    pub alarms_are_done: alarms_are_done::AlarmsAreDone,
     pub versions_are_tried: versions_are_tried::VersionsAreTried,
     pub files_follow_their_key: files_follow_their_key::FilesFollowTheirKey,
     quarantine: quarantine::Quarantine,
@@ -245,7 +247,9 @@ impl Invariants {
         self.check("unknown_is_unknown", known);
         let newest = self.newest_session_counts.committed(committed);
         self.check("newest_session_counts", newest);
-        let allowed = self.starts_are_allowed.committed(committed, &self.keys);
+        let done = self.alarms_are_done.committed(committed, &self.keys);
+        self.check("alarms_are_done", done);
+        let allowed = self.starts_are_allowed.committed(committed, &self.keys, &self.alarms_are_done);
         self.check("starts_are_allowed", allowed);
         let followed = self.files_follow_their_key.committed(committed);
         self.check("files_follow_their_key", followed);

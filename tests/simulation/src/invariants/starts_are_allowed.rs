@@ -1,6 +1,8 @@
-//! Starts are allowed: a void key URL neither starts nor finds a backend, the leader starts only kept keys, neither starts a
-//! suspended key, and a kept key is acquired only from its template. Judged by the committed commands, not by the state.
+//! Starts are allowed: a void key URL neither starts nor finds a backend, the leader starts only kept keys and those with a due
+//! alarm, neither starts a suspended key, and a kept key is acquired only from its template. Judged by the committed commands, not by
+//! the state.
 
+use super::alarms_are_done::AlarmsAreDone;
 use super::keys::Keys;
 use super::{Check, Committed};
 use holdfast_core::command::{Command, Start, Starter};
@@ -35,10 +37,10 @@ pub struct StartsAreAllowed {
 
 impl StartsAreAllowed {
     /// `keys` has not seen the entry yet.
-    pub fn committed(&mut self, committed: &Committed<'_>, keys: &Keys) -> Check {
+    pub fn committed(&mut self, committed: &Committed<'_>, keys: &Keys, alarms: &AlarmsAreDone) -> Check {
         let (Some(proposal), Some(outcome)) = (committed.proposal, committed.outcome) else { return Ok(()) };
         if let Command::Start(start) = &proposal.command {
-            return self.start(start, outcome, committed.cluster_time_ms);
+            return self.start(start, outcome, committed.cluster_time_ms, alarms.is_due(&start.key.name));
         }
         let (rules, index) = (&mut self.rules, committed.entry.log_id.index);
         match &proposal.command {
@@ -74,7 +76,7 @@ impl StartsAreAllowed {
         Ok(())
     }
 
-    fn start(&mut self, start: &Start, outcome: &Outcome, now_ms: u64) -> Check {
+    fn start(&mut self, start: &Start, outcome: &Outcome, now_ms: u64, has_due_alarm: bool) -> Check {
         let is_void = self.rules.is_void(start, now_ms);
         let is_suspended =
             self.rules.suspended.contains(&start.key.name) && !matches!(start.by, Starter::Connect { .. });
@@ -91,7 +93,9 @@ impl StartsAreAllowed {
         self.by_url += u64::from(matches!(start.by, Starter::Url { .. }));
         match self.rules.kept.get(&start.key.name) {
             _ if is_suspended => Err(format!("{start:?} acquired a suspended key")),
-            None if start.by == Starter::Leader => Err(format!("{start:?} acquired a key that is not kept")),
+            None if start.by == Starter::Leader && !has_due_alarm => {
+                Err(format!("{start:?} acquired a key that is not kept"))
+            }
             Some(kept) if *kept != start.template => Err(format!("{start:?} acquired a key kept by {kept}")),
             _ => Ok(()),
         }

@@ -42,8 +42,10 @@ impl World {
         self.served.clear();
         (0..self.hosts.len()).for_each(|host| self.heal_host(host));
         self.heal_machines();
-        // A key that has found only the broken drone may be in its longest back-off when a sound one returns.
-        let back_off_ns = if self.options.broken_drone.is_some() { BACK_OFF_MS_MAX * MS } else { 0 };
+        // A key that has found only the broken drone may be in its longest back-off when a sound one returns. So may a key
+        // with an alarm.
+        let may_back_off = self.options.broken_drone.is_some() || self.options.has_alarms;
+        let back_off_ns = if may_back_off { BACK_OFF_MS_MAX * MS } else { 0 };
         let until_ns = self.now_ns() + HEAL_NS_MAX + back_off_ns;
         self.after(LOOK_NS, move |world| world.look_whether_healed(until_ns));
     }
@@ -119,6 +121,9 @@ impl World {
         }
         if let Some(key) = observe(|it| it.kept_keys_run.awaited()) {
             return Err(format!("key {key} is kept, and does not run"));
+        }
+        if let Some(key) = observe(|it| it.alarms_are_done.awaited()) {
+            return Err(format!("the alarm of key {key} is not done"));
         }
         if let Some(key) = self.key_without_writes() {
             return Err(format!("key {key} has acknowledged no write"));

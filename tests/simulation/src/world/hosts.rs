@@ -143,7 +143,8 @@ impl World {
         let (config, sweep_pause_ms) = (self.raft_config(host), self.sweep_pause_ms);
         let (timeout_ms, formation, checks) =
             (self.election_timeout_ms, self.formation, self.options.checks_identity);
-        let keeps_keys = self.options.has_templates && self.options.starts_kept_keys;
+        let keeps_keys =
+            (self.options.has_templates || self.options.has_alarms) && self.options.starts_kept_keys;
         spawn_in(process, async move {
             let stamper = Arc::new(Stamper::with_clock(boot_ms));
             let members = tokio::sync::watch::Sender::default();

@@ -1,6 +1,7 @@
 //! The simulated world: machines, processes, connections, clients, and what goes wrong. It is a queue of events in the order
 //! of real time. openraft's tasks run in between; what they want of the world they add to the queue ([`later`]).
 
+mod alarms;
 mod clients;
 mod deploys;
 mod describe;
@@ -27,6 +28,7 @@ mod restores;
 mod sessions;
 mod templates;
 
+pub use alarms::{ALARM_KEYS, wall_ms};
 pub use clients::{Client, Operation};
 pub use faults::Fault;
 pub use files::FILES_KEYS;
@@ -137,6 +139,7 @@ impl World {
     /// The world of a seed.
     pub fn new(mut options: Options) -> Self {
         options.has_files &= options.lasting.is_none() && options.broken_drone.is_none();
+        options.has_alarms &= options.lasting.is_none() && options.broken_drone.is_none();
         runtime::reset(options.seed);
         invariants::reset();
         observe(|it| it.only_exclusion = options.only_exclusion);
@@ -196,6 +199,9 @@ impl World {
         }
         if world.options.has_files {
             world.use_files();
+        }
+        if world.options.has_alarms {
+            world.use_alarms();
         }
         if let Some(breakage) = world.options.broken_drone {
             world.begin_fleet(breakage);

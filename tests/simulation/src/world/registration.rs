@@ -178,6 +178,7 @@ impl World {
             parts: false,
             conditions: false,
             files: false,
+            alarms: false,
         };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));
         let (now_ns, to) = (self.now_ns(), self.hosts.len() + machine);

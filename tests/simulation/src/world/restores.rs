@@ -53,8 +53,9 @@ impl World {
 
     /// Restores the state of this host, which may lag behind, or an earlier cluster's backup. Returns whether that was possible.
     pub(super) fn restore(&mut self, host: usize) -> bool {
+        let would_lose_records = self.options.has_files || self.options.has_alarms;
         let is_allowed =
-            self.options.checks_identity && self.options.lasting.is_none() && !self.options.has_files;
+            self.options.checks_identity && self.options.lasting.is_none() && !would_lose_records;
         let Some(newest) = self.back_up(host).filter(|_| is_allowed) else { return false };
         self.counts.restores += 1;
         self.counts.restores_in_quarantine += u64::from(newest.wait_left_ms > 0);

@@ -222,6 +222,7 @@ impl World {
             | MessageFromDrone::Logs(_)
             | MessageFromDrone::FilesQuery(_)
             | MessageFromDrone::FilesJobDone(_)
+            | MessageFromDrone::AlarmQuery(_)
             | MessageFromDrone::Condition(_) => {}
             MessageFromDrone::Draining {} => {
                 let command = FromDrone::Stopping { drone_id, session: name };
