@@ -26,10 +26,10 @@ pub struct Choice<'a> {
 }
 
 impl Choice<'_> {
-    /// The drone of the key's last backend, if that never became ready.
+    /// The drone of the key's last backend, if that neither became ready nor finished its job.
     pub(super) fn failed_drone(&self) -> Option<i32> {
         let (_, last) = View(self.rows).last_backend(self.key).expect("the state can be read")?;
-        (!last.was_ready()).then_some(last.drone.id)
+        (!last.has_worked()).then_some(last.drone.id)
     }
 
     /// The drones that are eligible and present, report no problem, and cannot be full.
@@ -97,7 +97,7 @@ pub(super) fn scheduled(committed: &Committed<'_>, backend: &BackendRecord) -> C
         return Err(format!("{} exceeds the memory of drone {drone_id}: {standing:?}", backend.key.name));
     }
     let previous = start.previous.as_ref().and_then(|id| view.backend(id).expect("the state can be read"));
-    if previous.is_none_or(|previous| previous.was_ready() || previous.drone.id != drone_id) {
+    if previous.is_none_or(|previous| previous.has_worked() || previous.drone.id != drone_id) {
         return Ok(());
     }
     let candidates = match committed.proposal.map(|proposal| &proposal.command) {
