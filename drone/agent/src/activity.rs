@@ -17,6 +17,7 @@
 //!    tell a notice that another one has overtaken.
 //! 4. Connections that come and go within [`IDLE_AFTER_MS`] of each other are one notice, not many.
 //! 5. The work of a call grows with the backends that it is about, not with all of them.
+//! 6. A backend that has asked to stay awake counts as having one more connection for that time.
 
 use crate::tables::{Schedule, Table};
 use holdfast_api::drone::{ActivityItem, AskAgain, BackendActivity};
@@ -128,6 +129,8 @@ pub struct Tracker {
     due: Schedule<String>,
     /// The backends of each message that is in flight.
     in_flight: Table<i64, BTreeSet<String>>,
+    /// Until when backends have asked to stay awake. They need not be ready, and thus watched.
+    awake_until: Table<String, i64>,
     last_id: i64,
 }
 
@@ -138,6 +141,8 @@ impl Tracker {
         if self.backends.get(backend).is_some_and(|known| known.token != token) {
             self.forget(backend);
         }
+        let awake = u64::from(self.is_awake(backend, now_ms));
+        let seen = seen.map(|seen| Seen { open: seen.open.saturating_add(awake), ..seen });
         let new = || Watched {
             token,
             first_seen_ms: now_ms,
@@ -178,8 +183,23 @@ impl Tracker {
         self.plan(backend, now_ms);
     }
 
+    /// A backend is in use until then, whatever it has asked for before.
+    pub fn keep_awake(&mut self, backend: &str, until_ms: i64, now_ms: i64) {
+        self.awake_until.insert(backend.to_owned(), until_ms);
+        if let Some(watched) = self.backends.get_mut(backend).filter(|_| until_ms > now_ms) {
+            // An order to end it may arrive before the next poll.
+            watched.open = watched.open.max(1);
+            self.plan(backend, now_ms);
+        }
+    }
+
+    fn is_awake(&self, backend: &str, now_ms: i64) -> bool {
+        self.awake_until.get(backend).is_some_and(|until_ms| *until_ms > now_ms)
+    }
+
     /// A backend has ended.
     pub fn forget(&mut self, backend: &str) {
+        self.awake_until.remove(backend);
         if let Some(Watched { sent: Some(sent), .. }) = self.backends.remove(backend) {
             self.no_longer_in_flight(sent.activity_id, backend);
         }
@@ -279,7 +299,7 @@ impl Tracker {
             !watched.said.is_some_and(|(first_id, said)| first_id <= activity_id && said == notice)
         });
         self.plan(backend, now_ms);
-        was_used
+        was_used || self.is_awake(backend, now_ms)
     }
 
     /// When [`Tracker::message`] next has something to say: a moment that may have passed, or none.

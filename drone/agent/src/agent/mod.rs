@@ -347,6 +347,19 @@ impl Agent {
         late
     }
 
+    /// Keeps a backend from ending as idle before `until`, in place of any earlier such time. Returns false, and does nothing, if
+    /// its end has begun. The next [`Agent::step`] tells the controller.
+    pub fn keep_awake(&mut self, id: &str, until: i64, now: i64) -> bool {
+        let is_running = self.backends.get(id).is_some_and(|backend| {
+            matches!(backend.phase, Phase::Connecting | Phase::Watched)
+                && backend.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.end_kind().is_none())
+        });
+        if is_running {
+            self.activity.keep_awake(id, until, now);
+        }
+        is_running
+    }
+
     /// The backends that are not over: their directories are in use.
     pub fn in_use(&self) -> impl Iterator<Item = &String> {
         self.backends.iter().filter(|(_, backend)| backend.is_alive()).map(|(id, _)| id)

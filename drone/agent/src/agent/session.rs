@@ -185,7 +185,8 @@ impl Agent {
             MessageToDrone::ReadLogs(_)
             | MessageToDrone::RoutedPorts(_)
             | MessageToDrone::FilesReply(_)
-            | MessageToDrone::FilesJob(_) => {}
+            | MessageToDrone::FilesJob(_)
+            | MessageToDrone::AlarmReply(_) => {}
         }
     }
 

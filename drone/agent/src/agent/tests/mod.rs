@@ -1,6 +1,7 @@
 //! Tests of the agent: scripts that say what holds, a property over a model of the world around it that crashes and
 //! restarts it, and a measurement of the work per input.
 
+mod awake;
 mod guards;
 mod liveness;
 mod property;
@@ -38,6 +39,7 @@ pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
         parts: false,
         conditions: false,
         files: false,
+        alarms: false,
     }
 }
 
