@@ -112,7 +112,7 @@ fn roots(container: &str) -> io::Result<Vec<i32>> {
 }
 
 /// Whether this process is in the container's control group, or one below it, and has not ended.
-fn belongs(container: &str, pid: i32) -> io::Result<bool> {
+pub fn belongs(container: &str, pid: i32) -> io::Result<bool> {
     let Some(groups) = processes::read(pid, "cgroup")? else { return Ok(false) };
     Ok(names(&String::from_utf8_lossy(&groups), container) && processes::one(pid)?.is_some_and(|p| !p.zombie))
 }

@@ -100,7 +100,8 @@ pub fn socket_path(dir: &File) -> PathBuf {
     path_in(dir, SOCKET)
 }
 
-pub(crate) fn path_in(dir: &File, name: &str) -> PathBuf {
+/// As [`socket_path`], for any name in the directory.
+pub fn path_in(dir: &File, name: &str) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}/{name}", dir.as_raw_fd()))
 }
 

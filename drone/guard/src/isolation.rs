@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!   DATA_DIR (tmpfs, read-only)/backends/<id>/work ──▶ the real one, writable
+//!                              /backends/<id>/api  ──▶ the real one, read-only
 //!                              /files/…/data       ──▶ the real one, writable
 //!   MOUNT_BASE (tmpfs, read-only)/<its mount>      ──▶ the real one, writable
 //! ```
@@ -62,6 +63,7 @@ pub(super) struct Isolation {
     /// Absent if it is below the data directory.
     mount_base: Option<CString>,
     mount: Option<Shown>,
+    socket_dir: Option<Shown>,
 }
 
 /// A directory that stays visible below a hidden one.
@@ -120,20 +122,24 @@ impl Shown {
 
 impl Isolation {
     /// Hides `data_dir` but for `work`, which is below it, and likewise `base` but for `mount`. `base` must not contain
-    /// `data_dir`. `files` is below `data_dir`, and takes the place of `mount`.
+    /// `data_dir`. `files` is below `data_dir`, and takes the place of `mount`. `socket_dir` is shown read-only if it is below
+    /// `data_dir`.
     pub(super) fn new(
         data_dir: &Path,
         work: &Path,
         base: Option<&Path>,
         mount: Option<&Path>,
         files: Option<&Path>,
+        socket_dir: Option<&Path>,
     ) -> io::Result<Self> {
         let own = files.map(|files| (data_dir, files)).or(base.zip(mount));
+        let socket_dir = socket_dir.filter(|dir| dir.starts_with(data_dir));
         Ok(Self {
             data_dir: text(data_dir)?,
             work: Shown::new(data_dir, work)?,
             mount_base: base.filter(|base| !base.starts_with(data_dir)).map(text).transpose()?,
             mount: own.map(|(hidden, own)| Shown::new(hidden, own)).transpose()?,
+            socket_dir: socket_dir.map(|dir| Shown::new(data_dir, dir)).transpose()?,
         })
     }
 
@@ -142,6 +148,7 @@ impl Isolation {
         own_mounts()?;
         mount_proc()?;
         let work = self.work.detach()?;
+        let socket_dir = self.socket_dir.as_ref().map(Shown::detach).transpose()?;
         let own_mount = self.mount.as_ref().map(Shown::detach);
         let own_mount = Step::MountBase.mark(own_mount.transpose())?;
         let hide = |path| mount(Some(c"holdfast"), path, Some(c"tmpfs"), HIDING_FLAGS, Some(HIDING_OPTIONS));
@@ -151,14 +158,17 @@ impl Isolation {
         // Any user must be able to pass through the directories that are made.
         let mask = umask(Mode::empty());
         self.work.attach(work)?;
-        if let Some((shown, tree)) = self.mount.as_ref().zip(own_mount) {
+        let others = [self.mount.as_ref().zip(own_mount), self.socket_dir.as_ref().zip(socket_dir)];
+        for (shown, tree) in others.into_iter().flatten() {
             shown.attach(tree)?;
         }
         umask(mask);
-        for hidden in base.into_iter().chain([self.data_dir.as_c_str()]) {
+        let socket_path =
+            self.socket_dir.as_ref().and_then(|shown| shown.paths.last()).map(CString::as_c_str);
+        for read_only in base.into_iter().chain(socket_path).chain([self.data_dir.as_c_str()]) {
             mount(
                 None,
-                hidden,
+                read_only,
                 None,
                 libc::MS_REMOUNT | libc::MS_BIND | libc::MS_RDONLY | HIDING_FLAGS,
                 None,
@@ -261,7 +271,7 @@ fn check(rc: libc::c_long) -> io::Result<libc::c_long> {
 /// Whether backends can be kept from the drone's files below `data_dir`: tries it, in a process that ends at once. `shown` is
 /// any directory below it. Nothing is written, since the disk may be full.
 pub fn probe(data_dir: &Path, shown: &Path) -> io::Result<()> {
-    let isolation = Isolation::new(data_dir, shown, None, None, None)?;
+    let isolation = Isolation::new(data_dir, shown, None, None, None, None)?;
     let mut command = Command::new("/proc/self/exe");
     // A guard without anything to do.
     command.arg(crate::GUARD_ARGUMENT).stdin(Stdio::piped()).stdout(Stdio::null());

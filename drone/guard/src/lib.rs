@@ -67,7 +67,7 @@ mod watchdog;
 
 pub use clock::{BootTimer, boot_ms};
 pub use command_cgroup::ControlGroup;
-pub use drone_link::{OUTCOME, SOCKET, socket_path};
+pub use drone_link::{OUTCOME, SOCKET, path_in, socket_path};
 pub use engine::parse as parse_engine_answer;
 pub use holdfast_types::guard::{EndNow, OUTCOME_VERSION, OutcomeHead, Report, Update};
 pub use isolation::probe;
@@ -154,6 +154,9 @@ pub struct Arm {
     /// backend stopped.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<PathBuf>,
+    /// The directory of its `HOLDFAST_SOCKET`. If it is below `hide`, it stays visible and becomes read-only.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub socket_dir: Option<PathBuf>,
     /// Its limit of open files, if not the guard's.
     #[serde(default)]
     pub open_files: Option<OpenFiles>,

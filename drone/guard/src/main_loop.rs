@@ -273,8 +273,11 @@ impl Guard {
         let isolation = match (&self.arm.hide, &work) {
             (Some(hidden), Some(work)) => {
                 let (base, mount) = (self.arm.mount_base.as_deref(), self.arm.mount.as_deref());
-                let files = self.arm.files.as_deref();
-                Some(Isolation::new(hidden, work, base, mount, files).map_err(NotStarted::from_io)?)
+                let (files, socket_dir) = (self.arm.files.as_deref(), self.arm.socket_dir.as_deref());
+                Some(
+                    Isolation::new(hidden, work, base, mount, files, socket_dir)
+                        .map_err(NotStarted::from_io)?,
+                )
             }
             (Some(_), None) => {
                 return Err(NotStarted::from_io(io::Error::other(

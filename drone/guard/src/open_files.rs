@@ -7,8 +7,12 @@ use std::io;
 /// Backends that a drone is made for.
 pub const BACKENDS_MAX: u64 = 20_000;
 /// Descriptors of the drone for one backend: its guard's pipes and handles on three processes, and one that comes and goes
-/// while its first answer is asked for.
-const FILES_PER_BACKEND: u64 = 8;
+/// while its first answer is asked for; also its `HOLDFAST_SOCKET`, with its own connections.
+const FILES_PER_BACKEND: u64 = 8 + 1 + SOCKET_CONNECTIONS_OWN as u64;
+/// Connections to its socket that every backend can have.
+pub const SOCKET_CONNECTIONS_OWN: usize = 3;
+/// Further ones, of all backends together. They are part of the reserve.
+pub const SOCKET_CONNECTIONS_SHARED: usize = 256;
 /// Descriptors of the drone beside those.
 const FILES_RESERVED: u64 = 1_024;
 /// What a drone with [`BACKENDS_MAX`] backends needs.
