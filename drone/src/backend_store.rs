@@ -5,6 +5,7 @@
 //! and renamed. So a directory exists exactly if its backend was taken on, and an id whose directory exists in any form is
 //! never started again.
 
+use crate::backend_socket;
 use crate::data_dir::{ASIDE, BackendsDir, GUARD_LOG, file_id, has_guard, is_over};
 use crate::small_files::{read, write_synced};
 use holdfast_agent::{Content, END, EndNote, Found, JOURNAL, JOURNAL_BYTES_MAX, OUTCOME_BYTES_MAX, Record};
@@ -142,6 +143,7 @@ impl BackendsDir {
     pub fn forget_backend(&self, backend: &str) -> io::Result<()> {
         let dir = self.path().join(backend);
         let _ = fs::remove_file(dir.join(SOCKET));
+        backend_socket::remove(&dir);
         let _ = fs::rename(dir.join(JOURNAL), dir.join(FINISHED));
         remove_any(&dir.join(JOURNAL))?;
         remove_any(&dir.join(END))

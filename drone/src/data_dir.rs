@@ -8,7 +8,7 @@
 //!   DIR/backends/<id>/output.log       what the backend wrote last
 //!   DIR/backends/<id>/output.log.1     what it wrote before that
 //!   DIR/backends/<id>/guard.log        what its guard noted
-//!   DIR/backends/<id>/work             the backend's own directory: empty at its start, and all that it sees of DIR; removed
+//!   DIR/backends/<id>/work             the backend's own directory: empty at its start, and all that it sees of DIR but `api`; removed
 //!                                      once its end is acknowledged
 //!   DIR/backends/<id>/journal          see `holdfast_agent`; as long as its end is not acknowledged
 //!   DIR/backends/<id>/journal.finished the journal after that, from which a later drone learns which port has to rest
@@ -16,6 +16,7 @@
 //!   DIR/backends/<id>/container        the id of its container, written before its guard is started
 //!   DIR/backends/<id>/outcome          how it ended, as its guard saw it
 //!   DIR/backends/<id>/guard.sock       where a later drone reaches its guard
+//!   DIR/backends/<id>/api, awake       see `backend_socket/place.rs`
 //! ```
 //!
 //! Bounded: directories of finished backends are removed, oldest first, beyond [`FINISHED_MAX`]. A guard keeps its

@@ -27,6 +27,17 @@ pub enum Event {
         judged: Option<Box<Judged>>,
         /// Its record, even if its end was acknowledged.
         last: Option<Box<Record>>,
+        /// Until when it has asked to stay awake, in milliseconds of `CLOCK_BOOTTIME`.
+        awake_boot_ms: Option<i64>,
+    },
+    /// A backend asks to stay awake.
+    Awake {
+        /// The backend.
+        backend: String,
+        /// For how long from now.
+        for_ms: i64,
+        /// Gets the end of that in drone time, or `None` if the backend is terminating.
+        reply: oneshot::Sender<Option<i64>>,
     },
     /// A task about a backend is done, or has found something out.
     Learned(Input),

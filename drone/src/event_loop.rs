@@ -3,6 +3,7 @@
 //! own, about one backend.
 
 use crate::adopt::{Link, reach};
+use crate::backend_socket::{AlarmLink, BackendSocket, Members, SocketServices, read_awake};
 use crate::backend_store::CreateError;
 use crate::boot_timer::AsyncBootTimer;
 use crate::condition::Checks;
@@ -22,14 +23,15 @@ use holdfast_agent::{
     Agent, Boot, CreateFailure, Desired, DroneClock, Effect, EndNote, Input, Observation, Place, Record,
     Spawn, Start, judge,
 };
-use holdfast_api::LeaseConfig;
 use holdfast_api::drone::{MessageFromDrone, MessageToDrone, ReadLogs};
 use holdfast_api::http::{Executable, LiveCheck, RunOptions};
 use holdfast_api::names::check_name;
+use holdfast_api::{KeyConfig, LeaseConfig};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::AbortHandle;
@@ -93,6 +95,9 @@ pub struct EventLoop {
     session: Option<mpsc::Sender<MessageFromDrone>>,
     /// What is wanted of each backend that is watched.
     desired: HashMap<String, watch::Sender<Desired>>,
+    /// The sockets of the backends in `running`.
+    sockets: HashMap<String, Arc<BackendSocket>>,
+    alarms: Arc<AlarmLink>,
     /// Guards that are being connected to.
     connecting: HashMap<String, AbortHandle>,
     /// Guards that have greeted.
@@ -154,6 +159,8 @@ impl EventLoop {
             holdings: watch::Sender::new(Holdings::default()),
             session: None,
             desired: HashMap::new(),
+            sockets: HashMap::new(),
+            alarms: Arc::default(),
             connecting: HashMap::new(),
             links: HashMap::new(),
             places: BTreeMap::new(),
@@ -252,6 +259,7 @@ impl EventLoop {
                 if let Some(files) = &self.files {
                     files.set_session(handshake.files.then_some(&sender));
                 }
+                self.alarms.set_session(Some(&sender), handshake.alarms);
                 self.session = Some(sender);
                 if let Some(lease) = &handshake.lease {
                     self.ports.set_lease(lease);
@@ -267,12 +275,16 @@ impl EventLoop {
             Event::Session(SessionEvent::Message { message: MessageToDrone::FilesJob(job), .. }) => {
                 return self.files.as_ref().map_or((), |files| files.take_job(job));
             }
+            Event::Session(SessionEvent::Message { message: MessageToDrone::AlarmReply(reply), .. }) => {
+                return self.alarms.take_reply(reply);
+            }
             Event::Session(SessionEvent::Message { session, message }) => {
                 Input::Message { session, message: Box::new(message) }
             }
             Event::Session(SessionEvent::Lost { session }) => {
                 self.session = None;
                 self.log_readers.end_all();
+                self.alarms.set_session(None, false);
                 if let Some(files) = &self.files {
                     files.set_session(None);
                 }
@@ -297,16 +309,28 @@ impl EventLoop {
                 self.unexamined.remove(&backend);
                 return;
             }
-            Event::Looked { backend, judged, last } => {
-                if let Some(record) = last {
+            Event::Looked { backend, judged, last, awake_boot_ms } => {
+                if let Some(record) = &last {
                     // When it ended is not known, so its port rests from now. The agent has those of running ones kept.
                     self.ports.rest(record.address, record.lease);
                 }
                 let is_read = judged.is_some();
                 self.step(Input::Looked { backend: backend.clone(), judged });
+                if let Some(record) = last.filter(|_| self.connecting.contains_key(&backend)) {
+                    let Record { key, token, options, .. } = *record;
+                    self.add_socket(&backend, key, token, options);
+                    if let Some(until) = awake_boot_ms {
+                        self.keep_awake(&backend, self.clock.of_boot_ms(until));
+                    }
+                }
                 if is_read && !self.connecting.contains_key(&backend) {
                     self.unexamined.remove(&backend);
                 }
+                return;
+            }
+            Event::Awake { backend, for_ms, reply } => {
+                let until = self.clock.now_ms().saturating_add(for_ms);
+                let _ = reply.send(self.keep_awake(&backend, until).then_some(until));
                 return;
             }
             Event::NotCreated(backend, address, failure) => {
@@ -329,6 +353,40 @@ impl EventLoop {
         self.step(input);
     }
 
+    fn add_socket(
+        &mut self,
+        backend: &str,
+        key: KeyConfig,
+        token: u64,
+        options: RunOptions,
+    ) -> Arc<BackendSocket> {
+        let services = SocketServices {
+            clock: self.clock,
+            dirs: self.dirs.clone(),
+            events: self.events.clone(),
+            alarms: Arc::clone(&self.alarms),
+            files: self.files.clone(),
+        };
+        let socket = BackendSocket::new(services, backend, key, token, options);
+        self.sockets.insert(backend.to_owned(), Arc::clone(&socket));
+        socket
+    }
+
+    /// Returns false if the backend is terminating.
+    fn keep_awake(&mut self, backend: &str, until: i64) -> bool {
+        let is_taken = self.agent.keep_awake(backend, until, self.clock.now_ms());
+        if let Some(socket) = self.sockets.get(backend).filter(|_| is_taken) {
+            socket.awake_until.store(until, Ordering::Relaxed);
+        }
+        is_taken
+    }
+
+    fn show_deadline(&self, backend: &str, desired: Desired) {
+        if let Some(socket) = self.sockets.get(backend) {
+            socket.soft_deadline.store(desired.deadlines.soft_terminate_at, Ordering::Relaxed);
+        }
+    }
+
     fn read_logs(&mut self, request: ReadLogs) {
         // It becomes part of a path.
         let backend = if check_name("backend", &request.backend).is_ok() {
@@ -346,6 +404,7 @@ impl EventLoop {
             Effect::Create(spawn) => self.create(*spawn),
             Effect::Start { spawn, address, desired } => self.start(*spawn, address, desired),
             Effect::SetDesired { backend, desired } => {
+                self.show_deadline(&backend, desired);
                 if let Some(sender) = self.desired.get(&backend) {
                     sender.send_replace(desired);
                 }
@@ -380,6 +439,9 @@ impl EventLoop {
                 });
                 self.desired.remove(&backend);
                 self.places.remove(&backend);
+                if let Some(socket) = self.sockets.remove(&backend) {
+                    socket.closed.cancel();
+                }
                 if let Some(address) = address {
                     self.ports.release(address, lease);
                 }
@@ -485,7 +547,8 @@ impl EventLoop {
             self.unexamined.insert(backend.clone(), BackendWatch::new(files, &backend));
         }
         let boot = self.boot.clone();
-        let failed = Event::Looked { backend: backend.clone(), judged: None, last: None };
+        let failed =
+            Event::Looked { backend: backend.clone(), judged: None, last: None, awake_boot_ms: None };
         let work = move |dirs: BackendsDir| {
             let judged = match dirs.look(&backend) {
                 Ok(found) => Some(Box::new(judge(&backend, &found, &boot))),
@@ -495,7 +558,8 @@ impl EventLoop {
                 }
             };
             let last = dirs.last_record(&backend).map(Box::new);
-            Event::Looked { backend, judged, last }
+            let awake_boot_ms = read_awake(&dirs.path().join(&backend)).ok().flatten();
+            Event::Looked { backend, judged, last, awake_boot_ms }
         };
         self.ask_disk(work, failed);
     }
@@ -542,6 +606,8 @@ impl EventLoop {
         let running =
             Running { address, lease: spawn.options.lease, live: spawn.options.live.clone(), prober: None };
         self.running.insert(backend.clone(), running);
+        let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
+        self.show_deadline(&backend, desired);
         let files_config = spawn.options.files;
         let watched = (address, spawn.options);
         let spec = BackendSpec {
@@ -553,6 +619,7 @@ impl EventLoop {
             address,
             files_config,
             files: None,
+            socket: Some(socket),
         };
         let (desired_sender, desired) = watch::channel(desired);
         let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
@@ -563,6 +630,13 @@ impl EventLoop {
 
     fn adopt(&mut self, backend: String, desired: Desired, watched: (SocketAddr, RunOptions)) {
         let Some(link) = self.links.remove(&backend) else { return };
+        self.show_deadline(&backend, desired);
+        if let Some(socket) = self.sockets.get(&backend) {
+            socket.serve_again(match &link.hello.container {
+                Some(container) => Members::InContainer(container.id.clone()),
+                None => Members::BelowGuard(link.process.pid()),
+            });
+        }
         let (desired_sender, desired) = watch::channel(desired);
         let (sender, observations) = mpsc::channel(OBSERVATIONS_MAX);
         let mut run = self.runtime.adopt(backend.clone(), link, desired, sender);

@@ -13,6 +13,7 @@
 //! `holdfast-agent` decides everything and does no IO; `event_loop` carries its effects out. `holdfast-guard` is the process
 //! above each backend that outlives the drone: the next drone finds the backend by its journal and adopts it through its
 //! guard. `files` wraps the runtime: it brings a key's files before a start, and saves them after an end.
+//! `backend_socket` serves the requests of the backends themselves.
 //!
 //! Invariants (numbers in brackets are those of the design):
 //!
@@ -32,6 +33,7 @@
 //!    waits for an earlier backend of its own key alone.
 
 mod adopt;
+mod backend_socket;
 mod backend_store;
 mod boot_timer;
 mod check;
@@ -52,6 +54,7 @@ mod metrics;
 mod orphans;
 mod output_reader;
 mod ports;
+mod query_link;
 mod readiness;
 mod run;
 mod runtime;
@@ -68,6 +71,7 @@ pub use run::run;
 
 // For tests that play a drone, or a part of one.
 pub use adopt::Link;
+pub use backend_socket::BackendSocket;
 pub use data_dir::DataDir;
 pub use event::{Event, SessionEvent};
 pub use holdfast_program::discovery::Discovery;

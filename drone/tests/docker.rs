@@ -2,6 +2,7 @@
 
 mod hogs;
 mod isolation;
+mod socket;
 
 use crate::common::*;
 use crate::docker_support::*;

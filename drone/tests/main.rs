@@ -10,6 +10,7 @@
 )]
 
 mod adoption;
+mod backend_socket;
 mod common;
 mod condition;
 mod conversation;

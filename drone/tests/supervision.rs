@@ -85,6 +85,7 @@ fn spec(backend: &str) -> BackendSpec {
         token: 1,
         files_config: None,
         files: None,
+        socket: None,
         static_token: None,
         address: "127.0.0.1:20001".parse().unwrap(),
     }

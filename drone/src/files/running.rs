@@ -8,7 +8,7 @@
 
 use super::close::OWNER_AGE_MAX;
 use super::copies::DATA;
-use super::failure::{Failure, Result};
+use super::failure::{Failure, Result, repeat};
 use super::health::Tenant;
 use super::keeper::{FilesKeeper, Logged};
 use super::slot::{SaverQueue, Turn};
@@ -16,7 +16,7 @@ use crate::data_dir::BackendsDir;
 use holdfast_api::KeyConfig;
 use holdfast_api::backoff::Backoff;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveKind, TroubleKind};
-use holdfast_api::files_socket::JobResult;
+use holdfast_api::files_socket::{FilesFailure, JobResult};
 use holdfast_files::{FilesError, LiveFiles, NewSave, Progress, StoppedWork, Writers};
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
@@ -35,8 +35,20 @@ const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 2_000);
 /// After captures that keep failing, the backend runs so many times as long as the last one took; and less long if a response waits.
 const REST_FACTOR_MAX: u32 = 32;
 const ASKED_REST_FACTOR_MAX: u32 = 4;
+/// How long a backend's own request waits for its saver, which starts a little after an adoption.
+const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 impl FilesKeeper {
+    /// Does a `POST /save` on a backend's socket.
+    pub async fn save_for_backend(
+        &self,
+        key: &KeyConfig,
+        token: u64,
+    ) -> std::result::Result<(), FilesFailure> {
+        let saved = repeat(SAVER_WAIT_MAX, || self.save_running(key, token)).await;
+        saved.map(drop).map_err(|failure| failure.for_controller())
+    }
+
     /// Does a `FilesJob::Save`.
     pub(super) async fn save_running(&self, key: &KeyConfig, token: u64) -> Result<Vec<Save>> {
         let (asker, result) = oneshot::channel();

@@ -11,6 +11,7 @@ pub mod supervised;
 pub(crate) mod watcher;
 
 use crate::adopt::Link;
+use crate::backend_socket::{BackendSocket, Bound, Members, Reach};
 use crate::output_reader::Output;
 use futures::future::BoxFuture;
 use holdfast_agent::{Desired, Left, Observation};
@@ -43,6 +44,8 @@ pub struct BackendSpec {
     pub files_config: Option<FilesConfig>,
     /// Those files, once they are prepared.
     pub files: Option<FilesDir>,
+    /// What serves its `HOLDFAST_SOCKET`. Without it the backend gets none.
+    pub socket: Option<Arc<BackendSocket>>,
 }
 
 /// The directory with a key's files. It is not closed, nor given to another backend, while a clone of this exists.
@@ -84,11 +87,23 @@ impl BackendSpec {
             (ENV_BACKEND_ID.to_owned(), self.id.clone()),
             ("SESSION_BACKEND_KEY".to_owned(), self.key.name.clone()),
             ("SESSION_BACKEND_FENCING_TOKEN".to_owned(), self.token.to_string()),
+            ("HOLDFAST_KEY_ID".to_owned(), holdfast_api::key_url::label(&self.key)),
         ];
         if let Some(token) = &self.static_token {
             env.push(("SESSION_BACKEND_STATIC_TOKEN".to_owned(), token.clone()));
         }
         env
+    }
+
+    async fn create_socket(&self, reach: Reach) -> io::Result<Option<Bound>> {
+        let Some(socket) = &self.socket else { return Ok(None) };
+        socket.create(reach).await
+    }
+
+    fn serve_socket(&self, bound: Option<Bound>, members: Members) {
+        if let Some((socket, bound)) = self.socket.as_ref().zip(bound) {
+            socket.serve(bound.listener, members);
+        }
     }
 }
 

@@ -76,6 +76,7 @@ pub struct Setting {
     pub refuse_with: Option<u16>,
     /// Time before the handshake is answered.
     pub handshake_takes: Duration,
+    pub knows_alarms: bool,
 }
 
 struct Shared {
@@ -165,6 +166,7 @@ async fn talk(
         parts: false,
         conditions: true,
         files: false,
+        alarms: setting.knows_alarms,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {
         return;
@@ -251,6 +253,7 @@ impl Fake {
             leader: Some(url.clone()),
             refuse_with: None,
             handshake_takes: Duration::ZERO,
+            knows_alarms: true,
         };
         let shared = Arc::new(Shared {
             refused: tokio::sync::watch::Sender::new(0),

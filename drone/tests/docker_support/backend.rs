@@ -7,6 +7,7 @@
 //! - `EXIT_CODE`: ends with it at once;
 //! - `BELOW`: does all this in a child, as `sh -c 'backend; exit $?'` does, and passes no signal on;
 //! - `BUSY_THREADS`: so many threads are busy from its first `GET` on;
+//! - `ASK`: sends this path a `GET` on its `HOLDFAST_SOCKET`, prints the response and ends;
 //! - leaves a mark in `/plane-data`, if that is mounted, when it starts.
 
 use std::io::{Read, Write};
@@ -33,6 +34,12 @@ extern "C" fn on_term(_: i32) {
 
 fn main() {
     let var = |name: &str| std::env::var(name).ok();
+    if let Some(path) = var("ASK") {
+        let mut stream = std::os::unix::net::UnixStream::connect(var("HOLDFAST_SOCKET").unwrap()).unwrap();
+        stream.write_all(format!("GET {path} HTTP/1.1\r\n\r\n").as_bytes()).unwrap();
+        print!("{}", std::io::read_to_string(stream).unwrap());
+        return;
+    }
     if var("BELOW").is_some() {
         let status = std::process::Command::new("/backend").env_remove("BELOW").status().unwrap();
         std::process::exit(status.code().unwrap());

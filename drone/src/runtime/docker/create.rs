@@ -4,6 +4,7 @@ use super::engine::{ENGINE_MAX, Engine, is_not_found};
 use super::fields::{ContainerFields, Limits, PullPolicy};
 use super::labels::Owner;
 use super::{DockerConfig, network, permit};
+use crate::backend_socket::{ENV_SOCKET, SOCKET_NAME};
 use crate::runtime::{BackendSpec, own_ip};
 use bollard::Docker;
 use bollard::errors::Error as EngineError;
@@ -31,6 +32,8 @@ const CONTAINER_HOST: &str = "0.0.0.0";
 const MOUNT_TARGET: &str = "/plane-data";
 /// Where its key's files are mounted.
 const FILES_TARGET: &str = "/data";
+/// Where the directory of its socket is mounted. A mount of the socket itself would not show the one that the next drone binds.
+const SOCKET_TARGET: &str = "/.holdfast";
 /// Where the permit is mounted: see the guard.
 const PERMIT_TARGET: &str = "/.holdfast-permit";
 /// Longest time for a pull. The key is renewed meanwhile.
@@ -196,18 +199,27 @@ pub(super) fn common(config: &DockerConfig, output_bytes_max: u64) -> ContainerC
     }
 }
 
+/// Directories of this machine that a container sees.
+pub(super) struct Shown<'a> {
+    pub(super) mount: Option<&'a Path>,
+    pub(super) socket_dir: Option<&'a Path>,
+}
+
 /// Makes the container and returns its id. Nothing of it runs. The permit must exist.
 pub(super) async fn container(
     docker: &Docker,
     owner: &Owner,
     spec: &BackendSpec,
     fields: &ContainerFields,
-    mount: Option<&Path>,
+    shown: Shown<'_>,
     dir: &Path,
     common: ContainerCreateBody,
 ) -> Result<String, CreateError> {
     let mut mounts = vec![bind(&permit::mount(dir), PERMIT_TARGET, true)?];
-    if let Some(mount) = mount {
+    if let Some(socket_dir) = shown.socket_dir {
+        mounts.push(bind(socket_dir, SOCKET_TARGET, true)?);
+    }
+    if let Some(mount) = shown.mount {
         mounts.push(bind(mount, MOUNT_TARGET, false)?);
     }
     if let Some(files) = &spec.files {
@@ -220,7 +232,7 @@ pub(super) async fn container(
     };
     let body = ContainerCreateBody {
         image: Some(fields.image.clone()),
-        env: Some(environment(spec, fields)),
+        env: Some(environment(spec, fields, shown.socket_dir.is_some())),
         labels: Some(owner.labels(spec, dir)),
         exposed_ports: Some(vec![port.clone()]),
         host_config: Some(HostConfig {
@@ -290,10 +302,11 @@ fn bind(source: &Path, target: &str, read_only: bool) -> Result<Mount, CreateErr
 }
 
 /// The image's variables are below the user's, and those below ours.
-fn environment(spec: &BackendSpec, fields: &ContainerFields) -> Vec<String> {
+fn environment(spec: &BackendSpec, fields: &ContainerFields, has_socket: bool) -> Vec<String> {
     let mut env = fields.env.clone();
     env.extend(spec.session_env());
     env.extend(spec.files.iter().flat_map(|files| files.env(FILES_TARGET)));
+    env.extend(has_socket.then(|| (ENV_SOCKET.to_owned(), format!("{SOCKET_TARGET}/{SOCKET_NAME}"))));
     env.insert("HOST".to_owned(), CONTAINER_HOST.to_owned());
     env.insert("PORT".to_owned(), CONTAINER_PORT.to_string());
     env.into_iter().map(|(name, value)| format!("{name}={value}")).collect()
@@ -342,16 +355,19 @@ mod tests {
             address: "127.0.0.1:23456".parse().unwrap(),
             files_config: None,
             files: None,
+            socket: None,
         };
+        let key_id = format!("HOLDFAST_KEY_ID={}", holdfast_api::key_url::label(&spec.key));
         let expected = [
             "A=b=c",
+            key_id.as_str(),
             "HOST=0.0.0.0",
             "PORT=8080",
             "SESSION_BACKEND_FENCING_TOKEN=42",
             "SESSION_BACKEND_ID=ba-1",
             "SESSION_BACKEND_KEY=room",
         ];
-        assert_eq!(environment(&spec, &fields), expected);
+        assert_eq!(environment(&spec, &fields, false), expected);
         let host = limited(&fields.limits, HostConfig::default());
         assert_eq!((host.cpu_quota, host.cpu_period, host.memory), (Some(50_000), None, Some(10_000_000)));
         assert_eq!(host.ulimits.unwrap()[0].soft, Some(7));
@@ -362,7 +378,7 @@ mod tests {
         let files =
             crate::runtime::FilesDir { path: "/copy".into(), as_of: Some("then".into()), _turn: turn.into() };
         let spec = BackendSpec { static_token: Some("st".to_owned()), files: Some(files), ..spec };
-        let mut ours = environment(&spec, &fields);
+        let mut ours = environment(&spec, &fields, true);
         assert!(ours.contains(&"HOLDFAST_FILES_DIR=/data".to_owned()), "{ours:?}");
         ours.retain(|variable| variable != "A=b=c");
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/backend-variables.md");

@@ -42,6 +42,7 @@ use super::proof::{note_container, prove_end};
 use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime, mount};
 use crate::adopt::Link;
+use crate::backend_socket::{Members, Reach};
 use crate::data_dir::BackendsDir;
 use crate::output_reader::Output;
 use bollard::Docker;
@@ -342,8 +343,11 @@ impl DockerRuntime {
         create::image(&docker, &fields).await?;
         tell(observations, Observation::Starting).await;
         let common = create::common(&self.config, self.dirs.output_bytes_max());
-        let container =
-            create::container(&docker, &self.owner, spec, &fields, mount.as_deref(), dir, common).await?;
+        let socket = spec.create_socket(Reach::Container).await?;
+        let shown =
+            create::Shown { mount: mount.as_deref(), socket_dir: socket.as_ref().map(|it| it.dir.as_path()) };
+        let container = create::container(&docker, &self.owner, spec, &fields, shown, dir, common).await?;
+        spec.serve_socket(socket, Members::InContainer(container.clone()));
         // The backend may only want to read there, so it starts in any case.
         if mount.is_some()
             && user.is_none()

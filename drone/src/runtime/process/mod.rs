@@ -10,6 +10,7 @@ use super::proof::prove_end;
 use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};
 use super::{BackendSpec, Runtime};
 use crate::adopt::Link;
+use crate::backend_socket::{Bound, ENV_SOCKET, Members, Reach, SOCKET_NAME};
 use crate::data_dir::{BackendPaths, BackendsDir, ENV_BACKEND_DIR};
 use crate::output_reader::{self, Output};
 use futures::future::BoxFuture;
@@ -130,6 +131,7 @@ impl ProcessRuntime {
         spec: &BackendSpec,
         process: &ProcessExecutable,
         mounts: Mounts,
+        socket: Option<Bound>,
         desired: Desired,
         (paths, guard_log): (BackendPaths, File),
     ) -> io::Result<Guard> {
@@ -146,6 +148,10 @@ impl ProcessRuntime {
         env.extend(process.env.clone());
         env.extend(spec.session_env());
         env.insert(ENV_BACKEND_DIR.to_owned(), paths.work.to_string_lossy().into_owned());
+        let socket_dir = socket.as_ref().map(|socket| socket.dir.clone());
+        if let Some(dir) = &socket_dir {
+            env.insert(ENV_SOCKET.to_owned(), dir.join(SOCKET_NAME).to_string_lossy().into_owned());
+        }
         let mount = &mounts.own;
         env.extend(mount.iter().map(|dir| (ENV_MOUNT_DIR.to_owned(), dir.to_string_lossy().into_owned())));
         env.extend(spec.files.iter().flat_map(|files| files.env(&files.path.to_string_lossy())));
@@ -168,6 +174,7 @@ impl ProcessRuntime {
             mount_base: mounts.hidden_base,
             mount: mounts.own,
             files,
+            socket_dir,
             open_files: self.open_files,
             limits: Some(ResourceLimits {
                 group: self.group(&spec.id),
@@ -180,7 +187,11 @@ impl ProcessRuntime {
             job: None,
             update: desired.update(self.clock),
         };
-        Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)
+        let guard = Guard::start(&self.family, &self.guard_program, &spec.id, guard_log, &arm)?;
+        if let Some(pid) = guard.process.pid() {
+            spec.serve_socket(socket, Members::BelowGuard(pid));
+        }
+        Ok(guard)
     }
 
     async fn run_backend(
@@ -215,7 +226,13 @@ impl ProcessRuntime {
                     }
                 }
             }
-            Ok((mounts, open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?))
+            let opened = open_guard_log(&self.dirs, &spec.id).await.map_err(no_guard)?;
+            let reach = match (&process.user, &self.hidden) {
+                (None, _) => Reach::OwnUser,
+                (Some(_), Some(_)) => Reach::IsolatedUser,
+                (Some(_), None) => Reach::OtherUser,
+            };
+            Ok((mounts, spec.create_socket(reach).await.map_err(|e| e.to_string())?, opened))
         };
         let prepared = tokio::select! {
             prepared = prepared => prepared,
@@ -223,8 +240,9 @@ impl ProcessRuntime {
             () = end_desired(desired.clone()) => return tell(&observations, Observation::Gone).await,
         };
         let first = *desired.borrow();
-        let start =
-            |(mounts, opened)| self.start_guard(&spec, &process, mounts, first, opened).map_err(no_guard);
+        let start = |(mounts, socket, opened)| {
+            self.start_guard(&spec, &process, mounts, socket, first, opened).map_err(no_guard)
+        };
         let left = match prepared.and_then(start) {
             Ok(guard) => self.watch(&spec.id, guard, desired, first, &observations).await,
             Err(problem) => {

@@ -1,0 +1,148 @@
+//! Asks the controller about a backend's alarm, for as long as changes of controller may take.
+
+use crate::query_link::QueryLink;
+use holdfast_api::alarms::{
+    AlarmAction, AlarmFailure, AlarmInfo, AlarmQuery, AlarmReply, AlarmTime, QUERIES_MAX,
+};
+use holdfast_api::backoff::Backoff;
+use holdfast_api::boot_clock::since_boot;
+use holdfast_api::drone::MessageFromDrone;
+use holdfast_api::files_socket::Numbered;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{Mutex, Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// How long a read or a change is repeated.
+const PATIENCE: Duration = Duration::from_secs(15);
+const PAUSES: Backoff = Backoff::from_ms(50, 1_000);
+const TOO_OLD: &str = "the drone's controller does not know alarms: upgrade the controllers to 0.4";
+
+/// The way to the controller, for the alarms of all backends.
+pub struct AlarmLink {
+    queries: QueryLink<AlarmReply>,
+    /// There is a session, and its controller does not know alarms.
+    is_too_old: watch::Sender<bool>,
+}
+
+impl Default for AlarmLink {
+    fn default() -> Self {
+        Self { queries: QueryLink::new(QUERIES_MAX), is_too_old: watch::Sender::new(false) }
+    }
+}
+
+impl AlarmLink {
+    /// `sender` is absent between sessions.
+    pub fn set_session(&self, sender: Option<&mpsc::Sender<MessageFromDrone>>, knows_alarms: bool) {
+        self.is_too_old.send_replace(sender.is_some() && !knows_alarms);
+        self.queries.set_session(sender.filter(|_| knows_alarms));
+    }
+
+    /// Passes a reply to the request that waits for it.
+    pub fn take_reply(&self, reply: Numbered<AlarmReply>) {
+        self.queries.take_reply(reply);
+    }
+
+    async fn until_too_old(&self) {
+        // The sender is in `self`, so this cannot fail.
+        let _ = self.is_too_old.subscribe().wait_for(|is_too_old| *is_too_old).await;
+    }
+}
+
+/// The alarm of one backend's key.
+pub(super) struct BackendAlarm {
+    link: Arc<AlarmLink>,
+    backend: String,
+    token: u64,
+    /// Its single permit goes to the backend's reads and changes in their order, so it cannot crowd out other backends.
+    turn: Arc<Semaphore>,
+    last_sequence: parking_lot::Mutex<u64>,
+    /// Held by the one waiter whose `Wait` is in flight. It has the last due alarm, and when the read that found it began.
+    waiting: Mutex<Option<(Instant, AlarmInfo)>>,
+}
+
+impl BackendAlarm {
+    pub(super) fn new(link: Arc<AlarmLink>, backend: &str, token: u64) -> Self {
+        Self {
+            link,
+            backend: backend.to_owned(),
+            token,
+            turn: Arc::new(Semaphore::new(1)),
+            last_sequence: parking_lot::Mutex::new(0),
+            waiting: Mutex::new(None),
+        }
+    }
+
+    pub(super) async fn read(&self) -> AlarmReply {
+        self.repeat(AlarmAction::Read {}).await
+    }
+
+    /// `None` deletes the alarm.
+    pub(super) async fn change(&self, time: Option<AlarmTime>) -> AlarmReply {
+        self.repeat(AlarmAction::Change { sequence: self.next_sequence(), time }).await
+    }
+
+    /// Returns once a read that began after this call has found the alarm due.
+    pub(super) async fn wait(&self) -> AlarmReply {
+        let called_at = Instant::now();
+        let mut last_due = self.waiting.lock().await;
+        if let Some((_, alarm)) = last_due.as_ref().filter(|(read_at, _)| *read_at > called_at) {
+            return Ok(Some(alarm.clone()));
+        }
+        let mut pauses = PAUSES;
+        loop {
+            let mut reply = self.ask(&AlarmAction::Wait {}).await;
+            let read_at = Instant::now();
+            if reply.is_ok() {
+                reply = self.read().await;
+            }
+            match reply {
+                Ok(Some(alarm)) if alarm.due => {
+                    *last_due = Some((read_at, alarm.clone()));
+                    return Ok(Some(alarm));
+                }
+                Ok(_) | Err(AlarmFailure::Failed(_)) => {}
+                Err(failure) => return Err(failure),
+            }
+            sleep(pauses.next_pause()).await;
+        }
+    }
+
+    /// The boot clock keeps it growing across restarts of the drone.
+    fn next_sequence(&self) -> u64 {
+        let mut last = self.last_sequence.lock();
+        *last = (since_boot().as_micros() as u64).max(*last + 1);
+        *last
+    }
+
+    async fn repeat(&self, action: AlarmAction) -> AlarmReply {
+        let (deadline, mut pauses) = (Instant::now() + PATIENCE, PAUSES);
+        let mut cause = "no controller has replied".to_owned();
+        while Instant::now() < deadline {
+            match timeout_at(deadline, self.ask(&action)).await {
+                Ok(Err(AlarmFailure::Failed(why))) => cause = why,
+                Ok(reply) => return reply,
+                Err(_) => break,
+            }
+            sleep(pauses.next_pause()).await;
+        }
+        Err(AlarmFailure::Failed(format!("the outcome is unknown after {PATIENCE:?}: {cause}")))
+    }
+
+    /// One attempt, which fails if its session ends.
+    async fn ask(&self, action: &AlarmAction) -> AlarmReply {
+        let body = AlarmQuery { backend: self.backend.clone(), token: self.token, action: action.clone() };
+        let message = move |id: u64| MessageFromDrone::AlarmQuery(Numbered { id, body });
+        let asked = async move {
+            if matches!(action, AlarmAction::Wait {}) {
+                return self.link.queries.long_poll(message).await;
+            }
+            let turn = Arc::clone(&self.turn).acquire_owned().await.ok();
+            self.link.queries.query(message, turn).await
+        };
+        tokio::select! {
+            reply = asked => reply.unwrap_or_else(|| Err(AlarmFailure::Failed("the session has ended".to_owned()))),
+            () = self.link.until_too_old() => Err(AlarmFailure::Refused(TOO_OLD.to_owned())),
+        }
+    }
+}

@@ -1,0 +1,179 @@
+//! The Unix socket on which a backend talks to its drone, in HTTP and JSON.
+//!
+//! ```text
+//!   backend ──▶ place ──▶ server ──▶ routes ─┬─▶ event loop ──▶ agent (awake)
+//!                           │                ├─▶ alarms ──▶ controller
+//!                         caller             └─▶ files (save)
+//! ```
+//!
+//! The runtime creates the socket before it starts the guard, and a drone that adopts the backend binds the same path again.
+//! In between, connections are refused.
+//!
+//! Invariants:
+//!
+//! 1. Only a process of the backend gets a response other than a refusal, or counts against the backend's limits.
+//! 2. A backend has at most one message in the event loop's queue, and one read or change of its alarm in the session.
+//! 3. `PUT /awake` succeeds only after the agent has taken it, and the next drone would find it.
+
+mod alarms;
+mod caller;
+mod place;
+mod rate;
+mod refusal;
+mod routes;
+mod server;
+
+pub use alarms::AlarmLink;
+pub use caller::Members;
+pub use place::{Bound, Reach, SOCKET_NAME, read_awake, remove};
+
+use crate::data_dir::BackendsDir;
+use crate::event::Event;
+use crate::files::FilesKeeper;
+use alarms::BackendAlarm;
+use holdfast_agent::DroneClock;
+use holdfast_api::KeyConfig;
+use holdfast_api::http::RunOptions;
+use rate::Rate;
+use std::os::unix::net::UnixListener;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::AtomicI64;
+use std::{fmt, io};
+use tokio::sync::{Mutex, Semaphore, mpsc};
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use tracing::warn;
+
+/// Names the socket in a backend's environment.
+pub const ENV_SOCKET: &str = "HOLDFAST_SOCKET";
+/// Most connections of one backend at a time.
+const CONNECTIONS_MAX: usize = 16;
+
+/// One permit for each thread that may wait for the data directory on behalf of sockets.
+static DISK_THREADS: Semaphore = Semaphore::const_new(32);
+
+/// What the sockets of all backends share.
+pub struct SocketServices {
+    /// The clock of deadlines.
+    pub clock: DroneClock,
+    /// The backends' directories.
+    pub dirs: BackendsDir,
+    /// To the event loop.
+    pub events: mpsc::Sender<Event>,
+    /// To the controller.
+    pub alarms: Arc<AlarmLink>,
+    /// Absent without `--files-store`.
+    pub files: Option<Arc<FilesKeeper>>,
+}
+
+/// The socket of one backend.
+pub struct BackendSocket {
+    services: SocketServices,
+    backend: String,
+    key: KeyConfig,
+    token: u64,
+    options: RunOptions,
+    alarm: BackendAlarm,
+    alarm_changes: Rate,
+    /// Held while the agent and the disk are told how long it stays awake, so that both get the same order.
+    awake_turn: Arc<Mutex<()>>,
+    /// One permit for each save that the saver has not answered, even if its caller has given up.
+    saves: Arc<Semaphore>,
+    /// In drone time. The event loop sets it.
+    pub(crate) soft_deadline: AtomicI64,
+    /// In drone time. The event loop sets it.
+    pub(crate) awake_until: AtomicI64,
+    /// The event loop cancels it when nothing of the backend is left.
+    pub(crate) closed: CancellationToken,
+}
+
+impl fmt::Debug for BackendSocket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the socket of {}", self.backend)
+    }
+}
+
+impl BackendSocket {
+    /// Does no IO.
+    pub(crate) fn new(
+        services: SocketServices,
+        backend: &str,
+        key: KeyConfig,
+        token: u64,
+        options: RunOptions,
+    ) -> Arc<Self> {
+        Arc::new(Self {
+            alarm: BackendAlarm::new(Arc::clone(&services.alarms), backend, token),
+            services,
+            backend: backend.to_owned(),
+            key,
+            token,
+            options,
+            alarm_changes: Rate::new(10, 20),
+            awake_turn: Arc::default(),
+            saves: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            soft_deadline: AtomicI64::new(0),
+            awake_until: AtomicI64::new(0),
+            closed: CancellationToken::new(),
+        })
+    }
+
+    /// Creates the socket, on which connections wait until [`Self::serve`]. A backend without `allow` can do without it.
+    pub(crate) async fn create(&self, reach: Reach) -> io::Result<Option<Bound>> {
+        let dir = self.dir();
+        match spawn_blocking(move || place::create(&dir, reach)).await? {
+            Ok(bound) => Ok(Some(bound)),
+            Err(e) if self.options.allow.is_empty() => {
+                warn!(backend = self.backend, "it starts without {ENV_SOCKET}, which cannot be created: {e}");
+                Ok(None)
+            }
+            Err(e) => Err(io::Error::other(format!("cannot create {ENV_SOCKET}, which `allow` needs: {e}"))),
+        }
+    }
+
+    /// Serves the backend's processes until it has ended.
+    pub(crate) fn serve(self: &Arc<Self>, listener: UnixListener, members: Members) {
+        self.spawn(server::accept_forever(Arc::clone(self), listener, Arc::new(members)));
+    }
+
+    /// Serves an adopted backend at the path that it knows. One that a drone before 0.4 has started has none.
+    pub(crate) fn serve_again(self: &Arc<Self>, members: Members) {
+        let socket = Arc::clone(self);
+        self.spawn(async move {
+            let mut pauses = server::FAILURE_PAUSES;
+            for attempt in 0u64.. {
+                let dir = socket.dir();
+                match blocking(&DISK_THREADS, move || place::bind(&dir)).await {
+                    Ok(listener) => return socket.serve(listener, members),
+                    Err(e) if e.kind() == io::ErrorKind::NotFound => return,
+                    Err(e) if attempt == 0 => {
+                        warn!(backend = socket.backend, "cannot bind its socket: {e}; trying again");
+                    }
+                    Err(_) => {}
+                }
+                tokio::time::sleep(pauses.next_pause()).await;
+            }
+        });
+    }
+
+    /// Runs a task until the backend has ended.
+    fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        let closed = self.closed.clone();
+        tokio::spawn(async move { closed.run_until_cancelled(task).await });
+    }
+
+    fn dir(&self) -> PathBuf {
+        self.services.dirs.path().join(&self.backend)
+    }
+}
+
+/// Work that has begun keeps its permit until its end, even if this future is dropped.
+async fn blocking<T: Send + 'static>(
+    threads: &'static Semaphore,
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    // It is never closed.
+    let permit = threads.acquire().await;
+    spawn_blocking(move || (work(), permit).0).await?
+}

@@ -1,0 +1,164 @@
+//! The files of a backend's socket. Every function blocks, and none syncs, since no backend outlives a boot.
+//!
+//! ```text
+//!   DIR/backends/<id>/api/sock   the socket; the backend sees `api` read-only
+//!   DIR/backends/<id>/api        a link to /tmp/holdfast-<random> instead, if a process could not use the path above
+//!   DIR/backends/<id>/awake      until when it stays awake: milliseconds of `CLOCK_BOOTTIME`, as 8 big-endian bytes
+//! ```
+
+use crate::session::random_id;
+use crate::small_files;
+use holdfast_agent::Content;
+use holdfast_guard::path_in;
+use holdfast_guard::processes::if_there;
+use nix::fcntl::{OFlag, open};
+use nix::sys::stat::Mode;
+use std::fs::{self, DirBuilder, File, OpenOptions, Permissions};
+use std::io::{self, Write};
+use std::os::fd::AsRawFd;
+use std::os::unix::fs::{DirBuilderExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::net::UnixListener;
+use std::path::{Path, PathBuf};
+
+/// The name of the socket in its directory.
+pub const SOCKET_NAME: &str = "sock";
+const SOCKET_DIR: &str = "api";
+const AWAKE: &str = "awake";
+/// Followed by a random id. `TMPDIR` is not used, since it may be long or private too.
+const OUTSIDE_PREFIX: &str = "/tmp/holdfast-";
+/// The longest path that fits into `sockaddr_un`.
+const PATH_BYTES_MAX: usize = 107;
+/// Any user may connect, since callers are checked. The sticky bit keeps `systemd-tmpfiles` from deleting it.
+const SOCKET_MODE: u32 = 0o1666;
+const DIR_MODE: u32 = 0o755;
+
+/// How a backend gets to a path in the data directory.
+#[derive(Debug, Clone, Copy)]
+pub enum Reach {
+    /// The engine mounts it at a short path.
+    Container,
+    /// It runs as the drone's user.
+    OwnUser,
+    /// It runs as another user, and sees the data directory as its guard has rebuilt it.
+    IsolatedUser,
+    /// It runs as another user, which cannot enter the data directory.
+    OtherUser,
+}
+
+/// A socket that listens.
+#[derive(Debug)]
+pub struct Bound {
+    /// The directory that holds nothing but the socket.
+    pub dir: PathBuf,
+    /// It does not block.
+    pub listener: UnixListener,
+}
+
+/// Creates the socket of the backend whose directory is `backend_dir`.
+pub(super) fn create(backend_dir: &Path, reach: Reach) -> io::Result<Bound> {
+    let inside = backend_dir.join(SOCKET_DIR);
+    let fits = inside.join(SOCKET_NAME).as_os_str().len() <= PATH_BYTES_MAX;
+    let is_open_to_all = |dir: &Path| dir.metadata().is_ok_and(|dir| dir.mode() & libc::S_IXOTH != 0);
+    let is_reached = match reach {
+        Reach::Container => true,
+        Reach::OwnUser => fits,
+        // The first three are the backend's directory, `backends` and the data directory.
+        Reach::IsolatedUser => fits && backend_dir.ancestors().skip(3).all(is_open_to_all),
+        Reach::OtherUser => false,
+    };
+    let dir = if is_reached {
+        inside
+    } else {
+        let outside = PathBuf::from(format!("{OUTSIDE_PREFIX}{}", random_id()));
+        symlink(&outside, inside)?;
+        outside
+    };
+    DirBuilder::new().mode(DIR_MODE).create(&dir)?;
+    Ok(Bound { dir, listener: bind(backend_dir)? })
+}
+
+/// Replaces the socket, whose directory must exist. It follows no link that a backend could have made.
+pub(super) fn bind(backend_dir: &Path) -> io::Result<UnixListener> {
+    let dir = open_socket_dir(backend_dir)?;
+    // The umask may have taken permissions away.
+    dir.set_permissions(Permissions::from_mode(DIR_MODE))?;
+    let path = path_in(&dir, SOCKET_NAME);
+    if_there(fs::remove_file(&path))?;
+    let listener = UnixListener::bind(&path)?;
+    listener.set_nonblocking(true)?;
+    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+    let socket = File::from(open(path.as_path(), flags, Mode::empty())?);
+    if !socket.metadata()?.file_type().is_socket() {
+        return Err(io::Error::other("something has replaced the socket"));
+    }
+    let opened = format!("/proc/self/fd/{}", socket.as_raw_fd());
+    fs::set_permissions(opened, Permissions::from_mode(SOCKET_MODE))?;
+    Ok(listener)
+}
+
+/// Removes the socket of a backend that has ended. A directory inside its own stays, since `docker cp` needs the source of every
+/// mount.
+pub fn remove(backend_dir: &Path) {
+    if let Ok(dir) = open_socket_dir(backend_dir) {
+        let _ = fs::remove_file(path_in(&dir, SOCKET_NAME));
+    }
+    if let Some(outside) = outside_dir(backend_dir) {
+        let _ = fs::remove_dir(outside);
+    }
+    let _ = fs::remove_file(backend_dir.join(AWAKE));
+}
+
+fn outside_dir(backend_dir: &Path) -> Option<PathBuf> {
+    let target = fs::read_link(backend_dir.join(SOCKET_DIR)).ok()?;
+    let id = target.to_str()?.strip_prefix(OUTSIDE_PREFIX)?;
+    id.bytes().all(|byte| byte.is_ascii_hexdigit()).then_some(target)
+}
+
+fn open_socket_dir(backend_dir: &Path) -> io::Result<File> {
+    let outside = outside_dir(backend_dir);
+    let is_outside = outside.is_some();
+    let path = outside.unwrap_or_else(|| backend_dir.join(SOCKET_DIR));
+    let dir = OpenOptions::new().read(true).custom_flags(libc::O_DIRECTORY | libc::O_NOFOLLOW).open(&path)?;
+    // Anyone can take the name once the directory has been deleted.
+    if is_outside && dir.metadata()?.uid() != nix::unistd::geteuid().as_raw() {
+        return Err(io::Error::other(format!("{} belongs to another user", path.display())));
+    }
+    Ok(dir)
+}
+
+/// It is a single write in place, so a drone that is killed leaves the old time or the new one.
+pub(super) fn write_awake(backend_dir: &Path, until_boot_ms: i64) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.create(true).truncate(false).write(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK);
+    options.open(backend_dir.join(AWAKE))?.write_all(&until_boot_ms.to_be_bytes())
+}
+
+/// Until when an earlier drone has promised to keep the backend awake, in milliseconds of `CLOCK_BOOTTIME`.
+pub fn read_awake(backend_dir: &Path) -> io::Result<Option<i64>> {
+    Ok(match small_files::read(&backend_dir.join(AWAKE), 8)? {
+        Content::Bytes(bytes) => <[u8; 8]>::try_from(bytes).ok().map(i64::from_be_bytes),
+        Content::None | Content::NoFile => None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn no_link_in_the_place_of_the_socket_or_its_directory_is_followed() {
+        let (backend, other) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let (inside, precious) = (backend.path().join(SOCKET_DIR), other.path().join(SOCKET_NAME));
+        fs::write(&precious, "kept").unwrap();
+        let mode = precious.metadata().unwrap().mode();
+        symlink(other.path(), &inside).unwrap();
+        assert!(bind(backend.path()).is_err());
+        remove(backend.path());
+        fs::remove_file(&inside).unwrap();
+        fs::create_dir(&inside).unwrap();
+        symlink(&precious, inside.join(SOCKET_NAME)).unwrap();
+        bind(backend.path()).unwrap();
+        assert_eq!(fs::read_to_string(&precious).unwrap(), "kept");
+        assert_eq!(precious.metadata().unwrap().mode(), mode);
+    }
+}

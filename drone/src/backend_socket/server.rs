@@ -1,0 +1,184 @@
+//! Accepts and limits the connections to one backend's socket. Each carries one request, so none is ever idle.
+
+use super::rate::Rate;
+use super::refusal::{Refusal, RefusalKind};
+use super::{BackendSocket, CONNECTIONS_MAX, Members, blocking};
+use holdfast_api::backoff::Backoff;
+use holdfast_guard::open_files::{SOCKET_CONNECTIONS_OWN, SOCKET_CONNECTIONS_SHARED};
+use http_body_util::{BodyExt, LengthLimitError, Limited};
+use hyper::body::{Bytes, Incoming};
+use hyper::header::{CONTENT_TYPE, HeaderValue, RETRY_AFTER};
+use hyper::server::conn::http1;
+use hyper::service::service_fn;
+use hyper::{Request, Response};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{UnixListener, UnixStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+use tokio::time::{sleep, timeout};
+use tracing::warn;
+
+const REQUESTS_PER_SECOND: u32 = 200;
+const REQUESTS_BURST: u32 = 400;
+/// The least that hyper allows.
+const HEAD_BYTES_MAX: usize = 8 * 1024;
+const BODY_BYTES_MAX: usize = 4 * 1024;
+/// Longest time for a request's head, and again for its body. It includes any stop of the backend for a save.
+const SEND_MAX: Duration = Duration::from_secs(10);
+/// Longest wait for a caller to hang up after its response, and the most that is read meanwhile.
+const LINGER_MAX: Duration = Duration::from_secs(1);
+const LINGER_BYTES_MAX: u64 = 256 * 1024;
+/// The pause after a refused connection, which bounds the cost of a flood.
+const REFUSAL_PAUSE: Duration = Duration::from_millis(1);
+/// Pauses while the drone lacks something, such as descriptors.
+pub(super) const FAILURE_PAUSES: Backoff = Backoff::from_ms(50, 5_000);
+
+/// Connections beyond [`SOCKET_CONNECTIONS_OWN`], of all backends together.
+static SHARED_CONNECTIONS: Semaphore = Semaphore::const_new(SOCKET_CONNECTIONS_SHARED);
+/// Connections that have had their response, and that the caller has not closed yet.
+static LINGERING: Semaphore = Semaphore::const_new(128);
+/// One permit for each thread that checks a caller.
+static CHECK_THREADS: Semaphore = Semaphore::const_new(32);
+
+/// The limits on one backend's connections.
+struct Admission {
+    rate: Rate,
+    own: Arc<Semaphore>,
+    further: Arc<Semaphore>,
+}
+
+/// Held for as long as a connection is served.
+type Permits = (OwnedSemaphorePermit, Option<SemaphorePermit<'static>>);
+
+impl Admission {
+    fn admit(&self) -> Result<Permits, Refusal> {
+        let refusal = |why: String| RefusalKind::TooManyRequests.because(why);
+        if !self.rate.admits(Instant::now()) {
+            return Err(refusal(format!("a backend may send {REQUESTS_PER_SECOND} requests a second")));
+        }
+        if let Ok(own) = Arc::clone(&self.own).try_acquire_owned() {
+            return Ok((own, None));
+        }
+        let further = Arc::clone(&self.further)
+            .try_acquire_owned()
+            .map_err(|_| refusal(format!("a backend may have {CONNECTIONS_MAX} connections at a time")))?;
+        let shared = SHARED_CONNECTIONS.try_acquire().map_err(|_| {
+            refusal(format!("the drone is busy, and allows {SOCKET_CONNECTIONS_OWN} connections at a time"))
+        })?;
+        Ok((further, Some(shared)))
+    }
+}
+
+pub(super) async fn accept_forever(
+    socket: Arc<BackendSocket>,
+    listener: std::os::unix::net::UnixListener,
+    members: Arc<Members>,
+) {
+    let listener = match UnixListener::from_std(listener) {
+        Ok(listener) => listener,
+        Err(e) => {
+            warn!(backend = socket.backend, "cannot serve its socket: {e}");
+            return;
+        }
+    };
+    let admission = Admission {
+        rate: Rate::new(REQUESTS_PER_SECOND, REQUESTS_BURST),
+        own: Arc::new(Semaphore::new(SOCKET_CONNECTIONS_OWN)),
+        further: Arc::new(Semaphore::new(CONNECTIONS_MAX - SOCKET_CONNECTIONS_OWN)),
+    };
+    let mut pauses = FAILURE_PAUSES;
+    loop {
+        let Ok((stream, _)) = listener.accept().await else {
+            sleep(pauses.next_pause()).await;
+            continue;
+        };
+        pauses.reset();
+        let checked = check_caller(&stream, Arc::clone(&members)).await;
+        match checked.and_then(|()| admission.admit()) {
+            Ok(permits) => socket.spawn(serve(Arc::clone(&socket), stream, permits)),
+            Err(refusal) => {
+                tokio::spawn(refuse(stream, refusal));
+                sleep(REFUSAL_PAUSE).await;
+            }
+        }
+    }
+}
+
+async fn check_caller(stream: &UnixStream, members: Arc<Members>) -> Result<(), Refusal> {
+    // A process outside the drone's PID namespace has the id 0, which no process has.
+    let pid = stream.peer_cred().map(|peer| peer.pid().unwrap_or(0));
+    match blocking(&CHECK_THREADS, move || members.include(pid?)).await {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(RefusalKind::WrongCaller.because("the caller is not a process of this backend")),
+        Err(e) => Err(RefusalKind::Unavailable.because(format!("cannot identify the caller: {e}"))),
+    }
+}
+
+/// Responds without waiting for the request.
+async fn refuse(mut stream: UnixStream, refusal: Refusal) {
+    let (status, body) = (refusal.status(), refusal.body());
+    let retry = if refusal.is_temporary() { "retry-after: 1\r\n" } else { "" };
+    let response = format!(
+        "HTTP/1.1 {status}\r\ncontent-type: application/json\r\ncontent-length: {}\r\n{retry}connection: close\r\n\r\n{body}",
+        body.len()
+    );
+    // It fits into the buffer of a new connection, so this does not wait for the caller.
+    let _ = stream.write_all(response.as_bytes()).await;
+    linger(stream).await;
+}
+
+/// Reads what the caller still sends. Otherwise its write would fail, and it would not look at the response.
+async fn linger(mut stream: UnixStream) {
+    let Ok(_permit) = LINGERING.try_acquire() else { return };
+    let _ = stream.shutdown().await;
+    let (mut rest, mut nowhere) = (stream.take(LINGER_BYTES_MAX), tokio::io::sink());
+    let _ = timeout(LINGER_MAX, tokio::io::copy(&mut rest, &mut nowhere)).await;
+}
+
+/// If the caller hangs up, its request is dropped.
+async fn serve(socket: Arc<BackendSocket>, mut stream: UnixStream, permits: Permits) {
+    let service = service_fn(move |request| respond(Arc::clone(&socket), request));
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new())
+        .header_read_timeout(SEND_MAX)
+        .max_buf_size(HEAD_BYTES_MAX)
+        .keep_alive(false);
+    // hyper itself responds to what is not HTTP.
+    let _ = http.serve_connection(TokioIo::new(&mut stream), service).await;
+    drop(permits);
+    linger(stream).await;
+}
+
+async fn respond(
+    socket: Arc<BackendSocket>,
+    request: Request<Incoming>,
+) -> Result<Response<String>, Infallible> {
+    let (head, body) = request.into_parts();
+    let result = match read_body(body).await {
+        Ok(body) => socket.route(&head.method, &head.uri, &body).await,
+        Err(refusal) => Err(refusal),
+    };
+    let mut response = Response::new(result.as_ref().map_or_else(Refusal::body, |body| format!("{body}\n")));
+    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    if let Err(refusal) = result {
+        *response.status_mut() = refusal.status();
+        if refusal.is_temporary() {
+            response.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+    }
+    Ok(response)
+}
+
+async fn read_body(body: Incoming) -> Result<Bytes, Refusal> {
+    match timeout(SEND_MAX, Limited::new(body, BODY_BYTES_MAX).collect()).await {
+        Ok(Ok(body)) => Ok(body.to_bytes()),
+        Ok(Err(e)) if e.is::<LengthLimitError>() => {
+            Err(RefusalKind::TooLarge.because(format!("the body has more than {BODY_BYTES_MAX} bytes")))
+        }
+        Ok(Err(e)) => Err(RefusalKind::InvalidRequest.because(format!("cannot read the body: {e}"))),
+        Err(_) => Err(RefusalKind::InvalidRequest.because(format!("the body took more than {SEND_MAX:?}"))),
+    }
+}
