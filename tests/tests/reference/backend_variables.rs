@@ -23,7 +23,7 @@ inherits nothing else from its drone, and a container also has the variables of 
 const AFTER_A_LOSS: &str = "HOLDFAST_FILES_AS_OF";
 
 /// The variables that containers get as well as processes, with their meanings.
-const OF_ALL_BACKENDS: [(&str, &str); 8] = [
+const OF_ALL_BACKENDS: [(&str, &str); 10] = [
     (
         "HOST",
         "The address to listen on. For a process it is the drone's `--ip`, or the wildcard address if the machine does not have \
@@ -43,6 +43,16 @@ const OF_ALL_BACKENDS: [(&str, &str); 8] = [
     (
         "SESSION_BACKEND_STATIC_TOKEN",
         "The [token in the backend's URL](../operating/proxy.md#applications-under-a-prefix). Set only with `use_static_token`.",
+    ),
+    (
+        "HOLDFAST_KEY_ID",
+        "An id of the key that is the same for all its backends, and differs between namespaces. Use it to name the key's \
+         data in a shared store. It is also the label of the key's URL.",
+    ),
+    (
+        "HOLDFAST_SOCKET",
+        "The path of the [Unix socket](../operating/drones.md#the-socket-of-a-backend) on which the backend can stay awake, \
+         set an alarm and save its files. Drones before 0.4 do not set it.",
     ),
     (
         "HOLDFAST_FILES_DIR",
