@@ -3,7 +3,7 @@
 //! own, about one backend.
 
 use crate::adopt::{Link, reach};
-use crate::backend_socket::{AlarmLink, BackendSocket, Members, SocketServices, read_awake};
+use crate::backend_socket::{AlarmLink, BackendSocket, Members, SavesFiles, SocketServices, read_awake};
 use crate::backend_store::CreateError;
 use crate::boot_timer::AsyncBootTimer;
 use crate::condition::Checks;
@@ -365,7 +365,7 @@ impl EventLoop {
             dirs: self.dirs.clone(),
             events: self.events.clone(),
             alarms: Arc::clone(&self.alarms),
-            files: self.files.clone(),
+            files: self.files.clone().map(|files| files as Arc<dyn SavesFiles>),
         };
         let socket = BackendSocket::new(services, backend, key, token, options);
         self.sockets.insert(backend.to_owned(), Arc::clone(&socket));

@@ -29,10 +29,11 @@ pub use place::{Bound, Reach, SOCKET_NAME, read_awake, remove};
 
 use crate::data_dir::BackendsDir;
 use crate::event::Event;
-use crate::files::FilesKeeper;
 use alarms::BackendAlarm;
+use futures::future::BoxFuture;
 use holdfast_agent::DroneClock;
 use holdfast_api::KeyConfig;
+use holdfast_api::files_socket::FilesFailure;
 use holdfast_api::http::RunOptions;
 use rate::Rate;
 use std::os::unix::net::UnixListener;
@@ -53,6 +54,16 @@ const CONNECTIONS_MAX: usize = 16;
 /// One permit for each thread that may wait for the data directory on behalf of sockets.
 static DISK_THREADS: Semaphore = Semaphore::const_new(32);
 
+/// Saves the files of running backends.
+pub trait SavesFiles: Send + Sync {
+    /// Succeeds once a committed save has all that the key's files had at the call.
+    fn save_for_backend(
+        self: Arc<Self>,
+        key: KeyConfig,
+        token: u64,
+    ) -> BoxFuture<'static, Result<(), FilesFailure>>;
+}
+
 /// What the sockets of all backends share.
 pub struct SocketServices {
     /// The clock of deadlines.
@@ -64,7 +75,7 @@ pub struct SocketServices {
     /// To the controller.
     pub alarms: Arc<AlarmLink>,
     /// Absent without `--files-store`.
-    pub files: Option<Arc<FilesKeeper>>,
+    pub files: Option<Arc<dyn SavesFiles>>,
 }
 
 /// The socket of one backend.

@@ -135,7 +135,7 @@ impl BackendSocket {
         let (key, token, saves) = (self.key.clone(), self.token, Arc::clone(&self.saves));
         let saved = async move {
             let permit = saves.acquire_owned().await;
-            tokio::spawn(async move { (files.save_for_backend(&key, token).await, permit).0 }).await
+            tokio::spawn(async move { (files.save_for_backend(key, token).await, permit).0 }).await
         };
         let Ok(Ok(result)) = timeout(SAVE_WAIT_MAX, saved).await else {
             return Err(RefusalKind::Unavailable.because(format!("not saved within {SAVE_WAIT_MAX:?}")));

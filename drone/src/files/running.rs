@@ -12,7 +12,9 @@ use super::failure::{Failure, Result, repeat};
 use super::health::Tenant;
 use super::keeper::{FilesKeeper, Logged};
 use super::slot::{SaverQueue, Turn};
+use crate::backend_socket::SavesFiles;
 use crate::data_dir::BackendsDir;
+use futures::future::BoxFuture;
 use holdfast_api::KeyConfig;
 use holdfast_api::backoff::Backoff;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveKind, TroubleKind};
@@ -38,17 +40,20 @@ const ASKED_REST_FACTOR_MAX: u32 = 4;
 /// How long a backend's own request waits for its saver, which starts a little after an adoption.
 const SAVER_WAIT_MAX: Duration = Duration::from_secs(10);
 
-impl FilesKeeper {
-    /// Does a `POST /save` on a backend's socket.
-    pub async fn save_for_backend(
-        &self,
-        key: &KeyConfig,
+impl SavesFiles for FilesKeeper {
+    fn save_for_backend(
+        self: Arc<Self>,
+        key: KeyConfig,
         token: u64,
-    ) -> std::result::Result<(), FilesFailure> {
-        let saved = repeat(SAVER_WAIT_MAX, || self.save_running(key, token)).await;
-        saved.map(drop).map_err(|failure| failure.for_controller())
+    ) -> BoxFuture<'static, std::result::Result<(), FilesFailure>> {
+        Box::pin(async move {
+            let saved = repeat(SAVER_WAIT_MAX, || self.save_running(&key, token)).await;
+            saved.map(drop).map_err(|failure| failure.for_controller())
+        })
     }
+}
 
+impl FilesKeeper {
     /// Does a `FilesJob::Save`.
     pub(super) async fn save_running(&self, key: &KeyConfig, token: u64) -> Result<Vec<Save>> {
         let (asker, result) = oneshot::channel();
