@@ -164,7 +164,7 @@ impl Fleet {
             self.down.add(key, || Ok(reason()?.unwrap_or_else(|| "it has just started".to_owned())))?;
         }
         let crashes = last.map_or(0, |last| last.crashes(now_ms));
-        if crashes < FAILURES_MIN || (is_by_alarm && has_lately_finished(view, key)?) {
+        if crashes < FAILURES_MIN {
             return Ok(());
         }
         self.crashing.add(key, || {
@@ -195,13 +195,6 @@ impl Fleet {
             (None, _) => false,
         }
     }
-}
-
-/// Whether one of a key's last backends has exited with 0. That is how an alarm's work ends, however short it was.
-fn has_lately_finished<R: ReadState>(view: &View<R>, key: &KeyConfig) -> Result<bool, StateError> {
-    let backends = view.backends_of_key(key, FAILURES_MIN as usize + 1)?;
-    let ended = backends.iter().filter(|(_, backend)| backend.state().status() == BackendStatus::Terminated);
-    Ok(ended.take(FAILURES_MIN as usize).any(|(_, backend)| backend.exited_cleanly()))
 }
 
 #[cfg(test)]

@@ -137,7 +137,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         // What passes for a finished job here would end the template's kept keys.
         let is_done =
             backend.exited_cleanly() && self.view().template(name)?.is_some_and(|it| it.kept_keys == 0);
-        if !has_failed && backend.was_ready() && (is_done || has_outlived) {
+        if !has_failed && backend.has_worked() && (is_done || has_outlived) {
             return self.close_trial(name, VersionState::Released);
         }
         if has_failed

@@ -199,15 +199,28 @@ impl BackendRecord {
             && matches!(self.state(), BackendState::Terminated { reason: Some(TerminationReason::Swept), .. })
     }
 
-    /// Whether it has ended unasked, and other than by a clean exit after it was ready.
-    pub fn has_failed(&self) -> bool {
-        self.ended_unasked() && !(self.was_ready() && self.exited_cleanly())
+    /// Whether it was started by an alarm or has changed one, and has exited with 0. That is a success, however soon it came.
+    pub fn is_finished_job(&self) -> bool {
+        let is_by_alarm = self.start.as_ref().is_some_and(|start| start.cause == StartCause::Alarm);
+        self.exited_cleanly() && (is_by_alarm || self.alarm_sequence.is_some())
     }
 
-    /// Whether it has ended unasked within [`CRASH_MS`], with whatever exit code.
+    /// Whether its start has worked: it became ready, or has finished its job before that.
+    pub fn has_worked(&self) -> bool {
+        self.was_ready() || self.is_finished_job()
+    }
+
+    /// Whether it has ended unasked, and other than by a clean exit after its start had worked.
+    pub fn has_failed(&self) -> bool {
+        self.ended_unasked() && !(self.has_worked() && self.exited_cleanly())
+    }
+
+    /// Whether it has ended unasked within [`CRASH_MS`], with whatever exit code, and is no finished job.
     pub fn was_short_lived(&self) -> bool {
         let ended_at_ms = self.history.last().map_or(0, |(at_ms, _)| *at_ms);
-        self.ended_unasked() && ended_at_ms.saturating_sub(self.scheduled_at_ms()) < CRASH_MS
+        self.ended_unasked()
+            && !self.is_finished_job()
+            && ended_at_ms.saturating_sub(self.scheduled_at_ms()) < CRASH_MS
     }
 
     /// How many of its key's backends in a row, up to this one, were short-lived. One that has lived for [`CRASH_MS`] ends the row.
@@ -224,7 +237,7 @@ impl BackendRecord {
     /// How many of its key's backends in a row, up to this one, have not become ready.
     pub fn never_ready(&self) -> u32 {
         let before = self.start.as_ref().map_or(0, |start| start.never_ready);
-        if self.was_ready() { 0 } else { before.saturating_add(u32::from(!self.was_cut_short())) }
+        if self.has_worked() { 0 } else { before.saturating_add(u32::from(!self.was_cut_short())) }
     }
 
     /// Whether an operator, a time limit or its drone's shutdown ended it before it was ready. That start might have worked.

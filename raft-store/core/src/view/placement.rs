@@ -83,7 +83,7 @@ impl Need {
             start.crashes = if is_same { last.crashes(u64::MAX) } else { 0 };
             if last.was_cut_short() {
                 start.cut_short_on = Some(last.drone.id);
-            } else if !last.was_ready() || (last.has_failed() && last.was_short_lived()) {
+            } else if !last.has_worked() || (last.has_failed() && last.was_short_lived()) {
                 start.failed_on = with_latest(then.map(|then| &then.failed_on), last.drone.id);
                 if is_same && !last.was_ready() {
                     start.suspects = with_latest(then.map(|then| &then.suspects), last.drone.id);
@@ -192,6 +192,6 @@ pub(crate) fn was_failing(last: &BackendRecord, trial_version: u64) -> bool {
         last.start.as_ref().is_none_or(|start| !start.is_evidence)
     } else {
         last.has_failed()
-            || last.start.as_ref().is_some_and(|start| !last.was_ready() && start.never_ready > 0)
+            || last.start.as_ref().is_some_and(|start| !last.has_worked() && start.never_ready > 0)
     }
 }
