@@ -2,9 +2,10 @@
 
 use super::{View, read, text};
 use crate::codec::FORMAT_LEVEL_TENANTS;
-use crate::command::{Command, Idempotency};
+use crate::command::{AlarmCommand, Command, Idempotency};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::records::{BackendRecord, IdempotencyRecord, SubdomainRecord};
+use holdfast_types::KeyConfig;
 
 /// Backends with their ids, and the id after which the next page begins, if there is one.
 pub type BackendRows = (Vec<(String, BackendRecord)>, Option<String>);
@@ -67,6 +68,10 @@ impl<R: ReadState> View<R> {
             Command::Terminate { backend_id, .. } => {
                 self.backend(backend_id)?.map(|backend| record_name(&backend.key.namespace, key))
             }
+            Command::Alarm(
+                AlarmCommand::Wake { key: KeyConfig { namespace, .. }, .. }
+                | AlarmCommand::Cancel { namespace, .. },
+            ) => Some(record_name(namespace, key)),
             _ => command.acquired_key().map(|of| record_name(&of.namespace, key)),
         };
         let name = name.unwrap_or_else(|| key.clone());
