@@ -44,6 +44,7 @@
 //! | `alarm_times` | `{template}\0{template_id: u64 BE}{at_ms: u64 BE}{namespace}\0{name}` | empty; one for each alarm |
 //! | `namespace_alarms` | `{namespace}\0` | the number of its alarms, u64 BE |
 //! | `due_alarms` | as `due_starts` | empty; for keys that only their alarm keeps |
+//! | `alarm_cursors` | `{template}\0{template_id: u64 BE}` | the key in `alarm_times` at which the next scan begins |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -102,11 +103,12 @@ pub enum Table {
     AlarmTimes = 38,
     NamespaceAlarms = 39,
     DueAlarms = 40,
+    AlarmCursors = 41,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 41] = [
+    pub const ALL: [Table; 42] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -148,6 +150,7 @@ impl Table {
         Table::AlarmTimes,
         Table::NamespaceAlarms,
         Table::DueAlarms,
+        Table::AlarmCursors,
     ];
 
     /// Name of the column family.
@@ -194,6 +197,7 @@ impl Table {
             Table::AlarmTimes => "alarm_times",
             Table::NamespaceAlarms => "namespace_alarms",
             Table::DueAlarms => "due_alarms",
+            Table::AlarmCursors => "alarm_cursors",
         }
     }
 }
@@ -538,7 +542,7 @@ pub mod keys {
         text.split_once('\0')
     }
 
-    /// A row of `template_versions`.
+    /// A row of `template_versions` or `alarm_cursors`.
     pub fn template_version(template: &str, version: u64) -> Vec<u8> {
         [template.as_bytes(), &[0], &version.to_be_bytes()].concat()
     }

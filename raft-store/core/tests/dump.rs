@@ -180,6 +180,10 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{template} {}", show_pair(&keys::pair(namespace, name)))
             }
             Table::Alarms => format!("{} {:?}", show_pair(&key), decode::<AlarmRecord>(&value)?),
+            Table::AlarmCursors => {
+                let (template, (namespace, name)) = keys::split_due_start(&value).ok_or("a cursor")?;
+                format!("{template} {}", show_pair(&keys::pair(namespace, name)))
+            }
             Table::NamespaceAlarms => {
                 format!("{} alarms={}", show_pair(&key), u64::from_be_bytes(value.as_slice().try_into()?))
             }

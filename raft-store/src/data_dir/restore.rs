@@ -475,6 +475,7 @@ impl<'a> Carry<'a> {
             | Table::FilesCollections
             | Table::Alarms
             | Table::AlarmTimes
+            | Table::AlarmCursors
             | Table::NamespaceAlarms
             | Table::DroneNames
             | Table::LostDrones => kept.push((table, key, value)),

@@ -6,23 +6,40 @@
 //!
 //! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so its starts, back-off and listing are those
 //! of any kept key (`key_rules.rs`). A key that an operator keeps stays as it is.
+//!
+//! Each template has a cursor into `alarm_times`, before which none of its alarms is waiting. A scan from the template's beginning
+//! would read the tombstone of every alarm that has rung since the last compaction.
 
 use super::step::{Step, count_down};
 use crate::command::AlarmCommand;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
-use crate::limits::{ALARMS_MAX, ALARMS_PER_ENTRY_MAX, ALARMS_PER_NAMESPACE_MAX};
+use crate::limits::{ALARMS_MAX, ALARMS_PER_ENTRY_MAX, ALARMS_PER_NAMESPACE_MAX, TEMPLATES_MAX};
 use crate::outcome::{Outcome, Refusal};
-use crate::records::{AlarmCounts, AlarmRecord, BackendRecord, Due, Keep, KeyRecord};
+use crate::records::{AlarmCounts, AlarmRecord, BackendRecord, Due, Keep, KeyRecord, back_off_ms};
 use holdfast_types::planted::{Bug, planted};
 use holdfast_types::{KeyConfig, StartCause};
 
-/// An entry of `alarm_times`.
-struct TimeEntry {
-    template: String,
+/// Most cursors that one entry reads. Only deleted templates can make them more, and each entry removes some of those.
+const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
+
+/// The parts of an entry of `alarm_times`.
+struct TimeEntry<'a> {
+    template: &'a str,
     template_id: u64,
     at_ms: u64,
-    namespace: String,
-    name: String,
+    namespace: &'a str,
+    name: &'a str,
+}
+
+impl<'a> TimeEntry<'a> {
+    fn split(entry: &'a [u8]) -> Result<Self, StateError> {
+        let split = || {
+            let (template, (namespace, name)) = keys::split_due_start(entry)?;
+            let (template_id, rest) = keys::split_timed(entry.get(template.len() + 1..)?)?;
+            Some(Self { template, template_id, at_ms: keys::split_timed(rest)?.0, namespace, name })
+        };
+        split().ok_or_else(|| damaged("an entry of alarm_times"))
+    }
 }
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
@@ -129,11 +146,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         match &new {
             Some(new) => {
                 self.txn.put(Table::AlarmTimes, new.time_entry(&row), Vec::new());
-                self.txn.put(Table::Alarms, row, self.encode(new));
+                self.txn.put(Table::Alarms, row.clone(), self.encode(new));
                 (counts.alarms, of_namespace) = (counts.alarms + 1, of_namespace + 1);
                 match new.rung_index {
                     Some(_) => counts.rung += 1,
-                    None => counts.next_at_ms = Some(counts.next_at_ms.unwrap_or(u64::MAX).min(new.at_ms)),
+                    None => self.lower_cursor(new.time_entry(&row), &mut counts)?,
                 }
             }
             None => self.txn.delete(Table::Alarms, row),
@@ -168,67 +185,58 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(())
     }
 
-    fn time_entries(
-        &self,
-        start: &[u8],
-        end: Option<&[u8]>,
-        limit: usize,
-    ) -> Result<Vec<TimeEntry>, StateError> {
-        let rows = self.txn.scan(Table::AlarmTimes, start, end, limit)?;
-        let entries = rows.iter().map(|(entry, _)| {
-            let (template, (namespace, name)) = keys::split_due_start(entry)?;
-            let (template_id, rest) = keys::split_timed(entry.get(template.len() + 1..)?)?;
-            let (at_ms, _) = keys::split_timed(rest)?;
-            let [template, namespace, name] = [template, namespace, name].map(str::to_owned);
-            Some(TimeEntry { template, template_id, at_ms, namespace, name })
-        });
-        entries.collect::<Option<_>>().ok_or_else(|| damaged("an entry of alarm_times"))
-    }
-
-    /// Up to `limit` entries of one template, from this time on.
-    fn entries_of(&self, of: &TimeEntry, from_ms: u64, limit: usize) -> Result<Vec<TimeEntry>, StateError> {
-        let start = keys::due_start(&of.template, of.template_id, from_ms, &[]);
-        self.time_entries(&start, Some(&keys::due_start(&of.template, of.template_id + 1, 0, &[])), limit)
-    }
-
-    /// For each template, the first alarm that is waiting. Of a deleted template it is the first of all, with the time 0.
-    fn next_alarms(&self) -> Result<Vec<TimeEntry>, StateError> {
-        let (mut found, mut start) = (Vec::new(), Vec::new());
-        while let Some(first) = self.time_entries(&start, None, 1)?.pop() {
-            start = keys::due_start(&first.template, first.template_id + 1, 0, &[]);
-            if !self.view().has_template(&first.template, first.template_id)? {
-                found.push(TimeEntry { at_ms: 0, ..first });
-            } else if first.at_ms > 0 {
-                found.push(first);
-            } else {
-                found.extend(self.entries_of(&first, 1, 1)?);
-            }
+    /// Makes the next `Ring` find this entry of `alarm_times`.
+    fn lower_cursor(&mut self, entry: Vec<u8>, counts: &mut AlarmCounts) -> Result<(), StateError> {
+        let TimeEntry { template, template_id, at_ms, .. } = TimeEntry::split(&entry)?;
+        counts.next_at_ms = Some(counts.next_at_ms.unwrap_or(u64::MAX).min(at_ms));
+        let row = keys::template_version(template, template_id);
+        if self.txn.get(Table::AlarmCursors, &row)?.is_none_or(|cursor| entry < cursor) {
+            self.txn.put(Table::AlarmCursors, row, entry);
         }
-        Ok(found)
+        Ok(())
     }
 
     /// Templates get equal shares of the entry, so that one with a burst of alarms delays no other.
     fn ring_alarms(&mut self, wall_ms: u64) -> Result<Outcome, StateError> {
-        let (due, later): (Vec<_>, Vec<_>) =
-            self.next_alarms()?.into_iter().partition(|it| it.at_ms <= wall_ms);
-        let mut next_at_ms = Vec::from_iter(later.iter().map(|next| next.at_ms));
-        let share = (ALARMS_PER_ENTRY_MAX / due.len().max(1)).max(1);
-        for first in &due {
-            let is_void = first.at_ms == 0;
-            for (done, entry) in self.entries_of(first, first.at_ms, share + 1)?.into_iter().enumerate() {
-                if done == share || (!is_void && entry.at_ms > wall_ms) {
-                    next_at_ms.push(if is_void { 0 } else { entry.at_ms });
+        let (mut due, mut next_at_ms) = (Vec::new(), Vec::new());
+        for (row, cursor) in self.txn.scan(Table::AlarmCursors, &[], None, CURSORS_PER_ENTRY_MAX)? {
+            let TimeEntry { template, template_id, at_ms, .. } = TimeEntry::split(&cursor)?;
+            let is_void = !self.view().has_template(template, template_id)?;
+            if is_void || at_ms <= wall_ms {
+                let end = keys::due_start(template, template_id + 1, 0, &[]);
+                due.push((row, cursor..end, is_void));
+            } else {
+                next_at_ms.push(at_ms);
+            }
+        }
+        if due.len() + next_at_ms.len() == CURSORS_PER_ENTRY_MAX {
+            next_at_ms.push(0);
+        }
+        let (share, mut has_changed) = ((ALARMS_PER_ENTRY_MAX / due.len().max(1)).max(1), false);
+        for (row, range, is_void) in due {
+            let mut next = None;
+            let entries = self.txn.scan(Table::AlarmTimes, &range.start, Some(&range.end), share + 1)?;
+            for (done, (entry, _)) in entries.into_iter().enumerate() {
+                let TimeEntry { at_ms, namespace, name, .. } = TimeEntry::split(&entry)?;
+                if done == share || (!is_void && at_ms > wall_ms) {
+                    next_at_ms.push(if is_void { 0 } else { at_ms });
+                    next = Some(entry);
                     break;
                 } else if is_void {
-                    self.replace_alarm(&entry.namespace, &entry.name, None)?;
+                    self.replace_alarm(namespace, name, None)?;
                 } else {
-                    self.ring(entry.namespace, entry.name)?;
+                    self.ring(namespace.to_owned(), name.to_owned())?;
                 }
+                has_changed = true;
+            }
+            match next {
+                Some(entry) => self.txn.put(Table::AlarmCursors, row, entry),
+                None => self.txn.delete(Table::AlarmCursors, row),
             }
         }
         let counts = AlarmCounts { next_at_ms: next_at_ms.into_iter().min(), ..self.view().alarm_counts()? };
         self.put_alarm_counts(&counts);
-        Ok(Outcome::Updated(!due.is_empty()))
+        Ok(Outcome::Updated(has_changed))
     }
 
     fn ring(&mut self, namespace: String, name: String) -> Result<(), StateError> {
@@ -242,11 +250,15 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         if let Some((id, last)) = self.view().last_backend(&key)?
             && let Some(from) = last.template.as_ref().filter(|from| from.name == alarm.template)
         {
-            if let Some(Refusal::BacksOff { wait_ms, .. }) = last.backs_off(&id, self.now_ms) {
+            keep.quick_ends = last.crashes(self.now_ms).max(last.failed_starts);
+            let ended_at_ms = last.history.last().map_or(0, |(at_ms, _)| *at_ms);
+            let at_ms =
+                keep.quick_ends.checked_sub(2).map_or(0, |n| ended_at_ms.saturating_add(back_off_ms(n)));
+            if at_ms > self.now_ms {
                 let current = self.view().template(&from.name)?.map_or(0, |current| current.version);
-                due = Due { version: from.version.min(current), at_ms: self.now_ms.saturating_add(wait_ms) };
+                due = Due { version: from.version.min(current), at_ms };
             }
-            (keep.quick_ends, keep.last_backend) = (last.failed_starts, held.is_none().then_some(id));
+            keep.last_backend = held.is_none().then_some(id);
         }
         keep.due = held.is_none().then_some(due);
         let rung = AlarmRecord { rung_index: Some(self.at.index), ..alarm };
@@ -284,10 +296,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     /// Has the leader delete the alarms of a template that was deleted.
-    pub(super) fn void_alarms(&mut self) -> Result<(), StateError> {
-        let counts = self.view().alarm_counts()?;
+    pub(super) fn void_alarms(&mut self, template: &str, template_id: u64) -> Result<(), StateError> {
+        let mut counts = self.view().alarm_counts()?;
         if counts.alarms > 0 {
-            self.put_alarm_counts(&AlarmCounts { next_at_ms: Some(0), ..counts });
+            self.lower_cursor(keys::due_start(template, template_id, 0, &keys::pair("", "")), &mut counts)?;
+            self.put_alarm_counts(&counts);
         }
         Ok(())
     }

@@ -39,16 +39,17 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     pub(super) fn delete_template(&mut self, name: &str) -> Result<Outcome, StateError> {
-        match self.view().template(name)?.map(|known| known.kept_keys) {
-            None => return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned()))),
-            Some(0) => {}
-            Some(kept_keys) => return Ok(Outcome::Refused(Refusal::TemplateInUse(kept_keys))),
+        let Some(known) = self.view().template(name)? else {
+            return Ok(Outcome::Refused(Refusal::NoSuchTemplate(name.to_owned())));
+        };
+        if known.kept_keys > 0 {
+            return Ok(Outcome::Refused(Refusal::TemplateInUse(known.kept_keys)));
         }
         let mut counts = self.view().template_counts()?;
         count_down(&mut counts.templates, "templates")?;
         self.put_counts(&counts);
         self.delete_versions(name)?;
-        self.void_alarms()?;
+        self.void_alarms(name, known.first_version)?;
         self.txn.delete(Table::Templates, name.into());
         Ok(Outcome::Updated(true))
     }

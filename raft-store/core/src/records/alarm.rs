@@ -34,7 +34,7 @@ pub struct AlarmCounts {
     pub alarms: u64,
     /// Those that have rung.
     pub rung: u64,
-    /// Before this time no alarm must ring or be deleted, so the leader does not search. `None` if none is waiting.
+    /// Before this time no alarm must ring or be deleted, so the leader does not search. `None` means never.
     pub next_at_ms: Option<u64>,
 }
 

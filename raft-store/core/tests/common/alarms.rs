@@ -39,8 +39,15 @@ pub(super) fn tables_agree(state: &MemState) {
         let (namespace, name) = keys::split_pair(&row).unwrap();
         *namespaces.entry(keys::pair(namespace, "")).or_default() += 1;
         let filed_at_ms = if alarm.rung_index.is_some() { 0 } else { alarm.at_ms.max(1) };
-        times.insert(keys::due_start(&alarm.template, alarm.template_id, filed_at_ms, &row));
-        if view.alarm(namespace, name).unwrap().is_none() {
+        let entry = keys::due_start(&alarm.template, alarm.template_id, filed_at_ms, &row);
+        let is_void = view.alarm(namespace, name).unwrap().is_none();
+        if is_void || alarm.rung_index.is_none() {
+            let of = keys::template_version(&alarm.template, alarm.template_id);
+            let cursor = state.get(Table::AlarmCursors, &of).unwrap();
+            assert!(cursor.is_some_and(|cursor| cursor <= entry), "the cursor has passed {alarm:?}");
+        }
+        times.insert(entry);
+        if is_void {
             assert!(counts.should_ring(0), "the void {alarm:?} would stay: {counts:?}");
         }
         if alarm.rung_index.is_some() {
