@@ -399,6 +399,7 @@ const keptView = () =>
           },
         },
         textColumn("Template", "", ({ backend, template }) => (backend && backend.template === template ? startedFrom(backend) : template)),
+        textColumn("Kept by", "extra", (kept) => (kept.by_alarm ? "alarm" : "")),
         {
           name: "Latest backend",
           set: (cell, kept) => {
