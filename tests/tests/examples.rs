@@ -178,6 +178,34 @@ async fn the_commands_of_locks_md_succeed() {
     assert!(said.contains("nightly has token "), "{said}");
 }
 
+/// A cluster with a store and key URLs, its proxy, and the first lines of a script whose `curl` goes to that proxy.
+async fn like_holdfast_dev() -> (Cluster, Process, String) {
+    let plan = Cluster::builder().controllers(1).drones(2).files();
+    let mut cluster = plan.controller_flag("--default-key-domain", "keys.localhost:9090").start().await;
+    let (proxy, address) = cluster.start_proxy();
+    wait_until("the proxy is ready", LONG, async || {
+        let response = cluster.http.get(&format!("http://{address}/ready")).await;
+        if response.status.is_success() { Ok(()) } else { Err(response) }
+    })
+    .await;
+    let preamble = format!(
+        "export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n\
+         curl() {{ command curl -fsS --noproxy '*' --max-time 90 --connect-to ::{address} \"$@\"; }}\n"
+    );
+    (cluster, proxy, preamble)
+}
+
+#[tokio::test]
+async fn the_agent_of_agents_md_does_its_task() {
+    let (cluster, _proxy, mut script) = like_holdfast_dev().await;
+    script.extend(blocks(include_str!("../../docs/guides/agents.md")));
+    let said = tokio::time::timeout(2 * LONG, succeed(&cluster, &script)).await.expect("the work finishes");
+    // On a busy machine the first backend may still be running at the task's time, so either may do the work.
+    for expected in ["report: waiting\n", "report: done by a backend", "finished the job\n"] {
+        assert!(said.contains(expected), "{expected:?} is missing from: {said}");
+    }
+}
+
 /// An example of the README. Its first block is none: that builds, and runs these tests.
 fn readme_block(index: usize) -> &'static str {
     let examples: Vec<_> = blocks(include_str!("../../README.md")).skip(1).collect();
@@ -187,14 +215,7 @@ fn readme_block(index: usize) -> &'static str {
 
 #[tokio::test]
 async fn the_first_example_of_the_readme_keeps_its_rows_without_their_machine() {
-    let plan = Cluster::builder().controllers(1).drones(2).files();
-    let mut cluster = plan.controller_flag("--default-key-domain", "keys.localhost:9090").start().await;
-    let (_proxy, address) = cluster.start_proxy();
-    wait_until("the proxy is ready", LONG, async || {
-        let response = cluster.http.get(&format!("http://{address}/ready")).await;
-        if response.status.is_success() { Ok(()) } else { Err(response) }
-    })
-    .await;
+    let (cluster, _proxy, preamble) = like_holdfast_dev().await;
     let disk = |drone: &Process| cluster.dir().join(&drone.label);
     let cases: Vec<_> = (cluster.drones.iter())
         .map(|it| format!("{}) pid={} dir='{}';;", it.label, it.pid().unwrap(), disk(it).display()))
@@ -202,11 +223,7 @@ async fn the_first_example_of_the_readme_keeps_its_rows_without_their_machine() 
     // A reader looks the drone's pid and directory up.
     let lookup = format!("case $(holdfast keys show list --json | jq -r .drone) in {} esac", cases.join(" "));
     let example = readme_block(0).replace("PID", "$pid").replace("DIR", "\"$dir\"");
-    let script = format!(
-        "export HOLDFAST_CONNECT_WAIT_FOR_DRONE=true\n\
-         curl() {{ command curl -fsS --noproxy '*' --max-time 90 --connect-to ::{address} \"$@\"; }}\n{}",
-        example.replace("\nkill ", &format!("\n{lookup}\nkill "))
-    );
+    let script = preamble + &example.replace("\nkill ", &format!("\n{lookup}\nkill "));
     let said = succeed(&cluster, &script).await;
     assert!(said.ends_with("milk\neggs\n"), "{said}");
     assert_eq!(cluster.drones.iter().filter(|it| disk(it).exists()).count(), 1);
