@@ -11,6 +11,7 @@
 
 mod abuse;
 mod access;
+mod alarms;
 mod api;
 mod backup;
 mod clients;

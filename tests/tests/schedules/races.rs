@@ -269,6 +269,7 @@ async fn restless(mut sim: SimDrone, clock: LocalClock, holders: Arc<Mutex<Holde
             }
             MessageToDrone::AckDraining {}
             | MessageToDrone::AckActivity { .. }
+            | MessageToDrone::AlarmReply(_)
             | MessageToDrone::FilesJob(_)
             | MessageToDrone::FilesReply(_)
             | MessageToDrone::ReadLogs(_)
