@@ -321,6 +321,30 @@ async fn an_end_that_was_begun_continues_under_the_successor() {
 }
 
 #[tokio::test]
+async fn an_exit_that_a_stopping_drone_asked_for_is_not_reported_as_unasked() {
+    let mut fake = Fake::start(long_lease()).await;
+    let dir = tempfile::tempdir().unwrap();
+    let backend = "ba-asked-unnoted";
+    let script = "trap 'touch asked' TERM; echo up; while [ ! -e done ]; do sleep 0.05; done; exit 0";
+    let (drone, _conn) = running(&mut fake, dir.path(), backend, script).await;
+    drone.signal(Signal::SIGTERM);
+    let own = dir_of(dir.path(), backend);
+    until("it is asked to end", || own.join("work/asked").exists()).await;
+    kill9(drone);
+    std::fs::write(own.join("work/done"), "").unwrap();
+    until("its guard has ended", || own.join(holdfast_guard::OUTCOME).exists()).await;
+    let _next = Drone::start(&fake.url, dir.path());
+    let state = terminated(&mut fake.conn().await, backend).await;
+    assert!(
+        matches!(
+            state,
+            BackendState::Terminated { termination: Some(TerminationKind::Soft), exit_code: Some(0), .. }
+        ),
+        "{state:?}"
+    );
+}
+
+#[tokio::test]
 async fn a_spawn_that_is_repeated_to_the_successor_starts_nothing_again() {
     let mut fake = Fake::start(long_lease()).await;
     let dir = tempfile::tempdir().unwrap();

@@ -77,6 +77,8 @@ pub enum Observation {
     Obsolete(String),
     /// Its guard began a graceful end at the soft deadline by itself.
     SoftDeadline,
+    /// Its guard began a graceful end for an earlier drone.
+    EndAsked,
     /// Its guard is killing it: grace is over, or the hard deadline has come.
     Killing,
     /// The kernel has killed a process of it for lack of memory; with its limit in bytes.
@@ -135,6 +137,7 @@ impl Observation {
             Report::Holds { hard_boot_ms } => Some(Self::Holds(*hard_boot_ms)),
             Report::Ready => Some(Self::Ready),
             Report::SoftDeadline => Some(Self::SoftDeadline),
+            Report::EndAsked => Some(Self::EndAsked),
             Report::Killing => Some(Self::Killing),
             Report::Exited { code, signal } => {
                 let code = code.or_else(|| signal.map(|signal| SIGNAL_CODE + signal));
@@ -224,7 +227,11 @@ impl Lifecycle {
             Observation::SoftDeadline if !self.exited => {
                 return self.end(TerminationKind::Soft, TerminationReason::KeyExpired);
             }
-            Observation::SoftDeadline => {}
+            // If the end was not noted, its reason is no longer known.
+            Observation::EndAsked if !self.exited => {
+                return self.end(TerminationKind::Soft, TerminationReason::External);
+            }
+            Observation::SoftDeadline | Observation::EndAsked => {}
             // What remains of a backend that has ended by itself is killed too; the drone did not ask for that.
             Observation::Killing if self.exited && self.end.is_none() => {}
             Observation::Killing => {

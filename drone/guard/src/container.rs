@@ -326,9 +326,7 @@ impl ContainerGuard {
             }
             Phase::Ended { .. } | Phase::Discarding(_) | Phase::Over => return,
         }
-        if by_deadline {
-            report(&Report::SoftDeadline);
-        }
+        report(if by_deadline { &Report::SoftDeadline } else { &Report::EndAsked });
     }
 
     fn kill(&mut self) {

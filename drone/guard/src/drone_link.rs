@@ -65,7 +65,9 @@ pub(super) fn report(report: &Report) {
     if told.reports.len() < REPORTS_MAX {
         told.reports.push(line.clone());
     }
-    send(&mut told, &line);
+    if *report != Report::EndAsked {
+        send(&mut told, &line);
+    }
     // After the drone knows, since the disk may hang.
     if matches!(report, Report::Gone)
         && let Some(dir) = &told.dir

@@ -204,8 +204,8 @@ impl Guard {
             match self.timeline.due(now) {
                 Step::Wait => {}
                 Step::Term { by_deadline } => {
-                    if by_deadline && self.backend.is_some() {
-                        report(&Report::SoftDeadline);
+                    if self.backend.is_some() {
+                        report(if by_deadline { &Report::SoftDeadline } else { &Report::EndAsked });
                     }
                     if self.backend.is_some() || self.grace_until.is_some() {
                         term_all(&self.container, self.backend);

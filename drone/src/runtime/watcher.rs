@@ -172,6 +172,7 @@ impl Watcher<'_> {
             | Report::Holds { .. }
             | Report::Ready
             | Report::SoftDeadline
+            | Report::EndAsked
             | Report::Killing => {}
         }
         let more = held.reported(&report, guard);

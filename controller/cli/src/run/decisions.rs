@@ -205,6 +205,7 @@ impl Decisions {
             | Report::Holds { .. }
             | Report::Grouped { .. }
             | Report::OutOfMemory { .. }
+            | Report::EndAsked
             | Report::Ready => {}
         }
         None

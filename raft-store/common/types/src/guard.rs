@@ -110,6 +110,9 @@ pub enum Report {
     Ready,
     /// The guard began a graceful end by itself, at the soft deadline.
     SoftDeadline,
+    /// The guard sent SIGTERM because a drone asked for it. Only later drones get this: without it they would take an exit with 0
+    /// for one that nobody asked for.
+    EndAsked,
     /// Everything is being killed.
     Killing,
     /// The main process has failed after the kernel killed it, or another one, for lack of memory. Comes before `Exited`.

@@ -205,6 +205,8 @@ impl World {
                         self.counts.soft_deadlines += 1;
                         self.reached_soft_deadline(machine, backend);
                         self.guard_says(machine, backend, Report::SoftDeadline);
+                    } else {
+                        guard.reports.push(Report::EndAsked);
                     }
                     self.has_come(Moment::BackendEnds, machine);
                     // Some backends ignore it.
