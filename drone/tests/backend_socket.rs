@@ -215,7 +215,7 @@ async fn a_daemon_is_served_and_a_sibling_is_not_however_the_backend_is_run() {
 async fn awake_and_the_socket_outlive_the_drone_but_not_the_start_of_an_end() {
     let (mut fake, dir, drone, mut conn) = connected(long_lease()).await;
     let mut puppet = Puppet::start(&mut conn, &drone, "ba-socket-awake", &["awake"]).await;
-    let request = r#"PUT /awake -d '{"seconds": 600}'"#;
+    let request = r#"PUT /awake -d '{"seconds": 600.0}'"#;
     assert_eq!(puppet.ask(request).await, (200, json!({"awake_for_ms": 600_000})));
     kill9(drone);
     let _drone = Drone::start(&fake.url, dir.path());

@@ -101,9 +101,8 @@ pub(super) fn bind(backend_dir: &Path) -> io::Result<UnixListener> {
 pub fn remove(backend_dir: &Path) {
     if let Ok(dir) = open_socket_dir(backend_dir) {
         let _ = fs::remove_file(path_in(&dir, SOCKET_NAME));
-    }
-    if let Some(outside) = outside_dir(backend_dir) {
-        let _ = fs::remove_dir(outside);
+        // A backend of the drone's own user may have put more there. This follows no link.
+        let _ = outside_dir(backend_dir).map(fs::remove_dir_all);
     }
     let _ = fs::remove_file(backend_dir.join(AWAKE));
 }
@@ -160,5 +159,14 @@ mod tests {
         bind(backend.path()).unwrap();
         assert_eq!(fs::read_to_string(&precious).unwrap(), "kept");
         assert_eq!(precious.metadata().unwrap().mode(), mode);
+    }
+
+    #[test]
+    fn a_directory_outside_is_removed_with_what_its_backend_has_put_there() {
+        let backend = tempfile::tempdir().unwrap();
+        let Bound { dir, .. } = create(backend.path(), Reach::OtherUser).unwrap();
+        fs::write(dir.join("litter"), "").unwrap();
+        remove(backend.path());
+        assert!(!dir.exists());
     }
 }

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use tokio::sync::oneshot;
 use tokio::time::timeout;
 
-const AWAKE_SECONDS_MAX: u32 = 86_400;
+const AWAKE_SECONDS_MAX: f64 = 86_400.0;
 /// Longest wait for the event loop and the disk to take a change of `awake`.
 const AWAKE_WAIT_MAX: Duration = Duration::from_secs(15);
 const SAVE_WAIT_MAX: Duration = Duration::from_secs(60);
@@ -25,7 +25,7 @@ const SAVE_WAIT_MAX: Duration = Duration::from_secs(60);
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct StayAwake {
-    seconds: u32,
+    seconds: f64,
 }
 
 impl BackendSocket {
@@ -42,11 +42,11 @@ impl BackendSocket {
             ("PUT", "/awake") => {
                 self.require(Permission::Awake)?;
                 let StayAwake { seconds } = parse(body, r#"{"seconds": 300}"#)?;
-                if !(1..=AWAKE_SECONDS_MAX).contains(&seconds) {
-                    let why = format!("seconds must be 1..={AWAKE_SECONDS_MAX}, got {seconds}");
+                if !(1.0..=AWAKE_SECONDS_MAX).contains(&seconds) {
+                    let why = format!("seconds must be 1..={AWAKE_SECONDS_MAX}, got {seconds:?}");
                     return Err(RefusalKind::InvalidRequest.because(why));
                 }
-                self.keep_awake(seconds).await
+                self.keep_awake((seconds * 1000.0).ceil() as i64).await
             }
             ("DELETE", "/awake") if self.options.allow.contains(&Permission::Awake) => {
                 self.keep_awake(0).await
@@ -95,9 +95,8 @@ impl BackendSocket {
         })
     }
 
-    /// Zero seconds end it.
-    async fn keep_awake(&self, seconds: u32) -> Result<Value, Refusal> {
-        let for_ms = i64::from(seconds) * 1000;
+    /// Zero ends it.
+    async fn keep_awake(&self, for_ms: i64) -> Result<Value, Refusal> {
         let kept = timeout(AWAKE_WAIT_MAX, self.tell_awake(for_ms)).await;
         kept.map_err(|_| RefusalKind::Unavailable.because("the drone's disk does not respond"))??;
         Ok(json!({"awake_for_ms": for_ms}))
