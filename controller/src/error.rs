@@ -162,7 +162,9 @@ impl From<Refusal> for Failure {
                 return Self::invalid("Idempotency-Key", "was used for another request");
             }
             Refusal::Full(_) => ApiErrorKind::Overloaded,
-            Refusal::Lease(_) | Refusal::NoTemplateForAlarm => ApiErrorKind::InvalidRequest,
+            Refusal::Lease(_) | Refusal::NoTemplateForAlarm | Refusal::AlarmOfOtherTemplate => {
+                ApiErrorKind::InvalidRequest
+            }
             Refusal::NameTaken | Refusal::DeclaredLost => ApiErrorKind::Other,
             Refusal::AccessTokenExists(_) => ApiErrorKind::InvalidRequest,
             Refusal::LastAdmin

@@ -218,6 +218,8 @@ pub enum Refusal {
     },
     #[error("only a backend that was started from a template can have an alarm")]
     NoTemplateForAlarm,
+    #[error("the key has an alarm of another template; see \"holdfast keys wake --cancel\"")]
+    AlarmOfOtherTemplate,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

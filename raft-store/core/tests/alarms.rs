@@ -131,6 +131,16 @@ fn only_the_holder_of_a_key_changes_its_alarm() {
 }
 
 #[test]
+fn a_backend_changes_no_alarm_of_another_template() {
+    let mut fleet = fleet();
+    fleet.apply(wake("k", "tt", AT_MS));
+    let id = fleet.start("k", BOTH).unwrap();
+    assert_eq!(change(&mut fleet, &id, 1, None), UNCHANGED);
+    assert_eq!(change(&mut fleet, &id, 2, Some(LATER_MS)), Outcome::Refused(Refusal::AlarmOfOtherTemplate));
+    assert_eq!(alarm(&fleet, "k"), Some((AT_MS, false)));
+}
+
+#[test]
 fn a_delayed_change_of_an_alarm_undoes_no_later_one() {
     let mut fleet = fleet();
     let id = fleet.start("k", BOTH).unwrap();
@@ -191,6 +201,7 @@ fn an_exit_does_not_end_the_next_alarm() {
         fleet.apply(ring(if has_rung { LATER_MS } else { AT_MS }));
         fleet.exit(&id, 0);
         assert_eq!(alarm(&fleet, "k"), Some((LATER_MS, has_rung)));
+        assert_eq!(fleet.is_due("k"), has_rung, "a finished job does not back off");
     }
 }
 

@@ -400,6 +400,7 @@ fn alarm_records(out: &mut String) {
         &BackendRecord { alarm_sequence: Some(300), ..backend() },
     );
     part(out, "outcome", "no_template_for_alarm", &Outcome::Refused(Refusal::NoTemplateForAlarm));
+    part(out, "outcome", "alarm_of_other_template", &Outcome::Refused(Refusal::AlarmOfOtherTemplate));
     let causes =
         [StartCause::Connect, StartCause::KeyUrl, StartCause::Keep, StartCause::Alarm, StartCause::Unknown];
     part(out, "start", "causes", &causes);

@@ -77,7 +77,14 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                     return Ok(Outcome::Updated(false));
                 }
                 let key = &backend.key;
+                // The backend may be that of a tenant who may not use the other template.
+                let is_foreign = self
+                    .view()
+                    .alarm(&key.namespace, &key.name)?
+                    .is_some_and(|alarm| alarm.template != from.name);
                 let outcome = match at_ms {
+                    Some(_) if is_foreign => Outcome::Refused(Refusal::AlarmOfOtherTemplate),
+                    None if is_foreign => Outcome::Updated(false),
                     Some(at_ms) => self.set_alarm(key, &from.name, *at_ms, from.version)?,
                     None => self.replace_alarm(&key.namespace, &key.name, None)?,
                 };

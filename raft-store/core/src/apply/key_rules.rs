@@ -179,6 +179,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let version_max = current.map_or(u64::MAX, |current| current.version);
         let freed = |rules: &mut KeyRules| {
             let Some(keep) = &mut rules.keep else { return };
+            // A job that overruns its period has not failed.
+            let ended = ended.filter(|ended| !(rules.is_by_alarm && ended.is_finished_job()));
             let is_quick = now_ms.saturating_sub(key.acquired_at_ms) < START_FAILS_MS;
             let failed = ended
                 .filter(|ended| ended.start.is_none() || !ended.was_stopped_with_its_drone())

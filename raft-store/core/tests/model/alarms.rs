@@ -190,6 +190,9 @@ impl World {
             self.events.push("changed by a former holder");
         } else if last >= Some(sequence) {
             self.events.push("changed with a stale sequence");
+        } else if self.alarms.get(key).is_some_and(|alarm| alarm.template != template) {
+            // A refusal does not use up the number.
+            self.backends[at].sequence = if at_ms.is_none() { Some(sequence) } else { last };
         } else if at_ms.is_none_or(|at_ms| self.set(key, template, at_ms, token)) {
             self.alarms.retain(|of, _| *of != key || at_ms.is_some());
             self.backends[at].sequence = Some(sequence);
