@@ -3,14 +3,15 @@
 use crate::app::App;
 use crate::error::Failure;
 use crate::wall_clock::wall_ms;
+use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime, rfc3339};
 use holdfast_core::command::{AlarmCommand, Command};
 use holdfast_core::records::AlarmRecord;
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 
-/// The log has the leader's wall clock only to within this many milliseconds.
-const CLOCK_TOLERANCE_MS: u64 = 1_000;
+/// How far a follower's wall clock may be from the leader's. The log has that only to within a second.
+const SKEW_MS_MAX: u64 = 2_000;
 /// How long this replica may take to apply an entry that it has proposed.
 pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
@@ -18,12 +19,23 @@ pub fn describe(alarm: AlarmRecord) -> AlarmInfo {
     AlarmInfo { at: rfc3339(alarm.at_ms), due: alarm.rung_index.is_some(), template: alarm.template }
 }
 
-/// An alarm's time in milliseconds since 1970. The leader rings by its own clock, so `in_seconds` counts from that if this
-/// controller's is behind. `point` must be linearizable, since only then is its time the present.
-pub fn resolve(time: &AlarmTime, point: &ReadPoint) -> Result<u64, Failure> {
+/// An alarm's time in milliseconds since 1970. The leader rings by its own clock, so a follower whose clock disagrees with that does
+/// not count `in_seconds`. `point` must be linearizable, since only then is its time the present.
+pub fn resolve(app: &App, time: &AlarmTime, point: &ReadPoint) -> Result<u64, Failure> {
+    let now_ms = wall_ms();
+    let at_ms = time.resolve(now_ms)?;
+    let leads = app.store.leader().borrow().as_ref().is_some_and(|leader| leader.id == app.store.id());
     let offset_ms = point.view.wall_clock()?.offsets.last().map(|(_, offset_ms)| *offset_ms);
-    let leaders_ms = offset_ms.map_or(0, |offset_ms| point.now_ms.saturating_add_signed(offset_ms));
-    Ok(time.resolve(wall_ms().max(leaders_ms.saturating_sub(CLOCK_TOLERANCE_MS)))?)
+    let skew_ms =
+        offset_ms.map_or(0, |offset_ms| point.now_ms.saturating_add_signed(offset_ms).abs_diff(now_ms));
+    if time.in_seconds.is_some() && !leads && skew_ms > SKEW_MS_MAX {
+        let message = format!(
+            "the clock of this controller differs from the leader's by {} s; synchronise the clocks, or ask the leader",
+            skew_ms / 1000
+        );
+        return Err(Failure::new(ApiErrorKind::NoLeader, message));
+    }
+    Ok(at_ms)
 }
 
 /// Rings one batch of the alarms that are due, and waits until this replica has it. While none is due, it reads one row.

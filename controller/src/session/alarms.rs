@@ -113,8 +113,9 @@ impl Claimant {
 
     fn alarm_at(&self, ReadPoint { view, now_ms, .. }: &ReadPoint) -> AlarmReply {
         let holder = view.holding_backend(self.drone_id, &self.backend, self.token, *now_ms);
-        let key = holder.map_err(failed)?.ok_or(AlarmFailure::NotHolder)?.key;
-        Ok(view.alarm(&key.namespace, &key.name).map_err(failed)?.map(describe))
+        let holder = holder.map_err(failed)?.ok_or(AlarmFailure::NotHolder)?;
+        let alarm = view.alarm(&holder.key.namespace, &holder.key.name).map_err(failed)?;
+        Ok(alarm.filter(|alarm| holder.template_name() == Some(&alarm.template)).map(describe))
     }
 
     async fn read(&self) -> AlarmReply {
@@ -139,7 +140,7 @@ impl Claimant {
 
     async fn change(&self, sequence: u64, time: Option<AlarmTime>) -> AlarmReply {
         let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
-        let at_ms = time.map(|time| resolve(&time, &point)).transpose().map_err(failed)?;
+        let at_ms = time.map(|time| resolve(&self.app, &time, &point)).transpose().map_err(failed)?;
         let (drone_id, backend_id, token) = (self.drone_id, self.backend.clone(), self.token);
         let command = Command::Alarm(AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms });
         let Ok(turn) = tokio::time::timeout(TURN_DEADLINE, self.app.alarm_changes.acquire()).await else {
