@@ -299,6 +299,8 @@ Example:
     Unkeep(KeyArgs),
     /// Set or cancel a key's alarm, which starts the key at a given time
     Wake(crate::wake::WakeArgs),
+    /// Show a key's alarm, whether the key is held or free
+    Alarm(KeyArgs),
     /// List the keys that are kept or suspended, or whose alarm is due, with their state
     Kept {
         /// Only keys that are kept with this template

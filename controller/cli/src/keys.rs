@@ -104,6 +104,7 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             done(out, &name, &namespace, text)
         }
         KeysCommand::Wake(args) => crate::wake::run(client, args, out).await,
+        KeysCommand::Alarm(args) => crate::wake::show(client, &args, out).await,
         KeysCommand::Kept { template, limit } => {
             let keys = client.list_kept_keys(template, listing::page_rows(limit.rows));
             let keys = listing::collect(keys, limit.rows, out).await?;

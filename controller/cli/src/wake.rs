@@ -1,4 +1,4 @@
-//! `holdfast keys wake`.
+//! `holdfast keys wake` and `holdfast keys alarm`.
 
 use crate::error::CliError;
 use crate::format::{clean, key};
@@ -12,7 +12,7 @@ use serde_json::json;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "\
 A key has one alarm, so this replaces an earlier one. From the alarm's time on, the key is kept until its backend moves or deletes
-the alarm, or was started after that time and exits with 0. `holdfast keys show` shows the alarm.
+the alarm, or was started after that time and exits with 0. `holdfast keys alarm` shows the alarm.
 
 Example:
   holdfast keys wake agent-7 --template agent --in 10m")]
@@ -59,4 +59,20 @@ pub(crate) async fn run(client: &Client, args: WakeArgs, out: &Out) -> Result<()
     let (template, at) = (clean(&alarm.template), clean(&alarm.at));
     let then = "it is then kept until its backend moves or deletes the alarm, or exits with 0";
     out.result(&alarm, &format!("{named} starts from {template} at {at}; {then}"))
+}
+
+pub(crate) async fn show(
+    client: &Client,
+    KeyArgs { name, namespace }: &KeyArgs,
+    out: &Out,
+) -> Result<(), CliError> {
+    let alarm = client.key_status(name, namespace).await?.alarm;
+    let text = match &alarm {
+        Some(alarm) => {
+            let verb = if alarm.due { "has been due since" } else { "is due at" };
+            format!("has an alarm for {} that {verb} {}", clean(&alarm.template), clean(&alarm.at))
+        }
+        None => "has no alarm".to_owned(),
+    };
+    out.result(&json!({ "alarm": alarm }), &format!("{} {text}", key(namespace, name)))
 }

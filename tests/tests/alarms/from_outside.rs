@@ -1,8 +1,8 @@
 //! `holdfast keys wake`, and the keys of tenants.
 
-use super::site::{AlarmSite, KEY, TEMPLATE, now_ms};
+use super::site::{AlarmSite, KEY, TEMPLATE, now_ms, time_of};
 use holdfast_api::{AccessRole, ApiErrorKind, BackendStatus};
-use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, wait_until};
+use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, libfaketime, skip, wait_until};
 use reqwest::{Method, Url};
 use serde_json::{Value, json};
 use std::time::Duration;
@@ -28,6 +28,8 @@ async fn keys_wake_runs_a_job_once_at_its_time() {
     wake(&site, "--at", "2999-01-31T14:00:00+02:00", true).await;
     let alarm = site.status().await.alarm.unwrap();
     assert_eq!((alarm.at.as_str(), alarm.due), ("2999-01-31T12:00:00Z", false));
+    let shown = site.keys_command(&["alarm", KEY, "--json"], true).await;
+    assert!(shown.contains("2999-01-31T12:00:00Z"), "{shown}");
 
     let asked_ms = now_ms();
     wake(&site, "--in", "2s", true).await;
@@ -37,6 +39,31 @@ async fn keys_wake_runs_a_job_once_at_its_time() {
     let status = site.status().await;
     assert!(status.alarm.is_none() && status.kept.is_none() && !status.held, "{status:?}");
     assert_eq!(site.events("finishes").len(), 1);
+}
+
+#[tokio::test]
+async fn a_follower_with_a_wrong_clock_does_not_count_in_seconds() {
+    if libfaketime().is_none() {
+        return skip("libfaketime is not installed");
+    }
+    let site =
+        AlarmSite::start(Cluster::builder().controller_clock(1, "+1d").controller_clock(2, "-1d")).await;
+    site.cluster.make_leader(0).await;
+    site.put_template(json!({"allow": ["alarm"]}), json!({})).await;
+    let body = json!({"name": KEY, "template": TEMPLATE, "in_seconds": 600});
+    for follower in [1, 2] {
+        let url = format!("{}/ctrl/key/wake", site.cluster.url(follower));
+        // The log may still have the clock of the first leader.
+        wait_until("the follower refuses", LONG, async || {
+            let said = site.cluster.http.post(&url, &body).await.text;
+            if said.contains("differs from the leader's") { Ok(()) } else { Err(said) }
+        })
+        .await;
+    }
+    let asked_ms = now_ms();
+    wake(&site, "--in", "10m", true).await;
+    let at_ms = time_of(&site.status().await.alarm.unwrap());
+    assert!((asked_ms..=now_ms() + 1).contains(&(at_ms - 600_000)), "{at_ms} was asked for at {asked_ms}");
 }
 
 #[tokio::test]
