@@ -26,13 +26,17 @@ WORK_SECONDS = 3
 alarm_lock = threading.Lock()
 
 
+class DroneConnection(HTTPConnection):
+    def connect(self) -> None:
+        self.sock = socket.socket(socket.AF_UNIX)
+        self.sock.connect(os.environ["HOLDFAST_SOCKET"])
+
+
 def drone(method: str, path: str, body: object = None) -> Any:
     """Sends a request to the backend's socket. It is repeated while the drone reloads, or cannot serve it yet."""
     for _ in range(ATTEMPTS_MAX):
         try:
-            with closing(HTTPConnection("drone")) as connection:
-                connection.sock = socket.socket(socket.AF_UNIX)
-                connection.sock.connect(os.environ["HOLDFAST_SOCKET"])
+            with closing(DroneConnection("drone")) as connection:
                 connection.request(method, path, None if body is None else json.dumps(body))
                 response = connection.getresponse()
                 content = response.read().decode()

@@ -201,7 +201,9 @@ async fn the_agent_of_agents_md_does_its_task() {
     script.extend(blocks(include_str!("../../docs/guides/agents.md")));
     let said = tokio::time::timeout(2 * LONG, succeed(&cluster, &script)).await.expect("the work finishes");
     // On a busy machine the first backend may still be running at the task's time, so either may do the work.
-    for expected in ["report: waiting\n", "report: done by a backend", "finished the job\n"] {
+    for expected in
+        ["report: waiting\n", "report: done by a backend", "finished a run\n", "finished the job\n"]
+    {
         assert!(said.contains(expected), "{expected:?} is missing from: {said}");
     }
 }
