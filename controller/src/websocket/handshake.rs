@@ -76,6 +76,7 @@ pub fn answer(app: &App, resumed: bool) -> Result<Message, End> {
         conditions: true,
         files: true,
         alarms: true,
+        closes: true,
     };
     let text = serde_json::to_string(&answer).map_err(End::go_elsewhere)?;
     Ok(Message::Text(text.into()))

@@ -167,6 +167,7 @@ async fn talk(
         conditions: true,
         files: false,
         alarms: setting.knows_alarms,
+        closes: false,
     };
     if socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.is_err() {
         return;

@@ -190,6 +190,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         conditions: false,
         files: false,
         alarms: false,
+        closes: false,
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();
     socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.unwrap();

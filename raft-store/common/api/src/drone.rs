@@ -103,6 +103,9 @@ pub struct ControllerHandshake {
     /// Ours: the controller knows [`MessageFromDrone::AlarmQuery`].
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub alarms: bool,
+    /// Ours: the controller knows [`crate::proxy::MessageFromProxy::InUse`] and [`crate::key_url::Verb::Find`].
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub closes: bool,
 }
 
 /// From the drone.

@@ -57,25 +57,47 @@ pub fn is_key_host(host: &str, cluster: &str) -> bool {
 /// [`crate::proxy::RouteInfoRequest`]. It contains slashes, which a token from a path cannot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Question<'a> {
-    /// Whether the key is started if it is free. Otherwise a valid token gets [`crate::proxy::MessageToProxy::TokenValid`].
-    pub starts: bool,
+    /// What is asked for.
+    pub verb: Verb,
     /// The [`host_name`] of the request.
     pub host: &'a str,
     /// As the client sent it.
     pub token: &'a str,
 }
 
+/// What a [`Question`] asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verb {
+    /// The route, for which a free key is started.
+    Start,
+    /// The route, or [`crate::proxy::NoRoute::Asleep`] if that would take a start.
+    Find,
+    /// Only whether the token is valid: [`crate::proxy::MessageToProxy::TokenValid`].
+    Check,
+}
+
+impl Verb {
+    fn text(self) -> &'static str {
+        match self {
+            Self::Start => "start",
+            Self::Find => "find",
+            Self::Check => "check",
+        }
+    }
+}
+
 impl<'a> Question<'a> {
     /// `None` for a connection token.
     pub fn parse(text: &'a str) -> Option<Self> {
-        let (verb, rest) = text.split_once('/').filter(|(verb, _)| matches!(*verb, "start" | "check"))?;
+        let (verb, rest) = text.split_once('/')?;
+        let verb = [Verb::Start, Verb::Find, Verb::Check].into_iter().find(|known| known.text() == verb)?;
         let (host, token) = rest.split_once('/')?;
-        Some(Self { starts: verb == "start", host, token })
+        Some(Self { verb, host, token })
     }
 }
 
 impl fmt::Display for Question<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}/{}", if self.starts { "start" } else { "check" }, self.host, self.token)
+        write!(f, "{}/{}/{}", self.verb.text(), self.host, self.token)
     }
 }

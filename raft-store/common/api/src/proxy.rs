@@ -10,6 +10,8 @@ use std::net::SocketAddr;
 
 /// Most tokens whose routes one of our proxies awaits at once. A controller looks up as many for it.
 pub const ROUTES_AWAITED_MAX: usize = 20_000;
+/// Most holders in one [`MessageFromProxy::InUse`].
+pub const HOLDERS_MAX: usize = 256;
 /// The longest [`SaveRequest::timeout_ms`] that a controller honours.
 pub const SAVE_TIMEOUT_MS_MAX: u64 = 300_000;
 
@@ -36,6 +38,24 @@ pub enum MessageFromProxy {
     CertManagerRequest(CertManagerRequest),
     /// Ours: asks for a save of all that a backend has written so far.
     SaveRequest(SaveRequest),
+    /// Ours: these have open connections, or routes that may still be used. Sent every few seconds, and only to a controller that
+    /// has announced `closes`. The controller responds with [`MessageToProxy::Close`] if there is anything to close.
+    InUse(Vec<TokenHolder>),
+}
+
+/// Who has got a token, and when. A revocation is judged by this, without the token itself.
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize)]
+pub struct TokenHolder {
+    /// The backend that the token leads to.
+    pub backend: String,
+    /// The user to whom it was issued.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
+    /// Identifies the access token that asked for it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
+    /// The log index as of which it was issued.
+    pub issued_index: u64,
 }
 
 /// See [`MessageFromProxy::SaveRequest`].
@@ -92,7 +112,7 @@ pub enum MessageToProxy {
         /// The backend.
         backend: String,
     },
-    /// Ours: the token of a [`crate::key_url::Question`] that starts nothing is valid.
+    /// Ours: the token of a [`crate::key_url::Verb::Check`] is valid.
     TokenValid {
         /// Repeats the question.
         token: String,
@@ -100,6 +120,9 @@ pub enum MessageToProxy {
         user: Option<String>,
         /// How long the token remains valid, in milliseconds.
         expires_in_ms: u64,
+        /// See [`RouteInfo::allowed_origins`].
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        allowed_origins: Vec<String>,
     },
     /// Ours: a template's backend is about to end, and should get no new requests by key URL. Sent only to proxies that have asked
     /// about a key URL.
@@ -122,6 +145,8 @@ pub enum MessageToProxy {
         /// Whether a committed save has all that the backend had written when the request arrived. If not, that is unknown.
         saved: bool,
     },
+    /// Ours: the tokens of these holders from [`MessageFromProxy::InUse`] were revoked with `close_connections`.
+    Close(Vec<TokenHolder>),
 }
 
 impl MessageToProxy {
@@ -161,6 +186,15 @@ pub struct RouteInfo {
     /// Ours: set if responses to anything but GET, HEAD and OPTIONS must wait for a [`SaveRequest`] that repeats it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub save_token: Option<u64>,
+    /// Ours: the backend's `HOLDFAST_PROXY_SECRET`, which it gets back in `x-verified-proxy-secret`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy_secret: Option<String>,
+    /// Ours: for a key URL, the origins that may frame and call it, exactly as browsers write them.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub allowed_origins: Vec<String>,
+    /// Ours: what to put into [`MessageFromProxy::InUse`]. Absent for a static token, which cannot be revoked.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub holder: Option<TokenHolder>,
 }
 
 /// Why a connection token or a key URL has no route. Proxies of version 0.3 know only the reasons up to `Failing`.
@@ -197,6 +231,8 @@ pub enum NoRoute {
     BacksOff,
     /// Its key's files are not saved yet, or the key waits for the drone that has them.
     FilesUnavailable,
+    /// Its key is free, or its backend is ending, and the question was not to start it.
+    Asleep,
     /// A reason that a newer controller has added.
     #[serde(other)]
     Other,
@@ -296,6 +332,9 @@ mod tests {
             ttl_ms: None,
             exact_host: false,
             save_token: None,
+            proxy_secret: None,
+            allowed_origins: Vec::new(),
+            holder: None,
         };
         is(
             MessageToProxy::RouteInfoResponse {

@@ -55,6 +55,9 @@ pub struct RunOptions {
     /// Why a backend was started from its template. Absent for any other, which a connect has started.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub started_by: Option<StartCause>,
+    /// The backend's `HOLDFAST_PROXY_SECRET`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy_secret: Option<String>,
 }
 
 /// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.
@@ -191,6 +194,11 @@ impl RunOptions {
     /// Sets `started_by` in a stored executable.
     pub fn add_started_by(executable: &mut Value, cause: StartCause) {
         Self::add(executable, "started_by", serde_json::json!(cause));
+    }
+
+    /// Sets `proxy_secret` in a stored executable.
+    pub fn add_proxy_secret(executable: &mut Value, secret: &str) {
+        Self::add(executable, "proxy_secret", secret.into());
     }
 
     /// Options that only a newer controller knows are kept.

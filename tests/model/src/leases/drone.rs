@@ -129,6 +129,7 @@ impl Decisions {
         let handshake = ControllerHandshake {
             files: false,
             alarms: false,
+            closes: false,
             version: VersionInfo::current(),
             name: "controller".to_owned(),
             cluster_id: Some(CLUSTER.to_owned()),

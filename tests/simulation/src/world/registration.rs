@@ -179,6 +179,7 @@ impl World {
             conditions: false,
             files: false,
             alarms: false,
+            closes: false,
         };
         self.note(|| format!("drone {machine} has session {name} at host {}", owner.host));
         let (now_ns, to) = (self.now_ns(), self.hosts.len() + machine);

@@ -40,6 +40,7 @@ pub(super) fn handshake(cluster: &str) -> ControllerHandshake {
         conditions: false,
         files: false,
         alarms: false,
+        closes: false,
     }
 }
 

@@ -229,6 +229,7 @@ impl SpawnConfig {
             files: self.files,
             allow: self.allow.clone(),
             started_by: None,
+            proxy_secret: None,
         }
     }
 
