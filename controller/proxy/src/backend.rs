@@ -2,6 +2,7 @@
 
 use crate::limits::Limits;
 use crate::request_body::RequestBody;
+use crate::route::Route;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -187,7 +188,8 @@ pub(crate) struct InUse {
 
 impl InUse {
     /// None if there is no place for one more connection.
-    pub(crate) fn new(backend: Arc<Backend>, places: &Arc<Places>) -> Option<Self> {
+    pub(crate) fn new(route: &Route, places: &Arc<Places>) -> Option<Self> {
+        let backend = route.backend.clone();
         let place = places.in_use.clone().try_acquire_owned().ok()?;
         backend.uses.fetch_add(1, Ordering::Relaxed);
         backend.was_used.store(true, Ordering::Relaxed);

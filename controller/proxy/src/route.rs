@@ -23,6 +23,8 @@ pub(crate) struct Route {
     pub(crate) subdomain: Option<String>,
     /// Whether a route without a subdomain is refused under all subdomains.
     pub(crate) exact_host: bool,
+    /// For a key URL, the origins that may frame and call it.
+    pub(crate) allowed_origins: Vec<String>,
     /// The `x-verified-…` headers that are the same for all requests.
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     /// Set if responses wait for saves.
@@ -45,6 +47,7 @@ impl Route {
             cluster: info.cluster,
             subdomain: info.subdomain,
             exact_host: info.exact_host,
+            allowed_origins: info.allowed_origins,
             headers,
             writer: info
                 .save_token
@@ -102,6 +105,9 @@ mod tests {
             ttl_ms: None,
             exact_host: false,
             save_token: None,
+            proxy_secret: None,
+            allowed_origins: Vec::new(),
+            holder: None,
         };
         let backend = Arc::new(Backend::new("ba-1".into(), info.address));
         Route::new(info, backend).headers

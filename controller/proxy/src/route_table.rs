@@ -63,11 +63,12 @@ pub(crate) enum Found {
     Valid(Valid),
 }
 
-/// The answer to a [`Question`] that starts nothing.
+/// The answer to a [`Question`] that only checks a token.
 #[derive(Debug, Clone)]
 pub(crate) struct Valid {
     pub(crate) user: Option<String>,
     pub(crate) expires_in_ms: u64,
+    pub(crate) allowed_origins: Vec<String>,
 }
 
 /// The result of [`Routes::lookup`].
@@ -367,6 +368,9 @@ mod tests {
             ttl_ms: None,
             exact_host: false,
             save_token: None,
+            proxy_secret: None,
+            allowed_origins: Vec::new(),
+            holder: None,
         })
     }
 
@@ -646,14 +650,14 @@ mod tests {
         let Lookup::Known(route) = routes.lookup("t", 0) else { panic!() };
         assert_eq!(routes.take_keep_alives(0), [""; 0]);
         let places = Arc::new(Places::new(&Limits::new(1024)));
-        let open = InUse::new(route.backend.clone(), &places);
+        let open = InUse::new(&route, &places);
         assert!(open.is_some());
         let due = [0, 1_000, 6_999, 7_000, 13_999, 14_000].map(|ms| routes.take_keep_alives(ms).len());
         assert_eq!(due, [1, 0, 0, 1, 0, 1]);
         drop(open);
         // It was in use since the last one.
         assert_eq!([21_000, 28_000].map(|ms| routes.take_keep_alives(ms).len()), [1, 0]);
-        let _open = InUse::new(route.backend.clone(), &places);
+        let _open = InUse::new(&route, &places);
         assert_eq!(routes.take_keep_alives(29_000), ["ba-1"]);
         routes.begin_session(None, 30_000);
         assert_eq!(routes.take_keep_alives(30_000), ["ba-1"], "its end may have been missed");

@@ -162,8 +162,8 @@ impl Session {
                 Ok(MessageToProxy::KeyWaits { token, reason }) => {
                     self.proxy.routes().set_reason(&token, Own::from(Some(reason)));
                 }
-                Ok(MessageToProxy::TokenValid { token, user, expires_in_ms }) => {
-                    self.proxy.routes().validated(&token, Valid { user, expires_in_ms });
+                Ok(MessageToProxy::TokenValid { token, user, expires_in_ms, allowed_origins }) => {
+                    self.proxy.routes().validated(&token, Valid { user, expires_in_ms, allowed_origins });
                 }
                 Ok(MessageToProxy::SaveResponse { id, saved }) => self.proxy.saves.responded(id, saved),
                 // This proxy asks for no certificates.

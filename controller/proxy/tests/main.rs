@@ -7,6 +7,7 @@ mod common;
 mod failover;
 mod holding;
 mod key_urls;
+mod origins;
 mod peers;
 mod prefix;
 mod requests;

@@ -23,6 +23,8 @@ pub struct Shared {
     /// The response for each token. Tokens that are not in here are held until they are.
     routes: Mutex<HashMap<String, Value>>,
     received: Mutex<Vec<MessageFromProxy>>,
+    /// Whether new sessions announce `closes`.
+    closes: AtomicBool,
     /// None: the routes have changed.
     to_proxies: broadcast::Sender<Option<Value>>,
 }
@@ -57,8 +59,8 @@ struct App {
 impl Controller {
     pub async fn start() -> Self {
         let to_proxies = broadcast::channel(64).0;
-        Self::with(Arc::new(Shared { routes: Mutex::default(), received: Mutex::default(), to_proxies }))
-            .await
+        let (routes, received) = (Mutex::default(), Mutex::default());
+        Self::with(Arc::new(Shared { routes, received, closes: AtomicBool::new(true), to_proxies })).await
     }
 
     /// Another controller of the same cluster.
@@ -131,6 +133,11 @@ impl Controller {
         self.is_ready.store(is_ready, Ordering::Relaxed);
     }
 
+    /// Makes the next sessions those of a controller of version 0.3.
+    pub fn set_released(&self) {
+        self.shared.closes.store(false, Ordering::Relaxed);
+    }
+
     pub fn sessions(&self) -> usize {
         self.sessions.load(Ordering::Relaxed)
     }
@@ -190,7 +197,7 @@ async fn serve(app: &App, mut socket: WebSocket) {
         conditions: false,
         files: false,
         alarms: false,
-        closes: false,
+        closes: app.shared.closes.load(Ordering::Relaxed),
     };
     let mut to_proxies = app.shared.to_proxies.subscribe();
     socket.send(Message::text(serde_json::to_string(&answer).unwrap())).await.unwrap();

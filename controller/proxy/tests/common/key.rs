@@ -1,6 +1,8 @@
 //! Requests to a key's host.
 
 use super::{Answer, Controller, exchange, route};
+use holdfast_api::key_url::{Question, Verb};
+use holdfast_api::proxy::RouteInfo;
 use holdfast_proxy::Server;
 use serde_json::json;
 use std::net::SocketAddr;
@@ -15,7 +17,21 @@ pub const UPGRADE: &str = "connection: upgrade\r\nupgrade: websocket\r\n";
 
 /// The question that starts the key.
 pub fn question() -> String {
-    format!("start/{HOST}/T0KEN")
+    asks(Verb::Start, "T0KEN")
+}
+
+pub fn asks(verb: Verb, token: &str) -> String {
+    Question { verb, host: HOST, token }.to_string()
+}
+
+/// Makes `T0KEN` a valid token of `ada` for a running key with these allowed origins, whatever is asked about it.
+pub fn set_origins(controller: &Controller, address: SocketAddr, origins: &[&str]) {
+    let allowed_origins = origins.iter().map(|origin| (*origin).to_owned()).collect();
+    let route = RouteInfo { allowed_origins, ..route(address).unwrap() };
+    for verb in [Verb::Start, Verb::Find] {
+        controller.set_route(&asks(verb, "T0KEN"), Some(route.clone()));
+    }
+    set_valid_for(controller, "T0KEN", "ada", origins);
 }
 
 pub fn set_holder(controller: &Controller, id: &str, address: SocketAddr) {
@@ -25,9 +41,14 @@ pub fn set_holder(controller: &Controller, id: &str, address: SocketAddr) {
 }
 
 pub fn set_valid(controller: &Controller, token: &str, user: &str) {
-    let token = format!("check/{HOST}/{token}");
-    controller
-        .set_message(&token, json!({"TokenValid": {"token": token, "user": user, "expires_in_ms": 90_000}}));
+    set_valid_for(controller, token, user, &[]);
+}
+
+/// The same for a template with allowed origins.
+pub fn set_valid_for(controller: &Controller, token: &str, user: &str, origins: &[&str]) {
+    let token = asks(Verb::Check, token);
+    let valid = json!({"token": token, "user": user, "expires_in_ms": 90_000, "allowed_origins": origins});
+    controller.set_message(&token, json!({"TokenValid": valid}));
 }
 
 /// `line` is the method and the target.

@@ -58,6 +58,9 @@ pub fn route(address: SocketAddr) -> Option<RouteInfo> {
         ttl_ms: None,
         exact_host: false,
         save_token: None,
+        proxy_secret: None,
+        allowed_origins: Vec::new(),
+        holder: None,
     })
 }
 
