@@ -1,15 +1,18 @@
 //! Bodies of `/ctrl/templates`, and of the routes for kept keys and key URLs. All need format level 2.
 
+use crate::builders::builders;
 use crate::schemas;
 use holdfast_types::{BackendStatus, KeyConfig};
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use utoipa::ToSchema;
 
 /// Largest template, in bytes of JSON.
 pub const TEMPLATE_BYTES_MAX: usize = 64 * 1024;
 /// Most templates that one access token names.
 pub const TEMPLATES_PER_TOKEN_MAX: usize = 64;
+/// Most `allowed_origins` of one template.
+pub const ALLOWED_ORIGINS_MAX: usize = 32;
 
 /// The template of a backend.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
@@ -33,7 +36,7 @@ pub struct TemplateInfo {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub kept_keys: Option<u64>,
     /// The stored configuration, with `cluster` and any `key_domain` filled in. Only administrators see the values of `env` and
-    /// `credentials`; others get `null` for each.
+    /// `credentials`; others get `null` for each. A token that is restricted to one namespace does not see `namespaces`.
     #[schema(value_type = Object)]
     pub spawn_config: Value,
 }
@@ -68,9 +71,66 @@ pub struct KeepKey {
     pub template: String,
 }
 
+/// POST `/ctrl/key/url`.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+#[non_exhaustive]
+pub struct KeyUrlRequest {
+    /// The key's name.
+    #[schema(value_type = schemas::Name)]
+    pub name: String,
+    /// The key's namespace.
+    #[serde(default)]
+    #[schema(value_type = schemas::Namespace)]
+    pub namespace: String,
+    /// The tag with which it is acquired.
+    #[serde(default)]
+    #[schema(value_type = schemas::Tag)]
+    pub tag: String,
+    /// The template that the URL starts. It needs a `key_domain`.
+    #[schema(value_type = schemas::TemplateName)]
+    pub template: String,
+    /// How long the URL is valid, in milliseconds.
+    #[schema(minimum = 1000, maximum = 2_592_000_000_u64)]
+    pub ttl_ms: u64,
+    /// The user named in the URL's token.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<schemas::User>)]
+    pub user: Option<String>,
+    /// Passed to the backend with each request. At most 2 KiB of JSON.
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    #[schema(value_type = schemas::UserData)]
+    pub auth: Map<String, Value>,
+}
+
+impl KeyUrlRequest {
+    /// A URL for the key of this name in the default namespace.
+    pub fn new(name: impl Into<String>, template: impl Into<String>, ttl_ms: u64) -> Self {
+        Self { name: name.into(), template: template.into(), ttl_ms, ..Self::default() }
+    }
+
+    builders! {
+        with_namespace(namespace: impl Into<String>) = namespace.into();
+        with_tag(tag: impl Into<String>) = tag.into();
+        with_user(user: impl Into<String>) = Some(user.into());
+        with_auth(auth: Map<String, Value>) = auth;
+    }
+}
+
+/// The response of POST `/ctrl/key/url`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[cfg_attr(not(feature = "exhaustive"), non_exhaustive)]
+pub struct KeyUrlInfo {
+    /// The URL. Its first request starts the key if that is free.
+    pub key_url: String,
+    /// When it expires, in milliseconds of cluster time.
+    pub expires_at: u64,
+}
+
 /// POST `/ctrl/key/revoke`. An unknown field is rejected: a misspelt one would revoke the wrong tokens.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
+#[non_exhaustive]
 pub struct RevokeKeyTokens {
     /// The key's name.
     #[schema(value_type = schemas::Name)]
@@ -83,6 +143,22 @@ pub struct RevokeKeyTokens {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<schemas::User>)]
     pub user: Option<String>,
+    /// Also closes the WebSockets and streams that were opened with these tokens. Needs format level 3.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub close_connections: bool,
+}
+
+impl RevokeKeyTokens {
+    /// Revokes the tokens of all users of the key of this name in the default namespace.
+    pub fn new(name: impl Into<String>) -> Self {
+        Self { name: name.into(), ..Self::default() }
+    }
+
+    builders! {
+        with_namespace(namespace: impl Into<String>) = namespace.into();
+        with_user(user: impl Into<String>) = Some(user.into());
+        with_close_connections(close_connections: bool) = close_connections;
+    }
 }
 
 /// A key that is kept running, or whose starts are suspended.
