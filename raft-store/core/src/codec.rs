@@ -66,6 +66,8 @@ pub const FORMAT_LEVEL_WALL_CLOCK: u32 = 3;
 pub const FORMAT_LEVEL_FILES: u32 = 3;
 /// From this level on, keys can have alarms.
 pub const FORMAT_LEVEL_ALARMS: u32 = 3;
+/// From this level on, templates can name origins and namespaces, and a revocation can have an issuer or close connections.
+pub const FORMAT_LEVEL_SITES: u32 = 3;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = FORMAT_LEVEL_EXTENSIBLE;
 
@@ -116,8 +118,8 @@ impl<T: OneVersion> Format for T {
     }
 }
 
-/// Implements [`Format`] for a struct whose later layouts each append one field, an `Option` or a `bool`. A field that is `None` or
-/// `false` is a single zero byte, and a value is written in the first layout that has all of its other fields.
+/// Implements [`Format`] for a struct whose later layouts each append one field, an `Option`, a `bool` or a number. A field that is
+/// `None`, `false` or 0 is a single zero byte, and a value is written in the first layout that has all of its other fields.
 macro_rules! appended_field {
     ($record:ty, $($field:ident: $type:ty),+) => {
         impl $crate::codec::SameAtAllLevels for $record {}

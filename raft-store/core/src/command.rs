@@ -12,8 +12,8 @@ pub use files::{FilesAction, FilesCommand};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS,
-    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::records::{ConnectedProxy, Template};
 use crate::state_error::StateError;
@@ -241,6 +241,10 @@ pub enum Command {
         namespace: String,
         name: String,
         user: Option<String>,
+        /// Revokes only what the access token with this [`crate::records::issuer_id`] has issued, within a quota of its own.
+        issuer: Option<String>,
+        /// Proxies also close the connections that these tokens have opened.
+        closes: bool,
     },
     /// Stores a version of an existing template on [trial](crate::records::Trial), in place of any other on trial.
     TryTemplate {
@@ -318,12 +322,14 @@ impl Command {
             | Self::CreateAccessToken { templates: None, .. }
             | Self::RevokeAccessToken { .. } => FORMAT_LEVEL_FIRST,
             Self::Claim { .. } | Self::Withdraw { .. } => FORMAT_LEVEL_CLAIMS,
-            Self::PutTemplate { .. }
-            | Self::DeleteTemplate { .. }
+            Self::PutTemplate { template, .. } => template.level().max(FORMAT_LEVEL_TEMPLATES),
+            Self::DeleteTemplate { .. }
             | Self::Keep { .. }
-            | Self::RevokeKeyTokens { .. }
+            | Self::RevokeKeyTokens { issuer: None, closes: false, .. }
             | Self::CreateAccessToken { templates: Some(_), .. } => FORMAT_LEVEL_TEMPLATES,
-            Self::TryTemplate { .. } | Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
+            Self::RevokeKeyTokens { .. } => FORMAT_LEVEL_SITES,
+            Self::TryTemplate { template, .. } => template.level().max(FORMAT_LEVEL_VERSIONS),
+            Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
             Self::Files(_) => FORMAT_LEVEL_FILES,
             Self::Alarm(_) => FORMAT_LEVEL_ALARMS,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,

@@ -13,6 +13,7 @@
 //! | `drone_names` | `{cluster}\0{name}` | drone id, u32 BE |
 //! | `actions` | `{drone id: u32 BE}{log index: u64 BE}{sub: u32 BE}` | `ActionRecord` |
 //! | `idempotency` | `{idempotency key}`, or `{namespace}\0{idempotency key}` | `IdempotencyRecord` |
+//! | | `{namespace}\0{idempotency key}\0{issuer}` | `IdempotencyRecord` of an issuer's revocation |
 //! | `idempotency_expiry` | `{expires_at_ms: u64 BE}{key in idempotency}` | empty |
 //! | `backend_ends` | `{ends_at_ms: u64 BE}{backend id}` | empty; one for each backend that time alone will end |
 //! | `drain_ends` | `{drain_deadline_ms: u64 BE}{drone id: u32 BE}` | the last backend that was asked to end, or empty |
@@ -33,6 +34,7 @@
 //! | `key_rules` | `{namespace}\0{name}` | `KeyRules`; one for each key that is kept or suspended |
 //! | `due_starts` | `{template}\0{version: u64 BE}{at_ms: u64 BE}{namespace}\0{name}` | empty; see `Due` |
 //! | `key_revocations` | `{namespace}\0{name}`, or `{namespace}\0{name}\0{user}` | `KeyRevocation` |
+//! | | `{namespace}\0{name}\0\0{issuer}`, or `{namespace}\0{name}\0\0{issuer}\0{user}` | `KeyRevocation` |
 //! | `key_revocation_ends` | `{forget_at_ms: u64 BE}{key in key_revocations}` | empty |
 //! | `template_versions` | `{name}\0{version: u64 BE}` | `TemplateVersion` |
 //! | `trials` | `{name of the template}` | `Trial` |
@@ -45,6 +47,7 @@
 //! | `namespace_alarms` | `{namespace}\0` | the number of its alarms, u64 BE |
 //! | `due_alarms` | as `due_starts` | empty; for keys that only their alarm keeps |
 //! | `alarm_cursors` | `{template}\0{template_id: u64 BE}` | the key in `alarm_times` at which the next scan begins |
+//! | `issuer_revocations` | `{issuer}` | the number of its rows in `key_revocations`, u64 BE |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -104,11 +107,12 @@ pub enum Table {
     NamespaceAlarms = 39,
     DueAlarms = 40,
     AlarmCursors = 41,
+    IssuerRevocations = 42,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 42] = [
+    pub const ALL: [Table; 43] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -151,6 +155,7 @@ impl Table {
         Table::NamespaceAlarms,
         Table::DueAlarms,
         Table::AlarmCursors,
+        Table::IssuerRevocations,
     ];
 
     /// Name of the column family.
@@ -198,6 +203,7 @@ impl Table {
             Table::NamespaceAlarms => "namespace_alarms",
             Table::DueAlarms => "due_alarms",
             Table::AlarmCursors => "alarm_cursors",
+            Table::IssuerRevocations => "issuer_revocations",
         }
     }
 }
@@ -563,9 +569,13 @@ pub mod keys {
         Some((std::str::from_utf8(template).ok()?, split_pair(rest.get(17..)?)?))
     }
 
-    /// The row of `key_revocations` for one user of a key, or for all.
-    pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>) -> Vec<u8> {
+    /// The row of `key_revocations` for one user of a key or for all, and for one issuer or for all.
+    pub fn key_revocation(namespace: &str, name: &str, user: Option<&str>, issuer: Option<&str>) -> Vec<u8> {
         let mut key = pair(namespace, name);
+        if let Some(issuer) = issuer {
+            key.extend_from_slice(&[0, 0]);
+            key.extend_from_slice(issuer.as_bytes());
+        }
         if let Some(user) = user {
             key.push(0);
             key.extend_from_slice(user.as_bytes());

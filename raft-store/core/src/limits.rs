@@ -84,9 +84,13 @@ pub const ALARMS_MAX: u64 = 10_000_000;
 pub const ALARMS_PER_NAMESPACE_MAX: u64 = 2_000_000;
 /// Most alarms that one entry rings or deletes, unless more templates than that have one due.
 pub const ALARMS_PER_ENTRY_MAX: usize = 256;
-/// Most revocations of keys' tokens that are remembered.
+/// Most revocations of keys' tokens by administrators that are remembered.
 pub const KEY_REVOCATIONS_MAX: u64 = 100_000;
-/// How long one is remembered: a day longer than a key URL can be valid.
+/// Most revocations that are remembered for one access token, which revokes only what it has issued.
+pub const REVOCATIONS_PER_ISSUER_MAX: u64 = 10_000;
+/// Most such revocations of all access tokens together.
+pub const ISSUER_REVOCATIONS_MAX: u64 = 10_000_000;
+/// How long a revocation is remembered: a day longer than a key URL can be valid.
 pub const KEY_REVOCATION_KEEP_MS: u64 = 31 * DAY_MS;
 /// How long the soft end of a backend behind key URLs is delayed, so that proxies stop sending it requests first.
 pub const DRAIN_REQUESTS_MS: u64 = 200;

@@ -19,7 +19,8 @@ pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
 pub use placement::{Demotion, DroneStanding, StartRecord, Workload};
 pub use template::{
-    BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts, TemplateRecord,
+    BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,
+    TemplateRecord, issuer_id,
 };
 pub use version::{TemplateVersion, Trial, VersionState};
 

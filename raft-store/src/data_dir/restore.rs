@@ -395,6 +395,7 @@ impl<'a> Carry<'a> {
             | Table::DueAlarms
             | Table::KeyRevocations
             | Table::KeyRevocationEnds
+            | Table::IssuerRevocations
             | Table::KeyEvents => {}
             Table::Templates => {
                 self.counts.templates += 1;

@@ -36,6 +36,7 @@ impl Lane {
             | Command::TryTemplate { .. }
             | Command::RollBack { .. }
             | Command::Keep { .. }
+            | Command::RevokeKeyTokens { issuer: Some(_), .. }
             | Command::Alarm(
                 AlarmCommand::Wake { .. } | AlarmCommand::Cancel { .. } | AlarmCommand::ByHolder { .. },
             )

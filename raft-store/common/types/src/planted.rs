@@ -105,6 +105,12 @@ bugs! {
     /// An alarm counts as done when its backend has crashed or was terminated.
     AnyExitEndsAnAlarm,
 
+    // Tenants.
+    /// A template is started for a key outside its namespaces.
+    StartIgnoresNamespaces,
+    /// An access token's revocation also voids what others have issued.
+    RevocationIgnoresIssuer,
+
     // Planted without knowing the suites.
     /// A drone that has restarted gets deadlines from a heartbeat of its earlier incarnation.
     HeartbeatSurvivesRestart,

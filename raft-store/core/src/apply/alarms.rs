@@ -107,7 +107,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         at_ms: u64,
         known_at: u64,
     ) -> Result<Outcome, StateError> {
-        let Some(record) = self.view().template(template)?.filter(|it| it.first_version <= known_at) else {
+        let record = self.view().template_in(&key.namespace, template)?;
+        let Some(record) = record.filter(|it| it.first_version <= known_at) else {
             return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
         };
         let (template, template_id) = (template.to_owned(), record.first_version);

@@ -68,7 +68,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     /// Whatever holds the key now keeps it until it ends.
     pub(super) fn keep(&mut self, key: &KeyConfig, template: &str) -> Result<Outcome, StateError> {
-        if self.view().template(template)?.is_none() {
+        if self.view().template_in(&key.namespace, template)?.is_none() {
             return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
         }
         let held = self.view().key(&key.namespace, &key.name)?;
@@ -145,6 +145,22 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             }
         };
         self.change_rules(&key.namespace, &key.name, hurry).map(drop)
+    }
+
+    /// Has a free kept key that its template does not serve wait for the next version, so that the leader stops proposing it and
+    /// gets to the keys behind it. Returns whether that is a change.
+    pub(super) fn await_next_version(&mut self, key: &KeyConfig, template: &str) -> Result<bool, StateError> {
+        let Some(current) = self.view().template(template)?.filter(|it| !it.template.serves(&key.namespace))
+        else {
+            return Ok(false);
+        };
+        let (version, now_ms) = (current.version.saturating_add(1), self.now_ms);
+        let defer = |rules: &mut KeyRules| {
+            if let Some(keep) = rules.keep.as_mut().filter(|keep| keep.template == template) {
+                keep.due = keep.due.map(|due| Due { version, at_ms: due.at_ms.min(now_ms) });
+            }
+        };
+        Ok(self.change_rules(&key.namespace, &key.name, defer)? == Outcome::Updated(true))
     }
 
     pub(super) fn kept_key_started(&mut self, key: &KeyConfig, version: u64) -> Result<(), StateError> {

@@ -176,8 +176,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Command::DeleteTemplate { name } => self.delete_template(name),
             Command::Keep { key, template: Some(template) } => self.keep(key, template),
             Command::Keep { key, template: None } => self.unkeep(key),
-            Command::RevokeKeyTokens { namespace, name, user } => {
-                self.revoke_key_tokens(namespace, name, user.as_deref())
+            Command::RevokeKeyTokens { namespace, name, user, issuer, closes } => {
+                self.revoke_key_tokens(namespace, name, user.as_deref(), issuer.as_deref(), *closes)
             }
             Command::SetAllowRenew { namespace, name, allow } => {
                 self.set_allow_renew(namespace, name, *allow)

@@ -57,6 +57,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     /// Fills in the template, and acquires the key as for any other backend.
     pub(super) fn start(&mut self, start: &Start) -> Result<Outcome, StateError> {
         let (key, name) = (&start.key, &start.template);
+        if start.by == Starter::Leader && self.await_next_version(key, name)? {
+            // This is not a refusal, because a refusal changes nothing.
+            return Ok(Outcome::Updated(true));
+        }
         let current = match self.view().prospect(key, name, &start.by, self.now_ms)? {
             Prospect::Settled(outcome) => return Ok(outcome),
             Prospect::Free(current) => current,

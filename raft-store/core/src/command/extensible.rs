@@ -5,9 +5,10 @@
 
 use super::{Acquire, FormCluster, RegisterDrone, Spawn, Start};
 use crate::codec::{
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_TENANTS,
-    FORMAT_LEVEL_VERSIONS, UNKNOWN_FIELD,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_SITES,
+    FORMAT_LEVEL_TENANTS, FORMAT_LEVEL_VERSIONS, UNKNOWN_FIELD,
 };
+use crate::records::Template;
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
 use bincode::error::{DecodeError, EncodeError};
@@ -88,6 +89,11 @@ extensible!(RegisterDrone {
     own_leases: FORMAT_LEVEL_OWN_LEASES,
     digest: FORMAT_LEVEL_OWN_LEASES,
     condition: FORMAT_LEVEL_PLACEMENT,
+});
+extensible!(Template {
+    cluster, pool, labels, executable_json, lifetime_limit_seconds, max_idle_seconds, ttl_ms, key_domain, source_json;
+    allowed_origins: FORMAT_LEVEL_SITES,
+    namespaces: FORMAT_LEVEL_SITES,
 });
 // A new cluster applies this command while the first level is in force, so a field of a later level would be refused.
 extensible!(FormCluster {

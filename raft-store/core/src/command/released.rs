@@ -1,11 +1,14 @@
-//! The layout of proposals at format levels 1 and 2. It never changes.
+//! The layout of proposals and templates at format levels 1 and 2. It never changes.
 //!
 //! It has a variant for each combination of a command's optional fields, which follow the required ones. The other variants below
 //! [`FORM_WITH_CEILING`] have the same number and fields as in [`Command`].
 
 use super::extensible::Extensible;
 use super::{Acquire, Command, FormCluster, Proposal, RegisterDrone, Spawn};
-use crate::codec::{read_body, unknown, write_body, write_version};
+use crate::codec::{
+    FORMAT_LEVEL_EXTENSIBLE, Format, SameAtAllLevels, newer, read_body, unknown, write_body, write_version,
+};
+use crate::records::TemplateRecord;
 use crate::state_error::StateError;
 use bincode::de::Decoder;
 use bincode::enc::Encoder;
@@ -46,6 +49,33 @@ impl<T: Extensible, C> Decode<C> for Required<T> {
     }
 }
 
+/// The version byte of a template's record that has a field of a later level.
+const EXTENDED_TEMPLATE_VERSION: u8 = 2;
+
+impl SameAtAllLevels for TemplateRecord {}
+
+impl Format for TemplateRecord {
+    fn write(&self, _level: u32, to: &mut Vec<u8>) {
+        let Self { template, version, first_version, kept_keys } = self;
+        if template.level() < FORMAT_LEVEL_EXTENSIBLE {
+            write_version(VERSION, &(Required(template), version, first_version, kept_keys), to);
+        } else {
+            write_version(EXTENDED_TEMPLATE_VERSION, self, to);
+        }
+    }
+
+    fn read(version: u8, body: &[u8]) -> Result<(Self, usize), StateError> {
+        match version {
+            VERSION => {
+                let ((Required(template), version, first_version, kept_keys), left) = read_body(body)?;
+                Ok((Self { template, version, first_version, kept_keys }, left))
+            }
+            EXTENDED_TEMPLATE_VERSION => read_body(body),
+            _ => Err(newer(version)),
+        }
+    }
+}
+
 /// The command's [level](Command::level) must be 1 or 2.
 pub(super) fn write(Proposal { command, idempotency }: &Proposal, to: &mut Vec<u8>) {
     fn put(to: &mut Vec<u8>, variant: u32, fields: impl Encode) {
@@ -76,11 +106,11 @@ pub(super) fn write(Proposal { command, idempotency }: &Proposal, to: &mut Vec<u
                 Some(templates) => put(to, CREATE_RESTRICTED_TOKEN, (fields, templates)),
             }
         }
-        Command::PutTemplate { name, template } => put(to, PUT_TEMPLATE, (name, template)),
+        Command::PutTemplate { name, template } => put(to, PUT_TEMPLATE, (name, Required(&**template))),
         Command::DeleteTemplate { name } => put(to, DELETE_TEMPLATE, name),
         Command::Start(start) => put(to, START, Required(&**start)),
         Command::Keep { key, template } => put(to, KEEP, (key, template)),
-        Command::RevokeKeyTokens { namespace, name, user } => {
+        Command::RevokeKeyTokens { namespace, name, user, .. } => {
             put(to, REVOKE_KEY_TOKENS, (namespace, name, user))
         }
         unchanged => write_version(VERSION, unchanged, to),
@@ -109,13 +139,20 @@ pub(super) fn read(body: &[u8]) -> Result<(Proposal, usize), StateError> {
         CREATE_RESTRICTED_TOKEN => convert(rest, |(digest, name, grant, expires_in_ms, templates)| {
             Command::CreateAccessToken { digest, name, grant, expires_in_ms, templates: Some(templates) }
         }),
-        PUT_TEMPLATE => convert(rest, |(name, template)| Command::PutTemplate { name, template }),
+        PUT_TEMPLATE => convert(rest, |(name, Required(template))| Command::PutTemplate {
+            name,
+            template: Box::new(template),
+        }),
         DELETE_TEMPLATE => convert(rest, |name| Command::DeleteTemplate { name }),
         START => convert(rest, |Required(start)| Command::Start(Box::new(start))),
         KEEP => convert(rest, |(key, template)| Command::Keep { key, template }),
-        REVOKE_KEY_TOKENS => {
-            convert(rest, |(namespace, name, user)| Command::RevokeKeyTokens { namespace, name, user })
-        }
+        REVOKE_KEY_TOKENS => convert(rest, |(namespace, name, user)| Command::RevokeKeyTokens {
+            namespace,
+            name,
+            user,
+            issuer: None,
+            closes: false,
+        }),
         _ if variant < FORM_WITH_CEILING => read_body(body),
         _ => Err(unknown(format!("variant {variant} of Command"))),
     }

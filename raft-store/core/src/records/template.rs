@@ -1,17 +1,16 @@
 //! Templates, and what is remembered of a key while it is free.
 
-use crate::codec::{OneVersion, appended_field};
+use crate::codec::appended_field;
 use crate::kv::{Table, keys};
 use bincode::{Decode, Encode};
 use holdfast_types::Labels;
 
-impl OneVersion for TemplateRecord {}
-impl OneVersion for TemplateCounts {}
+appended_field!(TemplateCounts, issuer_revocations: u64);
 appended_field!(KeyRules, is_by_alarm: bool);
-impl OneVersion for KeyRevocation {}
+appended_field!(KeyRevocation, closes_below: u64, issuer: Option<String>);
 
-/// A stored `spawn_config`. Most fields are those of [`crate::command::Spawn`].
-#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
+/// A stored `spawn_config`. Most fields are those of [`crate::command::Spawn`]. `command/extensible.rs` encodes it.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Template {
     pub cluster: String,
     pub pool: String,
@@ -25,9 +24,20 @@ pub struct Template {
     pub key_domain: Option<String>,
     /// The JSON that all this was read from. It is only shown.
     pub source_json: String,
+    /// The origins that may frame and call its key URLs, exactly as browsers write them.
+    pub allowed_origins: Vec<String>,
+    /// The only namespaces whose keys may use it. `None` means all.
+    pub namespaces: Option<Vec<String>>,
 }
 
-/// `templates/{name}`.
+impl Template {
+    /// Whether the keys of a namespace may use it. For all other keys it does not exist.
+    pub fn serves(&self, namespace: &str) -> bool {
+        self.namespaces.as_ref().is_none_or(|only| only.iter().any(|it| it == namespace))
+    }
+}
+
+/// `templates/{name}`. Its layouts are in `command/released.rs`.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct TemplateRecord {
     pub template: Template,
@@ -47,7 +57,10 @@ pub struct TemplateCounts {
     /// The rules that keep a key.
     pub kept_keys: u64,
     pub due_starts: u64,
+    /// The revocations without an issuer.
     pub key_revocations: u64,
+    /// The revocations with an issuer.
+    pub issuer_revocations: u64,
 }
 
 /// The template that a backend was started from.
@@ -121,7 +134,8 @@ pub struct Keep {
     pub last_backend: Option<String>,
 }
 
-/// When a free kept key is started: at this time, or as soon as its template is newer than this version.
+/// When a free kept key is started: at this time, or as soon as its template is newer than this version. A key that its template does
+/// not serve has the number after the current version, and so waits for the next one.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Due {
     pub version: u64,
@@ -136,9 +150,18 @@ impl Due {
 }
 
 /// `key_revocations/…`: the key URLs and connection tokens of a key that were issued before a log index are void.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct KeyRevocation {
     pub index: u64,
     /// The time under which `key_revocation_ends` has it.
     pub forget_at_ms: u64,
+    /// Proxies close the connections of tokens that were issued before this log index. It is at most `index`.
+    pub closes_below: u64,
+    /// The [`issuer_id`] against whose quota it counts. `None` for an administrator's.
+    pub issuer: Option<String>,
+}
+
+/// Identifies an access token as the issuer of key URLs and connection tokens: the first 16 hexadecimal digits of its digest.
+pub fn issuer_id(digest: &str) -> &str {
+    digest.get(..16).unwrap_or(digest)
 }

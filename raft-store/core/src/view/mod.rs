@@ -8,6 +8,7 @@ mod files;
 mod key_events;
 mod namespaces;
 mod placement;
+mod revocations;
 mod templates;
 mod versions;
 

@@ -65,6 +65,11 @@ impl<R: ReadState> View<R> {
     ) -> Result<(String, Option<IdempotencyRecord>), StateError> {
         let name = match command {
             _ if level < FORMAT_LEVEL_TENANTS => None,
+            // The same request by another access token revokes other tokens, so no one else's record may answer it.
+            Command::RevokeKeyTokens { namespace, issuer: Some(issuer), .. } => {
+                let name = format!("{namespace}\0{key}\0{issuer}");
+                return self.idempotency(&name).map(|record| (name, record));
+            }
             Command::Terminate { backend_id, .. } => {
                 self.backend(backend_id)?.map(|backend| record_name(&backend.key.namespace, key))
             }

@@ -5,8 +5,9 @@ use crate::codec::decode;
 use crate::command::Starter;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::outcome::{Outcome, Refusal};
-use crate::records::{KeyRevocation, KeyRules, StartQueue, TemplateCounts, TemplateRecord};
+use crate::records::{KeyRules, StartQueue, TemplateCounts, TemplateRecord, issuer_id};
 use holdfast_types::KeyConfig;
+use holdfast_types::planted::{Bug, planted};
 
 /// What a [`crate::command::Command::Start`] would come to.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -24,6 +25,11 @@ impl<R: ReadState> View<R> {
 
     pub fn template(&self, name: &str) -> Result<Option<TemplateRecord>, StateError> {
         read(&self.0, Table::Templates, name.as_bytes())
+    }
+
+    /// The template, if it exists for the keys of a namespace.
+    pub fn template_in(&self, namespace: &str, name: &str) -> Result<Option<TemplateRecord>, StateError> {
+        Ok(self.template(name)?.filter(|record| record.template.serves(namespace)))
     }
 
     /// Up to `limit` templates whose names follow `after`.
@@ -61,9 +67,16 @@ impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    /// How many keys that an operator keeps with a template are free and not suspended, up to `limit`.
+    /// Where the entries of a queue end that do not wait for the template's next version.
+    fn queue_end(&self, template: &str) -> Result<Vec<u8>, StateError> {
+        let next = self.template(template)?.map_or(u64::MAX, |current| current.version.saturating_add(1));
+        Ok(keys::due_start(template, next, 0, &[]))
+    }
+
+    /// How many keys that an operator keeps with a template are free and not suspended, up to `limit`. Those that wait for its
+    /// next version do not count.
     pub fn awaited_keys(&self, template: &str, limit: usize) -> Result<usize, StateError> {
-        let end = [template.as_bytes(), &[1]].concat();
+        let end = self.queue_end(template)?;
         Ok(self.0.scan(Table::DueStarts, &keys::pair(template, ""), Some(&end), limit)?.len())
     }
 
@@ -76,7 +89,8 @@ impl<R: ReadState> View<R> {
         now_ms: u64,
         limit: usize,
     ) -> Result<Vec<KeyConfig>, StateError> {
-        let end = keys::due_start(template, version, now_ms.saturating_add(1), &[]);
+        let end =
+            keys::due_start(template, version, now_ms.saturating_add(1), &[]).min(self.queue_end(template)?);
         let mut found = Vec::new();
         for (entry, _) in self.0.scan(queue.table(), &keys::pair(template, ""), Some(&end), limit)? {
             let (_, (namespace, name)) = split_due_start(&entry)?;
@@ -91,25 +105,7 @@ impl<R: ReadState> View<R> {
         Ok(found)
     }
 
-    pub(crate) fn key_revocation(&self, row: &[u8]) -> Result<Option<KeyRevocation>, StateError> {
-        read(&self.0, Table::KeyRevocations, row)
-    }
-
-    /// Whether a revocation has voided the tokens that a user got for a key at this log index.
-    pub fn is_revoked(
-        &self,
-        key: &KeyConfig,
-        user: Option<&str>,
-        issued_index: u64,
-    ) -> Result<bool, StateError> {
-        let is_for = |user| {
-            let revocation = self.key_revocation(&keys::key_revocation(&key.namespace, &key.name, user))?;
-            Ok::<_, StateError>(revocation.is_some_and(|revocation| issued_index < revocation.index))
-        };
-        Ok(is_for(None)? || (user.is_some() && is_for(user)?))
-    }
-
-    /// The template, unless it is missing or the starter's token is void.
+    /// The template, unless it is missing, does not serve the key's namespace, or the starter's token is void.
     pub fn template_for(
         &self,
         key: &KeyConfig,
@@ -117,7 +113,10 @@ impl<R: ReadState> View<R> {
         by: &Starter,
         now_ms: u64,
     ) -> Result<Result<TemplateRecord, Refusal>, StateError> {
-        let template = self.template(name)?;
+        let template = match planted(Bug::StartIgnoresNamespaces) {
+            true => self.template(name)?,
+            false => self.template_in(&key.namespace, name)?,
+        };
         let Starter::Url { user, issuer, issued_index, expires_at_ms } = by else {
             return Ok(template.ok_or_else(|| Refusal::NoSuchTemplate(name.to_owned())));
         };
@@ -130,7 +129,8 @@ impl<R: ReadState> View<R> {
                 .is_some_and(|token| token.expires_at_ms.is_none_or(|at_ms| now_ms < at_ms)),
             None => true,
         };
-        let is_valid = has_issuer && !self.is_revoked(key, user.as_deref(), *issued_index)?;
+        let issuer = issuer.as_deref().map(issuer_id);
+        let is_valid = has_issuer && !self.is_revoked(key, user.as_deref(), issuer, *issued_index)?;
         Ok(template
             .filter(|template| is_valid && template.first_version <= *issued_index)
             .ok_or(Refusal::UrlRevoked))

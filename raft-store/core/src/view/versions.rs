@@ -51,7 +51,7 @@ impl<R: ReadState> View<R> {
         rows.into_iter().map(|(name, trial)| Ok((text(name)?, decode(&trial)?))).collect()
     }
 
-    /// The version on trial, if the next start of this free key may try it.
+    /// The version on trial, if the next start of this free key may try it. Both it and the current version must serve the key.
     pub fn trial_for(&self, key: &KeyConfig, name: &str) -> Result<Option<(u64, Template)>, StateError> {
         let is_for_key = |trial: &Trial| {
             trial.key.as_ref().is_none_or(|only| only.namespace == key.namespace && only.name == key.name)
@@ -66,10 +66,13 @@ impl<R: ReadState> View<R> {
             last.template_version() == Some(trial.version)
                 && (was_failing(&last, trial.version) || (trial.key.is_none() && last.has_failed()))
         });
-        if has_just_tried {
+        if has_just_tried || self.template_in(&key.namespace, name)?.is_none() {
             return Ok(None);
         }
-        Ok(self.template_version(name, trial.version)?.map(|stored| (trial.version, stored.template)))
+        let stored = self.template_version(name, trial.version)?;
+        Ok(stored
+            .filter(|stored| stored.template.serves(&key.namespace))
+            .map(|stored| (trial.version, stored.template)))
     }
 
     /// Whether the backend of a trial has been ready for long enough. Its drone must have been heard of since: a dead one

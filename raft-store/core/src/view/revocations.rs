@@ -1,0 +1,63 @@
+//! Reads of the revocations of keys' tokens. An `issuer` is always a [`crate::records::issuer_id`].
+
+use super::{View, read};
+use crate::kv::{ReadState, StateError, Table, damaged, keys};
+use crate::records::KeyRevocation;
+use holdfast_types::KeyConfig;
+
+impl<R: ReadState> View<R> {
+    pub(crate) fn key_revocation(&self, row: &[u8]) -> Result<Option<KeyRevocation>, StateError> {
+        read(&self.0, Table::KeyRevocations, row)
+    }
+
+    /// How many revocations count against an issuer's quota.
+    pub fn issuer_revocations(&self, issuer: &str) -> Result<u64, StateError> {
+        let Some(count) = self.0.get(Table::IssuerRevocations, issuer.as_bytes())? else { return Ok(0) };
+        count.try_into().map(u64::from_be_bytes).map_err(|_| damaged("an issuer's number of revocations"))
+    }
+
+    /// Whether a revocation has voided the tokens that a user got for a key from an issuer at this log index.
+    pub fn is_revoked(
+        &self,
+        key: &KeyConfig,
+        user: Option<&str>,
+        issuer: Option<&str>,
+        issued_index: u64,
+    ) -> Result<bool, StateError> {
+        Ok(self.revocations_of(key, user, issuer)?.iter().any(|it| issued_index < it.index))
+    }
+
+    /// As [`Self::is_revoked`], but only for revocations that close connections.
+    pub fn must_close(
+        &self,
+        key: &KeyConfig,
+        user: Option<&str>,
+        issuer: Option<&str>,
+        issued_index: u64,
+    ) -> Result<bool, StateError> {
+        Ok(self.revocations_of(key, user, issuer)?.iter().any(|it| issued_index < it.closes_below))
+    }
+
+    /// The up to four revocations that cover a token. While there are none at all, this reads only the counts.
+    fn revocations_of(
+        &self,
+        key: &KeyConfig,
+        user: Option<&str>,
+        issuer: Option<&str>,
+    ) -> Result<Vec<KeyRevocation>, StateError> {
+        let (counts, mut found) = (self.template_counts()?, Vec::new());
+        let by_admin = (counts.key_revocations > 0).then_some(None);
+        let by_issuer = (counts.issuer_revocations > 0 && issuer.is_some()).then_some(issuer);
+        for by in by_admin.into_iter().chain(by_issuer) {
+            for of in std::iter::once(None).chain(user.map(Some)) {
+                found.extend(self.key_revocation(&keys::key_revocation(
+                    &key.namespace,
+                    &key.name,
+                    of,
+                    by,
+                ))?);
+            }
+        }
+        Ok(found)
+    }
+}
