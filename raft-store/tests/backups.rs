@@ -4,7 +4,7 @@ use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold
 use holdfast_core::command::{
     AlarmCommand, Command, FilesAction, FilesCommand, FromDrone, Renew, RenewKey, Start, Starter,
 };
-use holdfast_core::kv::Table;
+use holdfast_core::kv::{ReadState, Table};
 use holdfast_core::limits::CHECKSUM_EVERY;
 use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::{AlarmCounts, StartQueue, SubdomainRecord, Template, TemplateCounts, Trial};
@@ -282,7 +282,13 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
         keep("suspended"),
         allow("suspended", false),
         allow("not-kept", false),
-        Command::RevokeKeyTokens { namespace: String::new(), name: "held".into(), user: None },
+        Command::RevokeKeyTokens {
+            namespace: String::new(),
+            name: "held".into(),
+            user: None,
+            issuer: None,
+            closes: false,
+        },
         Command::CreateAccessToken {
             digest: "hash".into(),
             name: "web".into(),
@@ -307,8 +313,13 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     new.open(1).await;
     drone(new.store(1), "s2").await;
     let view = || new.store(1).local().view;
-    let counts =
-        TemplateCounts { templates: 1, key_rules: 5, kept_keys: 4, due_starts: 3, key_revocations: 0 };
+    let counts = TemplateCounts {
+        templates: 1,
+        key_rules: 5,
+        kept_keys: 4,
+        due_starts: 3,
+        ..TemplateCounts::default()
+    };
     assert_eq!(view().template_counts().unwrap(), counts);
     assert_eq!(
         view().due_keys(StartQueue::Kept, "t", stored.version, 0, 10).unwrap(),
@@ -317,7 +328,8 @@ async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_ear
     assert_eq!(view().template("t").unwrap(), Some(stored));
     assert_eq!(view().access_token("hash").unwrap().unwrap().templates, Some(vec!["t".into()]));
     assert!(view().key_rules("", "not-kept").unwrap().is_suspended);
-    assert!(!view().is_revoked(&key("held"), None, 0).unwrap(), "a row that the counts do not have");
+    let revocations = view().0.scan(Table::KeyRevocations, &[], None, 1).unwrap();
+    assert!(revocations.is_empty(), "a row that the counts do not have");
     let early = propose(new.store(1), start("held", "ba-3")).await.outcome;
     assert!(matches!(early, Outcome::Refused(Refusal::Restored { .. })), "{early:?}");
     propose(new.store(1), allow("suspended", true)).await;

@@ -2,7 +2,7 @@
 
 use crate::common::alarms::{cancel, ring, wake};
 use crate::common::fleet::Fleet;
-use crate::common::templates::{keep, put, revoke_key_tokens, start, template};
+use crate::common::templates::{keep, put, revocation, revoke_key_tokens, start, template};
 use crate::common::{
     LEASE, Replica, acquire, confined, form, heartbeat, idempotent, key, plain, register, spawn, stamp,
     with_ceiling,
@@ -11,9 +11,9 @@ use holdfast_core::codec::encode;
 use holdfast_core::command::{AlarmCommand, Command, Lock, Spawn, Starter, Sweep};
 use holdfast_core::kv::{Table, Writes, keys};
 use holdfast_core::limits::{
-    ALARMS_MAX, ALARMS_PER_NAMESPACE_MAX, IDEMPOTENCY_RECORDS_MAX, KEY_REVOCATION_KEEP_MS,
-    KEY_REVOCATIONS_MAX, KEY_RULES_MAX, KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS, REVOKED_USERS_MAX,
-    SUPPLIED_IDS_MAX, SWEEP_RECORDS_MAX, TEMPLATES_MAX,
+    ALARMS_MAX, ALARMS_PER_NAMESPACE_MAX, IDEMPOTENCY_RECORDS_MAX, ISSUER_REVOCATIONS_MAX,
+    KEY_REVOCATION_KEEP_MS, KEY_REVOCATIONS_MAX, KEY_RULES_MAX, KEYS_HELD_FOR_LOCK_MAX, REVOCATION_KEEP_MS,
+    REVOCATIONS_PER_ISSUER_MAX, REVOKED_USERS_MAX, SUPPLIED_IDS_MAX, SWEEP_RECORDS_MAX, TEMPLATES_MAX,
 };
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{AlarmCounts, ProgressRecord, TemplateCounts};
@@ -189,6 +189,35 @@ fn revocations_of_keys_are_swept_in_bounded_steps() {
         assert_eq!(replica.view().template_counts().unwrap().key_revocations, left);
     }
     assert_eq!(replica.view().due_sweep(KEY_REVOCATION_KEEP_MS).unwrap(), None);
+}
+
+#[test]
+fn each_issuer_has_a_quota_of_revocations_that_the_sweep_gives_back() {
+    let revoke = |name: &str, issuer: Option<&str>| revocation(&key(name, ""), None, issuer, true);
+    let own = (REVOCATIONS_PER_ISSUER_MAX - 1).to_be_bytes().to_vec();
+    let mut replica = with_row(Table::IssuerRevocations, b"a".to_vec(), own);
+    let counts = TemplateCounts {
+        key_revocations: KEY_REVOCATIONS_MAX - 1,
+        issuer_revocations: ISSUER_REVOCATIONS_MAX - 2,
+        ..TemplateCounts::default()
+    };
+    let row = (Table::Meta, keys::TEMPLATE_COUNTS.to_vec());
+    replica.state.commit(Writes::from([(row, Some(encode(&counts)))]));
+    for (name, issuer, is_refused) in [
+        ("last", Some("a"), false),
+        ("more", Some("a"), true),
+        ("last", Some("a"), false),
+        ("last", Some("b"), false),
+        ("more", Some("b"), true),
+        ("last", None, false),
+        ("more", None, true),
+    ] {
+        assert_eq!(is_full(&mut replica, revoke(name, issuer)), is_refused, "{name} {issuer:?}");
+    }
+    let sweep = replica.view().due_sweep(KEY_REVOCATION_KEEP_MS).unwrap().unwrap();
+    replica.apply(1, stamp(KEY_REVOCATION_KEEP_MS), &plain(sweep));
+    assert_eq!(replica.view().template_counts().unwrap(), counts);
+    assert!(!is_full(&mut replica, revoke("more", Some("a"))));
 }
 
 /// A cluster at format level 3 with the template `t`, in which one row is overwritten.

@@ -1,7 +1,9 @@
 //! The bytes of the log and of the records are fixed at every format level, and these tests pin them. A new variant or field adds
 //! lines (`UPDATE_GOLDENFILES=1` writes them); no other line ever changes.
 
-use crate::common::templates::{end_trial, placed, put, revoke_key_tokens, roll_back, start, try_template};
+use crate::common::templates::{
+    end_trial, placed, put, revocation, revoke_key_tokens, roll_back, start, try_template,
+};
 use crate::common::{
     LEASE, STATUSES, acquire, confined, files, form, heartbeat, idempotent, plain, proxy, register,
     register_from, resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
@@ -70,7 +72,16 @@ fn template() -> Template {
         ttl_ms: Some(6_000),
         key_domain: Some("keys".to_owned()),
         source_json: "{ }".to_owned(),
+        ..Template::default()
     }
+}
+
+fn with_origins() -> Template {
+    Template { allowed_origins: vec!["https://a".to_owned()], ..template() }
+}
+
+fn with_namespaces() -> Template {
+    Template { namespaces: Some(vec!["games".to_owned()]), ..template() }
 }
 
 fn proposals() -> Vec<(&'static str, Proposal)> {
@@ -279,6 +290,12 @@ pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
         .into_iter()
         .chain(files_commands())
         .chain(alarm_commands())
+        .chain([
+            ("put_template_with_origins", put("t", with_origins())),
+            ("put_template_with_namespaces", put("t", with_namespaces())),
+            ("revoke_as_issuer", revocation(&key(), None, Some("ab12"), false)),
+            ("revoke_and_close", revocation(&key(), None, None, true)),
+        ])
         .map(|(name, command)| (name, plain(command)))
         .collect()
 }
@@ -404,6 +421,25 @@ fn alarm_records(out: &mut String) {
     let causes =
         [StartCause::Connect, StartCause::KeyUrl, StartCause::Keep, StartCause::Alarm, StartCause::Unknown];
     part(out, "start", "causes", &causes);
+}
+
+fn site_records(out: &mut String) {
+    for (name, template) in
+        [("template-with-origins", with_origins()), ("template-with-namespaces", with_namespaces())]
+    {
+        line(
+            out,
+            "record",
+            name,
+            &TemplateRecord { template, version: 77, first_version: 70, kept_keys: 300 },
+        );
+    }
+    let counts = TemplateCounts { issuer_revocations: 6, ..TemplateCounts::default() };
+    line(out, "record", "template-counts-with-issuers", &counts);
+    let closing = KeyRevocation { index: 77, forget_at_ms: 1000, closes_below: 70, issuer: None };
+    line(out, "record", "key-revocation-closing", &closing);
+    let of_issuer = KeyRevocation { issuer: Some("ab12".to_owned()), ..closing };
+    line(out, "record", "key-revocation-of-issuer", &of_issuer);
 }
 
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
@@ -593,14 +629,21 @@ fn template_records(out: &mut String) {
         "template",
         &TemplateRecord { template: template(), version: 77, first_version: 70, kept_keys: 300 },
     );
-    let counts =
-        TemplateCounts { templates: 1, key_rules: 2, kept_keys: 3, due_starts: 4, key_revocations: 5 };
+    let counts = TemplateCounts {
+        templates: 1,
+        key_rules: 2,
+        kept_keys: 3,
+        due_starts: 4,
+        key_revocations: 5,
+        issuer_revocations: 0,
+    };
     line(out, "record", "template-counts", &counts);
     let due = Some(Due { version: 77, at_ms: 1000 });
     let keep =
         Keep { template: text("t"), tag: text("v2"), due, quick_ends: 2, last_backend: Some(text("b1")) };
     line(out, "record", "key-rules", &KeyRules { keep: Some(keep), is_suspended: true, is_by_alarm: false });
-    line(out, "record", "key-revocation", &KeyRevocation { index: 77, forget_at_ms: 1000 });
+    let revoked = KeyRevocation { index: 77, forget_at_ms: 1000, ..KeyRevocation::default() };
+    line(out, "record", "key-revocation", &revoked);
     let from = BackendTemplate { name: text("t"), version: 70, has_urls: true, drains_until_ms: Some(1200) };
     let started = BackendRecord { template: Some(from), ..backend() };
     line(out, "record", "backend-with-template", &started);
@@ -871,6 +914,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     records_of_level_3(&mut out, drone);
     files_records(&mut out);
     alarm_records(&mut out);
+    site_records(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -187,8 +187,12 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::NamespaceAlarms => {
                 format!("{} alarms={}", show_pair(&key), u64::from_be_bytes(value.as_slice().try_into()?))
             }
+            Table::IssuerRevocations => {
+                let count = u64::from_be_bytes(value.as_slice().try_into()?);
+                format!("{} revocations={count}", String::from_utf8_lossy(&key))
+            }
             Table::KeyRevocations => {
-                let KeyRevocation { index, forget_at_ms } = decode(&value)?;
+                let KeyRevocation { index, forget_at_ms, .. } = decode(&value)?;
                 let of = show_pair(&key).replace('\0', " user=");
                 format!("{of} before #{index} until {}", seconds(forget_at_ms))
             }

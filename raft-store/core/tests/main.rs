@@ -30,5 +30,6 @@ mod restored;
 mod scripts;
 mod show;
 mod tally;
+mod tenants;
 mod time_limits;
 mod versions;

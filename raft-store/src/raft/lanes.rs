@@ -120,6 +120,13 @@ mod tests {
             Command::Unlock(held.clone()),
             Command::Alarm(AlarmCommand::Cancel { namespace: "".into(), name: "k".into(), templates: None }),
             Command::Terminate { backend_id: "b".into(), kind, reason },
+            Command::RevokeKeyTokens {
+                namespace: "".into(),
+                name: "k".into(),
+                user: None,
+                issuer: Some("ab12".into()),
+                closes: true,
+            },
         ] {
             assert_eq!(Lane::of(&command), Lane::Requests, "{command:?}");
         }

@@ -55,11 +55,22 @@ pub fn keep(name: &str, template: Option<&str>) -> Command {
     Command::Keep { key: key(name, ""), template: template.map(str::to_owned) }
 }
 
+/// A template that serves only these namespaces.
+pub fn limited_to(namespaces: &[&str]) -> Template {
+    Template { namespaces: Some(namespaces.iter().map(|it| (*it).to_owned()).collect()), ..template() }
+}
+
 pub fn revoke_key_tokens(name: &str, user: Option<&str>) -> Command {
+    revocation(&key(name, ""), user, None, false)
+}
+
+pub fn revocation(key: &KeyConfig, user: Option<&str>, issuer: Option<&str>, closes: bool) -> Command {
     Command::RevokeKeyTokens {
-        namespace: String::new(),
-        name: name.to_owned(),
+        namespace: key.namespace.clone(),
+        name: key.name.clone(),
         user: user.map(str::to_owned),
+        issuer: issuer.map(str::to_owned),
+        closes,
     }
 }
 
@@ -83,8 +94,10 @@ pub(super) fn tables_agree(state: &MemState) {
         assert!(newest.is_some() || rules.is_by_alarm, "{keep:?} has no template");
         assert_eq!(keep.due.is_some(), state.get(Table::Keys, &row).unwrap().is_none(), "{keep:?}");
         if let Some(due) = keep.due.filter(|_| !rules.is_suspended) {
+            let (namespace, _) = keys::split_pair(&row).unwrap();
+            let is_left_out = templates.get(&keep.template).is_some_and(|it| !it.template.serves(namespace));
             assert!(
-                newest.is_none_or(|newest| due.version <= newest),
+                newest.is_none_or(|newest| due.version <= newest + u64::from(is_left_out)),
                 "the leader's scan would never reach {keep:?}"
             );
             let queue = if rules.is_by_alarm { &mut due_alarms } else { &mut due_starts };
@@ -100,18 +113,27 @@ pub(super) fn tables_agree(state: &MemState) {
         assert_eq!(record.kept_keys, kept.iter().filter(|of| *of == name).count() as u64, "{name}");
     }
 
-    let ends: BTreeSet<Vec<u8>> = rows(Table::KeyRevocations)
-        .iter()
-        .map(|(row, bytes)| keys::timed(decode::<KeyRevocation>(bytes).unwrap().forget_at_ms, row))
-        .collect();
+    let (mut ends, mut issuers) = (BTreeSet::new(), BTreeMap::<Vec<u8>, u64>::new());
+    for (row, bytes) in rows(Table::KeyRevocations) {
+        let revocation: KeyRevocation = decode(&bytes).unwrap();
+        assert!(revocation.closes_below <= revocation.index, "{revocation:?}");
+        ends.insert(keys::timed(revocation.forget_at_ms, &row));
+        if let Some(issuer) = revocation.issuer {
+            *issuers.entry(issuer.into_bytes()).or_default() += 1;
+        }
+    }
     assert_eq!(index(Table::KeyRevocationEnds), ends);
+    let issuer_revocations: u64 = issuers.values().sum();
+    let issuers = issuers.into_iter().map(|(issuer, count)| (issuer, count.to_be_bytes().to_vec()));
+    assert_eq!(rows(Table::IssuerRevocations), Vec::from_iter(issuers));
 
     let counts = TemplateCounts {
         templates: templates.len() as u64,
         key_rules,
         kept_keys: kept.len() as u64,
         due_starts: due_starts.len() as u64,
-        key_revocations: ends.len() as u64,
+        key_revocations: ends.len() as u64 - issuer_revocations,
+        issuer_revocations,
     };
     assert_eq!(view.template_counts().unwrap(), counts);
     if view.format_level().unwrap() < 2 {

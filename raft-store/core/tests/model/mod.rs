@@ -16,6 +16,7 @@ mod invariants;
 mod ops;
 mod sim;
 mod templates;
+mod tenant_templates;
 mod tenants;
 mod versions;
 

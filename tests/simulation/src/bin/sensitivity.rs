@@ -10,10 +10,15 @@ use std::process::ExitCode;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-/// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice the first two, and the torture finds
-/// the third.
-const FOUND_ELSEWHERE: [Bug; 3] =
-    [Bug::UnknownOutageIsShort, Bug::PlaneSpawnResentUnrecorded, Bug::CaptureWithoutStop];
+/// Bugs that the simulation does not reach. `tests/planted/run.sh` runs the tests that notice the first four, and the torture finds
+/// the fifth.
+const FOUND_ELSEWHERE: [Bug; 5] = [
+    Bug::UnknownOutageIsShort,
+    Bug::PlaneSpawnResentUnrecorded,
+    Bug::StartIgnoresNamespaces,
+    Bug::RevocationIgnoresIssuer,
+    Bug::CaptureWithoutStop,
+];
 
 /// Says which planted bugs the simulation finds.
 #[derive(Parser)]

@@ -118,7 +118,13 @@ impl World {
             2 => Command::Keep { key: key(number), template: Some(template.to_owned()) },
             3 => Command::Keep { key: key(number), template: None },
             4 => Command::SetAllowRenew { namespace, name, allow: false },
-            5 | 6 => Command::RevokeKeyTokens { namespace, name, user: self.draw_user() },
+            5 | 6 => Command::RevokeKeyTokens {
+                namespace,
+                name,
+                user: self.draw_user(),
+                issuer: None,
+                closes: false,
+            },
             7 => Command::RevokeAccessToken { name: ISSUER.to_owned() },
             _ => {
                 let Some(backend_id) = observe(|it| it.exclusion.running(&name).map(str::to_owned)) else {
