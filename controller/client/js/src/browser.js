@@ -26,9 +26,9 @@ export class KeyUrl {
   #renewal;
 
   /** @param {string | URL} url @param {{renew?: () => string | URL | Promise<string | URL>}} [options] */
-  constructor(url, { renew } = {}) {
+  constructor(url, options = {}) {
     this.#grant = parse(url);
-    this.#callback = renew;
+    this.#callback = options.renew;
   }
 
   /** @param {string | URL} path @param {RequestInit & {wake?: boolean}} [init] */
@@ -55,7 +55,7 @@ export class KeyUrl {
 
   async renew() {
     if (!this.#callback) throw new TypeError("this KeyUrl has no renew callback");
-    this.#renewal ??= abortable(this.#callback(), AbortSignal.timeout(RENEW_TIMEOUT_MS))
+    this.#renewal ??= abortable(this.#callback(), timeout(RENEW_TIMEOUT_MS))
       .then((url) => void (this.#grant = parse(url)))
       .finally(() => (this.#renewal = undefined));
     await this.#renewal;
@@ -97,7 +97,15 @@ export class KeyUrl {
  * @param {URL} url @param {RequestInit} init
  */
 function check(url, init) {
-  return fetch(url, { ...init, signal: AbortSignal.timeout(CHECK_TIMEOUT_MS) }).catch(() => new Response());
+  return fetch(url, { ...init, signal: timeout(CHECK_TIMEOUT_MS) }).catch(() => new Response());
+}
+
+/**
+ * The cast is for TypeScript before 4.9, which does not know this method.
+ * @param {number} ms @returns {AbortSignal}
+ */
+function timeout(ms) {
+  return /** @type {any} */ (AbortSignal).timeout(ms);
 }
 
 /** @param {string | URL} keyUrl */
