@@ -1,13 +1,14 @@
 //! How lines look: text for people, or JSON for programs.
 
-use crate::text::{clean_json, clean_log};
+use crate::text::{clean, clean_json, clean_log};
 use serde_json::json;
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fmt;
 use std::str::FromStr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::field::RecordFields;
+use tracing_subscriber::fmt::format::{DefaultFields, FormatFields, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 
 /// What `--log-format` names.
@@ -61,6 +62,18 @@ pub(crate) fn plain_line(text: &str) -> String {
     // It writes into a String.
     let _ = SystemTime.format_time(&mut Writer::new(&mut timestamp));
     json!({ "timestamp": timestamp, "level": "ERROR", "message": text }).to_string()
+}
+
+/// Formats the message and the fields of an event or a span as text, escaped so that they cannot begin another line or steer a
+/// terminal.
+pub(crate) struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
+        let mut text = String::new();
+        DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
+        writer.write_str(&clean(&text))
+    }
 }
 
 /// Lines as they are written to standard error.

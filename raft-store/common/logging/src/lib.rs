@@ -224,7 +224,7 @@ pub fn start(filter: &Filter, format: Format) {
         .log_internal_errors(false);
     // It fails only if there is a log already.
     let _ = match format {
-        Format::Text => log.try_init(),
+        Format::Text => log.fmt_fields(format::EscapedFields).try_init(),
         Format::Json => log.json().flatten_event(true).with_span_list(false).try_init(),
     };
     // The standard library's hook would write to standard error directly, and could block.
@@ -235,12 +235,19 @@ pub fn start(filter: &Filter, format: Format) {
             BacktraceStatus::Captured => format!("\n{backtrace}"),
             _ => String::new(),
         };
-        line(&format!("thread {:?} {panic}{backtrace}", thread.name().unwrap_or("without a name")));
+        let what = format!("thread {:?} {panic}", thread.name().unwrap_or("without a name"));
+        // The first line break is the one between the location and the message.
+        lines(&format!("{}{backtrace}", clean(&what.replacen('\n', " ", 1))));
     }));
 }
 
-/// Writes a line to standard error that is not part of the log.
+/// Writes one line to standard error that is not part of the log. Control characters are escaped, so the text may be a caller's.
 pub fn line(text: &str) {
+    lines(&clean(text));
+}
+
+/// As [`line()`], but keeps line breaks. The text must be our own or the operator's.
+pub fn lines(text: &str) {
     // `Stderr` never fails.
     let _ = Stderr.write(format!("{}\n", format::plain_line(text)).as_bytes());
 }

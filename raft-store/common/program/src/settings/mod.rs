@@ -133,7 +133,7 @@ pub fn usage_error(problem: &(impl std::fmt::Display + ?Sized)) -> Error {
 /// nothing does not stop the program.
 pub fn report(error: &Error) -> ExitCode {
     if error.use_stderr() {
-        holdfast_logging::line(error.render().to_string().trim_end());
+        holdfast_logging::lines(error.render().to_string().trim_end());
     } else {
         // Where stdout is closed there is no one to read the help.
         let _ = error.print();
