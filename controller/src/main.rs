@@ -59,6 +59,14 @@ fn raise_open_files() {
     }
 }
 
+/// Keeps others from reading the files that this process creates, even where the data directory cannot be made private. They may
+/// still pass through the directories above it, which can also hold a drone's mounts.
+fn create_private_files() {
+    use nix::sys::stat::{Mode, umask};
+    let private = Mode::from_bits_truncate(0o066);
+    umask(umask(private) | private);
+}
+
 /// Ignores SIGHUP, so that a closing terminal does not end a replica. The program that `disk_full::restart` executes inherits
 /// that. With TLS the signal is received later, and certificates are read again.
 fn ignore_hangup() {
@@ -97,6 +105,7 @@ fn main() -> ExitCode {
         Ok(flags) => flags,
         Err(error) => return holdfast_program::settings::report(&error),
     };
+    create_private_files();
     holdfast_logging::start(&flags.log, flags.log_format);
     tracing::info!("holdfast-controller {}", Build::current());
     let settings = match flags.settle() {

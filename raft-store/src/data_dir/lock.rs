@@ -4,18 +4,32 @@ use crate::api::{OpenError, storage};
 use crate::data_dir::old_directory;
 use crate::state::format_file;
 use crate::system::files::sync_parent;
-use std::fs::File;
+use std::fs::{self, File, Permissions};
+use std::io;
 use std::os::fd::AsRawFd;
+use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
+use std::sync::Once;
 
 /// In a data directory while a restore is writing it.
 pub const RESTORING: &str = "RESTORING";
 
-/// Makes the data directory if it is missing, and locks it until the file is dropped.
+/// The permissions of the group and of others.
+const NOT_THE_OWNER: u32 = 0o077;
+/// Marks a directory that all users share, such as `/tmp`.
+const STICKY: u32 = 0o1000;
+
+/// Makes the data directory if it is missing, and locks it until the file is dropped. Only an empty one is made private here: a
+/// restore must not change the mode of a directory that it then refuses.
 pub fn lock_dir(dir: &Path) -> Result<File, OpenError> {
-    std::fs::create_dir_all(dir)
+    fs::create_dir_all(dir)
         .and_then(|()| sync_parent(dir))
         .map_err(storage("creating the data directory", dir))?;
+    let is_nothing = |entry: fs::DirEntry| matches!(entry.file_name().to_str(), Some("LOCK" | "lost+found"));
+    if fs::read_dir(dir).is_ok_and(|entries| entries.flatten().all(is_nothing)) {
+        // `lock_whole_dir` tries again, and warns.
+        let _ = make_private(dir);
+    }
     let path = dir.join("LOCK");
     let file = File::create(&path).map_err(storage("creating the lock file", &path))?;
     // SAFETY: the descriptor is open for the length of the call.
@@ -35,5 +49,49 @@ pub fn lock_whole_dir(dir: &Path) -> Result<File, OpenError> {
         let unfinished = "a restore into it was not finished; run it again";
         return Err(storage("opening the data directory", dir)(unfinished));
     }
+    if let Err(error) = make_private(dir) {
+        static WARNING: Once = Once::new();
+        WARNING.call_once(|| {
+            tracing::warn!(%error, dir = %dir.display(), "other users may be able to read templates' secrets: give the data directory mode 700");
+        });
+    }
     Ok(lock)
+}
+
+/// Keeps other users out, such as the backends of a drone on this machine. It fails if the directory is another user's.
+fn make_private(dir: &Path) -> io::Result<()> {
+    match fs::metadata(dir)?.permissions().mode() & 0o7777 {
+        mode if mode & NOT_THE_OWNER == 0 => Ok(()),
+        mode if mode & STICKY != 0 => Err(io::Error::other("it is a shared directory")),
+        mode => fs::set_permissions(dir, Permissions::from_mode(mode & !NOT_THE_OWNER)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn mode(dir: &Path) -> u32 {
+        fs::metadata(dir).unwrap().permissions().mode() & 0o7777
+    }
+
+    #[test]
+    fn a_data_directory_becomes_private_unless_it_is_shared_or_may_be_refused() {
+        let parent = tempfile::tempdir().unwrap();
+        fs::set_permissions(parent.path(), Permissions::from_mode(0o755)).unwrap();
+        let dir = parent.path().join("data");
+        lock_dir(&dir).unwrap();
+        assert_eq!((mode(parent.path()), mode(&dir)), (0o755, 0o700));
+        for (before, after) in [(0o755, 0o700), (0o770, 0o700), (0o1777, 0o1777)] {
+            let dir = parent.path().join(before.to_string());
+            fs::create_dir_all(dir.join("other")).unwrap();
+            fs::set_permissions(&dir, Permissions::from_mode(before)).unwrap();
+            // Another test's child process may hold the lock for a moment, so the file is replaced.
+            lock_dir(&dir).unwrap();
+            fs::remove_file(dir.join("LOCK")).unwrap();
+            assert_eq!(mode(&dir), before);
+            lock_whole_dir(&dir).unwrap();
+            assert_eq!(mode(&dir), after);
+        }
+    }
 }

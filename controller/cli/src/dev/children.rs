@@ -7,6 +7,7 @@ use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill, killpg};
 use nix::unistd::{Pid, getppid};
 use std::fs::OpenOptions;
+use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -35,6 +36,7 @@ pub(crate) fn start(program: &Path, process: &Process, orphan_signal: Signal) ->
     let log = OpenOptions::new()
         .create(true)
         .append(true)
+        .mode(0o600)
         .open(&process.log)
         .map_err(|error| failed("opening the log of", error))?;
     let errors = log.try_clone().map_err(|error| failed("opening the log of", error))?;
