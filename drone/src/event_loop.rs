@@ -458,9 +458,10 @@ impl EventLoop {
         let Some(running) = self.running.get_mut(&backend) else { return };
         running.stop_probing();
         let (address, Some(live)) = (running.address, running.live.clone()) else { return };
-        let events = self.events.clone();
+        let (events, secret) = (self.events.clone(), self.agent.proxy_secret(&backend).map(str::to_owned));
         let prober = tokio::spawn(async move {
-            let problem = liveness::until_failed(&backend, address, &live, &polled.probes).await;
+            let problem =
+                liveness::until_failed(&backend, address, secret.as_deref(), &live, &polled.probes).await;
             warn!(backend, "{problem}");
             let _ = events.send(Event::Learned(Input::NotLive { backend, problem })).await;
         });
@@ -608,7 +609,7 @@ impl EventLoop {
         self.running.insert(backend.clone(), running);
         let socket = self.add_socket(&backend, spawn.key.clone(), spawn.token, spawn.options.clone());
         self.show_deadline(&backend, desired);
-        let files_config = spawn.options.files;
+        let (files_config, proxy_secret) = (spawn.options.files, spawn.options.proxy_secret.clone());
         let watched = (address, spawn.options);
         let spec = BackendSpec {
             id: spawn.backend,
@@ -616,6 +617,7 @@ impl EventLoop {
             key: spawn.key,
             token: spawn.token,
             static_token: spawn.static_token,
+            proxy_secret,
             address,
             files_config,
             files: None,

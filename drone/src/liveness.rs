@@ -28,9 +28,15 @@ enum Verdict {
 }
 
 /// Returns once the backend has failed its check, with the message for its status.
-pub async fn until_failed(backend: &str, address: SocketAddr, live: &LiveCheck, log: &ProbeLog) -> String {
+pub async fn until_failed(
+    backend: &str,
+    address: SocketAddr,
+    secret: Option<&str>,
+    live: &LiveCheck,
+    log: &ProbeLog,
+) -> String {
     let (every, failures) = (live.interval(), live.failures_max());
-    let last = repeat(backend, every, failures, || probe(address, &live.http, every, log)).await;
+    let last = repeat(backend, every, failures, || probe(address, secret, &live.http, every, log)).await;
     // The path comes last: a long one is cut off.
     format!("it failed its liveness check {failures} times in a row ({last}): GET {}", live.http)
 }
@@ -61,7 +67,13 @@ async fn repeat<F: Future<Output = Verdict>>(
     }
 }
 
-async fn probe(address: SocketAddr, path: &str, limit: Duration, log: &ProbeLog) -> Verdict {
+async fn probe(
+    address: SocketAddr,
+    secret: Option<&str>,
+    path: &str,
+    limit: Duration,
+    log: &ProbeLog,
+) -> Verdict {
     let out_of_time = async {
         for _ in 0..limit.as_millis().div_ceil(TIMEOUT_STEP.as_millis()) {
             sleep(TIMEOUT_STEP).await;
@@ -70,7 +82,7 @@ async fn probe(address: SocketAddr, path: &str, limit: Duration, log: &ProbeLog)
     log.begin();
     let response = tokio::select! {
         biased;
-        response = ask(address, "GET", path) => Some(response),
+        response = ask(address, secret, "GET", path) => Some(response),
         () = out_of_time => None,
     };
     let (verdict, is_closed) = match response {
@@ -142,7 +154,10 @@ mod tests {
                 assert!(stream.read(&mut [0; 1024]).await.unwrap() > 0);
                 stream.write_all(response.as_bytes()).await.unwrap();
             });
-            assert_eq!(probe(address, "/", Duration::from_secs(20), &ProbeLog::default()).await, expected);
+            assert_eq!(
+                probe(address, None, "/", Duration::from_secs(20), &ProbeLog::default()).await,
+                expected
+            );
         }
     }
 
@@ -158,6 +173,6 @@ mod tests {
             stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await.unwrap();
             std::future::pending::<()>().await;
         });
-        assert_eq!(probe(address, "/", limit, &ProbeLog::default()).await, Verdict::Passed);
+        assert_eq!(probe(address, None, "/", limit, &ProbeLog::default()).await, Verdict::Passed);
     }
 }

@@ -30,7 +30,7 @@ pub async fn gets_ready(address: SocketAddr, options: &RunOptions, place: Place)
     let patience = ANSWER_TIMEOUT.min(limit);
     let mut backoff = BACKOFF;
     loop {
-        let is_ready = is_ready(address, options.ready.as_ref(), place, patience);
+        let is_ready = is_ready(address, options, place, patience);
         let pause = match timeout(patience, is_ready).await {
             Ok(Ok(true)) => return true,
             _ if began.elapsed() >= limit => return false,
@@ -51,18 +51,19 @@ fn pause_while_closed(waited: Duration, starting: usize) -> Duration {
 
 async fn is_ready(
     address: SocketAddr,
-    check: Option<&ReadyCheck>,
+    options: &RunOptions,
     place: Place,
     patience: Duration,
 ) -> io::Result<bool> {
-    match check {
+    let secret = options.proxy_secret.as_deref();
+    match &options.ready {
         Some(ReadyCheck::None) => Ok(true),
         Some(ReadyCheck::Tcp) => accepts(address, place, patience / 2).await,
         Some(ReadyCheck::Http(path)) => {
-            let (start, _) = ask(address, "GET", path).await?;
+            let (start, _) = ask(address, secret, "GET", path).await?;
             Ok(matches!(status(&start), Some(200..400)))
         }
-        None => Ok(ask(address, "HEAD", "/").await?.0 == *HTTP),
+        None => Ok(ask(address, secret, "HEAD", "/").await?.0 == *HTTP),
     }
 }
 
@@ -79,15 +80,18 @@ async fn accepts(address: SocketAddr, place: Place, hang_up_max: Duration) -> io
         || !matches!(timeout(hang_up_max, stream.read(&mut [0])).await, Ok(Ok(0) | Err(_))))
 }
 
-/// Sends a request. Returns the first bytes of the response, and the connection with the rest.
+/// Sends a request, with the proxy secret that a backend may demand. Returns the first bytes of the response, and the connection
+/// with the rest.
 pub async fn ask<const N: usize>(
     address: SocketAddr,
+    secret: Option<&str>,
     method: &str,
     path: &str,
 ) -> io::Result<([u8; N], TcpStream)> {
     let mut stream = TcpStream::connect(address).await?;
+    let secret = secret.map(|secret| format!("x-verified-proxy-secret: {secret}\r\n")).unwrap_or_default();
     let request = format!(
-        "{method} {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: holdfast-drone\r\nConnection: close\r\n\r\n"
+        "{method} {path} HTTP/1.1\r\nHost: {address}\r\nUser-Agent: holdfast-drone\r\n{secret}Connection: close\r\n\r\n"
     );
     stream.write_all(request.as_bytes()).await?;
     let mut start = [0u8; N];

@@ -14,10 +14,11 @@ use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 
 fn options() -> Value {
-    json!({"grace_seconds": 1, "live": {"http": "/up?x=1", "every_seconds": 1, "failures": 2}})
+    json!({"grace_seconds": 1, "proxy_secret": "hunter2", "live": {"http": "/up?x=1", "every_seconds": 1, "failures": 2}})
 }
 
 /// Answers `count` liveness probes in the backend's place, and closes each connection first. Then it hangs.
+/// It ignores any request without the proxy secret, also a readiness probe.
 fn answer(listener: TcpListener, count: usize) -> JoinHandle<TcpListener> {
     tokio::spawn(async move {
         let mut probes = 0;
@@ -25,6 +26,9 @@ fn answer(listener: TcpListener, count: usize) -> JoinHandle<TcpListener> {
             let (mut stream, _) = listener.accept().await.unwrap();
             let mut request = [0; 1024];
             let _ = stream.read(&mut request).await;
+            if !String::from_utf8_lossy(&request).contains("\r\nx-verified-proxy-secret: hunter2\r\n") {
+                continue;
+            }
             probes += usize::from(request.starts_with(b"GET /up?x=1 HTTP/1.1\r\n"));
             let _ = stream.write_all(b"HTTP/1.1 200 OK\r\n\r\n").await;
         }

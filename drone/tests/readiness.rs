@@ -21,8 +21,9 @@ pub async fn spawn(conn: &mut Conn, backend: &str, script: &str, options: Value)
 #[tokio::test]
 async fn a_backend_that_never_listens_ends_with_a_hint() {
     let (_fake, _dir, drone, mut conn) = connected(short_lease()).await;
-    let script = "echo $HOST $SESSION_BACKEND_FENCING_TOKEN; exec sleep 300";
-    spawn(&mut conn, "ba-silent-readiness", script, json!({"ready_timeout_seconds": 1})).await;
+    let script = "echo $HOST $SESSION_BACKEND_FENCING_TOKEN $HOLDFAST_PROXY_SECRET; exec sleep 300";
+    let options = json!({"ready_timeout_seconds": 1, "proxy_secret": "hunter2"});
+    spawn(&mut conn, "ba-silent-readiness", script, options).await;
     conn.expect("ba-silent-readiness", BackendStatus::Terminating).await;
     let state = conn.expect("ba-silent-readiness", BackendStatus::Terminated).await;
     let BackendState::Terminated { reason, message, signal, .. } = state else { unreachable!() };
@@ -31,7 +32,7 @@ async fn a_backend_that_never_listens_ends_with_a_hint() {
     assert!(message.starts_with("nothing answered HTTP at 127.0.0.1:"), "{message}");
     assert!(message.contains("within 1 s; nothing listens on port "), "{message}");
     assert!(message.ends_with(r#"set "ready": "none""#), "{message}");
-    assert_eq!(drone.output("ba-silent-readiness"), format!("127.0.0.1 {TOKEN}\n"));
+    assert_eq!(drone.output("ba-silent-readiness"), format!("127.0.0.1 {TOKEN} hunter2\n"));
 }
 
 /// Its key would expire within the grace, so it has to be renewed until the end.

@@ -87,6 +87,7 @@ fn spec(backend: &str) -> BackendSpec {
         files: None,
         socket: None,
         static_token: None,
+        proxy_secret: None,
         address: "127.0.0.1:20001".parse().unwrap(),
     }
 }

@@ -26,7 +26,7 @@ use std::sync::Arc;
 use tokio::sync::{OwnedMutexGuard, mpsc, watch};
 
 /// A backend to run.
-#[derive(Debug, Clone)]
+#[derive(Clone)]
 pub struct BackendSpec {
     /// Its name; safe as a file name.
     pub id: String,
@@ -38,6 +38,8 @@ pub struct BackendSpec {
     pub token: u64,
     /// One token for all connections.
     pub static_token: Option<String>,
+    /// What proxies and probes send to it in `x-verified-proxy-secret`. Controllers of version 0.3 give none.
+    pub proxy_secret: Option<String>,
     /// Where it has to listen.
     pub address: SocketAddr,
     /// Set if it must not start without its key's files.
@@ -46,6 +48,13 @@ pub struct BackendSpec {
     pub files: Option<FilesDir>,
     /// What serves its `HOLDFAST_SOCKET`. Without it the backend gets none.
     pub socket: Option<Arc<BackendSocket>>,
+}
+
+/// Shows no token, secret or variable.
+impl std::fmt::Debug for BackendSpec {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("BackendSpec").field("id", &self.id).finish_non_exhaustive()
+    }
 }
 
 /// The directory with a key's files. It is not closed, nor given to another backend, while a clone of this exists.
@@ -92,6 +101,7 @@ impl BackendSpec {
         if let Some(token) = &self.static_token {
             env.push(("SESSION_BACKEND_STATIC_TOKEN".to_owned(), token.clone()));
         }
+        env.extend(self.proxy_secret.clone().map(|secret| ("HOLDFAST_PROXY_SECRET".to_owned(), secret)));
         env
     }
 

@@ -23,7 +23,7 @@ inherits nothing else from its drone, and a container also has the variables of 
 const AFTER_A_LOSS: &str = "HOLDFAST_FILES_AS_OF";
 
 /// The variables that containers get as well as processes, with their meanings.
-const OF_ALL_BACKENDS: [(&str, &str); 10] = [
+const OF_ALL_BACKENDS: [(&str, &str); 11] = [
     (
         "HOST",
         "The address to listen on. For a process it is the drone's `--ip`, or the wildcard address if the machine does not have \
@@ -48,6 +48,11 @@ const OF_ALL_BACKENDS: [(&str, &str); 10] = [
         "HOLDFAST_KEY_ID",
         "An id of the key that is the same for all its backends, and differs between namespaces. Use it to name the key's \
          data in a shared store. It is also the label of the key's URL.",
+    ),
+    (
+        "HOLDFAST_PROXY_SECRET",
+        "The value of `x-verified-proxy-secret` in every request [from the proxy](../operating/proxy.md#what-the-backend-learns) \
+         and in the drone's probes. No client learns it. It needs a controller and a drone of version 0.4.",
     ),
     (
         "HOLDFAST_SOCKET",

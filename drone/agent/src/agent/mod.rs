@@ -443,6 +443,11 @@ impl Agent {
         }
     }
 
+    /// The secret that probes of this backend send. That of an adopted backend comes from its record.
+    pub fn proxy_secret(&self, id: &str) -> Option<&str> {
+        self.backends.get(id)?.options.proxy_secret.as_deref()
+    }
+
     /// When the grace of a soft end that begins now is over, in drone time.
     fn grace_until(&self, id: &str, now: i64) -> i64 {
         let options = self.backends.get(id).map(|backend| &backend.options);

@@ -352,6 +352,7 @@ mod tests {
             key: KeyConfig { name: "room".into(), namespace: "ns".into(), tag: "t".into() },
             token: 42,
             static_token: None,
+            proxy_secret: None,
             address: "127.0.0.1:23456".parse().unwrap(),
             files_config: None,
             files: None,
@@ -377,9 +378,13 @@ mod tests {
         let turn = std::sync::Arc::new(tokio::sync::Mutex::new(())).try_lock_owned().unwrap();
         let files =
             crate::runtime::FilesDir { path: "/copy".into(), as_of: Some("then".into()), _turn: turn.into() };
-        let spec = BackendSpec { static_token: Some("st".to_owned()), files: Some(files), ..spec };
+        let proxy_secret = Some("hunter2".to_owned());
+        let spec =
+            BackendSpec { static_token: Some("st".to_owned()), proxy_secret, files: Some(files), ..spec };
         let mut ours = environment(&spec, &fields, true);
         assert!(ours.contains(&"HOLDFAST_FILES_DIR=/data".to_owned()), "{ours:?}");
+        assert!(ours.contains(&"HOLDFAST_PROXY_SECRET=hunter2".to_owned()), "{ours:?}");
+        assert!(!format!("{spec:?}").contains("hunter2"));
         ours.retain(|variable| variable != "A=b=c");
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/backend-variables.md");
         let page = std::fs::read_to_string(page).unwrap();
