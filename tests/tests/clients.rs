@@ -93,11 +93,14 @@ async fn the_released_examples_run_with_todays_clients() {
 async fn both_clients_start_a_template_and_get_a_key_url() {
     const PYTHON: &str = "import asyncio, holdfast
 backend = asyncio.run(holdfast.aio.Client().connect('py', template='app', key_url_ttl_s=60))
+assert '.keys.invalid/?' in holdfast.Client().key_url('py-asleep', 'app', ttl_s=60, user='ann').key_url
 [key] = holdfast.Client().keys(prefix='py').keys
 print(key.template, key.template_version, backend.key_url)";
     const JS: &str = "import { Client } from './js/src/index.js';
 const backend = await new Client().connectReady('js', undefined, { template: 'app', keyUrlTtlMs: 60000 });
-const [key] = (await new Client().keys({ prefix: 'js' })).keys;
+const { key_url } = await new Client().keyUrl('js-asleep', 'app', { ttlMs: 60000, user: 'ann' });
+const [key, started] = (await new Client().keys({ prefix: 'js' })).keys;
+if (started || !key_url.includes('.keys.invalid/?')) throw new Error(key_url);
 console.log(`${key.template} ${key.template_version} ${backend.key_url}`);";
     let cluster = Cluster::builder().controllers(1).lease(LEASE).start().await;
     let config = serde_json::json!({"executable": {"command": ["sleep", "600"]}, "ready": "none", "key_domain": "keys.invalid"});

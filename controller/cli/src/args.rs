@@ -276,13 +276,18 @@ Example:
     Restart(crate::restart::RestartArgs),
     /// Free a key that has expired
     Revoke(KeyArgs),
-    /// Revoke the key URLs and connection tokens that were issued for a key; open connections continue
+    /// Print a key URL without starting the key; the first request to it does that
+    Url(crate::key_url::UrlArgs),
+    /// Revoke the key URLs and connection tokens that were issued for a key; a connect token revokes only those that it has issued
     RevokeTokens {
         #[command(flatten)]
         key: KeyArgs,
         /// Only those of this user; by default everyone's
         #[arg(long)]
         user: Option<String>,
+        /// Also close the WebSockets and streams that were opened with them; by default those continue
+        #[arg(long)]
+        close_connections: bool,
     },
     /// Keep a key running: the cluster starts it whenever it is free
     Keep {
@@ -542,7 +547,7 @@ pub(crate) fn read(
     )
 }
 
-fn json_object(text: &str) -> Result<Map<String, Value>, FieldError> {
+pub(crate) fn json_object(text: &str) -> Result<Map<String, Value>, FieldError> {
     let object = serde_json::from_str(text).map_err(|error| {
         FieldError::new("auth", format!("must be a JSON object such as {{\"role\":\"editor\"}}: {error}"))
     })?;

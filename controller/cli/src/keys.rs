@@ -71,15 +71,20 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
             client.revoke_key(&name, &namespace).await?;
             done(out, &name, &namespace, "is free")
         }
-        KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user } => {
+        KeysCommand::Url(args) => crate::key_url::run(client, args, out).await,
+        KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user, close_connections } => {
             let whose =
                 user.as_deref().map_or_else(|| "all users".to_owned(), |user| format!("the user {user:?}"));
+            let closing = if close_connections { "; proxies are closing their connections" } else { "" };
             let text = format!(
-                "revoked the key URLs and connection tokens of {whose} for {}",
+                "revoked the key URLs and connection tokens of {whose} for {}{closing}",
                 key(&namespace, &name)
             );
-            let request = RevokeKeyTokens { name, namespace, user };
-            client.revoke_key_tokens(&request).await?;
+            let mut request = RevokeKeyTokens::new(name)
+                .with_namespace(namespace)
+                .with_close_connections(close_connections);
+            request.user = user;
+            client.revoke_tokens_of_key(&request).await?;
             out.result(&request, &text)
         }
         KeysCommand::Keep { key: KeyArgs { name, namespace }, template, tag } => {

@@ -41,6 +41,7 @@ mod history;
 mod interrupt;
 mod kept;
 mod key_args;
+mod key_url;
 mod keys;
 mod listing;
 mod lock;

@@ -30,7 +30,7 @@ pub(crate) enum TemplatesCommand {
     Put {
         /// Name of the template
         name: String,
-        /// JSON file with a spawn_config, which may also have a key_domain; - for standard input
+        /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
         file: PathBuf,
     },
     /// Try a new version on one key, then restart every running backend with it; goes back if it fails

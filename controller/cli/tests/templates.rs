@@ -70,6 +70,16 @@ async fn a_template_is_read_from_a_file_or_standard_input_and_stored_once() {
 }
 
 #[tokio::test]
+async fn keys_url_prints_only_the_url() {
+    let controller = Fake::start(|_, _| json(r#"{"key_url":"https://k/?t","expires_at":1}"#)).await;
+    let line = r#"keys url k --template t --ttl 1m --namespace n --tag g --user u --auth {"a":1}"#;
+    assert_eq!(stdout(&holdfast(&controller, line).await), "https://k/?t\n");
+    let body = value!({"name": "k", "namespace": "n", "tag": "g", "template": "t", "ttl_ms": 60_000, "user": "u", "auth": {"a": 1}});
+    assert_eq!(last_request(&controller), ("POST /ctrl/key/url".to_owned(), body));
+    assert_fails(&holdfast(&controller, "keys url k --template t --ttl 31d").await, 2, "ttl");
+}
+
+#[tokio::test]
 async fn each_change_reaches_its_route() {
     let controller = Fake::start(|_, _| json(r#"{"updated":true}"#)).await;
     for (line, route, body) in [
@@ -85,6 +95,11 @@ async fn each_change_reaches_its_route() {
             "keys revoke-tokens k --user u",
             "POST /ctrl/key/revoke",
             value!({"name": "k", "namespace": "", "user": "u"}),
+        ),
+        (
+            "keys revoke-tokens k --close-connections",
+            "POST /ctrl/key/revoke",
+            value!({"name": "k", "namespace": "", "close_connections": true}),
         ),
         ("templates delete t", "DELETE /ctrl/templates/t", Value::Null),
     ] {

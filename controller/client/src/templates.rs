@@ -10,7 +10,9 @@ use holdfast_api::names::check_name;
 use holdfast_api::template_versions::{
     CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TrialInfo, TrialRequest,
 };
-use holdfast_api::templates::{KeepKey, KeptKeyInfo, RevokeKeyTokens, TemplateInfo};
+use holdfast_api::templates::{
+    KeepKey, KeptKeyInfo, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens, TemplateInfo,
+};
 use reqwest::Method;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -25,7 +27,7 @@ impl Client {
         Ok(self.store_template(name, spawn_config).await?.template)
     }
 
-    /// Stores a template, or its next version. `spawn_config` may also have a `key_domain`.
+    /// Stores a template, or its next version. `spawn_config` may also have `key_domain`, `allowed_origins` and `namespaces`.
     pub async fn store_template(
         &self,
         name: &str,
@@ -119,8 +121,14 @@ impl Client {
         self.listing(&["ctrl", "keys", "kept"], "keys", vec![("template", template)], page_rows)
     }
 
-    /// Revokes the key URLs and connection tokens that were issued for a key until now.
-    pub async fn revoke_key_tokens(&self, request: &RevokeKeyTokens) -> Result<(), ClientError> {
+    /// Gets a key URL without starting the key. Needs controllers of version 0.4.
+    pub async fn key_url(&self, request: &KeyUrlRequest) -> Result<KeyUrlInfo, ClientError> {
+        self.run(&Call { changes_state: false, ..self.post(["ctrl", "key", "url"], request)? }).await?.json()
+    }
+
+    /// Revokes the key URLs and connection tokens that were issued for a key until now. With the role `connect`, it revokes only
+    /// those that this access token has issued. Controllers of version 0.3 refuse `close_connections`.
+    pub async fn revoke_tokens_of_key(&self, request: &RevokeKeyTokens) -> Result<(), ClientError> {
         self.change_key("revoke", request).await.map(drop)
     }
 

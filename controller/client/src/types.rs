@@ -24,7 +24,7 @@ pub use holdfast_api::template_versions::{
     TemplateVersionState, TrialInfo, TrialRequest,
 };
 pub use holdfast_api::templates::{
-    KeepKey, KeptBackend, KeptKeyInfo, RevokeKeyTokens, StartedFrom, TemplateInfo,
+    KeepKey, KeptBackend, KeptKeyInfo, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens, StartedFrom, TemplateInfo,
 };
 pub use holdfast_api::watch::{KeyEvent, KeyEventKind, KeyPosition};
 pub use holdfast_api::{

@@ -52,6 +52,10 @@ fn parsed(text: &str) -> Value {
 
 #[test]
 fn requests_have_the_same_json() {
+    assert_same::<api::templates::RevokeKeyTokens, types::RevokeKeyTokens>(
+        json!({"name": "k"}),
+        json!({"namespace": "n", "user": "ann"}),
+    );
     assert_same::<ConnectRequest, types::ConnectRequest>(
         json!({"spawn_config": {"executable": {}}}),
         json!({"key": {"name": "k", "namespace": "n", "tag": "t"}, "user": "ann", "auth": {"a": 1.5}, "wait_ms": 1}),

@@ -56,7 +56,7 @@ async function manageKeys() {
     await client[change]("free", { namespace });
     assert.equal((await all(client.keptKeys())).some((row) => row.suspended), suspended);
   }
-  await client.revokeKeyTokens(key, { namespace, user: "ann" });
+  await client.revokeKeyTokens(key, { namespace, user: "ann", closeConnections: true });
   await client.revokeKeyTokens(key, { namespace });
   await client.revokeBackendTokens(backend.id, "ann");
   await assert.rejects(client.deleteTemplate("js"), { code: "ChangeUnsafe" });

@@ -45,7 +45,7 @@ check.assertEqual([client.cancel_alarm("later", namespace=NAMESPACE) for _ in ra
 for change, suspended in [(client.prevent_renewal, True), (client.allow_renewal, False)]:
     change("free", namespace=NAMESPACE)
     check.assertEqual(any(row.suspended for row in client.kept_keys()), suspended)
-client.revoke_key_tokens(KEY, namespace=NAMESPACE, user="ann")
+client.revoke_key_tokens(KEY, namespace=NAMESPACE, user="ann", close_connections=True)
 client.revoke_key_tokens(KEY, namespace=NAMESPACE)
 client.revoke_backend_tokens(backend.id, "ann")
 with check.assertRaises(holdfast.Refused) as refusal:

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 pub(crate) struct DeployArgs {
     /// Name of the template
     name: String,
-    /// JSON file with a spawn_config, which may also have a key_domain; - for standard input
+    /// JSON file with a spawn_config, which may also have key_domain, allowed_origins and namespaces; - for standard input
     file: PathBuf,
     /// Try and restart even if the file is unchanged, as after a new image under the same tag
     #[arg(long)]

@@ -108,7 +108,7 @@ export class Client {
   hold<T>(name: string, work: (lease: Lease) => T | Promise<T>, options?: HoldOptions): Promise<T>;
 
   /** Stores a template, or its next version. Running backends keep theirs. */
-  putTemplate(name: string, spawnConfig: SpawnConfig & { key_domain?: string }, options?: Cancellable): Promise<Template>;
+  putTemplate(name: string, spawnConfig: TemplateConfig, options?: Cancellable): Promise<Template>;
   /** Returns the current version of a template. */
   template(name: string, options?: Cancellable): Promise<Template>;
   /** Yields all templates, in the order of their names. */
@@ -140,8 +140,18 @@ export class Client {
   /** Undoes `preventRenewal`. */
   allowRenewal(name: string, options?: InNamespace): Promise<void>;
 
-  /** Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all. */
-  revokeKeyTokens(name: string, options?: InNamespace & { user?: string }): Promise<void>;
+  /** Returns a key URL that is valid for `ttlMs`, at most 30 days, without starting the key. */
+  keyUrl(
+    name: string,
+    template: string,
+    options: InNamespace & { ttlMs: number; tag?: string; user?: string; auth?: Record<string, unknown> },
+  ): Promise<KeyUrlInfo>;
+  /**
+   * Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all. With the role
+   * `connect`, it revokes only those that this access token has issued. `closeConnections` also closes their WebSockets and
+   * streams; controllers of version 0.3 refuse it.
+   */
+  revokeKeyTokens(name: string, options?: InNamespace & { user?: string; closeConnections?: boolean }): Promise<void>;
   /** Revokes the connection tokens that `user` has for a backend. */
   revokeBackendTokens(backendId: string, user: string, options?: Cancellable): Promise<void>;
 
@@ -294,10 +304,25 @@ export interface KeyEvent {
 }
 
 /** A stored spawn config. `warnings` is what `putTemplate` found wrong with it, such as a misspelt field. */
+export type TemplateConfig = SpawnConfig & {
+  /** The domain under which its keys get their origins. */
+  key_domain?: string;
+  /** The exact origins of the pages that may frame and call its keys. */
+  allowed_origins?: string[];
+  /** The namespaces whose keys may use it; by default all. */
+  namespaces?: string[];
+};
+
+export interface KeyUrlInfo {
+  key_url: string;
+  /** In milliseconds of cluster time. */
+  expires_at: number;
+}
+
 export interface Template {
   name: string;
   version: number;
-  spawn_config: SpawnConfig & { key_domain?: string };
+  spawn_config: TemplateConfig;
   kept_keys?: number;
   warnings?: string[];
 }

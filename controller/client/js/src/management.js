@@ -101,9 +101,16 @@ export class Management {
     await this.#run({ method: "POST", path: ["ctrl", "key", "allow-renewal"], body }, options.signal);
   }
 
+  /** @type {Client["keyUrl"]} */
+  async keyUrl(name, template, { ttlMs, namespace, tag, user, auth, signal }) {
+    const body = given({ name, namespace, tag, template, ttl_ms: ttlMs, user, auth });
+    return this.#json({ method: "POST", path: ["ctrl", "key", "url"], body }, { key_url: "string", expires_at: "number" }, signal);
+  }
+
   /** @type {Client["revokeKeyTokens"]} */
   async revokeKeyTokens(name, options = {}) {
-    await this.#changeKey("revoke", { name, namespace: options.namespace, user: options.user }, options.signal);
+    const { namespace, user, closeConnections, signal } = options;
+    await this.#changeKey("revoke", { name, namespace, user, close_connections: closeConnections || undefined }, signal);
   }
 
   /** @type {Client["revokeBackendTokens"]} */

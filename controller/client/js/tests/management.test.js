@@ -44,6 +44,15 @@ test("an alarm is sent with the time that was given, also if that is zero", asyn
   }
 });
 
+test("a key URL and a closing revocation send their options", async (t) => {
+  const { url, requests } = await fakeController(t, () => [200, { key_url: "u", expires_at: 1, updated: true }]);
+  const client = new Client(url);
+  assert.equal((await client.keyUrl("k", "app", { ttlMs: 1500, user: "ann", auth: { a: 1 } })).key_url, "u");
+  for (const closeConnections of [true, false]) await client.revokeKeyTokens("k", { closeConnections });
+  const asked = { name: "k", template: "app", ttl_ms: 1500, user: "ann", auth: { a: 1 } };
+  assert.deepEqual(requests.map(({ body }) => body), [asked, { name: "k", close_connections: true }, { name: "k" }]);
+});
+
 test("a name that would select another route is not sent", async (t) => {
   const { url, requests } = await fakeController(t, () => [200, {}]);
   for (const name of ["", ".", "..", "a/versions", "a?b", "a\n", undefined]) {

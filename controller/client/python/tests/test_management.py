@@ -49,6 +49,15 @@ class ManagementTest(unittest.TestCase):
         sent = [request.body for request in fake.requests]
         self.assertEqual(sent, [{**key, "in_seconds": 0}, {**key, "at": "2027-01-31T12:00:00+00:00"}])
 
+    def test_a_key_url_and_a_closing_revocation_send_their_options(self) -> None:
+        with FakeController(lambda _: (200, {"key_url": "u", "expires_at": 1, "updated": True})) as fake:
+            client = holdfast.Client(fake.url)
+            self.assertEqual(client.key_url("k", "app", ttl_s=1.5, user="ann", auth={"a": 1}), holdfast.KeyUrlInfo("u", 1))
+            client.revoke_key_tokens("k", close_connections=True)
+        key = {"name": "k", "namespace": ""}
+        url = {**key, "tag": "", "template": "app", "ttl_ms": 1500, "user": "ann", "auth": {"a": 1}}
+        self.assertEqual([request.body for request in fake.requests], [url, {**key, "close_connections": True}])
+
     def test_a_name_that_would_select_another_route_is_not_sent(self) -> None:
         with FakeController(lambda _: (200, {})) as fake:
             client = holdfast.Client(fake.url)

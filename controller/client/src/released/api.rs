@@ -77,9 +77,9 @@ pub mod schemas {
 
 pub mod templates {
     pub use crate::released::listings::{Extended, KeptKeyInfo, KeptKeyPage};
-    pub use crate::released::tokens::Restriction;
+    pub use crate::released::tokens::{Restriction, RevokeKeyTokens};
     pub use holdfast_api::templates::{
-        KeepKey, KeptBackend, RevokeKeyTokens, StartedFrom, TEMPLATE_BYTES_MAX, TEMPLATES_PER_TOKEN_MAX,
-        TemplateInfo, TemplatePage,
+        KeepKey, KeptBackend, StartedFrom, TEMPLATE_BYTES_MAX, TEMPLATES_PER_TOKEN_MAX, TemplateInfo,
+        TemplatePage,
     };
 }

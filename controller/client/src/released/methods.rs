@@ -5,7 +5,7 @@ use super::connect::{ConnectOptions, ConnectRequest, ConnectResponse, Connected}
 use super::convert;
 use super::drones::{DroneInfo, DronePage};
 use super::listings::{BackendFilter, BackendInfo, BackendPage, Extended, KeptKeyInfo, KeyInfo, KeyPage};
-use super::tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken, Restriction};
+use super::tokens::{AccessTokenInfo, CreateAccessToken, CreatedAccessToken, Restriction, RevokeKeyTokens};
 use crate::client::{Client, not_json};
 use crate::error::ClientError;
 use crate::listing::{DroneFilter, KeyFilter};
@@ -203,6 +203,11 @@ impl Client {
         page_rows: Option<usize>,
     ) -> impl Stream<Item = Result<Extended<AccessTokenInfo, Restriction>, ClientError>> + Send + use<> {
         self.list_access_tokens(page_rows).map(frozen)
+    }
+
+    /// The earlier form of [`Self::revoke_tokens_of_key`].
+    pub async fn revoke_key_tokens(&self, request: &RevokeKeyTokens) -> Result<(), ClientError> {
+        self.revoke_tokens_of_key(&convert(request).map_err(not_json)?).await
     }
 
     /// Whether the controller at `url` is alive. One attempt; an error if it can't be reached.

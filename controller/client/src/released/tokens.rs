@@ -1,4 +1,4 @@
-//! The bodies of `/ctrl/tokens` in version 0.3.
+//! The bodies of `/ctrl/tokens` and `/ctrl/key/revoke` in version 0.3.
 
 use super::{convert, unchecked};
 use holdfast_api::{AccessGrant, AccessRole, FieldError, access_tokens as today, schemas};
@@ -66,4 +66,14 @@ pub struct AccessInfo {
     #[serde(flatten)]
     #[schema(value_type = schemas::CallerGrant)]
     pub grant: Option<AccessGrant>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct RevokeKeyTokens {
+    pub name: String,
+    #[serde(default)]
+    pub namespace: String,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub user: Option<String>,
 }

@@ -18,7 +18,20 @@ from .errors import (
     Refused,
     Unreachable,
 )
-from .records import Alarm, Backend, Files, FilesLoss, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory, TemplateVersion
+from .records import (
+    Alarm,
+    Backend,
+    Files,
+    FilesLoss,
+    FilesStore,
+    KeptKey,
+    KeyStatus,
+    KeyUrlInfo,
+    Save,
+    Template,
+    TemplateHistory,
+    TemplateVersion,
+)
 from .types import Connection, FilesConfig, HeldKey, Key, KeyEvent, KeyList, SpawnConfig, Status
 
 __all__ = [
@@ -41,6 +54,7 @@ __all__ = [
     "KeyEvent",
     "KeyList",
     "KeyStatus",
+    "KeyUrlInfo",
     "Lease",
     "LeaseLost",
     "Lost",

@@ -45,6 +45,7 @@ class AsyncManagement:
     key_status = _awaited(Management.key_status)
     prevent_renewal = _awaited(Management.prevent_renewal)
     allow_renewal = _awaited(Management.allow_renewal)
+    key_url = _awaited(Management.key_url)
     revoke_key_tokens = _awaited(Management.revoke_key_tokens)
     revoke_backend_tokens = _awaited(Management.revoke_backend_tokens)
     backend = _awaited(Management.backend)

@@ -11,7 +11,7 @@ from typing import Any, TypeVar
 
 from ._transport import ANSWER_BYTES_MAX, Answer, Call, Cancellation
 from .errors import BadAnswer, Refused
-from .records import Alarm, Backend, Files, FilesStore, KeptKey, KeyStatus, Save, Template, TemplateHistory
+from .records import Alarm, Backend, Files, FilesStore, KeptKey, KeyStatus, KeyUrlInfo, Save, Template, TemplateHistory
 
 T = TypeVar("T")
 
@@ -25,7 +25,10 @@ class Management:
     _cancel: Cancellation
 
     def put_template(self, name: str, spawn_config: Mapping[str, Any]) -> Template:
-        """Stores a template, or its next version. Running backends keep theirs. `spawn_config` may also have a `key_domain`."""
+        """Stores a template, or its next version. Running backends keep theirs.
+
+        `spawn_config` may also have `key_domain`, `allowed_origins` and `namespaces`.
+        """
         return self._change_once("PUT", _template_path(name), spawn_config).read(Template.of)
 
     def template(self, name: str) -> Template:
@@ -91,9 +94,22 @@ class Management:
         """Undoes `prevent_renewal`."""
         self._run(Call("POST", ("ctrl", "key", "allow-renewal"), body={"name": name, "namespace": namespace}))
 
-    def revoke_key_tokens(self, name: str, *, namespace: str = "", user: str | None = None) -> None:
-        """Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all."""
-        self._change_key("revoke", name=name, namespace=namespace, user=user)
+    def key_url(
+        self, name: str, template: str, *, ttl_s: float, namespace: str = "", tag: str = "", user: str | None = None,
+        auth: Mapping[str, Any] | None = None,
+    ) -> KeyUrlInfo:
+        """Returns a key URL that is valid for `ttl_s` seconds, at most 30 days, without starting the key."""
+        body = {"name": name, "namespace": namespace, "tag": tag, "template": template, "ttl_ms": round(ttl_s * 1000)}
+        body |= _given({"user": user, "auth": None if auth is None else dict(auth)})
+        return self._run(Call("POST", ("ctrl", "key", "url"), body=body)).read(KeyUrlInfo.of)
+
+    def revoke_key_tokens(self, name: str, *, namespace: str = "", user: str | None = None, close_connections: bool = False) -> None:
+        """Revokes the key URLs and connection tokens that were issued for a key until now: those of `user`, or else all.
+
+        With the role `connect`, it revokes only those that this access token has issued. `close_connections` also closes their
+        WebSockets and streams; controllers of version 0.3 refuse it.
+        """
+        self._change_key("revoke", name=name, namespace=namespace, user=user, close_connections=close_connections or None)
 
     def revoke_backend_tokens(self, backend_id: str, user: str) -> None:
         """Revokes the connection tokens that `user` has for a backend."""
@@ -180,7 +196,7 @@ class Management:
         """Without an `Idempotency-Key`, a retry would store or roll back a second version, or report that nothing changed."""
         return self._run(Call(method, path, body=body, headers={"idempotency-key": uuid.uuid4().hex}))
 
-    def _change_key(self, verb: str, **body: str | None) -> bool:
+    def _change_key(self, verb: str, **body: str | bool | None) -> bool:
         return self._change_once("POST", ("ctrl", "key", verb), _given(body)).read(lambda done: bool(done["updated"]))
 
     def _change_files(self, *path: str, **body: str | None) -> Answer:

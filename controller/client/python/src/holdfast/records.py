@@ -75,6 +75,14 @@ class Alarm(_Json):
 
 
 @dataclass(frozen=True)
+class KeyUrlInfo(_Json):
+    """A key URL, and when it expires, in milliseconds of cluster time."""
+
+    key_url: str
+    expires_at: int
+
+
+@dataclass(frozen=True)
 class Backend(_Json):
     """A backend that is running or has terminated recently."""
 
