@@ -2,7 +2,7 @@
 
 use crate::certs::CertsArgs;
 use crate::doctor::DoctorArgs;
-use crate::key_args::KeyArgs;
+use crate::key_args::{KeyArgs, json_object};
 use crate::listing::Limit;
 use crate::snapshot::SnapshotCommand;
 use crate::spawn_args::SpawnArgs;
@@ -10,10 +10,10 @@ use crate::templates::TemplatesCommand;
 use crate::tokens::TokensCommand;
 use clap::{Args, Parser, Subcommand};
 use holdfast_api::address::check_host_port;
-use holdfast_api::http::{KEY_URL_TTL_MS, TOKEN_TTL_MS, check_auth_numbers};
+use holdfast_api::http::{KEY_URL_TTL_MS, TOKEN_TTL_MS};
 use holdfast_api::names::check_cluster;
 use holdfast_api::watch::KeyPosition;
-use holdfast_api::{ControllerUrl, FieldError, LeaseConfig, request_id};
+use holdfast_api::{ControllerUrl, LeaseConfig, request_id};
 use holdfast_logging::{Filter, Format};
 use holdfast_program::settings::{ControllerAccess, checked, duration_ms, number};
 use serde_json::{Map, Value};
@@ -545,13 +545,6 @@ pub(crate) fn read(
         args,
         holdfast_program::settings::with_shared_config(CONFIG_VARIABLE, env),
     )
-}
-
-pub(crate) fn json_object(text: &str) -> Result<Map<String, Value>, FieldError> {
-    let object = serde_json::from_str(text).map_err(|error| {
-        FieldError::new("auth", format!("must be a JSON object such as {{\"role\":\"editor\"}}: {error}"))
-    })?;
-    check_auth_numbers(text).map(|()| object)
 }
 
 #[cfg(test)]

@@ -1,6 +1,9 @@
-//! How a command names a key.
+//! How a command names a key, and reads the data about its user.
 
 use clap::Args;
+use holdfast_api::FieldError;
+use holdfast_api::http::check_auth_numbers;
+use serde_json::{Map, Value};
 
 #[derive(Debug, Args)]
 pub(crate) struct KeyArgs {
@@ -9,4 +12,12 @@ pub(crate) struct KeyArgs {
     /// Namespace of the key
     #[arg(long, default_value = "", hide_default_value = true)]
     pub(crate) namespace: String,
+}
+
+/// Parses `--auth`.
+pub(crate) fn json_object(text: &str) -> Result<Map<String, Value>, FieldError> {
+    let object = serde_json::from_str(text).map_err(|error| {
+        FieldError::new("auth", format!("must be a JSON object such as {{\"role\":\"editor\"}}: {error}"))
+    })?;
+    check_auth_numbers(text).map(|()| object)
 }

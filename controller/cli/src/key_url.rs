@@ -1,9 +1,8 @@
 //! `holdfast keys url`.
 
-use crate::args::json_object;
 use crate::error::CliError;
 use crate::format::clean;
-use crate::key_args::KeyArgs;
+use crate::key_args::{KeyArgs, json_object};
 use crate::output::Out;
 use holdfast_api::http::KEY_URL_TTL_MS;
 use holdfast_api::templates::KeyUrlRequest;
