@@ -1,5 +1,6 @@
 //! The flags of `holdfast-proxy`.
 
+use crate::limits::Limits;
 use crate::trusted::Network;
 use clap::Parser;
 use holdfast_api::names::{check_cluster, check_name};
@@ -13,6 +14,7 @@ use hyper::header::HeaderValue;
 use std::ffi::OsString;
 use std::net::SocketAddr;
 use std::path::PathBuf;
+use std::time::Duration;
 
 /// The variable that names the settings file.
 const CONFIG_VARIABLE: &str = "HOLDFAST_PROXY_CONFIG";
@@ -55,6 +57,14 @@ pub struct Config {
     /// Addresses or CIDR ranges of load balancers whose X-Forwarded-For and X-Forwarded-Proto are passed to backends
     #[arg(long, value_name = "CIDR,...", value_delimiter = ',', value_parser = Network::parse)]
     pub(crate) trusted_proxies: Vec<Network>,
+    /// How long a request waits for its backend to be ready before it gets 503; keep it below your load balancer's timeout
+    #[arg(
+        long = "hold-timeout",
+        value_name = "DURATION",
+        default_value = "50s",
+        value_parser = duration_ms("hold-timeout", 100..=3_600_000)
+    )]
+    pub(crate) hold_timeout_ms: u64,
     /// How long a response waits for a save of its backend's files before the client gets 502
     #[arg(
         long = "save-timeout",
@@ -95,6 +105,12 @@ impl Config {
         Ok(config)
     }
 
+    /// The limits of a proxy with these flags that may have so many open files.
+    pub fn limits(&self, open_files: u64) -> Limits {
+        let (limits, hold) = (Limits::new(open_files), Duration::from_millis(self.hold_timeout_ms));
+        Limits { hold, hold_navigation: limits.hold_navigation.min(hold), ..limits }
+    }
+
     /// The name of this proxy.
     pub(crate) fn name(&self) -> String {
         self.name.clone().unwrap_or_else(|| format!("{NAME_PREFIX}-{:016x}", rand::random::<u64>()))
@@ -131,6 +147,7 @@ mod tests {
         let config = read(&[]).unwrap();
         assert_eq!(config.controllers.first().map(ControllerUrl::as_str), Some("http://h:1"));
         assert_eq!(config.listen, "0.0.0.0:8080".parse().unwrap());
+        assert_eq!(config.limits(1024).hold, Duration::from_secs(50), "nginx gives up after 60 s");
         assert!(config.name().starts_with("px-") && config.name() != config.name());
     }
 
@@ -140,6 +157,7 @@ mod tests {
             ("--name=dr-a", "name must begin with 'px', got \"dr-a\""),
             ("--trusted-proxies=::1,lb", "must list IP addresses or ranges such as 10.0.0.0/8, got \"lb\""),
             ("--save-timeout=1ms", "save-timeout must be 100..=300000 ms, got 1 ms"),
+            ("--hold-timeout=2h", "hold-timeout must be 100..=3600000 ms, got 7200000 ms"),
             ("--tls-cert=c.pem", "tls-cert and tls-key must be given together"),
             ("--root-redirect-url=/x", "root-redirect-url must be http://… or https://…, got \"/x\""),
         ] {

@@ -47,7 +47,7 @@ impl Limits {
             idle_connections: usize::try_from(idle).unwrap_or(usize::MAX),
             head: Duration::from_secs(75),
             client_silence: Duration::from_secs(60),
-            hold: Duration::from_secs(60),
+            hold: Duration::from_secs(50),
             hold_navigation: Duration::from_secs(2),
             connect: Duration::from_secs(5),
             response: Duration::from_secs(300),

@@ -24,7 +24,7 @@ fn main() -> ExitCode {
     };
     holdfast_logging::start(&config.log, config.log_format);
     tracing::info!("holdfast-proxy {}", Build::current());
-    let limits = Limits::new(raise_open_files());
+    let limits = config.limits(raise_open_files());
     // The server starts its own threads for connections.
     let ran = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(1)
