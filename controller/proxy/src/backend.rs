@@ -1,8 +1,6 @@
 //! One backend, as the proxy sees it: whether it is in use, and the connections to it that wait for the next request.
 
-use crate::limits::Limits;
 use crate::request_body::RequestBody;
-use crate::route::Route;
 use hyper::client::conn::http1::SendRequest;
 use parking_lot::Mutex;
 use std::net::SocketAddr;
@@ -43,23 +41,6 @@ struct Idle {
     _place: OwnedSemaphorePermit,
 }
 
-/// Places for connections to all backends together, each of which is an open file. One connection of HTTP/2 can bring a hundred
-/// requests at once, so the bound on the connections of clients is not enough.
-#[derive(Debug)]
-pub(crate) struct Places {
-    in_use: Arc<Semaphore>,
-    idle: Arc<Semaphore>,
-}
-
-impl Places {
-    pub(crate) fn new(limits: &Limits) -> Self {
-        Self {
-            in_use: Arc::new(Semaphore::new(limits.connections)),
-            idle: Arc::new(Semaphore::new(limits.idle_connections)),
-        }
-    }
-}
-
 /// See the module.
 #[derive(Debug)]
 pub(crate) struct Backend {
@@ -92,6 +73,20 @@ impl Backend {
         }
     }
 
+    pub(crate) fn uses(&self) -> usize {
+        self.uses.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn begin_use(&self) {
+        self.uses.fetch_add(1, Ordering::Relaxed);
+        self.was_used.store(true, Ordering::Relaxed);
+    }
+
+    pub(crate) fn end_use(&self) {
+        self.was_used.store(true, Ordering::Relaxed);
+        self.uses.fetch_sub(1, Ordering::Relaxed);
+    }
+
     /// Whether a keep-alive is due now, which then counts as sent.
     pub(crate) fn take_keep_alive(&self, now_ms: u64) -> bool {
         let last_ms = self.kept_alive_ms.load(Ordering::Relaxed);
@@ -99,7 +94,7 @@ impl Backend {
             return false;
         }
         let was_used = self.was_used.swap(false, Ordering::Relaxed);
-        let is_used = was_used || self.uses.load(Ordering::Relaxed) > 0;
+        let is_used = was_used || self.uses() > 0;
         if is_used {
             self.kept_alive_ms.store(now_ms, Ordering::Relaxed);
         }
@@ -161,11 +156,11 @@ impl Backend {
     }
 
     /// Keeps a connection for the next request, if there is a place.
-    fn return_connection(&self, connection: Connection, places: &Places) {
+    pub(crate) fn return_connection(&self, connection: Connection, places: &Arc<Semaphore>) {
         if connection.sender.is_closed() || self.ended.is_cancelled() {
             return;
         }
-        if let Ok(place) = places.idle.clone().try_acquire_owned() {
+        if let Ok(place) = places.clone().try_acquire_owned() {
             self.idle.lock().push(Idle { connection, since: Instant::now(), _place: place });
         }
     }
@@ -175,36 +170,5 @@ impl Backend {
         let mut idle = self.idle.lock();
         let old = idle.partition_point(|waiting| waiting.since.elapsed() > IDLE_MAX);
         idle.drain(..old);
-    }
-}
-
-/// A request or an upgraded connection to a backend, which is in use as long as this lives.
-#[derive(Debug)]
-pub(crate) struct InUse {
-    pub(crate) backend: Arc<Backend>,
-    places: Arc<Places>,
-    _place: OwnedSemaphorePermit,
-}
-
-impl InUse {
-    /// None if there is no place for one more connection.
-    pub(crate) fn new(route: &Route, places: &Arc<Places>) -> Option<Self> {
-        let backend = route.backend.clone();
-        let place = places.in_use.clone().try_acquire_owned().ok()?;
-        backend.uses.fetch_add(1, Ordering::Relaxed);
-        backend.was_used.store(true, Ordering::Relaxed);
-        Some(Self { backend, places: places.clone(), _place: place })
-    }
-
-    /// Keeps the connection for the next request to this backend.
-    pub(crate) fn return_connection(&self, connection: Connection) {
-        self.backend.return_connection(connection, &self.places);
-    }
-}
-
-impl Drop for InUse {
-    fn drop(&mut self) {
-        self.backend.was_used.store(true, Ordering::Relaxed);
-        self.backend.uses.fetch_sub(1, Ordering::Relaxed);
     }
 }

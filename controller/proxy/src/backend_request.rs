@@ -4,6 +4,7 @@
 //! body that they do not expect, and would take it for the next request: with verified headers that the client has written.
 
 use crate::backend::{Backend, Connection};
+use crate::closing;
 use crate::limits::Limits;
 use crate::request_body::{BodyError, RequestBody};
 use crate::response::Own;
@@ -46,6 +47,8 @@ pub(crate) enum ForwardError {
     ConnectTimedOut(Duration),
     #[error("no response within {0:?}")]
     ResponseTimedOut(Duration),
+    #[error("the token was revoked")]
+    Revoked,
     #[error("{0}")]
     Http(#[from] hyper::Error),
 }
@@ -57,6 +60,8 @@ impl ForwardError {
         match self {
             Self::NotConnected { .. } | Self::ConnectTimedOut(_) => Own::Unreachable,
             Self::ResponseTimedOut(_) => Own::TimedOut,
+            // A 410 would tell the client that the request was not sent.
+            Self::Revoked => Own::Interrupted,
             Self::Http(error) => {
                 let mut cause = error.source();
                 while let Some(error) = cause {
@@ -115,7 +120,14 @@ pub(crate) async fn forward(
     let (sender, driver) = builder.max_buf_size(BUFFER_BYTES_MAX).handshake(TokioIo::new(socket)).await?;
     let mut connection = Connection { sender, worker: thread::current().id() };
     // Its errors reach the request that they concern. If the request is given up, it would first wait to send the rest.
-    let driver = AbortOnDropHandle::new(tokio::spawn(driver.with_upgrades()));
+    let driver = driver.with_upgrades();
+    let driver = AbortOnDropHandle::new(match has_body.then(closing::holder).flatten() {
+        // An upload can outlast its response.
+        Some(holder) => {
+            tokio::spawn(async move { holder.closed.run_until_cancelled(driver).await.unwrap_or(Ok(())) })
+        }
+        None => tokio::spawn(driver),
+    });
     let sent = answer(connection.sender.try_send_request(request), progress.as_deref(), limits).await?;
     let response =
         sent.map_err(|mut error| match error.take_message().filter(|_| is_once).map(Box::new) {
@@ -150,6 +162,7 @@ async fn answer<T>(
     loop {
         tokio::select! {
             biased;
+            () = closing::closed() => return Err(ForwardError::Revoked),
             response = &mut response => return Ok(response),
             Some(()) = OptionFuture::from(progress.map(Notify::notified)) => {}
             () = sleep(limits.response) => return Err(ForwardError::ResponseTimedOut(limits.response)),

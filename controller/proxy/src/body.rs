@@ -2,9 +2,10 @@
 //! one before.
 
 use crate::access_log::Record;
-use crate::backend::{Connection, InUse};
+use crate::backend::Connection;
 use crate::cookie;
 use crate::held_body::{Aborted, HeldBody};
+use crate::places::InUse;
 use bytes::Bytes;
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use std::pin::Pin;

@@ -2,10 +2,12 @@
 //! wait for a save.
 
 use crate::access_log::Record;
-use crate::backend::{Connection, InUse};
+use crate::backend::Connection;
 use crate::body::{BackendBody, Content};
+use crate::closing;
 use crate::early_hints::EarlyHints;
 use crate::held_body::HeldBody;
+use crate::places::InUse;
 use crate::proxy::Proxy;
 use crate::request;
 use crate::request_body::RequestBody;
@@ -79,7 +81,10 @@ impl Relay {
                 Some(writer) if !is_read && !planted(Bug::ResponseDoesNotWait) => {
                     // Boxed, or the future of every other request would be as large.
                     let held = Box::pin(HeldBody::hold_head(body, proxy.saves.clone(), writer.clone()));
-                    Content::Held(Box::new(held.await?))
+                    tokio::select! {
+                        held = held => Content::Held(Box::new(held?)),
+                        () = closing::closed() => return Err(Own::NotSaved),
+                    }
                 }
                 _ => Content::Backend(body),
             })

@@ -15,7 +15,7 @@
 //!    backend's cluster, or of its key (see `key_url`).
 //! 2. The `x-verified-…` headers that a backend gets are the proxy's own, whatever the client sends.
 //! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never held as a whole;
-//!    connections, held requests and known routes have bounds.
+//!    connections, held requests and known routes have bounds, and one key cannot exhaust them (see `places`).
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
 //! 5. If a route asks for it, no client learns the result of a write before the backend's files are saved (see `held_body`). Such
 //!    responses are the exception to 4.
@@ -24,6 +24,7 @@ mod access_log;
 mod backend;
 mod backend_request;
 mod body;
+mod closing;
 mod config;
 mod cookie;
 mod dispatch;
@@ -38,6 +39,7 @@ mod limits;
 mod listener;
 mod metrics;
 mod page;
+mod places;
 mod prefix;
 mod proxy;
 mod request;

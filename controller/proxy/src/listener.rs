@@ -1,21 +1,26 @@
 //! Accepts connections of clients, within a bound, and serves HTTP/1.1 and HTTP/2 on them.
 
+use crate::closing::closable;
 use crate::half_close::{HalfClose, Requests};
 use crate::in_flight::InFlight;
 use crate::proxy::Proxy;
 use crate::request::Origin;
 use crate::socket::Socket;
 use holdfast_tls::{ServerTls, Stream};
+use hyper::header::{self, HeaderValue};
+use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
+use std::future::poll_fn;
 use std::io;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::error::Elapsed;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -26,7 +31,13 @@ const STREAMS_MAX: u32 = 100;
 /// Most bytes of one body that a client of HTTP/2 may send ahead of the backend. The proxy holds them.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 /// The same for all bodies of a connection together: uploads that wait for their backends leave room for others.
-const CONNECTION_WINDOW_BYTES: u32 = 8 * STREAM_WINDOW_BYTES;
+///
+/// The HTTP/2 library also derives from it how many small DATA frames it buffers before it ends the connection. Each counts as
+/// 256 bytes less its length, against half of this window. So a stream's window fits in frames of 8 bytes.
+const CONNECTION_WINDOW_BYTES: u32 = 64 * STREAM_WINDOW_BYTES;
+/// Most streams that a client may cancel in one turn of reading, which is more than fit into a turn. Also the most that may be
+/// refused or reset for errors in the life of a connection, as happens when an upload arrives long after its refusal.
+const RESETS_MAX: usize = 8_192;
 /// Pause after a connection could not be accepted, in which open files may become free.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
 /// Shortest time between two log lines about refused connections.
@@ -72,7 +83,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
         };
         let origin = Origin { peer: from.ip().to_canonical(), is_tls: tls.is_some() };
         let (shared, tls) = (proxy.clone(), tls.clone());
-        proxy.connections.spawn(async move {
+        proxy.connections.spawn(closable(async move {
             let served = match tls {
                 Some(tls) => serve_tls(shared, stream, &tls, origin).await,
                 None => serve_plain(shared, stream, origin).await,
@@ -80,7 +91,7 @@ pub(crate) async fn serve(proxy: Arc<Proxy>, listener: TcpListener, tls: Option<
             if let Err(error) = served {
                 tracing::debug!(peer = %origin.peer, %error, "a connection has ended");
             }
-        });
+        }));
     }
 }
 
@@ -144,7 +155,10 @@ async fn serve_http1(
     let service = service_fn(|request| {
         let (proxy, Requests { unanswered, unfinished }) = (proxy.clone(), requests.clone());
         async move {
-            let response = proxy.answer(request, origin, unfinished).await;
+            let mut response = proxy.clone().answer(request, origin, unfinished).await;
+            if proxy.places.closes_after(response.status()) {
+                response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
+            }
             drop(unanswered);
             Ok::<_, Infallible>(response)
         }
@@ -159,19 +173,53 @@ async fn serve_http1(
     Ok(serving.await?)
 }
 
+/// Runs each HTTP/2 stream in a task that a revocation can abort.
+#[derive(Clone)]
+struct StreamExecutor;
+
+impl<F: Future<Output = ()> + Send + 'static> Executor<F> for StreamExecutor {
+    fn execute(&self, stream: F) {
+        tokio::spawn(closable(stream));
+    }
+}
+
+/// The HTTP/2 library decodes all that it can read before it hands over a request, and keeps the cancelled ones until then.
+/// Reading in turns bounds that memory, however many requests a client cancels.
 async fn serve_http2(
     proxy: Arc<Proxy>,
     stream: Stream<Socket>,
     origin: Origin,
 ) -> Result<(), ConnectionError> {
-    let requests = Arc::new(watch::Sender::new(0));
+    let turn_bytes = stream.socket().read_in_turns();
+    let mut serving = Box::pin(serve_streams(proxy, stream, origin));
+    poll_fn(|cx| {
+        turn_bytes.store(0, Ordering::Relaxed);
+        serving.as_mut().poll(cx)
+    })
+    .await
+}
+
+async fn serve_streams(
+    proxy: Arc<Proxy>,
+    stream: Stream<Socket>,
+    origin: Origin,
+) -> Result<(), ConnectionError> {
+    let (requests, must_close) = (Arc::new(watch::Sender::new(0)), Arc::new(Notify::new()));
     let service = service_fn(|request| {
-        let (proxy, in_flight) = (proxy.clone(), InFlight::new(&requests));
-        async move { Ok::<_, Infallible>(proxy.answer(request, origin, in_flight).await) }
+        let (proxy, in_flight, must_close) = (proxy.clone(), InFlight::new(&requests), must_close.clone());
+        async move {
+            let response = proxy.clone().answer(request, origin, in_flight).await;
+            if proxy.places.closes_after(response.status()) {
+                must_close.notify_one();
+            }
+            Ok::<_, Infallible>(response)
+        }
     });
-    let mut http = http2::Builder::new(TokioExecutor::new());
+    let mut http = http2::Builder::new(StreamExecutor);
     http.timer(TokioTimer::new())
         .max_concurrent_streams(STREAMS_MAX)
+        .max_pending_accept_reset_streams(RESETS_MAX)
+        .max_local_error_reset_streams(RESETS_MAX)
         .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
         .max_header_list_size(BUFFER_BYTES_MAX as u32)
@@ -180,6 +228,7 @@ async fn serve_http2(
     tokio::select! {
         served = &mut serving => return Ok(served?),
         () = proxy.stopping.cancelled() => {}
+        () = must_close.notified() => {}
         _ = unused(&requests, proxy.limits.head) => {}
     }
     serving.as_mut().graceful_shutdown();

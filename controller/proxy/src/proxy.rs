@@ -1,8 +1,8 @@
 //! What all connections share: the routes, for which requests are held, and the tunnels.
 
-use crate::backend::{InUse, Places};
 use crate::limits::Limits;
 use crate::metrics::{Counted, Metrics, State};
+use crate::places::{InUse, Places};
 use crate::response::Own;
 use crate::route::Route;
 use crate::route_table::{Answer, Found, Lookup, Progress, Routes};
@@ -10,6 +10,8 @@ use crate::saves::Saves;
 use crate::trusted::Network;
 use crate::tunnel;
 use crate::workers::Workers;
+use futures::future::OptionFuture;
+use holdfast_api::key_url::Question;
 use holdfast_program::metrics::Report;
 use hyper::header::HeaderValue;
 use hyper::upgrade::OnUpgrade;
@@ -55,10 +57,10 @@ impl Proxy {
         save_timeout_ms: u64,
         workers: Workers,
     ) -> Self {
-        let metrics = Arc::<Metrics>::default();
+        let (metrics, connections) = (Arc::<Metrics>::default(), TaskTracker::new());
         Self {
             saves: Arc::new(Saves::new(save_timeout_ms, metrics.clone())),
-            places: Arc::new(Places::new(&limits)),
+            places: Arc::new(Places::new(&limits, connections.clone())),
             cluster,
             limits,
             metrics,
@@ -69,7 +71,7 @@ impl Proxy {
             is_connected: AtomicBool::new(false),
             stopping: CancellationToken::new(),
             ending: CancellationToken::new(),
-            connections: TaskTracker::new(),
+            connections,
             workers,
             epoch: Instant::now(),
         }
@@ -121,15 +123,19 @@ impl Proxy {
         let _held = Counted::new(&self.metrics.held);
         let mut answers = answer.subscribe();
         let _waiting = Waiting { proxy: self, token, answer: Some(answer) };
-        if usize::try_from(self.metrics.held.get()).is_ok_and(|held| held > self.limits.connections) {
-            return Err(Own::Busy);
-        }
+        let host = Question::parse(token).map_or("", |question| question.host);
+        let routes_are_scarce = self.routes().are_scarce();
+        let mut slot = self.places.wait(host, routes_are_scarce).ok_or(Own::Busy)?;
         // A browser is told at once that there is no drone, since its page keeps trying.
         let is_over = |progress: &Progress| match progress {
             Progress::Waits(reason) => *reason == Own::NoDrone && hold <= self.limits.hold_navigation,
             Progress::Answered(_) => true,
         };
-        let is_late = timeout(hold, answers.wait_for(is_over)).await.is_err();
+        let is_late = tokio::select! {
+            biased;
+            is_late = async { timeout(hold, answers.wait_for(is_over)).await.is_err() } => is_late,
+            _ = &mut slot.displaced => return Err(Own::Busy),
+        };
         let progress = answers.borrow().clone();
         match progress {
             Progress::Answered(answer) => answer,
@@ -151,11 +157,13 @@ impl Proxy {
         let proxy = self.clone();
         self.connections.spawn(async move {
             let _counted = Counted::new(&proxy.metrics.upgraded);
+            let closed = OptionFuture::from(in_use.holder.as_ref().map(|holder| holder.closed.cancelled()));
             tokio::select! {
                 ended = tunnel::run(client, backend, is_websocket) => if let Err(error) = ended {
                     tracing::debug!(backend = in_use.backend.id, %error, "an upgraded connection has ended");
                 },
                 () = proxy.ending.cancelled() => {}
+                Some(()) = closed => {}
             }
         });
     }

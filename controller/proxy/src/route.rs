@@ -1,6 +1,7 @@
 //! One route, with what its backend learns about the holder of the token.
 
 use crate::backend::Backend;
+use crate::closing::Holder;
 use crate::saves::Writer;
 use holdfast_api::proxy::RouteInfo;
 use hyper::header::{HeaderName, HeaderValue};
@@ -10,6 +11,7 @@ const USERNAME: HeaderName = HeaderName::from_static("x-verified-username");
 const USER_DATA: HeaderName = HeaderName::from_static("x-verified-user-data");
 const BACKEND: HeaderName = HeaderName::from_static("x-verified-backend");
 const SECRET: HeaderName = HeaderName::from_static("x-verified-secret");
+const PROXY_SECRET: HeaderName = HeaderName::from_static("x-verified-proxy-secret");
 /// What a route takes beside its texts, in bytes; a rough figure.
 const FIXED_BYTES: usize = 512;
 
@@ -29,11 +31,13 @@ pub(crate) struct Route {
     pub(crate) headers: Vec<(HeaderName, HeaderValue)>,
     /// Set if responses wait for saves.
     pub(crate) writer: Option<Arc<Writer>>,
+    /// Set by the route table, unless the token cannot be revoked.
+    pub(crate) holder: Option<Arc<Holder>>,
 }
 
 impl Route {
     pub(crate) fn new(info: RouteInfo, backend: Arc<Backend>) -> Self {
-        let mut headers = Vec::with_capacity(4);
+        let mut headers = Vec::with_capacity(5);
         if let Some(user) = &info.user {
             headers.push((USERNAME, header_value(user)));
         }
@@ -42,8 +46,11 @@ impl Route {
         }
         headers.push((BACKEND, header_value(&info.backend_id)));
         headers.push((SECRET, header_value(&info.secret_token)));
+        // Even an empty one replaces the secret of the backend that a request has tried before.
+        headers.push((PROXY_SECRET, header_value(info.proxy_secret.as_deref().unwrap_or_default())));
         Self {
             backend,
+            holder: None,
             cluster: info.cluster,
             subdomain: info.subdomain,
             exact_host: info.exact_host,
@@ -57,8 +64,15 @@ impl Route {
 
     /// Bytes that it takes.
     pub(crate) fn bytes(&self) -> usize {
-        FIXED_BYTES + self.headers.iter().map(|(_, value)| value.len()).sum::<usize>()
+        let headers = self.headers.iter().map(|(_, value)| value.len());
+        FIXED_BYTES + headers.chain(self.allowed_origins.iter().map(String::len)).sum::<usize>()
     }
+}
+
+/// Whether two cluster names stand for the same host in URLs. A name without a port is reached by HTTPS.
+pub(crate) fn is_same_cluster(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|name| name.strip_suffix(":443").unwrap_or(name));
+    one.eq_ignore_ascii_case(other)
 }
 
 /// The text as the value of a header, in UTF-8. Controllers allow no control characters; a space stands for one that comes all
@@ -120,6 +134,12 @@ mod tests {
         assert_eq!(headers[0].1.as_bytes(), "Zoë".as_bytes());
         let sent = headers[1].1.to_str().unwrap();
         assert_eq!(serde_json::from_str::<serde_json::Value>(sent).unwrap(), data);
+    }
+
+    #[test]
+    fn case_and_the_port_of_https_do_not_tell_clusters_apart() {
+        let names = ["C.example", "c.example:443", "c.example:80", "c.example:8443", "a.c.example"];
+        assert_eq!(names.map(|name| is_same_cluster(name, "c.example")), [true, true, false, false, false]);
     }
 
     #[test]

@@ -21,10 +21,12 @@
 //! 5. No request waits for a route that may be used.
 
 use crate::backend::Backend;
+use crate::closing::Holder;
+use crate::places::is_scarce;
 use crate::response::Own;
 use crate::route::Route;
-use holdfast_api::key_url::Question;
-use holdfast_api::proxy::{ROUTES_AWAITED_MAX, RouteInfo};
+use holdfast_api::key_url::{Question, Verb};
+use holdfast_api::proxy::{ROUTES_AWAITED_MAX, RouteInfo, TokenHolder};
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -93,6 +95,14 @@ struct Known {
     last_use: u64,
 }
 
+impl Known {
+    /// Invariant 2.
+    fn is_usable(&self, now_ms: u64, is_connected: bool) -> bool {
+        let age_ms = now_ms.saturating_sub(self.confirmed_ms);
+        age_ms < self.trust_ms && (age_ms < CONFIRMED_WITHIN_MS || !is_connected)
+    }
+}
+
 /// A token for whose route requests wait.
 struct Awaited {
     answer: Arc<Answer>,
@@ -109,6 +119,8 @@ pub(crate) struct Routes {
     awaited_bytes: usize,
     /// Backends of the known routes, and those that are still in use.
     backends: HashMap<String, Arc<Backend>>,
+    /// Holders of the known routes, and those that still have open requests.
+    holders: HashMap<TokenHolder, Arc<Holder>>,
     /// Tokens that the controller must be asked about.
     to_ask: HashSet<Arc<str>>,
     is_connected: bool,
@@ -125,6 +137,7 @@ impl Routes {
             awaited: HashMap::new(),
             awaited_bytes: 0,
             backends: HashMap::new(),
+            holders: HashMap::new(),
             to_ask: HashSet::new(),
             is_connected: false,
             default_trust_ms: TRUST_MS_DEFAULT,
@@ -134,6 +147,14 @@ impl Routes {
 
     /// Where the token leads. If that must be asked, [`Self::take_questions`] has a new question afterwards.
     pub(crate) fn lookup(&mut self, token: &str, now_ms: u64) -> Lookup {
+        // The other question is not refreshed from here, since that could start the key.
+        if let Some(find) = Question::parse(token).filter(|question| question.verb == Verb::Find) {
+            let start = Question { verb: Verb::Start, ..find }.to_string();
+            let known = self.known.get(start.as_str());
+            if let Some(known) = known.filter(|known| known.is_usable(now_ms, self.is_connected)) {
+                return Lookup::Known(known.route.clone());
+            }
+        }
         // Invariant 5: if there is a route, it is too old.
         if let Some(awaited) = self.awaited.get(token) {
             return Lookup::Awaited(awaited.answer.clone());
@@ -147,7 +168,7 @@ impl Routes {
                 known.asked_ms = Some(now_ms);
                 self.to_ask.insert(Arc::from(token));
             }
-            if age_ms < known.trust_ms && (age_ms < CONFIRMED_WITHIN_MS || !self.is_connected) {
+            if known.is_usable(now_ms, self.is_connected) {
                 known.last_use = self.uses;
                 return Lookup::Known(known.route.clone());
             }
@@ -165,6 +186,11 @@ impl Routes {
         let awaited = Awaited { answer: answer.clone(), asked_ms: asked_ms.unwrap_or(now_ms) };
         self.awaited.insert(token, awaited);
         Lookup::Awaited(answer)
+    }
+
+    /// Whether the table of awaited routes is nearly full.
+    pub(crate) fn are_scarce(&self) -> bool {
+        is_scarce(self.awaited.len(), ROUTES_AWAITED_MAX) || is_scarce(self.awaited_bytes, AWAITED_BYTES_MAX)
     }
 
     /// Asks again about the awaited tokens whose question a controller may have dropped.
@@ -237,14 +263,32 @@ impl Routes {
         }
     }
 
-    fn route(&mut self, info: RouteInfo) -> Route {
+    fn route(&mut self, mut info: RouteInfo) -> Route {
         let known = self.backends.get(&info.backend_id).filter(|backend| backend.address == info.address);
         let backend = known.cloned().unwrap_or_else(|| {
             let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
             self.backends.insert(info.backend_id.clone(), backend.clone());
             backend
         });
-        Route::new(info, backend)
+        let holder = info.holder.take().map(|holder| self.holders.entry(holder).or_default().clone());
+        Route { holder, ..Route::new(info, backend) }
+    }
+
+    /// The holders that have open requests, or a route that may still be used. All others are forgotten.
+    pub(crate) fn holders_in_use(&mut self, now_ms: u64) -> Vec<TokenHolder> {
+        self.retain(|_, known| known.is_usable(now_ms, false));
+        self.holders.retain(|_, holder| Arc::strong_count(holder) > 1);
+        self.holders.keys().cloned().collect()
+    }
+
+    /// Aborts what these holders have open, and forgets their routes.
+    pub(crate) fn close(&mut self, holders: &[TokenHolder]) {
+        for holder in holders.iter().filter_map(|holder| self.holders.remove(holder)) {
+            holder.closed.cancel();
+        }
+        self.retain(|_, known| {
+            known.route.holder.as_ref().is_none_or(|holder| !holder.closed.is_cancelled())
+        });
     }
 
     /// Forgets a route, so that the next request asks a controller.
@@ -311,8 +355,7 @@ impl Routes {
         self.is_connected = false;
         let usable = |token: &Arc<str>| {
             let known = self.known.get(token)?;
-            let is_usable = now_ms.saturating_sub(known.confirmed_ms) < known.trust_ms;
-            is_usable.then(|| (token.clone(), known.route.clone()))
+            known.is_usable(now_ms, false).then(|| (token.clone(), known.route.clone()))
         };
         let usable: Vec<_> = self.awaited.keys().filter_map(usable).collect();
         for (token, route) in usable {
@@ -353,8 +396,9 @@ impl Routes {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::backend::{InUse, Places};
     use crate::limits::Limits;
+    use crate::places::{InUse, Places};
+    use tokio_util::task::TaskTracker;
 
     fn info(backend: &str) -> Result<RouteInfo, Own> {
         Ok(RouteInfo {
@@ -629,6 +673,7 @@ mod tests {
         let mut routes = Routes::new();
         let _waiting: Vec<_> =
             (0..ROUTES_AWAITED_MAX).map(|number| awaited(&mut routes, &number.to_string())).collect();
+        assert!(routes.are_scarce());
         assert!(matches!(routes.lookup("one more", 0), Lookup::TooMany));
         assert!(matches!(routes.lookup("0", 0), Lookup::Awaited(_)));
     }
@@ -645,11 +690,39 @@ mod tests {
     }
 
     #[test]
+    fn a_holder_is_in_use_while_its_route_may_be_used_or_a_request_is_open() {
+        let mut routes = with_routes(&[("a", "ba-1"), ("b", "ba-1")]);
+        let holder = TokenHolder { backend: "ba-1".into(), user: None, issuer: None, issued_index: 1 };
+        for token in ["a", "b"] {
+            let route = info("ba-1").map(|route| RouteInfo { holder: Some(holder.clone()), ..route });
+            routes.answered(token, route, 0);
+        }
+        assert_eq!(routes.holders_in_use(TRUST_MS_DEFAULT - 1), [holder]);
+        let Lookup::Known(route) = routes.lookup("a", 0) else { panic!() };
+        let open = InUse::new(&route, &Arc::new(Places::new(&Limits::new(1024), TaskTracker::new())));
+        drop(route);
+        assert_eq!((routes.holders_in_use(TRUST_MS_DEFAULT).len(), routes.counts()), (1, (0, 0)));
+        drop(open);
+        assert!(routes.holders_in_use(TRUST_MS_DEFAULT).is_empty());
+    }
+
+    #[test]
+    fn a_find_uses_the_route_of_a_start_and_never_asks_for_a_start() {
+        let mut routes = with_routes(&[("start/h/t", "ba-1"), ("find/h/u", "ba-1"), ("t", "ba-1")]);
+        assert_eq!(known(&mut routes, "find/h/t", REFRESH_AFTER_MS), Some("ba-1".into()));
+        assert_eq!(questions(&mut routes), [""; 0]);
+        assert_eq!(known(&mut routes, "find/h/t", TRUST_MS_DEFAULT), None);
+        routes.drain_backend("ba-1");
+        let found = ["find/h/t", "find/h/u", "t"].map(|token| known(&mut routes, token, 0).is_some());
+        assert_eq!(found, [false, false, true]);
+    }
+
+    #[test]
     fn a_keep_alive_is_due_every_seven_seconds_while_in_use() {
         let mut routes = with_routes(&[("t", "ba-1")]);
         let Lookup::Known(route) = routes.lookup("t", 0) else { panic!() };
         assert_eq!(routes.take_keep_alives(0), [""; 0]);
-        let places = Arc::new(Places::new(&Limits::new(1024)));
+        let places = Arc::new(Places::new(&Limits::new(1024), TaskTracker::new()));
         let open = InUse::new(&route, &places);
         assert!(open.is_some());
         let due = [0, 1_000, 6_999, 7_000, 13_999, 14_000].map(|ms| routes.take_keep_alives(ms).len());

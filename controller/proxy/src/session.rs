@@ -12,14 +12,19 @@
 
 use crate::proxy::Proxy;
 use crate::response::Own;
+use crate::route::is_same_cluster;
 use crate::route_table::Valid;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
 use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::drone::VersionInfo;
+use holdfast_api::key_url::{Question, Verb};
 use holdfast_api::message;
-use holdfast_api::proxy::{MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfoRequest};
+use holdfast_api::proxy::{
+    HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfoRequest, TokenHolder,
+};
 use holdfast_program::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
@@ -27,6 +32,8 @@ use tracing::{info, warn};
 
 /// Time between two pings, and between two looks for keep-alives that are due.
 const TICK: Duration = Duration::from_secs(1);
+/// How often the controller is told whose tokens are in use.
+const IN_USE_INTERVAL: Duration = Duration::from_secs(3);
 /// How often the controller is asked whether it can serve requests.
 const READY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// A controller that says no so many times in a row is left.
@@ -102,15 +109,19 @@ impl Session {
         self.proxy.set_connected(true);
         let (sink, stream) = socket.split();
         Ok(tokio::select! {
-            end = self.write(sink) => end.into(),
+            end = self.write(sink, handshake.closes) => end.into(),
             end = self.read(stream) => end.into(),
             end = self.watch(url) => end,
         })
     }
 
-    async fn write(&self, mut sink: SplitSink<Socket, Message>) -> SocketError {
+    /// `closes` is what the controller has announced.
+    async fn write(&self, mut sink: SplitSink<Socket, Message>, closes: bool) -> SocketError {
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut reports = interval(IN_USE_INTERVAL);
+        reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut unreported: Vec<TokenHolder> = Vec::new();
         let saves = &self.proxy.saves;
         let mut unanswered = saves.in_flight();
         loop {
@@ -118,6 +129,14 @@ impl Session {
             tokio::select! {
                 () = self.proxy.questions.notified() => {}
                 () = saves.is_due.notified() => {}
+                _ = reports.tick(), if closes && unreported.is_empty() => {
+                    unreported = self.proxy.routes().holders_in_use(self.proxy.now_ms());
+                }
+                // One message in each round, so that questions do not wait for a long report.
+                () = ready(()), if !unreported.is_empty() => {
+                    let holders = unreported.split_off(unreported.len().saturating_sub(HOLDERS_MAX));
+                    frames.extend(frame(&MessageFromProxy::InUse(holders)));
+                }
                 _ = ticks.tick() => {
                     saves.expire(Instant::now());
                     frames.push(Message::Ping(Vec::new().into()));
@@ -131,10 +150,15 @@ impl Session {
             let requests = unanswered.drain(..).chain(saves.take_requests());
             frames.extend(requests.filter_map(|request| frame(&MessageFromProxy::SaveRequest(request))));
             let questions = self.proxy.routes().take_questions();
-            frames.extend(questions.into_iter().filter_map(|token| {
-                let token = token.as_ref().to_owned();
-                frame(&MessageFromProxy::RouteInfoRequest(RouteInfoRequest { token }))
-            }));
+            for token in questions {
+                if !closes && Question::parse(&token).is_some_and(|question| question.verb == Verb::Find) {
+                    // This controller would take it for an unknown token.
+                    self.proxy.routes().answered(&token, Err(Own::NoController), self.proxy.now_ms());
+                } else {
+                    let token = token.as_ref().to_owned();
+                    frames.extend(frame(&MessageFromProxy::RouteInfoRequest(RouteInfoRequest { token })));
+                }
+            }
             if let Err(error) = send(&mut sink, frames).await {
                 return error;
             }
@@ -149,7 +173,11 @@ impl Session {
             };
             match message::read(text.as_str()) {
                 Ok(MessageToProxy::RouteInfoResponse { token, route_info, reason }) => {
-                    let found = route_info.map(|route| *route).ok_or(Own::from(reason));
+                    let found = match route_info {
+                        Some(route) if is_same_cluster(&route.cluster, &self.cluster) => Ok(*route),
+                        Some(_) => Err(Own::WrongHost),
+                        None => Err(Own::from(reason)),
+                    };
                     let now_ms = self.proxy.now_ms();
                     self.proxy.routes().answered(&token, found, now_ms);
                 }
@@ -166,6 +194,7 @@ impl Session {
                     self.proxy.routes().validated(&token, Valid { user, expires_in_ms, allowed_origins });
                 }
                 Ok(MessageToProxy::SaveResponse { id, saved }) => self.proxy.saves.responded(id, saved),
+                Ok(MessageToProxy::Close(holders)) => self.proxy.routes().close(&holders),
                 // This proxy asks for no certificates.
                 Ok(MessageToProxy::CertManagerResponse(_)) => {}
                 // A newer controller may say what this proxy does not know yet. The message is not logged: it may hold a

@@ -8,6 +8,8 @@ use nix::libc;
 use std::io::{self, IoSlice};
 use std::os::fd::AsRawFd;
 use std::pin::Pin;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -27,6 +29,8 @@ const CHECKS_PER_SILENCE: u32 = 3;
 /// How long a read waits once the backend has ended. A live machine still delivers the last bytes, and may have to retransmit one
 /// packet; a dead one never closes the connection.
 const LAST_BYTES_WITHIN: Duration = Duration::from_millis(500);
+/// After this many bytes a socket that is read in turns yields to other tasks.
+const TURN_BYTES: usize = 32 * 1024;
 
 /// See the module.
 #[derive(Debug)]
@@ -40,6 +44,8 @@ pub(crate) struct Socket {
     backend_ended: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
     /// Runs while a read waits for a backend that has ended.
     last_bytes: Option<Pin<Box<Sleep>>>,
+    /// See [`Self::read_in_turns`].
+    turn_bytes: OnceLock<Arc<AtomicUsize>>,
 }
 
 impl Socket {
@@ -57,7 +63,20 @@ impl Socket {
         }
         let silence_max = limits.client_silence;
         let next_check = Box::pin(sleep(silence_max / CHECKS_PER_SILENCE));
-        Self { stream, ignores_reset: false, silence_max, next_check, backend_ended: None, last_bytes: None }
+        Self {
+            stream,
+            ignores_reset: false,
+            silence_max,
+            next_check,
+            backend_ended: None,
+            last_bytes: None,
+            turn_bytes: OnceLock::new(),
+        }
+    }
+
+    /// Limits how much is read in one poll of the task. Returns the count, which the task must reset whenever it is polled.
+    pub(crate) fn read_in_turns(&self) -> Arc<AtomicUsize> {
+        self.turn_bytes.get_or_init(Arc::default).clone()
     }
 
     /// Makes reads fail once the backend has ended and nothing more arrives.
@@ -125,7 +144,15 @@ impl AsyncRead for Socket {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
+        if self.turn_bytes.get().is_some_and(|bytes| bytes.load(Ordering::Relaxed) >= TURN_BYTES) {
+            cx.waker().wake_by_ref();
+            return Poll::Pending;
+        }
+        let room = buffer.remaining();
         let polled = Pin::new(&mut self.stream).poll_read(cx, buffer);
+        if let Some(bytes) = self.turn_bytes.get() {
+            bytes.fetch_add(room - buffer.remaining(), Ordering::Relaxed);
+        }
         if polled.is_ready() {
             self.last_bytes = None;
         } else if self.poll_backend_gone(cx).is_ready() {

@@ -1,8 +1,9 @@
 //! Requests that come before their backend is ready, or after its end.
 
 use crate::common::*;
-use holdfast_api::proxy::MessageToProxy;
-use holdfast_proxy::Limits;
+use holdfast_api::key_url::Verb;
+use holdfast_api::proxy::{MessageToProxy, RouteInfo};
+use holdfast_proxy::{Config, Limits};
 use serde_json::json;
 use std::time::Duration;
 
@@ -111,4 +112,42 @@ async fn a_route_that_cannot_be_read_fails_its_own_requests_at_once() {
     assert!(answer.status == 502 && answer.body.contains("cannot read the route"), "{answer:?}");
     assert_eq!(get(proxy.address(), "/t/", "").await.status, 200);
     assert_eq!(controller.sessions(), 1);
+}
+
+#[tokio::test]
+async fn the_hold_timeout_ends_the_wait_for_a_key() {
+    let args = ["holdfast-proxy", "--controller=http://127.0.0.1:1", "--cluster=c"];
+    let config = Config::read(args, |name| (name == "HOLDFAST_HOLD_TIMEOUT").then(|| "200ms".into()));
+    let controller = Controller::start().await;
+    let proxy = start_with(&[&controller], config.unwrap().limits(4_096), &[]).await;
+    assert_eq!(key::send(&proxy, "PUT /", &[key::BEARER]).await.status, 503);
+}
+
+#[tokio::test]
+async fn a_route_of_another_cluster_is_refused() {
+    let (controller, backend) = (Controller::start().await, echo().await);
+    let proxy = start(&controller).await;
+    for (cluster, status) in [("other.example:81", 403), ("c.example:82", 403), ("C.Example:81", 200)] {
+        let route = RouteInfo { cluster: cluster.into(), ..route(backend.address).unwrap() };
+        controller.set_route("t", Some(route.clone()));
+        controller.set_route(&key::question(), Some(route));
+        let by_path = exchange(proxy.address(), get_text("/t/", "").replace(CLUSTER, cluster)).await;
+        let by_key = key::send(&proxy, "GET /", &[key::BEARER]).await;
+        assert_eq!([by_path.status, by_key.status], [status; 2], "{cluster}");
+    }
+}
+
+#[tokio::test]
+async fn a_released_controller_is_not_asked_for_a_key_that_must_not_wake() {
+    let (controller, backend) = (Controller::start().await, echo().await);
+    controller.set_released();
+    key::set_origins(&controller, backend.address, &[]);
+    let proxy = start(&controller).await;
+    let no_wake = [key::BEARER, "x-holdfast-wake: no\r\n"];
+    let refused = key::send(&proxy, "GET /", &no_wake).await;
+    assert_eq!((refused.status, refused.header("x-holdfast-error")), (503, Some("not_sent")));
+    assert_eq!(key::send(&proxy, "GET /", &[key::BEARER]).await.status, 200);
+    assert_eq!(key::send(&proxy, "GET /", &no_wake).await.status, 200, "the route is known by now");
+    let asked = [Verb::Find, Verb::Start].map(|verb| controller.questions(&key::asks(verb, "T0KEN")));
+    assert_eq!(asked, [0, 1]);
 }

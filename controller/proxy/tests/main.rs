@@ -3,15 +3,18 @@
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a panic is a failed test")]
 
 mod bad_input;
+mod closing;
 mod common;
 mod failover;
 mod holding;
+mod http2_limits;
 mod key_urls;
 mod origins;
 mod peers;
 mod prefix;
 mod requests;
 mod saves;
+mod shares;
 mod take_over;
 mod tls;
 mod upgrades;

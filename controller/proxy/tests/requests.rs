@@ -25,6 +25,7 @@ async fn a_request_reaches_its_backend_without_the_token() {
             "x-forwarded-proto: http",
             "x-verified-backend: ba-1",
             "x-verified-path: /t/a/b",
+            "x-verified-proxy-secret: ",
             "x-verified-secret: secret",
             "x-verified-user-data: {\"role\":\"editor\"}",
             "x-verified-username: ada",

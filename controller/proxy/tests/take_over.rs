@@ -2,6 +2,7 @@
 
 use crate::common::key::*;
 use crate::common::*;
+use holdfast_api::proxy::RouteInfo;
 use holdfast_proxy::{Limits, Server};
 use serde_json::json;
 use std::net::SocketAddr;
@@ -51,6 +52,29 @@ async fn assert_goes_to_the_next_backend(first: SocketAddr) {
 async fn a_refused_request_goes_to_the_next_backend() {
     let (_socket, address) = bound();
     assert_goes_to_the_next_backend(address).await;
+}
+
+#[tokio::test]
+async fn the_next_backend_never_gets_the_proxy_secret_of_the_one_before() {
+    let ((_socket, address), next) = (bound(), echo().await);
+    for secret in ["second", ""] {
+        let controller = Controller::start().await;
+        let set = |id: &str, address, secret: &str| {
+            let proxy_secret = (!secret.is_empty()).then(|| secret.to_owned());
+            let route = RouteInfo { backend_id: id.into(), proxy_secret, ..route(address).unwrap() };
+            controller.set_route(&question(), Some(route));
+        };
+        set("ba-1", address, "first");
+        let proxy = start(&controller).await;
+        let request = begin(&proxy, "GET /", &[BEARER, "x-verified-proxy-secret: forged\r\n"]);
+        until("an attempt", async || controller.keep_alives("ba-1") > 0).await;
+        set("ba-2", next.address, secret);
+        controller.push_json(json!({"BackendRemoved": {"backend": "ba-1"}}));
+        let seen = request.await.unwrap().body;
+        let sent: Vec<_> =
+            seen.lines().filter_map(|line| line.strip_prefix("x-verified-proxy-secret: ")).collect();
+        assert_eq!(sent, [secret]);
+    }
 }
 
 #[tokio::test]

@@ -7,7 +7,7 @@ use axum::http::StatusCode;
 use axum::routing::get;
 use holdfast_api::drone::{ControllerHandshake, VersionInfo};
 use holdfast_api::proxy::{
-    MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo, SaveRequest,
+    MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfo, SaveRequest, TokenHolder,
 };
 use parking_lot::Mutex;
 use serde_json::{Value, json};
@@ -138,6 +138,11 @@ impl Controller {
         self.shared.closes.store(false, Ordering::Relaxed);
     }
 
+    /// Undoes [`Self::set_released`].
+    pub fn set_current(&self) {
+        self.shared.closes.store(true, Ordering::Relaxed);
+    }
+
     pub fn sessions(&self) -> usize {
         self.sessions.load(Ordering::Relaxed)
     }
@@ -159,6 +164,15 @@ impl Controller {
             _ => None,
         };
         self.shared.received.lock().iter().filter_map(request).collect()
+    }
+
+    /// All `InUse` messages that have come, in their order.
+    pub fn reports(&self) -> Vec<Vec<TokenHolder>> {
+        let holders = |message: &MessageFromProxy| match message {
+            MessageFromProxy::InUse(holders) => Some(holders.clone()),
+            _ => None,
+        };
+        self.shared.received.lock().iter().filter_map(holders).collect()
     }
 
     /// How many keep-alives have come for the backend.

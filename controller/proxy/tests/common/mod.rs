@@ -2,6 +2,7 @@
 
 mod backend;
 mod controller;
+pub mod http2;
 pub mod key;
 
 pub use backend::{Backend, answering, echo, read_head};

@@ -1,0 +1,175 @@
+//! The slots that requests take while they wait for a route, and while a backend serves them. One HTTP/2 connection can bring a
+//! hundred requests at once, so the bound on client connections is not enough.
+//!
+//! One key can use three quarters of a proxy. The last quarter is only for keys that hold few slots. Waiting requests count by
+//! their key's host, and the others by their backend.
+
+use crate::backend::{Backend, Connection};
+use crate::closing::{self, Holder};
+use crate::limits::Limits;
+use crate::route::Route;
+use hyper::StatusCode;
+use parking_lot::Mutex;
+use std::collections::{BTreeMap, HashMap};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
+use tokio_util::task::TaskTracker;
+
+/// A key holds few slots if it has less than one in this many.
+const FEW_OF: usize = 64;
+/// This many are few in a proxy of any size. A browser opens as many connections for one page.
+const FEW_MIN: usize = 6;
+/// How many waiting requests are few while the table of awaited routes is nearly full.
+const FEW_AWAITED: usize = 64;
+
+/// Whether only the last quarter is left.
+pub(crate) fn is_scarce(used: usize, max: usize) -> bool {
+    used >= max - max / 4
+}
+
+/// See the module.
+#[derive(Debug)]
+pub(crate) struct Places {
+    /// The bound on client connections, on waiting requests, and on requests in progress.
+    max: usize,
+    connections: TaskTracker,
+    in_use: Arc<Semaphore>,
+    /// For connections to backends that wait for the next request.
+    idle: Arc<Semaphore>,
+    waiters: Mutex<Waiters>,
+    /// How many there are, for readers without the lock.
+    waiting: AtomicUsize,
+}
+
+#[derive(Debug, Default)]
+struct Waiters {
+    /// By host, in the order of their arrival. Dropping a sender displaces its request.
+    by_host: HashMap<String, BTreeMap<u64, oneshot::Sender<()>>>,
+    arrivals: u64,
+}
+
+impl Places {
+    pub(crate) fn new(limits: &Limits, connections: TaskTracker) -> Self {
+        Self {
+            max: limits.connections,
+            connections,
+            in_use: Arc::new(Semaphore::new(limits.connections)),
+            idle: Arc::new(Semaphore::new(limits.idle_connections)),
+            waiters: Mutex::default(),
+            waiting: AtomicUsize::new(0),
+        }
+    }
+
+    /// Whether a key that holds this many slots may take another. Both kinds count, since each can hold a client connection.
+    fn is_within_share(&self, held: usize) -> bool {
+        held < (self.max / FEW_OF).max(FEW_MIN) || {
+            let requests = self.max - self.in_use.available_permits() + self.waiting.load(Ordering::Relaxed);
+            !is_scarce(requests.max(self.connections.len()), self.max)
+        }
+    }
+
+    /// Whether a client's connection is closed after this response. Refused clients would otherwise fill the last quarter.
+    pub(crate) fn closes_after(&self, status: StatusCode) -> bool {
+        status.as_u16() >= 400 && is_scarce(self.connections.len(), self.max)
+    }
+
+    /// Takes a slot for a request that waits for a route. Beyond its host's share, it displaces that host's oldest request.
+    ///
+    /// Connection tokens do not show their backend, so they all share one host. The route of a ready backend arrives long before
+    /// its request becomes the oldest.
+    pub(crate) fn wait<'a>(&'a self, host: &'a str, routes_are_scarce: bool) -> Option<WaitSlot<'a>> {
+        let waiters = &mut *self.waiters.lock();
+        let held = waiters.by_host.get(host).map_or(0, BTreeMap::len);
+        let has_room = self.waiting.load(Ordering::Relaxed) < self.max;
+        if has_room && self.is_within_share(held) && (held < FEW_AWAITED || !routes_are_scarce) {
+            self.waiting.fetch_add(1, Ordering::Relaxed);
+        } else {
+            waiters.by_host.get_mut(host)?.pop_first();
+        }
+        waiters.arrivals += 1;
+        let (sender, displaced) = oneshot::channel();
+        waiters.by_host.entry(host.to_owned()).or_default().insert(waiters.arrivals, sender);
+        Some(WaitSlot { places: self, host, arrival: waiters.arrivals, displaced })
+    }
+}
+
+/// The slot of a request that waits for a route.
+pub(crate) struct WaitSlot<'a> {
+    places: &'a Places,
+    host: &'a str,
+    arrival: u64,
+    /// Completes when a newer request has taken the slot.
+    pub(crate) displaced: oneshot::Receiver<()>,
+}
+
+impl Drop for WaitSlot<'_> {
+    fn drop(&mut self) {
+        let mut waiters = self.places.waiters.lock();
+        let Some(of_host) = waiters.by_host.get_mut(self.host) else { return };
+        if of_host.remove(&self.arrival).is_some() {
+            self.places.waiting.fetch_sub(1, Ordering::Relaxed);
+        }
+        if of_host.is_empty() {
+            waiters.by_host.remove(self.host);
+        }
+    }
+}
+
+/// A request or an upgraded connection to a backend, which is in use as long as this lives. Until then, closing the token's
+/// holder aborts the task that created this: see [`closing`].
+#[derive(Debug)]
+pub(crate) struct InUse {
+    pub(crate) backend: Arc<Backend>,
+    pub(crate) holder: Option<Arc<Holder>>,
+    places: Arc<Places>,
+    _place: OwnedSemaphorePermit,
+}
+
+impl InUse {
+    /// None if there is no slot for one more connection to this backend.
+    pub(crate) fn new(route: &Route, places: &Arc<Places>) -> Option<Self> {
+        if !places.is_within_share(route.backend.uses()) {
+            return None;
+        }
+        let place = places.in_use.clone().try_acquire_owned().ok()?;
+        route.backend.begin_use();
+        closing::serve(route.holder.clone());
+        let (backend, holder) = (route.backend.clone(), route.holder.clone());
+        Some(Self { backend, holder, places: places.clone(), _place: place })
+    }
+
+    /// Keeps the connection for the next request to this backend.
+    pub(crate) fn return_connection(&self, connection: Connection) {
+        self.backend.return_connection(connection, &self.places.idle);
+    }
+}
+
+impl Drop for InUse {
+    fn drop(&mut self) {
+        self.backend.end_use();
+        // A load balancer sends other users' requests over the same connection.
+        closing::serve(None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::sync::oneshot::error::TryRecvError;
+
+    /// The table has fewer entries than a large proxy has slots.
+    #[test]
+    fn the_last_awaited_routes_are_for_hosts_with_few_waiting_requests() {
+        let places = Places::new(&Limits::new(1 << 20), TaskTracker::new());
+        let mut slots: Vec<_> = (0..=FEW_AWAITED).map(|_| places.wait("busy", true).unwrap()).collect();
+        slots.extend([places.wait("quiet", true).unwrap(), places.wait("busy", false).unwrap()]);
+        let is_displaced = |slot: &mut WaitSlot<'_>| slot.displaced.try_recv() == Err(TryRecvError::Closed);
+        let displaced: Vec<_> = slots.iter_mut().map(is_displaced).collect();
+        assert!(displaced[0] && !displaced[1..].contains(&true));
+        assert_eq!(places.waiting.load(Ordering::Relaxed), FEW_AWAITED + 2);
+        drop(slots);
+        assert_eq!(places.waiting.load(Ordering::Relaxed), 0);
+        assert!(places.waiters.lock().by_host.is_empty());
+    }
+}
