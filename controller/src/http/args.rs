@@ -16,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use futures::StreamExt;
 use holdfast_api::limits::{BODY_BYTES_MAX, IDEMPOTENCY_KEY_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX};
 use holdfast_api::names::check_name;
-use holdfast_api::{ApiErrorKind, FieldError, whole_numbers};
+use holdfast_api::{ApiErrorKind, FieldError, message, whole_numbers};
 use holdfast_core::command::Idempotency;
 use serde::de::DeserializeOwned;
 use sha2::{Digest, Sha256};
@@ -268,7 +268,7 @@ pub fn parse_object<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
 
 /// Parses JSON; the error names the field.
 fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
-    let invalid = |message: String| Failure::new(ApiErrorKind::InvalidRequest, message);
+    let invalid = |problem: String| Failure::new(ApiErrorKind::InvalidRequest, problem);
     if body.iter().all(u8::is_ascii_whitespace) {
         return Err(invalid("body is empty, but JSON is expected".to_owned()));
     }
@@ -285,8 +285,8 @@ fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Failure> {
     let mut json = serde_json::Deserializer::from_slice(&body);
     let value = serde_path_to_error::deserialize(&mut json).map_err(|error| {
         let path = error.path().to_string();
-        let problem = error.into_inner();
-        match (problem.classify(), path.as_str()) {
+        let problem = message::without_string(error.inner());
+        match (error.inner().classify(), path.as_str()) {
             (serde_json::error::Category::Data, "." | "?") => invalid(format!("body: {problem}")),
             (serde_json::error::Category::Data, path) => invalid(format!("{path}: {problem}")),
             _ => invalid(format!("body is not JSON: {problem}")),
@@ -349,6 +349,7 @@ mod tests {
             ),
             (r#"{"wait_ms":-1}"#, "wait_ms"),
             (r#"{"wait_ms":300.5}"#, "wait_ms: invalid type: floating point `300.5`"),
+            (r#"{"spawn_config":"{\"env\": 1}"}"#, "spawn_config: invalid type: string, expected"),
             ("[]", "body"),
             ("{", "body is not JSON"),
             ("{} x", "body is not JSON"),

@@ -2,6 +2,7 @@
 
 use crate::field_schemas as schemas;
 use crate::limits::{CPU_PERCENT, EXEC_STRING_BYTES_MAX, MEMORY_LIMIT_BYTES, PROCESSES_MAX, USER_BYTES_MAX};
+use crate::message::without_string;
 use holdfast_types::FieldError;
 use holdfast_types::names::check_text;
 use serde::{Deserialize, Serialize};
@@ -112,6 +113,7 @@ impl Executable {
                 "must be an object with a command (process) or an image (container)",
             ));
         };
+        object.get("env").map_or(Ok(()), check_env_types)?;
         if object.contains_key("command") {
             check_limits(&value["resource_limits"])?;
             if !matches!(value["mount"], Value::Null | Value::Bool(_) | Value::String(_)) {
@@ -121,12 +123,12 @@ impl Executable {
                 ));
             }
             let process: ProcessExecutable = serde_json::from_value(value.clone())
-                .map_err(|e| FieldError::new(FIELD, format!("is not a process: {e}")))?;
+                .map_err(|e| FieldError::new(FIELD, format!("is not a process: {}", without_string(&e))))?;
             process.check()?;
             Ok(Self::Process(process))
         } else if object.contains_key("image") {
             let docker: DockerExecutable = serde_json::from_value(value.clone())
-                .map_err(|e| FieldError::new(FIELD, format!("is not a container: {e}")))?;
+                .map_err(|e| FieldError::new(FIELD, format!("is not a container: {}", without_string(&e))))?;
             if docker.image.is_empty() {
                 return Err(FieldError::new("spawn_config.executable.image", "must not be empty"));
             }
@@ -204,6 +206,19 @@ fn check_limits(limits: &Value) -> Result<(), FieldError> {
     Ok(())
 }
 
+/// The name of a variable for a message. If it was written as `NAME=value`, the value is left out.
+fn shown_name(name: &str) -> String {
+    name.chars().take_while(|letter| *letter != '=').take(64).collect()
+}
+
+/// Checks the JSON of `env` before serde does, whose error would quote a value.
+fn check_env_types(env: &Value) -> Result<(), FieldError> {
+    let variables = env.as_object().ok_or_else(|| FieldError::new(ENV, "must be an object of strings"))?;
+    variables.iter().find(|(_, value)| !value.is_string()).map_or(Ok(()), |(name, _)| {
+        Err(FieldError::new(ENV, format!("must have a string as the value of {:?}", shown_name(name))))
+    })
+}
+
 /// Refuses a variable with which every exec would fail.
 fn check_variables(env: &BTreeMap<String, String>) -> Result<(), FieldError> {
     // With the sign between them.
@@ -211,7 +226,7 @@ fn check_variables(env: &BTreeMap<String, String>) -> Result<(), FieldError> {
     match env.iter().find(|variable| bytes(variable) > EXEC_STRING_BYTES_MAX) {
         None => Ok(()),
         Some(long) => {
-            let (name, bytes) = (long.0.chars().take(64).collect::<String>(), bytes(&long));
+            let (name, bytes) = (shown_name(long.0), bytes(&long));
             let problem = format!(
                 "has {bytes} bytes in {name:?}, and Linux allows {EXEC_STRING_BYTES_MAX} for one variable"
             );
@@ -243,6 +258,19 @@ mod tests {
         ] {
             let refused = parse(json!({name: value})).unwrap_err();
             assert!(refused.field == LIMITS && refused.to_string().contains(name), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_refusal_quotes_no_value_of_a_variable() {
+        for (executable, named) in [
+            (json!({"image": "i", "env": {"PIN": 7391}}), "\"PIN\""),
+            (json!({"command": ["a"], "env": {"PIN=7391": null}}), "\"PIN\""),
+            (json!({"image": "i", "env": "PIN=7391"}), "env must be an object"),
+            (json!({"command": "PIN=7391 a \", expected 7391"}), "string, expected a sequence"),
+        ] {
+            let refused = Executable::parse(&executable).unwrap_err().to_string();
+            assert!(refused.contains(named) && !refused.contains("7391"), "{refused}");
         }
     }
 

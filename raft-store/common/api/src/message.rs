@@ -1,4 +1,4 @@
-//! Reading the text frames of the sockets.
+//! Reading JSON that may hold secrets, such as the text frames of the sockets.
 
 use serde::de::DeserializeOwned;
 use serde_json::error::Category;
@@ -19,6 +19,17 @@ pub fn read<M: DeserializeOwned>(text: &str) -> Result<M, Garbled> {
         column: error.column(),
         bytes: text.len(),
     })
+}
+
+/// The text of an error without the string that it quotes. A string in place of an object or a list may be that object encoded
+/// once more, or a command line, with all of its secrets.
+pub fn without_string(error: &serde_json::Error) -> String {
+    let text = error.to_string();
+    let parts = text.split_once(": string \"").zip(text.rsplit_once("\", expected "));
+    match parts {
+        Some(((kind, _), (_, expected))) => format!("{kind}: string, expected {expected}"),
+        None => text,
+    }
 }
 
 #[cfg(test)]
