@@ -60,6 +60,9 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     server.wait_for_drone("dr-a").await;
     let body = json!({"key": {"name": "k"}, "spawn_config": process(), "user": "ann", "auth": {"role": "x"}});
     let first = connect(&server, body.clone()).await;
+    let secret =
+        drone.next("Action").await["action"]["Spawn"]["executable"]["run_options"]["proxy_secret"].take();
+    assert!(!first.to_string().contains(secret.as_str().unwrap()));
     let mut proxy = proxy(&server, "px-a").await;
     // Each request is answered, also if the same token was asked for before.
     proxy.send(&ask(&first["token"])).await;
@@ -71,7 +74,8 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     report(&mut drone, 2, &first, ready()).await;
     let expected = json!({"backend_id": first["backend_id"], "address": "127.0.0.1:4000",
         "secret_token": first["secret_token"], "cluster": CLUSTER, "user": "ann", "user_data": {"role": "x"},
-        "subdomain": null});
+        "subdomain": null, "proxy_secret": secret,
+        "holder": {"backend": first["backend_id"], "user": "ann", "issued_index": first["fencing_token"]}});
     for _ in 0..2 {
         assert_eq!(answered(&mut proxy, &first["token"]).await, expected);
     }

@@ -35,7 +35,9 @@ async fn a_key_is_acquired_found_and_freed_by_its_backends_end() {
     let action = drone.next("Action").await;
     assert_eq!(action["backend_id"], backend);
     assert_eq!(action["action"]["Spawn"]["key"]["token"], fencing);
-    assert_eq!(action["action"]["Spawn"]["executable"], process()["executable"]);
+    let executable = &action["action"]["Spawn"]["executable"];
+    let options = json!({"proxy_secret": executable["run_options"]["proxy_secret"].as_str().unwrap()});
+    assert_eq!(*executable, json!({"command": ["true"], "run_options": options}));
     let deadlines = &action["action"]["Spawn"]["key"]["deadlines"];
     let local_time = deadlines["renew_at"].as_i64().unwrap() - 60_000;
     assert!(local_time >= common::LOCAL_TIME_MS, "{deadlines}");

@@ -2,21 +2,24 @@
 //!
 //! A proxy names nothing but a host and a token, so it can start only what a valid token names.
 
+use super::asking_proxy::AskingProxy;
 use crate::app::App;
 use crate::drones::schedule::{DronePresence, TimedView};
 use crate::drones::shortage::Shortage;
 use crate::files::writes::save_token;
 use crate::secrets::key_url::{self, KeyToken};
+use crate::secrets::proxy_secret;
 use crate::starts::{self, PlacedStart, Placer};
 use crate::wakeups::{Subscription, Topic};
 use crate::websocket::End;
 use futures::future::OptionFuture;
-use holdfast_api::key_url::{Question, host_name};
-use holdfast_api::proxy::{NoRoute, RouteInfo};
-use holdfast_api::{BackendState, BackendStatus};
+use holdfast_api::files_record::{FilesConfig, SaveMode};
+use holdfast_api::key_url::{Question, Verb, host_name};
+use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
+use holdfast_api::{BackendState, BackendStatus, KeyConfig};
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::{BackendRecord, TemplateRecord};
+use holdfast_core::records::{BackendRecord, Template, TemplateRecord, issuer_id};
 use holdfast_core::view::{Prospect, View};
 use serde_json::Value;
 use std::time::Duration;
@@ -37,11 +40,14 @@ const NO_DRONE_GRACE: Duration = Duration::from_secs(3);
 #[derive(Debug, PartialEq)]
 pub enum Found {
     Route(Result<Box<RouteInfo>, NoRoute>),
-    /// The token of a question that starts nothing is valid.
+    /// The token of a [`Verb::Check`] is valid.
     Valid {
         user: Option<String>,
         expires_in_ms: u64,
+        allowed_origins: Vec<String>,
     },
+    /// The key is not started, because this proxy could not hold its backend's responses.
+    CannotHold,
     /// No drone could take the key for [`NO_DRONE_GRACE`].
     NoDrone {
         template: String,
@@ -92,10 +98,10 @@ pub async fn find(
     app: &App,
     question: Question<'_>,
     search: &mut Search,
-    is_old_proxy: bool,
+    proxy: &AskingProxy,
 ) -> Result<Found, End> {
     let ends_at = search.ends_at.unwrap_or_else(|| Instant::now() + PATIENCE);
-    let found = timeout_at(ends_at, follow(app, question, search, is_old_proxy)).await;
+    let found = timeout_at(ends_at, follow(app, question, search, proxy)).await;
     search.ends_at = found.is_ok().then_some(ends_at);
     found.unwrap_or(Ok(Found::Pending))
 }
@@ -104,7 +110,7 @@ async fn follow(
     app: &App,
     question: Question<'_>,
     search: &mut Search,
-    is_old_proxy: bool,
+    proxy: &AskingProxy,
 ) -> Result<Found, End> {
     let Some(token) = KeyToken::read(super::routes::token_secret(app).await?, question.token) else {
         return Ok(Found::Route(Err(NoRoute::Unknown)));
@@ -117,7 +123,7 @@ async fn follow(
         None => app.read_when_possible().await.map_err(End::go_elsewhere)?,
     };
     loop {
-        let next = decide(&point.view, point.now_ms, question, &token, &search.starts, is_old_proxy)?;
+        let next = decide(&point.view, point.now_ms, question, &token, &search.starts, proxy)?;
         let (holder, reason) = match next {
             Next::Respond(found) => return Ok(found),
             Next::Await(id, reason) => (Some(id), reason),
@@ -129,7 +135,7 @@ async fn follow(
                 match placed.shortage {
                     None if is_repetition => return Ok(Found::Route(Err(NoRoute::Failing))),
                     None => (start(app, &token, placed).await, NoRoute::Starting),
-                    Some(Shortage::Files { is_brief: false, .. }) if !is_old_proxy => {
+                    Some(Shortage::Files { is_brief: false, .. }) if !proxy.is_old => {
                         return Ok(Found::Route(Err(NoRoute::FilesUnavailable)));
                     }
                     Some(Shortage::Files { .. }) => (None, NoRoute::FilesUnavailable),
@@ -194,31 +200,48 @@ fn decide<R: ReadState>(
     question: Question,
     token: &KeyToken,
     awaited: &[String],
-    is_old_proxy: bool,
+    proxy: &AskingProxy,
 ) -> Result<Next, StateError> {
     let nowhere = |reason| Ok(Next::Respond(Found::Route(Err(reason))));
     let by = token.starter();
-    let (domain, version) = match view.template_for(&token.key, &token.template, &by, now_ms)? {
-        Ok(record) => (record.template.key_domain, record.version),
+    let (template, version) = match view.template_for(&token.key, &token.template, &by, now_ms)? {
+        Ok(record) => (record.template, record.version),
         Err(refusal) => return nowhere(reason(&refusal)),
     };
-    if domain.is_none_or(|domain| host_name(&key_url::host(&token.key, &domain)) != question.host) {
+    let Template { cluster, key_domain, allowed_origins, .. } = template;
+    // A backend stays in its cluster when its template moves to another.
+    if key_domain.is_none_or(|domain| host_name(&key_url::host(&token.key, &domain)) != question.host)
+        || !(proxy.serves(&cluster) || runs_at(view, &token.key, proxy)?)
+    {
         return nowhere(NoRoute::WrongHost);
     }
-    if !question.starts {
+    if question.verb == Verb::Check {
         let expires_in_ms = token.expires_at_ms.saturating_sub(now_ms);
-        return Ok(Next::Respond(Found::Valid { user: token.user.clone(), expires_in_ms }));
+        return Ok(Next::Respond(Found::Valid { user: token.user.clone(), expires_in_ms, allowed_origins }));
     }
+    let may_start = question.verb == Verb::Start;
     // In this order: a backend that ends between the two reads must not be missed.
     let prospect = view.prospect(&token.key, &token.template, &by, now_ms)?;
     let tried =
         awaited.iter().filter_map(|id| view.backend(id).transpose()).collect::<Result<Vec<_>, _>>()?;
-    if let Some(reason) = gives_up(&tried, version, is_old_proxy) {
+    if let Some(reason) = gives_up(&tried, version, proxy.is_old).filter(|_| may_start) {
         return nowhere(reason);
     }
     let (holder, ttl_ms) = match prospect {
+        Prospect::Free(_)
+        | Prospect::Settled(Outcome::Refused(Refusal::BacksOff { .. } | Refusal::Suspended))
+            if !may_start =>
+        {
+            return nowhere(NoRoute::Asleep);
+        }
+        Prospect::Free(current) if !proxy.serves(&current.template.cluster) => {
+            return nowhere(NoRoute::WrongHost);
+        }
+        Prospect::Free(current) if !proxy.holds_responses && waits_for_saves(&current.template) => {
+            return Ok(Next::Respond(Found::CannotHold));
+        }
         Prospect::Free(_) if starts::are_frozen(view, now_ms)? => {
-            return if is_old_proxy { Ok(Next::Pause(NoRoute::Frozen)) } else { nowhere(NoRoute::Frozen) };
+            return if proxy.is_old { Ok(Next::Pause(NoRoute::Frozen)) } else { nowhere(NoRoute::Frozen) };
         }
         Prospect::Free(current) => {
             let failed = tried.iter().filter(|backend| has_failed(backend, version));
@@ -234,8 +257,14 @@ fn decide<R: ReadState>(
         Prospect::Settled(Outcome::Refused(refusal)) => return nowhere(reason(&refusal)),
         Prospect::Settled(_) => return nowhere(NoRoute::Other),
     };
+    if !proxy.serves(&holder.cluster) && !holder.is_waited_for {
+        return nowhere(NoRoute::WrongHost);
+    }
     let (BackendState::Ready { address }, false) = (holder.state, holder.is_waited_for) else {
         let is_ending = holder.is_waited_for || has_silent_drone(view, &holder.backend_id, now_ms)?;
+        if is_ending && !may_start {
+            return nowhere(NoRoute::Asleep);
+        }
         return Ok(Next::Await(
             holder.backend_id,
             if is_ending { NoRoute::Ending } else { NoRoute::Starting },
@@ -243,7 +272,7 @@ fn decide<R: ReadState>(
     };
     let Some(backend) = view.backend(&holder.backend_id)? else { return Ok(Next::Pause(NoRoute::Ending)) };
     let route = RouteInfo {
-        backend_id: holder.backend_id,
+        backend_id: holder.backend_id.clone(),
         address,
         secret_token: token.secret.clone(),
         cluster: holder.cluster,
@@ -253,8 +282,28 @@ fn decide<R: ReadState>(
         ttl_ms,
         exact_host: true,
         save_token: save_token(&backend),
+        proxy_secret: proxy_secret::of(view, backend.token)?,
+        allowed_origins,
+        holder: Some(TokenHolder {
+            backend: holder.backend_id,
+            user: token.user.clone(),
+            issuer: token.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
+            issued_index: token.issued_index,
+        }),
     };
     Ok(Next::Respond(Found::Route(Ok(Box::new(route)))))
+}
+
+/// Whether a backend of this proxy's cluster holds the key.
+fn runs_at<R: ReadState>(view: &View<R>, key: &KeyConfig, proxy: &AskingProxy) -> Result<bool, StateError> {
+    let held = view.key(&key.namespace, &key.name)?;
+    let backend = held.as_ref().and_then(|held| held.backend_id()).map_or(Ok(None), |id| view.backend(id))?;
+    Ok(backend.is_some_and(|backend| proxy.serves(&backend.cluster)))
+}
+
+fn waits_for_saves(template: &Template) -> bool {
+    FilesConfig::of_executable(&template.executable_json)
+        .is_some_and(|files| files.save == SaveMode::Response)
 }
 
 /// Why a question that has waited for these starts waits for no further one. `version` is the template's current one. A failure

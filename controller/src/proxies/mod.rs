@@ -4,7 +4,9 @@
 //! changes of leader.
 
 mod addresses;
+mod asking_proxy;
 mod certificates;
+mod closes;
 mod dns;
 mod key_urls;
 mod routes;
@@ -13,6 +15,7 @@ mod session;
 use crate::app::App;
 use crate::server::client_stream::EarlyBytes;
 use crate::websocket::{Connection, End, handshake, service};
+use asking_proxy::AskingProxy;
 use axum::extract::ws::WebSocket;
 use dns::DnsSession;
 use holdfast_api::names::{check_dns_server_name, check_proxy_name};
@@ -73,7 +76,8 @@ async fn converse(app: &App, client: Client, early_bytes: &EarlyBytes, connectio
         Client::Proxy { cluster } => {
             let (version, git_hash) = (version.version, version.git_hash);
             let is_old = version == VERSION_UP_TO_0_3;
-            let session = ProxySession::new(app.clone(), cluster.clone(), name.clone(), is_old, saves);
+            let proxy = AskingProxy { cluster: cluster.clone(), is_old, holds_responses: saves };
+            let session = ProxySession::new(app.clone(), name.clone(), proxy);
             let _connected = app.proxies.enter(ConnectedProxy { cluster, name, version, git_hash });
             service::run(app, session, stream, out).await
         }

@@ -3,14 +3,16 @@
 //! A `null` must be certain and final: Plane's proxy keeps it forever. So a question waits as long as the answer can change.
 //! One linearizable read is enough for that. This replica's later states are newer, whichever of them gives the answer.
 
+use super::asking_proxy::AskingProxy;
 use crate::app::App;
 use crate::files::writes::save_token;
 use crate::secrets::connection_token::{self, Token};
+use crate::secrets::proxy_secret;
 use crate::settings::config::Access;
 use crate::wakeups::Topic;
 use crate::websocket::End;
 use holdfast_api::BackendState;
-use holdfast_api::proxy::{NoRoute, RouteInfo};
+use holdfast_api::proxy::{NoRoute, RouteInfo, TokenHolder};
 use holdfast_core::codec::FORMAT_LEVEL_TENANTS;
 use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::{BackendRecord, Presence};
@@ -38,14 +40,14 @@ pub async fn token_secret(app: &App) -> Result<&[u8; 32], End> {
 }
 
 /// Finds where a token leads, once its backend is ready or ending.
-pub async fn find(app: App, text: &str) -> Result<Result<Box<RouteInfo>, NoRoute>, End> {
+pub async fn find(app: App, proxy: &AskingProxy, text: &str) -> Result<Result<Box<RouteInfo>, NoRoute>, End> {
     let secret = token_secret(&app).await?;
     let Some(token) = connection_token::read(secret, text) else { return Ok(Err(NoRoute::Unknown)) };
     // Before the first read, so that no later change is missed.
     let mut subscription = app.wakeups.subscribe(Topic::Backend(token.backend_id().to_owned()));
     let mut point = app.read_when_possible().await.map_err(End::go_elsewhere)?;
     loop {
-        match look(&point.view, point.now_ms, text, &token)? {
+        match look(&point.view, point.now_ms, proxy, text, &token)? {
             Route::To(mut route) => {
                 // Only access tokens make namespaces tenants. Other clusters behave as Plane does.
                 route.exact_host &= matches!(app.settings.access, Access::Tokens { .. });
@@ -58,7 +60,13 @@ pub async fn find(app: App, text: &str) -> Result<Result<Box<RouteInfo>, NoRoute
     }
 }
 
-fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) -> Result<Route, StateError> {
+fn look<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+    proxy: &AskingProxy,
+    text: &str,
+    token: &Token,
+) -> Result<Route, StateError> {
     let id = token.backend_id();
     // Controllers of level 1 can give a token an index just below its backend's. That is harmless if the id was generated.
     let has_exact_indexes = view.format_level()? >= FORMAT_LEVEL_TENANTS;
@@ -76,6 +84,10 @@ fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) ->
         let is_genuine = matches!(token, Token::Issued(_));
         return Ok(Route::Nowhere(if is_genuine { NoRoute::Ended } else { NoRoute::Unknown }));
     };
+    // A backend never changes its cluster, so this is final too.
+    if !proxy.serves(&backend.cluster) {
+        return Ok(Route::Nowhere(NoRoute::WrongHost));
+    }
     // Without its key the backend has ended, even if no one has reported it yet. Another one may have its address.
     let key = view.key(&backend.key.namespace, &backend.key.name)?;
     let holds_key = key.is_some_and(|key| key.token == backend.token && key.expires_at_ms > now_ms);
@@ -86,8 +98,9 @@ fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) ->
         return Ok(Route::Nowhere(NoRoute::Ended));
     }
     if let Token::Issued(payload) = token {
-        if payload.user.as_deref().is_some_and(|user| backend.access.is_revoked(user, payload.issued_index))
-            || view.is_revoked(&backend.key, payload.user.as_deref(), payload.issued_index)?
+        let (user, issuer) = (payload.user.as_deref(), payload.issuer.as_deref());
+        if user.is_some_and(|user| backend.access.is_revoked(user, payload.issued_index))
+            || view.is_revoked(&backend.key, user, issuer, payload.issued_index)?
         {
             return Ok(Route::Nowhere(NoRoute::Revoked));
         }
@@ -97,30 +110,37 @@ fn look<R: ReadState>(view: &View<R>, now_ms: u64, text: &str, token: &Token) ->
     }
     Ok(match *backend.state() {
         BackendState::Ready { address } if !backend.ends_as_idle => {
-            Route::To(Box::new(route(id, backend, address, token)))
+            let proxy_secret = proxy_secret::of(view, backend.token)?;
+            Route::To(Box::new(RouteInfo { proxy_secret, ..route(id, backend, address, token) }))
         }
         _ => Route::Pending,
     })
 }
 
 fn route(id: &str, backend: BackendRecord, address: SocketAddr, token: &Token) -> RouteInfo {
-    let (secret_token, user, user_data) = match token {
-        Token::Static { .. } => (String::new(), None, None),
-        Token::Issued(payload) => {
-            (payload.secret.clone(), payload.user.clone(), Some(Value::Object(payload.auth.clone())))
-        }
+    let payload = match token {
+        Token::Static { .. } => None,
+        Token::Issued(payload) => Some(payload),
     };
     RouteInfo {
         save_token: save_token(&backend),
         backend_id: id.to_owned(),
         address,
-        secret_token,
+        secret_token: payload.map(|payload| payload.secret.clone()).unwrap_or_default(),
         cluster: backend.cluster,
-        user,
-        user_data,
+        user: payload.and_then(|payload| payload.user.clone()),
+        user_data: payload.map(|payload| Value::Object(payload.auth.clone())),
         subdomain: backend.access.subdomain,
         ttl_ms: backend.ttl_ms,
         exact_host: !backend.key.namespace.is_empty(),
+        proxy_secret: None,
+        allowed_origins: Vec::new(),
+        holder: payload.map(|payload| TokenHolder {
+            backend: id.to_owned(),
+            user: payload.user.clone(),
+            issuer: payload.issuer.clone(),
+            issued_index: payload.issued_index,
+        }),
     }
 }
 
@@ -136,6 +156,12 @@ mod tests {
 
     const NOW_MS: u64 = 5_000;
     const ENDED: Route = Route::Nowhere(NoRoute::Ended);
+
+    /// For a proxy of the cluster of [`ready`].
+    fn look(view: &View<MemState>, now_ms: u64, text: &str, token: &Token) -> Result<Route, StateError> {
+        let proxy = AskingProxy { cluster: "c:1".into(), is_old: false, holds_responses: true };
+        super::look(view, now_ms, &proxy, text, token)
+    }
 
     fn ready() -> BackendRecord {
         let address = "10.0.0.1:80".parse().unwrap();
@@ -172,6 +198,7 @@ mod tests {
             user: Some("ann".into()),
             auth: serde_json::Map::new(),
             secret: "own".into(),
+            issuer: None,
             expires_at_ms: NOW_MS + 1,
             issued_index: 20,
         })
@@ -185,7 +212,8 @@ mod tests {
     fn a_ready_backend_is_found_with_what_the_token_says() {
         let Route::To(route) = look_at(&ready()) else { panic!("{:?}", look_at(&ready())) };
         let expected = serde_json::json!({"backend_id": "ba-1", "address": "10.0.0.1:80", "secret_token": "own",
-            "cluster": "c:1", "user": "ann", "user_data": {}, "subdomain": null});
+            "cluster": "c:1", "user": "ann", "user_data": {}, "subdomain": null,
+            "holder": {"backend": "ba-1", "user": "ann", "issued_index": 20}});
         assert_eq!(serde_json::to_value(route).unwrap(), expected);
     }
 

@@ -9,9 +9,12 @@
 //! 3. Everything that waits is bounded. What does not fit is not answered, and the proxy asks again.
 //! 4. A backend of a departed drone has no route once this session knows of a newer one at its address.
 //! 5. A route whose responses wait for saves goes only to a proxy that holds them, and may ask for those saves.
+//! 6. A proxy gets no route, starts nothing and keeps nothing alive in another cluster than its own.
 
 use super::addresses::Addresses;
+use super::asking_proxy::AskingProxy;
 use super::certificates;
+use super::closes;
 use super::key_urls::{self, Found, Search};
 use super::routes;
 use crate::app::App;
@@ -21,10 +24,10 @@ use crate::websocket::service::Service;
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
-use holdfast_api::key_url::Question;
+use holdfast_api::key_url::{Question, Verb};
 use holdfast_api::proxy::{
-    CertManagerRequest, CertManagerResponse, MessageFromProxy, MessageToProxy, NoRoute, ROUTES_AWAITED_MAX,
-    RouteInfo, SaveRequest,
+    CertManagerRequest, CertManagerResponse, HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute,
+    ROUTES_AWAITED_MAX, RouteInfo, SaveRequest, TokenHolder,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus};
 use holdfast_core::kv::StateError;
@@ -33,6 +36,7 @@ use holdfast_core::records::BackendRecord;
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use tokio::sync::Mutex;
 use tokio::sync::broadcast::{self, error::RecvError};
 
 /// Tokens whose routes can be looked up at the same time. Only genuine ones of backends that are starting take long. With a lower
@@ -48,18 +52,19 @@ const CERTIFICATE_REQUESTS_MAX: usize = 16;
 const MISSED_MAX: usize = 4096;
 /// Requests for saves that can wait. A proxy has at most one for each backend.
 const SAVES_MAX: usize = 20_000;
+/// `InUse` messages that can wait for their check.
+const IN_USE_MAX: usize = 1024;
 /// Shortest time between two warnings of one kind that requests are refused.
 const WARNING_INTERVAL: Duration = Duration::from_secs(10);
 
 pub struct ProxySession {
     app: App,
-    cluster: String,
     name: String,
-    /// Whether the proxy is of version 0.3 or older, and so knows neither `KeyWaits` nor the newer reasons.
-    is_old: bool,
-    /// Whether it holds responses until their writes are saved.
-    holds_responses: bool,
+    proxy: Arc<AskingProxy>,
     saves_in_flight: usize,
+    in_use_in_flight: usize,
+    /// Lets one `InUse` at a time take a thread.
+    in_use_turn: Arc<Mutex<()>>,
     withheld_warned_at: Option<Instant>,
     /// Tokens that are looked up.
     lookups: HashMap<String, Lookup>,
@@ -92,6 +97,7 @@ enum Done {
     KeepAlive { backend: String },
     Certificate(Option<CertManagerResponse>),
     Save { id: u64, saved: bool },
+    InUse { to_close: Vec<TokenHolder> },
 }
 
 /// What is known of a backend that a proxy names.
@@ -123,13 +129,13 @@ fn take_warning(warned_at: &mut Option<Instant>) -> bool {
 }
 
 impl ProxySession {
-    pub fn new(app: App, cluster: String, name: String, is_old: bool, holds_responses: bool) -> Self {
+    pub fn new(app: App, name: String, proxy: AskingProxy) -> Self {
         Self {
-            cluster,
             name,
-            is_old,
-            holds_responses,
+            proxy: Arc::new(proxy),
             saves_in_flight: 0,
+            in_use_in_flight: 0,
+            in_use_turn: Arc::default(),
             withheld_warned_at: None,
             lookups: HashMap::new(),
             no_drone_warned_at: None,
@@ -147,9 +153,10 @@ impl ProxySession {
         }
     }
 
-    /// As this replica has it.
+    /// As this replica has it. A backend of another cluster is unknown.
     fn life(&self, backend: &str) -> Result<Life, StateError> {
-        Ok(life(self.app.store.local().view.backend(backend)?.as_ref()))
+        let backend = self.app.store.local().view.backend(backend)?;
+        Ok(life(backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster))))
     }
 
     /// Whether a template's backend should get no more requests by key URL.
@@ -163,7 +170,7 @@ impl ProxySession {
         let local = self.app.store.local();
         let backend = local.view.backend(id)?;
         // Another cluster may have a network of its own, with the same addresses.
-        let own = backend.as_ref().filter(|backend| backend.cluster == self.cluster);
+        let own = backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster));
         if let Some(older) = own.and_then(|backend| self.addresses.record(id, backend)) {
             // A drone that is present vouches for its backends, whatever another one reports.
             let heard_at_ms = local.view.drone(older.drone_id)?.map_or(0, |drone| drone.heard_at_ms());
@@ -203,11 +210,11 @@ impl ProxySession {
 
     /// Works on a token that is in `lookups`.
     fn resume(&mut self, token: String, mut search: Search) {
-        let (app, is_old) = (self.app.clone(), self.is_old);
+        let (app, proxy) = (self.app.clone(), self.proxy.clone());
         self.in_flight.push(Box::pin(async move {
             let found = match Question::parse(&token) {
-                Some(question) => key_urls::find(&app, question, &mut search, is_old).await?,
-                None => Found::Route(routes::find(app, &token).await?),
+                Some(question) => key_urls::find(&app, question, &mut search, &proxy).await?,
+                None => Found::Route(routes::find(app, &proxy, &token).await?),
             };
             Ok(Done::Lookup { token, found, search })
         }));
@@ -215,7 +222,7 @@ impl ProxySession {
 
     /// Tells the proxy what the requests for a key URL wait for.
     fn tell_reason(&mut self, token: &str, reason: NoRoute) {
-        if let Some(lookup) = self.lookups.get_mut(token).filter(|_| !self.is_old) {
+        if let Some(lookup) = self.lookups.get_mut(token).filter(|_| !self.proxy.is_old) {
             lookup.reason = Some(reason);
             self.answers.push_back(MessageToProxy::KeyWaits { token: token.to_owned(), reason });
         }
@@ -243,22 +250,41 @@ impl ProxySession {
     /// Why this proxy must not get the route (invariant 5).
     fn withhold(&mut self, route: &RouteInfo) -> Option<NoRoute> {
         route.save_token?;
-        let (reason, why) = if !self.holds_responses {
-            // Either is a 503, so that the client may try another proxy.
-            let reason = if self.is_old { NoRoute::Failing } else { NoRoute::FilesUnavailable };
-            (reason, "cannot hold responses; upgrade it, or use `save: interval`")
-        } else if route.cluster != self.cluster {
-            (NoRoute::WrongHost, "belongs to another cluster")
-        } else {
-            return None;
-        };
-        if take_warning(&mut self.withheld_warned_at) {
-            tracing::warn!(
-                backend = route.backend_id,
-                "no route: the backend's responses wait for saves, and this proxy {why}"
-            );
+        if !self.proxy.holds_responses {
+            return Some(self.cannot_hold());
         }
-        Some(reason)
+        if route.cluster == self.proxy.cluster {
+            return None;
+        }
+        self.warn_withheld(&format!("must write its --cluster exactly as {}", route.cluster));
+        Some(NoRoute::WrongHost)
+    }
+
+    fn cannot_hold(&mut self) -> NoRoute {
+        self.warn_withheld("cannot hold responses; upgrade it, or use `save: interval`");
+        // Either is a 503, so that the client may try another proxy.
+        if self.proxy.is_old { NoRoute::Failing } else { NoRoute::FilesUnavailable }
+    }
+
+    fn warn_withheld(&mut self, why: &str) {
+        if take_warning(&mut self.withheld_warned_at) {
+            tracing::warn!("no route: a backend's responses wait for saves, and this proxy {why}");
+        }
+    }
+
+    fn begin_in_use(&mut self, mut holders: Vec<TokenHolder>) {
+        if self.in_use_in_flight >= IN_USE_MAX {
+            return;
+        }
+        self.in_use_in_flight += 1;
+        holders.truncate(HOLDERS_MAX);
+        let (app, proxy, turn) = (self.app.clone(), self.proxy.clone(), self.in_use_turn.clone());
+        self.in_flight.push(Box::pin(async move {
+            let _turn = turn.lock().await;
+            let check = move || closes::revoked(&app.store.local().view, &proxy, holders);
+            let to_close = tokio::task::spawn_blocking(check).await.map_err(End::go_elsewhere)??;
+            Ok(Done::InUse { to_close })
+        }));
     }
 
     fn begin_save(&mut self, request: SaveRequest) {
@@ -268,7 +294,7 @@ impl ProxySession {
             return;
         }
         self.saves_in_flight += 1;
-        let (app, cluster) = (self.app.clone(), self.cluster.clone());
+        let (app, cluster) = (self.app.clone(), self.proxy.cluster.clone());
         self.in_flight.push(Box::pin(async move {
             let saved = writes::are_saved(&app, &cluster, &request).await;
             Ok(Done::Save { id, saved: saved.map_err(|failure| End::go_elsewhere(failure.message))? })
@@ -281,7 +307,8 @@ impl ProxySession {
         }
         if let Some(request) = self.certificate_requests.pop_front() {
             self.is_certificate_in_flight = true;
-            let asked = certificates::ask(self.app.clone(), self.cluster.clone(), self.name.clone(), request);
+            let asked =
+                certificates::ask(self.app.clone(), self.proxy.cluster.clone(), self.name.clone(), request);
             self.in_flight.push(Box::pin(async move { Ok(Done::Certificate(asked.await?)) }));
         }
     }
@@ -292,9 +319,18 @@ impl ProxySession {
 
     fn finish(&mut self, done: Done) -> Result<(), End> {
         match done {
-            Done::Lookup { token, found: Found::Valid { user, expires_in_ms }, .. } => {
+            Done::Lookup { token, found: Found::Valid { user, expires_in_ms, allowed_origins }, .. } => {
                 self.lookups.remove(&token);
-                self.answers.push_back(MessageToProxy::TokenValid { token, user, expires_in_ms });
+                self.answers.push_back(MessageToProxy::TokenValid {
+                    token,
+                    user,
+                    expires_in_ms,
+                    allowed_origins,
+                });
+            }
+            Done::Lookup { token, found: Found::CannotHold, search } => {
+                let found = Found::Route(Err(self.cannot_hold()));
+                self.finish(Done::Lookup { token, found, search })?;
             }
             Done::Lookup { token, found: Found::Pending, search } => {
                 if let Some(lookup) = self.lookups.remove(&token).filter(|lookup| lookup.requests > 1) {
@@ -311,7 +347,7 @@ impl ProxySession {
                 if take_warning(&mut self.no_drone_warned_at) {
                     tracing::warn!(template, "no drone can take the key of a key URL: {shortage}");
                 }
-                if self.is_old {
+                if self.proxy.is_old {
                     self.resume(token, search);
                 } else {
                     self.finish(Done::Lookup { token, found: Found::Route(Err(NoRoute::NoDrone)), search })?;
@@ -327,14 +363,15 @@ impl ProxySession {
                 if let Ok(found) = &route
                     && !matches!(self.life_at_address(&found.backend_id)?, Life::Lives { .. })
                 {
-                    if Question::parse(&token).is_some() {
+                    let verb = Question::parse(&token).map(|question| question.verb);
+                    if verb == Some(Verb::Start) {
                         // The key gets another backend when it expires. The proxy asks again until then.
                         self.tell_reason(&token, NoRoute::Ending);
                         self.lookups.remove(&token);
                         self.remove(found.backend_id.clone());
                         return Ok(());
                     }
-                    route = Err(NoRoute::Ended);
+                    route = Err(if verb.is_some() { NoRoute::Asleep } else { NoRoute::Ended });
                 }
                 if let Some(reason) = route.as_ref().ok().and_then(|found| self.withhold(found)) {
                     route = Err(reason);
@@ -354,6 +391,12 @@ impl ProxySession {
             Done::Save { id, saved } => {
                 self.saves_in_flight -= 1;
                 self.answers.push_back(MessageToProxy::SaveResponse { id, saved });
+            }
+            Done::InUse { to_close } => {
+                self.in_use_in_flight -= 1;
+                if !to_close.is_empty() {
+                    self.answers.push_back(MessageToProxy::Close(to_close));
+                }
             }
             Done::Certificate(answer) => {
                 self.is_certificate_in_flight = false;
@@ -395,6 +438,7 @@ impl Service for ProxySession {
             MessageFromProxy::RouteInfoRequest(request) => self.look_up(request.token),
             MessageFromProxy::KeepAlive(backend) => self.keep_alive(backend)?,
             MessageFromProxy::SaveRequest(request) => self.begin_save(request),
+            MessageFromProxy::InUse(holders) => self.begin_in_use(holders),
             MessageFromProxy::CertManagerRequest(request) => {
                 if self.certificate_requests.len() < CERTIFICATE_REQUESTS_MAX {
                     self.certificate_requests.push_back(request);

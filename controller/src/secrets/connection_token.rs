@@ -50,6 +50,9 @@ pub struct Payload {
     /// Shows the backend that a request came through a proxy.
     #[serde(rename = "s")]
     pub secret: String,
+    /// The [`holdfast_core::records::issuer_id`] of the access token that asked for it. Controllers before 0.4 omit it.
+    #[serde(rename = "o", default, skip_serializing_if = "Option::is_none")]
+    pub issuer: Option<String>,
     /// Cluster time in milliseconds.
     #[serde(rename = "x")]
     pub expires_at_ms: u64,
@@ -146,6 +149,7 @@ mod tests {
             user: Some("ann".into()),
             auth: serde_json::from_str(r#"{"role":"ä"}"#).unwrap(),
             secret: "secret".into(),
+            issuer: None,
             expires_at_ms: 1_000,
             issued_index: 7,
         }
@@ -202,7 +206,8 @@ mod tests {
         let secret = ids::secret();
         let backend_id = "x".repeat(holdfast_api::limits::NAME_BYTES_MAX);
         let (expires_at_ms, issued_index) = (u64::MAX, u64::MAX);
-        let payload = Payload { backend_id, user, auth, secret, expires_at_ms, issued_index };
+        let issuer = Some("0".repeat(16));
+        let payload = Payload { backend_id, user, auth, secret, issuer, expires_at_ms, issued_index };
         let token = issue(&[7; 32], &payload).unwrap();
         assert!(token.len() <= TOKEN_BYTES_MAX, "{}", token.len());
     }

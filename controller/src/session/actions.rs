@@ -6,6 +6,7 @@
 
 use super::drone::Drone;
 use crate::limits::log_budget;
+use crate::secrets::proxy_secret;
 use crate::websocket::End;
 use holdfast_api::drone::{AcquiredKey, Action, ActionMessage, MessageToDrone};
 use holdfast_api::http::RunOptions;
@@ -139,7 +140,13 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
             continue;
         }
         match message(drone.id, action) {
-            Ok(message) => {
+            Ok(mut message) => {
+                // Only our own drones have an incarnation.
+                if let Action::Spawn { executable, key, incarnation: Some(_), .. } = &mut message.action
+                    && let Some(secret) = proxy_secret::of(&drone.app.store.local().view, key.token)?
+                {
+                    RunOptions::add_proxy_secret(executable, &secret);
+                }
                 if let Action::Spawn { executable, .. } = &message.action
                     && let Some(request_id) = RunOptions::request_id_of(executable)
                     && log_budget::take_line()

@@ -1,0 +1,31 @@
+//! What a lookup needs to know about the proxy that asks.
+
+#[derive(Debug)]
+pub struct AskingProxy {
+    pub cluster: String,
+    /// Whether it is of version 0.3 or older, and so knows neither `KeyWaits` nor the newer reasons.
+    pub is_old: bool,
+    /// Whether it holds responses until their writes are saved.
+    pub holds_responses: bool,
+}
+
+impl AskingProxy {
+    /// Whether this is its cluster. Names that give the same URLs are the same: case and the port 443 do not matter.
+    pub fn serves(&self, cluster: &str) -> bool {
+        let [own, other] =
+            [self.cluster.as_str(), cluster].map(|name| name.strip_suffix(":443").unwrap_or(name));
+        own.eq_ignore_ascii_case(other)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_cluster_is_the_same_in_any_case_and_with_the_port_of_https() {
+        let proxy = AskingProxy { cluster: "Apps.Example:443".into(), is_old: true, holds_responses: false };
+        let clusters = ["apps.example", "apps.example:443", "apps.example:8443", "eu.apps.example"];
+        assert_eq!(clusters.map(|cluster| proxy.serves(cluster)), [true, true, false, false]);
+    }
+}

@@ -1,0 +1,27 @@
+//! Which of a proxy's open connections were revoked with `close_connections`.
+//!
+//! The local replica decides. One that lags only closes later, because the proxy asks again every few seconds.
+
+use super::asking_proxy::AskingProxy;
+use holdfast_api::proxy::TokenHolder;
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::view::View;
+
+/// The holders whose connections the proxy must close. This may wait for a disk.
+pub fn revoked<R: ReadState>(
+    view: &View<R>,
+    proxy: &AskingProxy,
+    holders: Vec<TokenHolder>,
+) -> Result<Vec<TokenHolder>, StateError> {
+    let mut found = Vec::new();
+    for holder in holders {
+        let (user, issuer) = (holder.user.as_deref(), holder.issuer.as_deref());
+        if let Some(backend) = view.backend(&holder.backend)?
+            && proxy.serves(&backend.cluster)
+            && view.must_close(&backend.key, user, issuer, holder.issued_index)?
+        {
+            found.push(holder);
+        }
+    }
+    Ok(found)
+}

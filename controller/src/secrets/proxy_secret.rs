@@ -1,0 +1,17 @@
+//! The secret by which a backend recognises requests from a proxy: `HOLDFAST_PROXY_SECRET`.
+//!
+//! It is derived, and not stored, so all controllers agree on it at every format level. The secret in a backend's record would not
+//! do, because the connect that starts the backend is told that one.
+
+use holdfast_core::kv::{ReadState, StateError};
+use holdfast_core::view::View;
+use sha2::{Digest, Sha256};
+
+/// The secret of the backend with this fencing token, which no other backend has. `None` until the cluster is formed.
+pub fn of<R: ReadState>(view: &View<R>, fencing_token: u64) -> Result<Option<String>, StateError> {
+    Ok(view.cluster()?.map(|cluster| {
+        // All inputs have the same length, so none is an extension of another.
+        let hash = Sha256::new().chain_update("proxy secret").chain_update(cluster.token_secret);
+        hex::encode(hash.chain_update(fencing_token.to_be_bytes()).finalize())
+    }))
+}
