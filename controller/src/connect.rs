@@ -17,6 +17,9 @@ mod placement;
 mod template;
 mod visitor;
 
+pub use template::issue_key_url;
+pub use visitor::check_user;
+
 use crate::app::{App, Consistency};
 use crate::drones::schedule::TimedView;
 use crate::drones::shortage::Shortage;
@@ -28,12 +31,12 @@ use holdfast_api::http::{ConnectRequest, ConnectResponse, Permission, RunOptions
 use holdfast_api::limits::DRONE_MESSAGE_BYTES_MAX;
 use holdfast_api::{ApiErrorKind, BackendState, BackendStatus, KeyConfig};
 use holdfast_core::codec::{
-    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TEMPLATES,
-    FORMAT_LEVEL_TENANTS,
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_OWN_LEASES, FORMAT_LEVEL_TENANTS,
 };
 use holdfast_core::command::{Idempotency, Starter};
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::{Holder, Outcome, Refusal};
+use holdfast_core::records::IdempotencyRecord;
 use holdfast_core::view::Prospect;
 use holdfast_raft_store::ReadPoint;
 use placement::Placement;
@@ -65,6 +68,7 @@ struct Plan {
     is_confined: bool,
     spawn: Option<PlannedSpawn>,
     template: Option<PlannedTemplate>,
+    key_url_ttl_ms: Option<u64>,
     /// The ttl that `spawn` gives a new backend's key, unless that is the cluster's timeline.
     own_ttl_ms: Option<u64>,
     visitor: Visitor,
@@ -106,7 +110,12 @@ impl Plan {
     ) -> Result<Self, Failure> {
         request.check()?;
         let wait = Duration::from_millis(request.capped_wait_ms());
-        let visitor = Visitor { user: request.user, auth: request.auth, token_ttl_ms: request.token_ttl_ms };
+        let visitor = Visitor {
+            user: request.user,
+            auth: request.auth,
+            token_ttl_ms: request.token_ttl_ms,
+            issuer: None,
+        };
         visitor.check()?;
         if request.template.is_some() && request.spawn_config.is_some() {
             return Err(Failure::invalid("template", "cannot be given together with spawn_config"));
@@ -126,6 +135,7 @@ impl Plan {
             is_confined: false,
             spawn: spawn.transpose()?,
             template: None,
+            key_url_ttl_ms: request.key_url_ttl_ms,
             own_ttl_ms: None,
             visitor,
             wait,
@@ -149,20 +159,21 @@ impl Plan {
     }
 
     /// Reads the current version of the template that the request names.
-    async fn read_template(
-        &mut self,
-        app: &App,
-        name: String,
-        key_url_ttl_ms: Option<u64>,
-        issuer: Option<&str>,
-    ) -> Result<(), Failure> {
-        app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
-        let found = app.read(Consistency::Linearizable).await?.view.template(&name)?;
-        let record = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
-        let issuer = issuer.map(str::to_owned);
-        self.template
-            .insert(PlannedTemplate { name, record, key_url_ttl_ms, issuer })
-            .check(&self.key, &self.visitor)
+    async fn read_template(&mut self, app: &App, name: String) -> Result<(), Failure> {
+        let (template, _) = PlannedTemplate::read(app, name, &self.key).await?;
+        self.key_url_ttl_ms.map_or(Ok(()), |ttl_ms| template.check(&self.key, &self.visitor, ttl_ms))?;
+        self.template = Some(template);
+        Ok(())
+    }
+
+    /// What an earlier request with this `Idempotency-Key` has recorded.
+    fn recorded(
+        &self,
+        point: &ReadPoint,
+        idempotency: &Idempotency,
+    ) -> Result<Option<IdempotencyRecord>, Failure> {
+        let (view, command) = (&point.view, self.acquire(Placement::default()));
+        Ok(view.recorded(&command, idempotency, view.format_level()?)?.1)
     }
 }
 
@@ -277,8 +288,9 @@ pub async fn connect(
     idempotency: Option<Idempotency>,
     request_id: Option<&str>,
 ) -> Result<Connected, Failure> {
-    let (template_name, key_url_ttl_ms) = (request.template.clone(), request.key_url_ttl_ms);
+    let template_name = request.template.clone();
     let mut plan = Plan::new(request, app.settings.default_cluster.as_deref(), request_id)?;
+    plan.visitor.issuer = issuer.map(str::to_owned);
     if plan.key_is_generated {
         confined_to.unwrap_or_default().clone_into(&mut plan.key.namespace);
     }
@@ -299,13 +311,15 @@ pub async fn connect(
         app.require_level(FORMAT_LEVEL_ALARMS).await?;
     }
     let deadline = Instant::now() + plan.wait;
-    if !plan.key_is_generated {
-        idle::restart(app, &plan.key).await?;
-    }
+    let mut may_restart_idle = !plan.key_is_generated;
     let mut waiting_for: Option<LeavingBackend> = None;
     loop {
         if let Some(name) = template_name.clone() {
-            plan.read_template(app, name, key_url_ttl_ms, issuer).await?;
+            plan.read_template(app, name).await?;
+        }
+        if std::mem::take(&mut may_restart_idle) && idle::restart(app, &plan, idempotency.as_ref()).await? {
+            // The next read of the template also brings this replica up to date.
+            continue;
         }
         let step = match round(app, &plan, idempotency.as_ref(), deadline).await {
             Err(Failure { files: Some(Outage::Brief), .. }) if Instant::now() < deadline => {
@@ -324,16 +338,19 @@ pub async fn connect(
                 let mut body = respond(&app.settings.advertise_url, *holder, spawned, issued, ttl_ms);
                 body.files = files;
                 if let Some(template) = plan.template {
-                    let secret = body.secret_token.clone().unwrap_or_default();
-                    // A replay has the key that was generated for the first attempt.
-                    let url = template.key_url(
-                        &cluster.token_secret,
-                        &body.key,
-                        &plan.visitor,
-                        secret,
-                        url_as_of,
-                    )?;
-                    (body.key_url, body.key_url_expires_at) = url.unzip();
+                    if let Some(ttl_ms) = plan.key_url_ttl_ms {
+                        // A replay has the key that was generated for the first attempt.
+                        let (key, secret) = (&body.key, body.secret_token.clone().unwrap_or_default());
+                        let url = template.key_url(
+                            &cluster.token_secret,
+                            key,
+                            &plan.visitor,
+                            secret,
+                            ttl_ms,
+                            url_as_of,
+                        )?;
+                        (body.key_url, body.key_url_expires_at) = (Some(url.key_url), Some(url.expires_at));
+                    }
                     body.template = Some(template.name);
                 }
                 return Ok(Connected { body, replayed });
@@ -395,6 +412,13 @@ async fn round(
     idempotency: Option<&Idempotency>,
     deadline: Instant,
 ) -> Result<Step, Failure> {
+    // A proposal would use up the Idempotency-Key for a request that is then refused.
+    if let (Some(idempotency), Err(refusal)) = (idempotency, plan.visitor.check_static())
+        && would_record_static(plan, &app.store.local(), idempotency)?
+        && would_record_static(plan, &app.read(Consistency::Linearizable).await?, idempotency)?
+    {
+        return Err(refusal);
+    }
     // An earlier request with this Idempotency-Key may have an answer, which only `apply` finds.
     if idempotency.is_none() && plan.template.is_some() {
         // This replica has just caught up, to read the template.
@@ -421,6 +445,13 @@ async fn round(
         }
     }
     propose(app, plan, idempotency, deadline).await
+}
+
+/// Whether a proposal would find a backend with a static token, and be the first under its `Idempotency-Key`.
+fn would_record_static(plan: &Plan, point: &ReadPoint, idempotency: &Idempotency) -> Result<bool, Failure> {
+    let is_static =
+        matches!(look(plan, point), Ok(Some(Step::Done { holder, .. })) if holder.static_token.is_some());
+    Ok(is_static && plan.recorded(point, idempotency)?.is_none())
 }
 
 async fn propose(
@@ -484,10 +515,8 @@ async fn propose(
 /// The log index of a replayed request's first attempt. Its tokens are issued as of then, so that a retry undoes no revocation.
 async fn first_index(app: &App, plan: &Plan, idempotency: &Idempotency) -> Result<u64, Failure> {
     let unknown = |failure| Failure { kind: ApiErrorKind::OutcomeUnknown, ..failure };
-    let view = app.read(Consistency::Linearizable).await.map_err(unknown)?.view;
-    let (_, record) =
-        view.recorded(&plan.acquire(Placement::default()), idempotency, view.format_level()?)?;
-    Ok(record.map_or(0, |record| record.index))
+    let point = app.read(Consistency::Linearizable).await.map_err(unknown)?;
+    Ok(plan.recorded(&point, idempotency)?.map_or(0, |record| record.index))
 }
 
 /// Waits until a drone can take the backend. Refuses at the deadline, or as soon as no drone is expected to.

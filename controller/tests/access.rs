@@ -50,6 +50,7 @@ async fn answer(stream: TcpStream, heads: Arc<Mutex<Vec<Vec<String>>>>) {
         }
         let status = match head.iter().find_map(|line| line.strip_prefix("authorization: bearer ")) {
             Some("right") => "200 OK",
+            Some("viewer") if !head.contains(&"x-original-path: /snapshot".to_owned()) => "200 OK",
             Some("moved") => "302 Found\r\nlocation: /allowed",
             _ => "403 Forbidden",
         };
@@ -57,6 +58,21 @@ async fn answer(stream: TcpStream, heads: Arc<Mutex<Vec<Vec<String>>>>) {
         let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\n\r\n");
         stream.write_all(answer.as_bytes()).await.unwrap();
     }
+}
+
+#[tokio::test]
+async fn only_those_whom_the_service_allows_a_backup_see_a_templates_secrets() {
+    let service = Service::start().await;
+    let server = Server::start_with_forward_auth(&service.url).await;
+    let body = json!({"executable": {"image": "i", "env": {"PASSWORD": "hunter2"}}});
+    server.ask("right", "PUT", "/ctrl/templates/app", Some(&body)).await;
+    for path in ["/ctrl/templates", "/ctrl/templates/app", "/ctrl/templates/app/versions"] {
+        for (token, sees) in [("right", true), ("viewer", false)] {
+            let shown = server.ask(token, "GET", path, None).await.1.to_string();
+            assert!(shown.contains("PASSWORD") && shown.contains("hunter2") == sees, "{token}: {shown}");
+        }
+    }
+    server.stop().await;
 }
 
 #[tokio::test]

@@ -142,7 +142,10 @@ async fn a_token_of_one_namespace_sees_and_touches_nothing_else() {
             "/ctrl/key/wake" => {
                 ("", json!({"name": "k", "namespace": "other", "template": "t", "in_seconds": 1}))
             }
-            "/ctrl/key/cancel-alarm" => ("", json!({"name": "k", "namespace": "other"})),
+            "/ctrl/key/url" => {
+                ("", json!({"name": "k", "namespace": "other", "template": "t", "ttl_ms": 1000}))
+            }
+            "/ctrl/key/cancel-alarm" | "/ctrl/key/revoke" => ("", json!({"name": "k", "namespace": "other"})),
             _ => ("", lock.clone()),
         };
         let path = filled(&path, &backend(&foreign)) + query;

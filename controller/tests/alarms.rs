@@ -84,7 +84,8 @@ impl Site {
             let (id, spawn) = (action["backend_id"].as_str().unwrap(), &action["action"]["Spawn"]);
             let held = self.server.store.local().view.key("", name).unwrap();
             if let Some(held) = held.filter(|held| held.backend_id() == Some(id)) {
-                let options = spawn["executable"]["run_options"].clone();
+                let mut options = spawn["executable"]["run_options"].clone();
+                options.as_object_mut().unwrap().remove("proxy_secret");
                 return Spawned { id: id.to_owned(), token: held.token, options };
             }
         }
@@ -200,7 +201,9 @@ async fn a_restricted_token_touches_only_the_alarms_of_its_templates() {
         let (_, cancelled) = site.ask(&web, "POST /ctrl/key/cancel-alarm", json!({"name": name})).await;
         assert_eq!(cancelled["updated"], expected == 200, "{name}");
     }
-    assert_eq!(site.ask(&web, "GET /ctrl/key/status?name=woken", Value::Null).await.0, 403);
+    let (_, mut hidden) = site.ask(&web, "GET /ctrl/key/status?name=woken", Value::Null).await;
+    hidden["name"] = json!("unused");
+    assert_eq!(hidden, site.status("unused").await);
     assert_eq!(site.status("woken").await["alarm"]["template"], "other");
     site.server.stop().await;
 }

@@ -6,26 +6,26 @@ use holdfast_api::AccessRole;
 use reqwest::Method;
 use serde_json::{Value, json};
 
-fn template() -> Value {
+pub fn template() -> Value {
     json!({"cluster": CLUSTER, "key_domain": "keys.example",
         "executable": {"command": ["true"], "env": {"PASSWORD": "hunter2"}}})
 }
 
 /// What a proxy asks about the key URL of a connect.
-fn question(connected: &Value) -> String {
+pub fn question(connected: &Value) -> String {
     connected["key_url"].as_str().unwrap().replace("https://", "start/").replace("?holdfast-token=", "")
 }
 
 /// A controller with the templates `app` and `other`, a drone and a proxy.
-struct Site {
-    server: Server,
-    drone: Drone,
-    proxy: Client,
+pub struct Site {
+    pub server: Server,
+    pub drone: Drone,
+    pub proxy: Client,
     events: i64,
 }
 
 impl Site {
-    async fn start() -> Self {
+    pub async fn start() -> Self {
         let server = Server::start_with_tokens().await;
         let drone = server.drone_with_token(ADMIN, "dr-a").await;
         server.wait_for_drone("dr-a").await;
@@ -39,28 +39,28 @@ impl Site {
         site
     }
 
-    async fn ask(&self, token: &str, line: &str, body: Value) -> (u16, Value) {
+    pub async fn ask(&self, token: &str, line: &str, body: Value) -> (u16, Value) {
         let (method, path) = line.split_once(' ').unwrap();
         let (status, body) =
             self.server.ask(token, method, path, Some(&body).filter(|body| !body.is_null())).await;
         (status.as_u16(), body)
     }
 
-    async fn ok(&self, token: &str, line: &str, body: Value) -> Value {
+    pub async fn ok(&self, token: &str, line: &str, body: Value) -> Value {
         let (status, body) = self.ask(token, line, body).await;
         assert_eq!(status, 200, "{line}: {body}");
         body
     }
 
     /// Connects to the key `k`. Returns the question for its key URL, and the response.
-    async fn connect(&self, token: &str, user: Option<&str>) -> (String, Value) {
+    pub async fn connect(&self, token: &str, user: Option<&str>) -> (String, Value) {
         let body = json!({"key": {"name": "k"}, "template": "app", "user": user, "key_url_ttl_ms": 600_000});
         let connected = self.ok(token, "POST /ctrl/connect", body).await;
         (question(&connected), connected)
     }
 
     /// Id and fencing token of the backend that holds `k`.
-    fn holder(&self) -> Option<(String, u64)> {
+    pub fn holder(&self) -> Option<(String, u64)> {
         let key = self.server.store.local().view.key("", "k").unwrap()?;
         Some((key.backend_id()?.to_owned(), key.token))
     }
@@ -73,20 +73,20 @@ impl Site {
         id
     }
 
-    async fn ready(&mut self) -> String {
+    pub async fn ready(&mut self) -> String {
         self.report(json!({"status": "ready", "address": "127.0.0.1:4000"})).await
     }
 
-    async fn exit(&mut self) -> String {
+    pub async fn exit(&mut self) -> String {
         self.report(json!({"status": "terminated", "last_status": "ready", "exit_code": 0})).await
     }
 
-    async fn question(&mut self, token: &str) {
+    pub async fn question(&mut self, token: &str) {
         self.proxy.send(&json!({"RouteInfoRequest": {"token": token}})).await;
     }
 
     /// Why there is no route; `null` if there is one.
-    async fn reason(&mut self, token: &str) -> Value {
+    pub async fn reason(&mut self, token: &str) -> Value {
         self.question(token).await;
         self.proxy.next("RouteInfoResponse").await["reason"].take()
     }
@@ -104,6 +104,17 @@ async fn a_wrong_template_or_connect_is_refused_by_name_and_starts_nothing() {
         (json!({"key_domain": "https://keys.example"}), "DNS name"),
         (json!({"key_domain": "10.0.0.1"}), "DNS name"),
         (json!({"cluster": "example.com:8443", "key_domain": "Keys.Example.com"}), "under the name"),
+        (json!({"allowed_origins": ["*"]}), "exact origin"),
+        (json!({"allowed_origins": "https://a.example"}), "allowed_origins"),
+        (json!({"allowed_origins": vec!["https://a.example"; 33]}), "at most 32"),
+        (json!({"allowed_origins": ["https://a.example"], "key_domain": null}), "needs a key_domain"),
+        (
+            json!({"allowed_origins": ["https://a.keys.example"], "key_domain": "b.example"}),
+            "domain keys.example",
+        ),
+        (json!({"allowed_origins": [format!("http://{CLUSTER}")]}), "under the cluster"),
+        (json!({"namespaces": []}), "omit it"),
+        (json!({"namespaces": ["a\n"]}), "namespaces"),
         (json!({"executable": {"command": ["x".repeat(70_000)]}}), "at most 65536"),
     ] {
         let mut body = template();
@@ -224,8 +235,14 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
             let (query, body) = match path {
                 _ if roles.len() == AccessRole::ALL.len() => continue,
                 "/ctrl/backends" | "/ctrl/keys" | "/ctrl/templates" => continue,
-                "/ctrl/key" | "/ctrl/key/status" => (format!("?name={name}"), Value::Null),
+                // They treat another's key as free, which `key_urls.rs` checks.
+                "/ctrl/key" if method == Method::GET => continue,
+                "/ctrl/key/status" | "/ctrl/key/revoke" => continue,
+                "/ctrl/key" => (format!("?name={name}"), Value::Null),
                 "/ctrl/connect" => (String::new(), connect.clone()),
+                "/ctrl/key/url" => {
+                    (String::new(), json!({"name": name, "template": "other", "ttl_ms": 1000}))
+                }
                 "/ctrl/key/wake" => {
                     (String::new(), json!({"name": name, "template": "other", "in_seconds": 1}))
                 }
@@ -247,13 +264,9 @@ async fn a_restricted_token_starts_and_sees_nothing_but_its_templates_on_every_r
     }
     assert_eq!(site.server.store.local().view.progress().unwrap().keys_held, 3);
     for (listing, field) in [("keys", "template"), ("backends", "template"), ("templates", "name")] {
-        let (mut seen, mut cursor) = (Vec::new(), Some(String::new()));
-        while let Some(from) = cursor {
-            let page = site.ok(&web, &format!("GET /ctrl/{listing}?limit=1{from}"), Value::Null).await;
-            seen.extend(page[listing].as_array().unwrap().iter().map(|row| row[field].clone()));
-            cursor = page["next_cursor"].as_str().map(|cursor| format!("&cursor={cursor}"));
-        }
-        assert_eq!(seen, ["app"], "{listing}");
+        // Hidden rows neither shorten the page nor cause another.
+        let page = site.ok(&web, &format!("GET /ctrl/{listing}?limit=1"), Value::Null).await;
+        assert_eq!([&page[listing][0][field], &page["next_cursor"]], [&json!("app"), &Value::Null], "{page}");
     }
     site.ok(ADMIN, "POST /ctrl/key/acquire", json!({"name": "job", "holder": "payroll"})).await;
     let (status, held) =

@@ -1,11 +1,16 @@
-//! What a connect by template adds to any other: the template's placement, and the key URL.
+//! What a connect by template adds to any other: the template, and the key URL, which can also be had without a connect.
 
 use super::AsOf;
 use super::visitor::Visitor;
+use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::secrets::ids;
 use crate::secrets::key_url::KeyToken;
+use holdfast_api::http::KEY_URL_TTL_MS;
+use holdfast_api::templates::{KeyUrlInfo, KeyUrlRequest};
 use holdfast_api::{ApiErrorKind, KeyConfig};
+use holdfast_core::codec::FORMAT_LEVEL_TEMPLATES;
+use holdfast_core::outcome::Refusal;
 use holdfast_core::records::TemplateRecord;
 
 /// Longest `auth` of a key URL, in bytes of JSON: its token becomes a cookie.
@@ -16,35 +21,42 @@ pub(super) struct PlannedTemplate {
     pub(super) name: String,
     /// The version that was read last. Apply reads it again.
     pub(super) record: TemplateRecord,
-    pub(super) key_url_ttl_ms: Option<u64>,
-    /// The digest of the caller's access token.
-    pub(super) issuer: Option<String>,
 }
 
 impl PlannedTemplate {
-    /// Refuses a key URL that cannot be issued, before anything is started for it.
-    pub(super) fn check(&self, key: &KeyConfig, visitor: &Visitor) -> Result<(), Failure> {
-        self.key_url(&[0; 32], key, visitor, ids::secret(), AsOf { now_ms: u64::MAX, index: u64::MAX })
-            .map(drop)
+    /// Reads the current version, if the template exists for this key.
+    pub(super) async fn read(app: &App, name: String, key: &KeyConfig) -> Result<(Self, AsOf), Failure> {
+        app.require_level(FORMAT_LEVEL_TEMPLATES).await?;
+        let point = app.read(Consistency::Linearizable).await?;
+        let found = point.view.template_in(&key.namespace, &name)?;
+        let record = found.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?;
+        // A read can see entries beyond its index, and a URL that is older than its template is void.
+        let as_of = AsOf { now_ms: point.now_ms, index: point.applied.max(record.first_version) };
+        Ok((Self { name, record }, as_of))
     }
 
-    /// The key URL and its expiry, if one was asked for.
+    /// Refuses a key URL that cannot be issued, before anything is started for it.
+    pub(super) fn check(&self, key: &KeyConfig, visitor: &Visitor, ttl_ms: u64) -> Result<(), Failure> {
+        let as_of = AsOf { now_ms: u64::MAX, index: u64::MAX };
+        self.key_url(&[0; 32], key, visitor, ids::secret(), ttl_ms, as_of).map(drop)
+    }
+
     pub(super) fn key_url(
         &self,
         token_secret: &[u8; 32],
         key: &KeyConfig,
         visitor: &Visitor,
         secret: String,
+        ttl_ms: u64,
         as_of: AsOf,
-    ) -> Result<Option<(String, u64)>, Failure> {
-        let Some(ttl_ms) = self.key_url_ttl_ms else { return Ok(None) };
+    ) -> Result<KeyUrlInfo, Failure> {
         let Some(domain) = &self.record.template.key_domain else {
             let problem = format!(
-                "needs a template with a key_domain, and {:?} has none; set `key_domain` in the template, or give the \
+                "needs a key_domain for a key URL, and {:?} has none; set `key_domain` in the template, or give the \
                  controllers a --default-key-domain, and then store the template again",
                 self.name
             );
-            return Err(Failure::invalid("key_url_ttl_ms", problem));
+            return Err(Failure::invalid("template", problem));
         };
         visitor.check_auth_bytes(AUTH_BYTES_MAX)?;
         let token = KeyToken {
@@ -53,12 +65,30 @@ impl PlannedTemplate {
             user: visitor.user.clone(),
             auth: visitor.auth.clone(),
             secret,
-            issuer: self.issuer.clone(),
+            issuer: visitor.issuer.clone(),
             expires_at_ms: as_of.now_ms.saturating_add(ttl_ms),
             issued_index: as_of.index,
         };
         let url = token.url(token_secret, domain);
-        let url = url.map_err(|error| Failure::new(ApiErrorKind::InvalidRequest, error.to_string()))?;
-        Ok(Some((url, token.expires_at_ms)))
+        let key_url = url.map_err(|error| Failure::new(ApiErrorKind::InvalidRequest, error.to_string()))?;
+        Ok(KeyUrlInfo { key_url, expires_at: token.expires_at_ms })
     }
+}
+
+/// Issues a key URL without reading or starting its key. `issuer` is the digest of the caller's access token.
+pub async fn issue_key_url(
+    app: &App,
+    request: KeyUrlRequest,
+    issuer: Option<&str>,
+) -> Result<KeyUrlInfo, Failure> {
+    let KeyUrlRequest { name, namespace, tag, template, ttl_ms, user, auth, .. } = request;
+    if !KEY_URL_TTL_MS.contains(&ttl_ms) {
+        let problem = format!("must be {KEY_URL_TTL_MS:?} (a second to 30 days), got {ttl_ms}");
+        return Err(Failure::invalid("ttl_ms", problem));
+    }
+    let visitor = Visitor { user, auth, token_ttl_ms: None, issuer: issuer.map(str::to_owned) };
+    visitor.check()?;
+    let key = KeyConfig { name, namespace, tag };
+    let (template, as_of) = PlannedTemplate::read(app, template, &key).await?;
+    template.key_url(&app.cluster().await?.token_secret, &key, &visitor, ids::secret(), ttl_ms, as_of)
 }

@@ -4,8 +4,11 @@ use super::{AsOf, is_deeper};
 use crate::error::Failure;
 use crate::secrets::{connection_token, ids};
 use holdfast_api::ApiErrorKind;
+use holdfast_api::limits::USER_BYTES_MAX;
+use holdfast_api::names::check_text;
 use holdfast_core::limits::CONNECTION_TOKEN_VALID_MS;
 use holdfast_core::outcome::Holder;
+use holdfast_core::records::issuer_id;
 use serde_json::{Map, Value};
 
 /// Most levels of objects and lists in `auth`. JSON readers stop at 127, and the message that carries it to a proxy adds some.
@@ -17,6 +20,8 @@ pub(super) struct Visitor {
     pub(super) user: Option<String>,
     pub(super) auth: Map<String, Value>,
     pub(super) token_ttl_ms: Option<u64>,
+    /// The digest of the caller's access token.
+    pub(super) issuer: Option<String>,
 }
 
 /// The token of a connect. A static one has neither secret nor expiry.
@@ -26,12 +31,19 @@ pub(super) struct Issued {
     pub(super) expires_at_ms: Option<u64>,
 }
 
+/// Refuses a user that no token can name.
+pub fn check_user(user: &str) -> Result<(), Failure> {
+    check_text("user", user, USER_BYTES_MAX)?;
+    if user.trim() != user {
+        let problem = "must not begin or end with whitespace, which an HTTP header would lose";
+        return Err(Failure::invalid("user", problem));
+    }
+    Ok(())
+}
+
 impl Visitor {
     pub(super) fn check(&self) -> Result<(), Failure> {
-        if self.user.as_ref().is_some_and(|user| user.trim() != user) {
-            let problem = "must not begin or end with whitespace, which an HTTP header would lose";
-            return Err(Failure::invalid("user", problem));
-        }
+        self.user.as_deref().map_or(Ok(()), check_user)?;
         if self.auth.values().any(|value| is_deeper(value, AUTH_DEPTH_MAX - 1)) {
             return Err(Failure::invalid("auth", format!("has more than {AUTH_DEPTH_MAX} levels")));
         }
@@ -82,6 +94,7 @@ impl Visitor {
             auth: self.auth.clone(),
             // The connect that started the backend has the secret of its record, so a repetition of it gets the same one.
             secret: if spawned { holder.secret_token.clone() } else { ids::secret() },
+            issuer: self.issuer.as_deref().map(|digest| issuer_id(digest).to_owned()),
             expires_at_ms: now_ms.saturating_add(self.token_ttl_ms.unwrap_or(CONNECTION_TOKEN_VALID_MS)),
             // A read can see entries beyond its index, and a token that is older than its backend leads nowhere.
             issued_index: index.max(holder.token),

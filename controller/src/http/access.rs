@@ -130,7 +130,7 @@ async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response
     let role = caller.token().map(|token| token.grant.role);
     let request = Request::from_parts(parts, body);
     let named = endpoint.and(guard.app.as_ref()).and_then(|_| NamedRequest::of(&request));
-    let mut response = if endpoint.is_some_and(|endpoint| endpoint.users == Users::Admins) {
+    let mut response = if endpoint.is_some_and(|endpoint| endpoint.users.are_audited()) {
         Box::pin(audited(guard.audit.clone(), caller, request, next)).await
     } else {
         next.run(request).await
@@ -262,7 +262,20 @@ async fn authorise<'a>(
         }
         Rule::Forward { service, url } => {
             Box::pin(ask(service, url, &request.method, forwarded(&request.headers, below))).await?;
-            Caller::default()
+            // A backup has the secrets of all templates, so whoever may download one may also see them.
+            let shows_templates = below.starts_with("/templates")
+                && (matches!(request.method, Method::GET | Method::HEAD) || below.ends_with("/rollback"));
+            let mut caller = Caller::without_secrets();
+            if shows_templates {
+                match Box::pin(ask(service, url, &Method::GET, forwarded(&request.headers, "/snapshot")))
+                    .await
+                {
+                    Ok(()) => caller = Caller::default(),
+                    Err(Refused::Unauthorized(_)) => {}
+                    Err(unavailable) => return Err(unavailable),
+                }
+            }
+            caller
         }
         Rule::Tokens(known) => {
             let token = known.find(&request.headers, users).await?;
@@ -273,7 +286,7 @@ async fn authorise<'a>(
                     shortened(path)
                 );
                 let failure = Failure::new(ApiErrorKind::Forbidden, message);
-                if users != Users::Admins {
+                if !users.are_audited() {
                     return Err(failure.into());
                 }
                 let mut act = Audited::new(guard.audit.clone(), token.into(), request);

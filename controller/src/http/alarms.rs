@@ -79,7 +79,10 @@ async fn wake(
     app.require_level(FORMAT_LEVEL_ALARMS).await?;
     let point = app.read(Consistency::Linearizable).await?;
     let at_ms = resolve(&app, &time, &point)?;
-    let record = point.view.template(&template)?.ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?;
+    let record = point
+        .view
+        .template_in(&key.namespace, &template)?
+        .ok_or_else(|| Refusal::NoSuchTemplate(template.clone()))?;
     if !allows_alarms(&record.template) {
         let problem = format!(r#"{template:?} does not allow alarms; store it with allow: ["alarm"]"#);
         return Err(Failure::invalid("template", problem));

@@ -76,11 +76,11 @@ impl KnownTokens {
         match users {
             // In an outage operators still see the members, and drones look for the leader.
             Users::All => {}
-            Users::Admins => self.catch_up(Duration::ZERO).await?,
+            _ if users.are_audited() => self.catch_up(Duration::ZERO).await?,
             _ => self.catch_up(TRUSTED_FOR).await?,
         }
         let mut found = self.look_up(&digest)?;
-        if found.is_none() && users != Users::Admins {
+        if found.is_none() && !users.are_audited() {
             // Another controller may have created it a moment ago.
             self.catch_up(Duration::ZERO).await?;
             found = self.look_up(&digest)?;

@@ -6,7 +6,9 @@ use super::caller::Caller;
 use super::endpoints::Users;
 use super::operation::{JSON, NO_BACKEND, Operation, Route};
 use super::passed_on::{pass_on, was_passed_on};
+use super::template_fields::is_set;
 use crate::app::{App, Consistency};
+use crate::connect::check_user;
 use crate::error::Failure;
 use crate::secrets::connection_token::{seal_position, unseal_position};
 use axum::Json;
@@ -14,9 +16,7 @@ use axum::extract::State;
 use axum::http::{HeaderMap, Uri};
 use axum::response::{IntoResponse, Response};
 use holdfast_api::http::{BackendInfo, BackendMetrics, BackendPage, BackendStatusMessage, RevokeRequest};
-use holdfast_api::limits::{
-    KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX, NAME_BYTES_MAX, USER_BYTES_MAX,
-};
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX, NAME_BYTES_MAX};
 use holdfast_api::names::{check_name, check_name_or_empty, check_text};
 use holdfast_api::schemas::{Name, Namespace, TemplateName, matching, of_type};
 use holdfast_api::templates::StartedFrom;
@@ -31,7 +31,7 @@ use utoipa::PartialSchema;
 use utoipa::openapi::Type;
 
 /// Most records, in pages of [`LIST_LIMIT_MAX`], that are read for a page whose filter has no index.
-const PAGES_READ_MAX: usize = 10;
+pub const PAGES_READ_MAX: usize = 10;
 /// How long the controller with a drone's session may take. After that a backend is shown without its use.
 const USAGE_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -166,6 +166,8 @@ struct Filter {
     namespace: Option<String>,
     key: Option<String>,
     template: Option<String>,
+    /// Backends that it may not see do not count towards a page.
+    caller: Caller,
 }
 
 impl Filter {
@@ -179,13 +181,14 @@ impl Filter {
         caller.check_namespace(namespace.unwrap_or_default())?;
         template.map(|name| check_name("template", name)).transpose()?;
         let [namespace, key, template] = [namespace, key, template].map(|text| text.map(str::to_owned));
-        Ok(Self { prefix: prefix.to_owned(), namespace, key, template })
+        Ok(Self { prefix: prefix.to_owned(), namespace, key, template, caller: caller.clone() })
     }
 
     fn keeps(&self, backend: &BackendRecord) -> bool {
         self.namespace.as_ref().is_none_or(|namespace| *namespace == backend.key.namespace)
             && self.key.as_ref().is_none_or(|name| *name == backend.key.name)
             && self.template.as_deref().is_none_or(|name| Some(name) == backend.template_name())
+            && self.caller.may_use(backend.template_name())
     }
 }
 
@@ -203,6 +206,7 @@ fn page<R: ReadState>(
     };
     if filter.key.is_none()
         && filter.template.is_none()
+        && filter.caller.templates().is_none()
         && let Some(rows) = indexed(cursor.as_deref(), limit)?
     {
         return Ok(rows);
@@ -247,8 +251,7 @@ async fn list(
         let secret = &app.cluster().await?.token_secret;
         let unseal = |sealed: String| unseal_position(secret, &sealed).ok_or_else(bad_cursor);
         let cursor = cursor.map(unseal).transpose()?;
-        let (mut rows, next) = scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?;
-        rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
+        let (rows, next) = scan(move || Ok(page(&point.view, &filter, cursor, limit)?)).await?;
         let sealed = next.map(|id| seal_position(secret, &id)).transpose();
         (rows, sealed.map_err(|error| Failure::new(ApiErrorKind::Other, error.to_string()))?)
     };
@@ -303,7 +306,11 @@ async fn revoke_for_plane(app: State<App>, write: Write) -> Result<Replayable<Js
 async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<&'static str>>, Failure> {
     let request: RevokeRequest = write.json()?;
     check_name("backend_id", &request.backend_id)?;
-    check_text("user", &request.user, USER_BYTES_MAX)?;
+    check_user(&request.user)?;
+    // Other unknown fields are ignored, as Plane does.
+    if write.json::<serde_json::Value>().is_ok_and(|body| is_set(&body["close_connections"])) {
+        return Err(Failure::invalid("close_connections", "works only with POST /ctrl/key/revoke"));
+    }
     let backend = app.read(Consistency::Linearizable).await?.view.backend(&request.backend_id)?;
     if backend.as_ref().is_some_and(|backend| backend.access.static_token.is_some()) {
         let problem =
@@ -314,8 +321,13 @@ async fn revoke(State(app): State<App>, write: Write) -> Result<Replayable<Json<
     let revoked = update(&app, command, write).await?;
     // The user's key URLs lead to this backend too.
     if let Some(BackendRecord { key, template: Some(_), .. }) = backend {
-        let command =
-            Command::RevokeKeyTokens { namespace: key.namespace, name: key.name, user: Some(request.user) };
+        let command = Command::RevokeKeyTokens {
+            namespace: key.namespace,
+            name: key.name,
+            user: Some(request.user),
+            issuer: None,
+            closes: false,
+        };
         if let Outcome::Refused(refusal) = app.propose(command, None).await?.outcome {
             return Err(refusal.into());
         }

@@ -10,12 +10,17 @@ use axum::Json;
 use axum::extract::{FromRequestParts, State};
 use axum::http::request::Parts;
 use holdfast_api::access_tokens::AccessInfo;
-use holdfast_api::{AccessGrant, ApiErrorKind};
+use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
+use holdfast_core::records::Template;
 use std::sync::Arc;
 
 /// The holder of an access token; anyone, where the controller does not check access tokens.
 #[derive(Debug, Clone, Default)]
-pub struct Caller(Option<Arc<AccessToken>>);
+pub struct Caller {
+    token: Option<Arc<AccessToken>>,
+    /// Whether the values of templates' `env` and `credentials` are hidden from it.
+    pub hides_secrets: bool,
+}
 
 #[derive(Debug, PartialEq, Eq)]
 pub struct AccessToken {
@@ -29,7 +34,7 @@ pub struct AccessToken {
 
 impl From<AccessToken> for Caller {
     fn from(token: AccessToken) -> Self {
-        Self(Some(Arc::new(token)))
+        Self { hides_secrets: token.grant.role != AccessRole::Admin, token: Some(Arc::new(token)) }
     }
 }
 
@@ -67,8 +72,23 @@ async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
 }
 
 impl Caller {
+    /// A caller that the service of `--forward-auth` has allowed, but not to read secrets.
+    pub fn without_secrets() -> Self {
+        Self { token: None, hides_secrets: true }
+    }
+
     pub fn token(&self) -> Option<&AccessToken> {
-        self.0.as_deref()
+        self.token.as_deref()
+    }
+
+    /// The digest of its access token, which the tokens that it asks for name as their issuer.
+    pub fn digest(&self) -> Option<&str> {
+        self.token().map(|token| token.digest.as_str())
+    }
+
+    /// Whether a template exists for it. For a tenant only those do that serve its namespace.
+    pub fn sees(&self, template: &Template) -> bool {
+        self.namespace().is_none_or(|own| template.serves(own))
     }
 
     /// The only namespace that it may use, if there is one.

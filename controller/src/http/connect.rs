@@ -17,6 +17,7 @@ use axum::extract::State;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::{ConnectRequest, ConnectResponse, check_auth_numbers};
 use serde_json::value::RawValue;
+use serde_json::{Map, Value};
 use std::time::Instant;
 
 /// The text of a connect's `auth`, whose numbers parsing may have rounded.
@@ -24,6 +25,16 @@ use std::time::Instant;
 struct RawAuth<'a> {
     #[serde(borrow)]
     auth: &'a RawValue,
+}
+
+/// Refuses an `auth` that parsing the body has changed.
+pub fn check_numbers(auth: &Map<String, Value>, write: &Write) -> Result<(), Failure> {
+    if !auth.is_empty()
+        && let Ok(RawAuth { auth }) = serde_json::from_slice(&write.body)
+    {
+        check_auth_numbers(auth.get())?;
+    }
+    Ok(())
 }
 
 pub fn routes() -> Vec<Route> {
@@ -64,11 +75,7 @@ async fn connect(
 ) -> Result<Replayable<Json<ConnectResponse>>, Failure> {
     let _in_progress = app.connects.begin(clients)?;
     let mut request: ConnectRequest = write.json()?;
-    if !request.auth.is_empty()
-        && let Ok(RawAuth { auth }) = serde_json::from_slice(&write.body)
-    {
-        check_auth_numbers(auth.get())?;
-    }
+    check_numbers(&request.auth, &write)?;
     request.wait_ms = Some(waited.share_of(request.capped_wait_ms()));
     if let Some(key) = &request.key {
         caller.check_namespace(&key.namespace)?;
@@ -77,10 +84,7 @@ async fn connect(
     let connecting = crate::connect::connect(
         &app,
         request,
-        Requester {
-            confined_to: caller.namespace(),
-            issuer: caller.token().map(|token| token.digest.as_str()),
-        },
+        Requester { confined_to: caller.namespace(), issuer: caller.digest() },
         write.idempotency,
         request_id.as_deref(),
     );

@@ -17,6 +17,8 @@ pub enum Users {
     ReadersOfAll,
     /// The role `connect`. The handler keeps a token of one namespace to that.
     Connectors,
+    /// As [`Self::Connectors`], but checked and audited as administrators are.
+    Revokers,
     Drones,
     Proxies,
     /// What they do here is written to the audit log.
@@ -33,11 +35,16 @@ impl Users {
                 Self::ReadersOfAll => {
                     is(AccessRole::Read) || is(AccessRole::Connect) && grant.namespace.is_none()
                 }
-                Self::Connectors => is(AccessRole::Connect),
+                Self::Connectors | Self::Revokers => is(AccessRole::Connect),
                 Self::Drones => is(AccessRole::Drone),
                 Self::Proxies => is(AccessRole::Proxy),
                 Self::Admins => false,
             }
+    }
+
+    /// Whether each request is written to the audit log, and its token is checked with the leader.
+    pub fn are_audited(self) -> bool {
+        matches!(self, Self::Admins | Self::Revokers)
     }
 
     /// The roles of the tokens that it includes if they are not limited to a namespace.

@@ -1,25 +1,30 @@
-//! What outlasts a key's backends: keeping it running, and revoking its tokens.
+//! What outlasts a key's backends: keeping it running, and issuing and revoking its URLs.
 
 use super::answers::{Replayable, scan, started_from, update};
 use super::args::{QueryArgs, Write, encode_cursor};
+use super::caller::Caller;
+use super::connect::check_numbers;
 use super::endpoints::Users;
 use super::keys::check_key;
 use super::operation::{LEVEL_1, NO_TEMPLATE, Operation, Route, UPDATED};
 use crate::app::{App, Consistency};
+use crate::connect::{check_user, issue_key_url};
 use crate::drones::schedule::{DroneList, TimedView};
 use crate::error::Failure;
 use crate::key_status::{crashes, why_not_running};
 use axum::Json;
 use axum::extract::State;
-use holdfast_api::KeyConfig;
 use holdfast_api::http::{DrainResult, KeyName};
-use holdfast_api::limits::{KEY_TAG_BYTES_MAX, USER_BYTES_MAX};
+use holdfast_api::limits::KEY_TAG_BYTES_MAX;
 use holdfast_api::names::{check_name, check_text};
 use holdfast_api::schemas::TemplateName;
-use holdfast_api::templates::{KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, RevokeKeyTokens};
+use holdfast_api::templates::{
+    KeepKey, KeptBackend, KeptKeyInfo, KeptKeyPage, KeyUrlInfo, KeyUrlRequest, RevokeKeyTokens,
+};
+use holdfast_api::{AccessRole, KeyConfig};
 use holdfast_core::command::Command;
 use holdfast_core::kv::StateError;
-use holdfast_core::records::{KeyRecord, KeyRules};
+use holdfast_core::records::{KeyRecord, KeyRules, issuer_id};
 use holdfast_raft_store::ReadPoint;
 use utoipa::PartialSchema;
 
@@ -44,11 +49,40 @@ pub fn routes() -> Vec<Route> {
             .about("Also deletes the key's alarm if that is due.")
             .body::<KeyName>()
             .serve(Users::Admins, unkeep),
-        change("/ctrl/key/revoke", "revokeKeyTokens", "Revoke the key URLs and connection tokens of a key")
-            .about("Connections stay open. Rejected with 400 while the key's backend has a static token.")
+        Operation::post("/ctrl/key/url", "createKeyUrl", "Get a key URL without starting its key")
+            .about("Nothing is stored, so it is safe to retry. Unknown fields are rejected.")
+            .body::<KeyUrlRequest>()
+            .answers::<KeyUrlInfo>("The URL, whether or not the key is held.")
+            .refuses(404, NO_TEMPLATE)
+            .refuses(409, LEVEL_1)
+            .checks_templates()
+            .serve(Users::Connectors, key_url),
+        Operation::post("/ctrl/key/revoke", "revokeKeyTokens", "Revoke the key URLs and connection tokens of a key")
+            .about(
+                "A `connect` token revokes only those that it has issued. Connections stay open without \
+                 `close_connections`. Rejected with 400 while the key's backend has a static token.",
+            )
             .body::<RevokeKeyTokens>()
-            .serve(Users::Admins, revoke),
+            .answers::<DrainResult>(UPDATED)
+            .recorded()
+            .refuses(
+                409,
+                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `close_connections` or a `connect` token.",
+            )
+            .checks_templates()
+            .serve(Users::Revokers, revoke),
     ]
+}
+
+async fn key_url(State(app): State<App>, caller: Caller, write: Write) -> Result<Json<KeyUrlInfo>, Failure> {
+    let request: KeyUrlRequest = write.json()?;
+    check_numbers(&request.auth, &write)?;
+    check_key(&request.name, &request.namespace)?;
+    check_text("tag", &request.tag, KEY_TAG_BYTES_MAX)?;
+    check_name("template", &request.template)?;
+    caller.check_namespace(&request.namespace)?;
+    caller.check_template(Some(&request.template))?;
+    issue_key_url(&app, request, caller.digest()).await.map(Json)
 }
 
 async fn keep(State(app): State<App>, write: Write) -> Updated {
@@ -67,12 +101,17 @@ async fn unkeep(State(app): State<App>, write: Write) -> Updated {
     update(&app, Command::Keep { key, template: None }, write).await
 }
 
-async fn revoke(State(app): State<App>, write: Write) -> Updated {
-    let RevokeKeyTokens { name, namespace, user } = write.json()?;
+async fn revoke(State(app): State<App>, caller: Caller, write: Write) -> Updated {
+    let RevokeKeyTokens { name, namespace, user, close_connections: closes, .. } = write.json()?;
     check_key(&name, &namespace)?;
-    check_text("user", user.as_deref().unwrap_or_default(), USER_BYTES_MAX)?;
+    user.as_deref().map_or(Ok(()), check_user)?;
+    caller.check_namespace(&namespace)?;
+    let connector = caller.token().filter(|token| token.grant.role != AccessRole::Admin);
+    let issuer = connector.map(|token| issuer_id(&token.digest).to_owned());
     let view = app.read(Consistency::Linearizable).await?.view;
-    if let Some(id) = view.key(&namespace, &name)?.as_ref().and_then(KeyRecord::backend_id)
+    // A backend with a static token has no template, so a token that is restricted to templates must not learn of it.
+    if caller.may_use(None)
+        && let Some(id) = view.key(&namespace, &name)?.as_ref().and_then(KeyRecord::backend_id)
         && view
             .backend(id)?
             .is_some_and(|backend| backend.access.static_token.is_some() && !backend.is_ending())
@@ -81,7 +120,7 @@ async fn revoke(State(app): State<App>, write: Write) -> Updated {
             format!("is held by {id}, whose static token cannot be revoked; terminate that backend first");
         return Err(Failure::invalid("the key", problem));
     }
-    update(&app, Command::RevokeKeyTokens { namespace, name, user }, write).await
+    update(&app, Command::RevokeKeyTokens { namespace, name, user, issuer, closes }, write).await
 }
 
 fn info(

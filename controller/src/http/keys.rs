@@ -15,13 +15,13 @@ use crate::secrets::connection_token::{seal_position, unseal_position};
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::http::{DrainResult, KeyInfo, KeyName, KeyPage, KeyStatus};
-use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX};
+use holdfast_api::limits::{KEY_NAME_BYTES_MAX, KEY_NAMESPACE_BYTES_MAX, LIST_LIMIT_MAX};
 use holdfast_api::names::check_text;
 use holdfast_api::schemas::{Name, Namespace};
 use holdfast_api::templates::StartedFrom;
 use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::command::Command;
-use holdfast_core::kv::ReadState;
+use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::outcome::Refusal;
 use holdfast_core::records::KeyHolder;
 use holdfast_core::view::{NamedKey, View};
@@ -134,6 +134,48 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
+/// A namespace and a name.
+type Position = (String, String);
+
+/// A page of the keys that the caller may see. Others do not count towards it, so only very many of them make it end early. It
+/// takes several scans only for a token that is restricted to templates, which cannot watch from the listing's index.
+fn visible_keys<R: ReadState>(
+    view: &View<R>,
+    caller: &Caller,
+    namespace: Option<&str>,
+    prefix: &str,
+    mut cursor: Option<Position>,
+    limit: usize,
+) -> Result<(Vec<NamedKey>, Option<Position>), StateError> {
+    let read = |cursor: &Option<Position>, limit| {
+        let from = cursor.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
+        view.keys(namespace, prefix, from, limit)
+    };
+    if caller.templates().is_none() {
+        return read(&cursor, limit);
+    }
+    let mut found: Vec<NamedKey> = Vec::new();
+    for _ in 0..backends::PAGES_READ_MAX {
+        let (rows, next) = read(&cursor, LIST_LIMIT_MAX)?;
+        for key in rows {
+            let backend = key.record.backend_id().map_or(Ok(None), |id| view.backend(id))?;
+            if !caller.may_use(backend.as_ref().and_then(|backend| backend.template_name())) {
+                continue;
+            }
+            if found.len() == limit {
+                let last = found.last().map(|key| (key.namespace.clone(), key.name.clone()));
+                return Ok((found, last));
+            }
+            found.push(key);
+        }
+        cursor = next;
+        if cursor.is_none() {
+            break;
+        }
+    }
+    Ok((found, cursor))
+}
+
 /// GET `/ctrl/keys`. Without `namespace` it lists the keys of all that the caller may see. A
 /// watch continues from the `index` of the answer.
 async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Result<Json<KeyPage>, Failure> {
@@ -160,15 +202,13 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     };
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
-        let from = cursor.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
         let ((rows, next), index) =
-            point.dated(|view| view.keys(namespace.as_deref(), &prefix, from, limit))?;
+            point.dated(|view| visible_keys(view, &caller, namespace.as_deref(), &prefix, cursor, limit))?;
         let mut drones = HashMap::new();
-        let mut rows = rows
+        let rows = rows
             .into_iter()
             .map(|key| info(&point.view, point.now_ms, &mut drones, key))
             .collect::<Result<Vec<_>, _>>()?;
-        rows.retain(|row| caller.may_use(row.template.as_deref()));
         let mut next = next.map(|(namespace, name)| format!("{namespace}{SEPARATOR}{name}"));
         if let (Some(secret), Some(next)) = (&secret, &mut next) {
             *next = seal_position(secret, next)
@@ -204,7 +244,9 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     let alarm = point.view.alarm(&namespace, &name)?.filter(|alarm| caller.may_use(Some(&alarm.template)));
     let key = NamedKey { namespace, name, record };
     let row = info(&point.view, point.now_ms, &mut HashMap::new(), key)?;
-    caller.check_template(row.template.as_deref())?;
+    if !caller.may_use(row.template.as_deref()) {
+        return Err(Refusal::NoSuchKey.into());
+    }
     Ok(Json(KeyInfo { alarm: alarm.map(describe), ..row }))
 }
 
@@ -227,16 +269,19 @@ async fn status(
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
         let of_last = rows.first().map(|(_, last)| last.template_name());
         let of_alarm = alarm.as_ref().map(|alarm| Some(alarm.template.as_str()));
-        for template in [of_program, of_last, of_alarm, kept.as_deref().map(Some)].into_iter().flatten() {
-            caller.check_template(template)?;
-        }
+        let templates = [of_program, of_last, of_alarm, kept.as_deref().map(Some)];
+        let sees_all = templates.into_iter().flatten().all(|template| caller.may_use(template));
         rows.retain(|(_, backend)| caller.may_use(backend.template_name()));
+        let holder = held.as_ref().and_then(|held| held.backend_id());
+        let is_shown = sees_all || rows.iter().any(|(id, _)| Some(id.as_str()) == holder);
+        // Otherwise it looks like a key that was never used, such as the one without a name.
+        let described = if is_shown { key.clone() } else { KeyConfig::default() };
         Ok(KeyStatus {
-            held: held.is_some(),
-            reason: why_not_running(view, &drones, point.now_ms, &key)?,
-            kept,
-            alarm: alarm.map(describe),
-            crashes: crashes(view, point.now_ms, &key)?,
+            held: is_shown && held.is_some(),
+            reason: why_not_running(view, &drones, point.now_ms, &described)?,
+            kept: kept.filter(|template| caller.may_use(Some(template))),
+            alarm: alarm.filter(|alarm| caller.may_use(Some(&alarm.template))).map(describe),
+            crashes: crashes(view, point.now_ms, &described)?,
             backends: rows.into_iter().map(|(id, backend)| backends::info(id, backend, None)).collect(),
             name: key.name,
             namespace: key.namespace,

@@ -35,6 +35,7 @@ mod snapshot;
 mod sse;
 mod template_drones;
 mod template_fields;
+mod template_origins;
 mod template_schema;
 mod template_versions;
 mod templates;

@@ -97,7 +97,8 @@ async fn history(
     let view = app.read(query.consistency()?).await?.view;
     // The view is live. In this order, a trial that is absent has its verdict in the versions, and they include the current one.
     let trial = view.trial(&name)?;
-    let current = view.template(&name)?.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?.version;
+    let current = view.template(&name)?.filter(|record| caller.sees(&record.template));
+    let current = current.ok_or_else(|| Refusal::NoSuchTemplate(name.clone()))?.version;
     // Keys, backends and causes may be those of another tenant.
     let sees_keys = caller.namespace().is_none();
     let info = |(version, stored): (u64, TemplateVersion)| {
@@ -113,7 +114,10 @@ async fn history(
         let (stored_at_ms, spawn_config) = (stored.stored_at_ms, shown(&caller, &stored.template));
         TemplateVersionInfo { version, state, stored_at_ms, cause, backend, spawn_config }
     };
-    let versions = view.template_versions(&name)?.into_iter().map(info).collect();
+    let (seen, hidden): (Vec<_>, Vec<_>) =
+        view.template_versions(&name)?.into_iter().partition(|(_, stored)| caller.sees(&stored.template));
+    let versions = seen.into_iter().map(info).collect();
+    let trial = trial.filter(|trial| hidden.iter().all(|(version, _)| *version != trial.version));
     let trial = trial.map(|trial| TrialInfo {
         version: trial.version,
         key: trial.key.filter(|_| sees_keys),

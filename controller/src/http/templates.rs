@@ -6,24 +6,29 @@ use super::caller::Caller;
 use super::endpoints::Users;
 use super::operation::{NO_TEMPLATE, Operation, Route};
 use super::template_schema::TemplateConfig;
-use super::{template_drones, template_fields};
-use crate::app::App;
+use super::{template_drones, template_fields, template_origins};
+use crate::app::{App, Consistency};
 use crate::connect::PlannedSpawn;
 use crate::error::{Failure, shortened};
 use crate::settings::config::Settings;
 use axum::Json;
 use axum::extract::State;
+use holdfast_api::ApiErrorKind;
 use holdfast_api::files_record::FilesConfig;
 use holdfast_api::http::{DrainResult, SpawnConfig};
 use holdfast_api::key_url::{check_key_domain, host_name};
-use holdfast_api::names::check_name;
+use holdfast_api::limits::KEY_NAMESPACE_BYTES_MAX;
+use holdfast_api::names::{check_name, check_text};
 use holdfast_api::template_versions::StoredTemplate;
 use holdfast_api::templates::{TEMPLATE_BYTES_MAX, TemplateInfo, TemplatePage};
-use holdfast_api::{AccessRole, ApiErrorKind};
-use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_TEMPLATES};
+use holdfast_core::codec::{
+    FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_FILES, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
+};
 use holdfast_core::command::Command;
+use holdfast_core::kv::ReadState;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::{DroneRecord, Template, TemplateRecord};
+use holdfast_core::view::View;
 use serde::de::{self, MapAccess, Visitor};
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
@@ -33,12 +38,14 @@ use std::fmt;
 /// Most templates on a page, which bounds its size.
 const PAGE_MAX: usize = 100;
 /// The fields of a template. Any other is refused: a misspelt limit would be missing from every backend.
-const FIELDS: [&str; 14] = [
+const FIELDS: [&str; 16] = [
     "executable",
     "cluster",
     "pool",
     "labels",
     "key_domain",
+    "allowed_origins",
+    "namespaces",
     "ttl_ms",
     "lifetime_limit_seconds",
     "max_idle_seconds",
@@ -50,9 +57,12 @@ const FIELDS: [&str; 14] = [
     "allow",
 ];
 
+/// The fields that a template has beyond those of a `spawn_config`.
 #[derive(Deserialize)]
-struct KeyDomain {
+struct OwnFields {
     key_domain: Option<String>,
+    allowed_origins: Option<Vec<String>>,
+    namespaces: Option<Vec<String>>,
 }
 
 /// The fields of a template as they were written, which is how they are stored and shown. None may be written twice.
@@ -88,7 +98,7 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
     let Written(mut fields) = parse_object(body)?;
     // Only an error needs the text again, to name the field and its column.
     let config = SpawnConfig::deserialize(&fields).or_else(|_| parse_object(body));
-    let key_domain = KeyDomain::deserialize(&fields).or_else(|_| parse_object(body));
+    let own = OwnFields::deserialize(&fields).or_else(|_| parse_object(body));
     fields.retain(|_, value| template_fields::is_set(value));
     if let Some(name) = fields.keys().find(|name| !FIELDS.contains(&name.as_str())) {
         let nearest = template_fields::nearest(&Value::Object(fields.clone()), "", name);
@@ -102,10 +112,24 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
     let PlannedSpawn { config, cluster, executable_json } =
         PlannedSpawn::new(config, settings.default_cluster.as_deref(), None)?;
     fields.insert("cluster".to_owned(), cluster.clone().into());
-    let key_domain = key_domain?.key_domain.or_else(|| settings.default_key_domain.clone());
+    let OwnFields { key_domain, allowed_origins, namespaces } = own?;
+    let key_domain = key_domain.or_else(|| settings.default_key_domain.clone());
     if let Some(domain) = &key_domain {
         check_key_domain("key_domain", domain)?;
         fields.insert("key_domain".to_owned(), domain.clone().into());
+    }
+    let allowed_origins = template_origins::normalised(&allowed_origins.unwrap_or_default())?;
+    if !allowed_origins.is_empty() {
+        if key_domain.is_none() {
+            return Err(Failure::invalid("allowed_origins", "is for key URLs, so it needs a key_domain"));
+        }
+        fields.insert("allowed_origins".to_owned(), allowed_origins.clone().into());
+    }
+    if namespaces.as_ref().is_some_and(Vec::is_empty) {
+        return Err(Failure::invalid("namespaces", "must not be empty; omit it to serve all namespaces"));
+    }
+    for namespace in namespaces.iter().flatten() {
+        check_text("namespaces", namespace, KEY_NAMESPACE_BYTES_MAX)?;
     }
     let source_json = Value::Object(fields).to_string();
     if source_json.len() > TEMPLATE_BYTES_MAX {
@@ -123,6 +147,8 @@ fn parse(body: &[u8], settings: &Settings) -> Result<Template, Failure> {
         ttl_ms: config.ttl_ms,
         key_domain,
         source_json,
+        allowed_origins,
+        namespaces,
     })
 }
 
@@ -136,6 +162,51 @@ fn check_apart(domain: &str, cluster: &str) -> Result<(), Failure> {
         return Err(Failure::invalid("key_domain", problem));
     }
     Ok(())
+}
+
+/// Calls `visit` with the templates whose names follow `after`, for as long as it returns true.
+fn each_template<R: ReadState>(
+    view: &View<R>,
+    mut after: String,
+    mut visit: impl FnMut(&str, TemplateRecord) -> Result<bool, Failure>,
+) -> Result<(), Failure> {
+    while let Some((name, record)) = view.templates(&after, 1)?.pop()
+        && visit(&name, record)?
+    {
+        after = name;
+    }
+    Ok(())
+}
+
+/// Refuses a template whose key domain, allowed origins or cluster overlap with each other, or with those of others.
+fn check_hosts<R: ReadState>(
+    view: &View<R>,
+    settings: &Settings,
+    name: &str,
+    template: &Template,
+) -> Result<(), Failure> {
+    let mut clusters = BTreeSet::from([template.cluster.clone()]);
+    clusters.extend(settings.default_cluster.clone());
+    let mut domains: BTreeSet<_> = settings.default_key_domain.iter().cloned().collect();
+    if let Some(domain) = &template.key_domain {
+        view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
+        clusters.iter().try_for_each(|cluster| check_apart(domain, cluster))?;
+        domains.insert(domain.clone());
+    }
+    each_template(view, String::new(), |other_name, TemplateRecord { template: other, .. }| {
+        if other_name != name {
+            template
+                .key_domain
+                .iter()
+                .try_for_each(|own| template_origins::check_domain(other_name, &other, own))?;
+            template_origins::check_cluster(other_name, &other, &template.cluster)?;
+            domains.extend(other.key_domain);
+            clusters.insert(other.cluster);
+        }
+        Ok(true)
+    })?;
+    domains.iter().try_for_each(|domain| template_origins::check_domain(name, template, domain))?;
+    clusters.iter().try_for_each(|cluster| template_origins::check_cluster(name, template, cluster))
 }
 
 /// A valid template that is not stored yet.
@@ -157,16 +228,13 @@ impl Draft {
         if spawn_config["allow"].as_array().is_some_and(|allow| !allow.is_empty()) {
             app.require_level(FORMAT_LEVEL_ALARMS).await?;
         }
-        if let Some(domain) = template.key_domain.clone() {
-            let mut clusters = BTreeSet::from([template.cluster.clone()]);
-            clusters.extend(app.settings.default_cluster.clone());
-            let view = app.store.local().view;
-            let checked = scan(move || {
-                view.each_drone_heard(0, |_, drone| clusters.extend([drone.cluster]))?;
-                clusters.iter().try_for_each(|cluster| check_apart(&domain, cluster))
-            });
-            checked.await?;
+        if !template.allowed_origins.is_empty() || template.namespaces.is_some() {
+            app.require_level(FORMAT_LEVEL_SITES).await?;
         }
+        let view = app.read(Consistency::Linearizable).await?.view;
+        let (own_app, name) = (app.clone(), name.to_owned());
+        let template =
+            scan(move || check_hosts(&view, &own_app.settings, &name, &template).map(|()| template)).await?;
         let drones = template_drones::matching(app, &template).await?;
         Ok(Self { template, spawn_config, drones })
     }
@@ -189,8 +257,12 @@ impl Draft {
 /// The configuration of a template, as far as the caller may see it.
 pub fn shown(caller: &Caller, template: &Template) -> Value {
     let mut spawn_config: Value = serde_json::from_str(&template.source_json).unwrap_or_default();
-    if caller.token().is_some_and(|token| token.grant.role != AccessRole::Admin) {
+    if caller.hides_secrets {
         template_fields::hide_secrets(&mut spawn_config);
+    }
+    // It names other tenants.
+    if let Some(fields) = spawn_config.as_object_mut().filter(|_| caller.namespace().is_some()) {
+        fields.remove("namespaces");
     }
     spawn_config
 }
@@ -227,7 +299,8 @@ pub fn routes() -> Vec<Route> {
             .refuses(400, "`InvalidRequest`, `NoClusterProvided`.")
             .refuses(
                 409,
-                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files` and `allow`.",
+                "`ChangeUnsafe`: the cluster is at format level 1, or below 3 for `files`, `allow`, `allowed_origins` and \
+                 `namespaces`.",
             )
             .serve(Users::Admins, put),
         Operation::delete(ONE, "deleteTemplate", "Delete a template")
@@ -265,7 +338,8 @@ async fn show(
 ) -> Result<Json<TemplateInfo>, Failure> {
     check_name("name", &name)?;
     caller.check_template(Some(&name))?;
-    match app.read(query.consistency()?).await?.view.template(&name)? {
+    let found = app.read(query.consistency()?).await?.view.template(&name)?;
+    match found.filter(|record| caller.sees(&record.template)) {
         Some(record) => Ok(Json(info(&caller, name, record))),
         None => Err(Refusal::NoSuchTemplate(name).into()),
     }
@@ -280,13 +354,13 @@ async fn list(
     let (limit, after) = (query.limit()?.min(PAGE_MAX), query.cursor()?.unwrap_or_default());
     let view = app.read(query.consistency()?).await?.view;
     let page = scan(move || {
-        let mut rows =
-            if caller.templates().is_none() { view.templates(&after, limit + 1)? } else { Vec::new() };
-        let own: BTreeSet<_> =
-            caller.templates().into_iter().flatten().filter(|name| **name > after).collect();
-        for name in own {
-            rows.extend(view.template(name)?.map(|record| (name.clone(), record)));
-        }
+        let mut rows = Vec::new();
+        each_template(&view, after, |name, record| {
+            if caller.may_use(Some(name)) && caller.sees(&record.template) {
+                rows.push((name.to_owned(), record));
+            }
+            Ok(rows.len() <= limit)
+        })?;
         let next_cursor = (rows.len() > limit).then(|| encode_cursor(&rows[limit - 1].0));
         let templates =
             rows.into_iter().take(limit).map(|(name, record)| info(&caller, name, record)).collect();

@@ -34,6 +34,20 @@ async fn save_job(drone: &mut FilesDrone, token: u64) -> Value {
 }
 
 #[tokio::test]
+async fn a_proxy_that_cannot_hold_responses_starts_no_key_whose_responses_wait() {
+    let server = Server::start_with_tokens().await;
+    let _drone = FilesDrone::owner(&server, "dr-a", STORE).await;
+    ok(&server, "PUT /ctrl/templates/app", with_files(json!({"save": "response"}))).await;
+    let url =
+        ok(&server, "POST /ctrl/key/url", json!({"name": "k", "template": "app", "ttl_ms": 600_000})).await;
+    let mut proxy = open_proxy(&server, CLUSTER, "0.4.0", false).await;
+    proxy.send(&json!({"RouteInfoRequest": {"token": crate::templates::question(&url)}})).await;
+    assert_eq!(proxy.read().await["RouteInfoResponse"]["reason"], "files_unavailable");
+    assert_eq!(holder(&server, "k"), None);
+    server.stop().await;
+}
+
+#[tokio::test]
 async fn only_a_proxy_that_holds_responses_gets_a_route_whose_responses_wait() {
     let server = Server::start_with_tokens().await;
     let mut drone = FilesDrone::owner(&server, "dr-a", STORE).await;
@@ -60,7 +74,7 @@ async fn only_a_proxy_that_holds_responses_gets_a_route_whose_responses_wait() {
                 proxy.send(&json!({"RouteInfoRequest": {"token": asked}})).await;
                 let response = proxy.next("RouteInfoResponse").await;
                 let (waits, route) = (save == "response", &response["route_info"]);
-                let reason = reason.filter(|_| waits);
+                let reason = reason.filter(|_| waits || cluster != CLUSTER);
                 assert_eq!((response["reason"].as_str(), route.is_null()), (reason, reason.is_some()));
                 assert_eq!(route["save_token"].as_u64(), (waits && reason.is_none()).then_some(token));
             }
