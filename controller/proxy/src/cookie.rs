@@ -1,10 +1,26 @@
-//! The cookie that holds a key URL's token, which backends neither see nor set. No IO in here.
+//! The proxy's cookies at a key's origin, which backends neither see nor set. No IO in here.
 
 use crate::headers::{mentions, remove_values};
 use hyper::header::{self, HeaderMap, HeaderValue};
 
-/// With this prefix, browsers accept it only from the host itself, and not from a sibling.
-const NAME: &str = "__Host-holdfast";
+/// Holds the token. With this prefix, browsers accept it only from the host itself, and not from a sibling. The other names begin
+/// with this one, so that [`hide`] and [`protect`] cover them.
+pub(crate) const TOKEN: &str = "__Host-holdfast";
+/// Holds a hash of the last user, whose tabs can outlive the token.
+pub(crate) const USER: &str = "__Host-holdfast-user";
+/// The script of the proxy's page sets it for a few seconds.
+pub(crate) const PAGE: &str = "__Host-holdfast-page";
+/// Browsers keep no cookie for longer.
+pub(crate) const AGE_S_MAX: u64 = 400 * 24 * 60 * 60;
+
+/// Where a browser keeps a cookie. No request gets both kinds, so they can share a name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Jar {
+    /// For tabs and same-site frames.
+    Lax,
+    /// For the frames under one other site, also where third-party cookies are blocked.
+    Partitioned,
+}
 
 /// Other cookies may hold any bytes.
 fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
@@ -12,31 +28,32 @@ fn pairs(headers: &HeaderMap) -> impl Iterator<Item = &[u8]> {
     lines.flat_map(|line| line.as_bytes().split(|byte| *byte == b';')).map(<[u8]>::trim_ascii)
 }
 
-/// Its value. Of two, one was planted, so neither counts.
-pub(crate) fn read(headers: &HeaderMap) -> Option<&str> {
-    let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(NAME.as_bytes())?.strip_prefix(b"="));
+/// A cookie's value. Of two, one was planted, so neither counts.
+pub(crate) fn read<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let mut values = pairs(headers).filter_map(|pair| pair.strip_prefix(name.as_bytes())?.strip_prefix(b"="));
     str::from_utf8(values.next().filter(|_| values.next().is_none())?).ok()
 }
 
-/// The value of `Set-Cookie`.
-pub(crate) fn write(token: &str, expires_in_ms: u64) -> String {
-    format!(
-        "{NAME}={token}; Max-Age={}; Path=/; Secure; HttpOnly; SameSite=Lax",
-        expires_in_ms.div_ceil(1000)
-    )
+/// Adds a `Set-Cookie` header.
+pub(crate) fn set(headers: &mut HeaderMap, name: &str, value: &str, age_s: u64, jar: Jar) {
+    let same_site = if jar == Jar::Lax { "Lax" } else { "None; Partitioned" };
+    let line = format!("{name}={value}; Max-Age={age_s}; Path=/; Secure; HttpOnly; SameSite={same_site}");
+    if let Ok(line) = HeaderValue::try_from(line) {
+        headers.append(header::SET_COOKIE, line);
+    }
 }
 
-/// Removes it from a request.
+/// Removes them from a request.
 pub(crate) fn hide(headers: &mut HeaderMap) {
-    let others = pairs(headers).filter(|pair| !mentions(pair, NAME)).collect::<Vec<_>>().join(&b"; "[..]);
+    let others = pairs(headers).filter(|pair| !mentions(pair, TOKEN)).collect::<Vec<_>>().join(&b"; "[..]);
     match HeaderValue::from_bytes(&others) {
         Ok(others) if !others.is_empty() => headers.insert(header::COOKIE, others),
         _ => headers.remove(header::COOKIE),
     };
 }
 
-/// Removes what could set it from a response's headers or trailers. The name counts anywhere, because browsers send the value
+/// Removes what could set them from a response's headers or trailers. The name counts anywhere, because browsers send the value
 /// of a nameless cookie as if it were a pair.
 pub(crate) fn protect(headers: &mut HeaderMap) {
-    remove_values(headers, "set-cookie", |value| mentions(value, NAME));
+    remove_values(headers, "set-cookie", |value| mentions(value, TOKEN));
 }

@@ -1,10 +1,11 @@
 //! Answers requests: those for a key's origin by [`key_url`], all others by the token in their path.
 
 use crate::access_log::{Record, request_id};
-use crate::backend::{Connection, InUse};
+use crate::backend::Connection;
 use crate::backend_request::{Delivery, ForwardError, forward};
 use crate::body::{Content, ResponseBody};
 use crate::interim_responses::Relay;
+use crate::places::InUse;
 use crate::prefix::{self, Prefix};
 use crate::proxy::Proxy;
 use crate::request::{self, Origin, REQUEST_ID};
@@ -91,7 +92,7 @@ impl Proxy {
             prefix::hide_other_tokens(&mut parts.headers, token);
             request::prepare(parts, body, Some(token), &route, host.clone(), record.id.clone(), from);
         });
-        let in_use = InUse::new(route.backend.clone(), &self.places).ok_or(Own::Busy)?;
+        let in_use = InUse::new(&route, &self.places).ok_or(Own::Busy)?;
         let responded = self.forward(token, &route, hold, request).await?;
         let mut response = relay.finish(self, &route, responded, Some(token), in_use, record).await?;
         Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());

@@ -6,8 +6,10 @@ use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 /// Whether a backend could take the name for one that only the proxy may set or read.
 fn is_reserved(name: &HeaderName) -> bool {
     /// How such names begin, without `-`.
-    const RESERVED: [&[u8]; 8] = [
+    const RESERVED: [&[u8]; 10] = [
         b"xholdfasttoken",
+        b"xholdfastwake",
+        b"xholdfasterror",
         b"xverified",
         b"xforwarded",
         b"xrequestid",

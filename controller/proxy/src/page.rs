@@ -1,7 +1,6 @@
 //! The page that a person sees in place of a backend's.
 
 const PAGE: &str = include_str!("page.html");
-const FORM: &str = r#"<form method="post"><a href="/">Do not switch</a><button>Switch</button></form>"#;
 
 /// Drawn inside a ring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -12,8 +11,7 @@ pub(crate) enum Sign {
     },
     Ended,
     Problem,
-    /// The page has a form that posts to its own URL.
-    Question,
+    Blank,
 }
 
 /// Makes a text safe between the tags of a page's advice.
@@ -23,7 +21,11 @@ pub(crate) fn escape(text: &str) -> String {
 
 /// The page. Its texts are HTML.
 pub(crate) fn page(title: &str, advice: &str, sign: Sign) -> String {
-    let form = if sign == Sign::Question { FORM } else { "" };
+    page_with_form(title, advice, sign, "")
+}
+
+/// The same with more HTML below the advice. Only the advice may contain a caller's text.
+pub(crate) fn page_with_form(title: &str, advice: &str, sign: Sign, form: &str) -> String {
     let (sign, reload) = match sign {
         Sign::Turning { reload_after_s } => (
             r#"<circle class="turning" cx="24" cy="24" r="20"/>"#,
@@ -35,11 +37,12 @@ pub(crate) fn page(title: &str, advice: &str, sign: Sign) -> String {
             ),
         ),
         Sign::Ended => (r#"<path class="sign" d="M16 24h16"/>"#, String::new()),
-        Sign::Problem | Sign::Question => (r#"<path class="sign" d="M24 14v12M24 33v.1"/>"#, String::new()),
+        Sign::Blank => ("", String::new()),
+        Sign::Problem => (r#"<path class="sign" d="M24 14v12M24 33v.1"/>"#, String::new()),
     };
     PAGE.replace("{reload}", &reload)
-        .replace("{form}", form)
         .replace("{sign}", sign)
         .replace("{title}", title)
+        .replace("{form}", form)
         .replace("{advice}", advice)
 }

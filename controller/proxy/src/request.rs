@@ -143,13 +143,27 @@ pub(crate) fn is_allowed(host: &HeaderValue, route: &Route) -> bool {
     }
 }
 
+/// Whether the request has this header once, with this value.
+pub(crate) fn has(parts: &Parts, name: &str, value: &str) -> bool {
+    parts.headers.get_all(name).iter().eq([value])
+}
+
+/// Whether it is a navigation that a service worker has passed on in Firefox. Only the last header tells it from a `fetch()`.
+pub(crate) fn is_rewritten_navigation(parts: &Parts) -> bool {
+    has(parts, "sec-fetch-mode", "same-origin")
+        && has(parts, "sec-fetch-dest", "empty")
+        && has(parts, "upgrade-insecure-requests", "1")
+}
+
 /// Whether a person sees the response in place of a page: a browser that goes to an address.
 pub(crate) fn is_navigation(parts: &Parts) -> bool {
-    let has = |name: &str, text: &str| {
+    let contains = |name: &str, text: &str| {
         parts.headers.get_all(name).iter().any(|value| value.to_str().is_ok_and(|value| value.contains(text)))
     };
-    let mode_fits = !parts.headers.contains_key("sec-fetch-mode") || has("sec-fetch-mode", "navigate");
-    parts.method == Method::GET && mode_fits && has("accept", "text/html")
+    let mode_fits = !parts.headers.contains_key("sec-fetch-mode")
+        || contains("sec-fetch-mode", "navigate")
+        || is_rewritten_navigation(parts);
+    parts.method == Method::GET && mode_fits && contains("accept", "text/html")
 }
 
 /// The protocol to which the client wants to change the connection, if the backend may be asked.
@@ -260,6 +274,9 @@ mod tests {
             ttl_ms: None,
             exact_host: false,
             save_token: None,
+            proxy_secret: None,
+            allowed_origins: Vec::new(),
+            holder: None,
         };
         let backend = Arc::new(Backend::new(info.backend_id.clone(), info.address));
         Route::new(info, backend)

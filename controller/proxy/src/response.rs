@@ -11,6 +11,8 @@ use hyper::{Method, Response, StatusCode};
 
 /// Names the backend of a response, as Plane's proxies do.
 const BACKEND: HeaderName = HeaderName::from_static("x-plane-backend-id");
+/// Names the reason of a refusal by the proxy, for programs.
+const ERROR: &str = "x-holdfast-error";
 const SERVER: HeaderValue = HeaderValue::from_static("holdfast-proxy");
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
@@ -34,6 +36,8 @@ pub(crate) enum Own {
     Foreign,
     #[error("the key is held by, or kept for, something other than this address's template and tag")]
     Held,
+    #[error("this key is not running, and the request asked not to wake it")]
+    Asleep,
     #[error("an operator has suspended the starts of this key")]
     Suspended,
     #[error("this key's backends fail to start")]
@@ -111,6 +115,7 @@ impl From<Option<NoRoute>> for Own {
             Some(NoRoute::Starting) => Self::Starting,
             Some(NoRoute::Ending) => Self::Ending,
             Some(NoRoute::BacksOff) => Self::BacksOff,
+            Some(NoRoute::Asleep) => Self::Asleep,
             Some(NoRoute::Other) | None => Self::Gone,
         }
     }
@@ -131,7 +136,7 @@ impl Own {
             }
             Self::Unknown => StatusCode::NOT_FOUND,
             Self::Expired | Self::Revoked | Self::Ended | Self::Gone => StatusCode::GONE,
-            Self::Starting | Self::Busy | Self::NoController | Self::NotReady => {
+            Self::Starting | Self::Busy | Self::NoController | Self::NotReady | Self::Asleep => {
                 StatusCode::SERVICE_UNAVAILABLE
             }
             Self::Unreachable
@@ -145,11 +150,39 @@ impl Own {
         }
     }
 
+    /// The value of `x-holdfast-error`, unless this is no refusal.
+    fn code(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Ready => return None,
+            Self::BadRequest(_) => "bad_request",
+            Self::NoToken => "no_token",
+            Self::Foreign => "foreign",
+            Self::WrongHost => "wrong_host",
+            Self::Unknown => "unknown",
+            Self::Held => "held",
+            Self::Expired => "expired",
+            Self::Revoked => "revoked",
+            Self::Ended | Self::Gone => "ended",
+            Self::Asleep => "asleep",
+            Self::NotSaved => "not_saved",
+            _ if self.status() == StatusCode::SERVICE_UNAVAILABLE => "not_sent",
+            _ => "maybe_sent",
+        })
+    }
+
     /// The response: a page for a person, or one line of text.
     pub(crate) fn response(self, for_person: bool, for_key: bool) -> Response<Bytes> {
         let text = if for_person { self.page(for_key) } else { format!("{self}\n") };
         let mut response = own(self.status(), text, for_person);
         let headers = response.headers_mut();
+        if let Some(code) = self.code() {
+            allow_other_origins(headers);
+            headers.insert(ERROR, HeaderValue::from_static(code));
+            headers.insert(
+                header::ACCESS_CONTROL_EXPOSE_HEADERS,
+                HeaderValue::from_static("x-holdfast-error, retry-after"),
+            );
+        }
         if self == Self::NoToken {
             headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Holdfast-Token"));
         }
@@ -194,6 +227,7 @@ impl Own {
             Self::Suspended => {
                 ("This session is suspended", "An operator must allow it to start again.", Sign::Ended)
             }
+            Self::Asleep => ("This session is asleep", "This address does not wake it.", Sign::Ended),
             Self::Failing => ("This session fails to start", RELOAD, Sign::Problem),
             Self::Interrupted => (
                 "This session was interrupted",
@@ -296,6 +330,7 @@ pub(crate) fn prepare(parts: &mut Parts, request: &Method, token: Option<&str>, 
     let is_empty = !parts.headers.contains_key(header::TRANSFER_ENCODING)
         && parts.headers.get(header::CONTENT_LENGTH).is_some_and(|length| length == "0");
     remove_hop_headers(&mut parts.headers);
+    parts.headers.remove(ERROR);
     remove_headers_about_the_origin(&mut parts.headers, token);
     // Without a body it says how long the body would be. Otherwise the HTTP library writes it, so that it is certainly right,
     // but in HTTP/2 it leaves out a length of 0.

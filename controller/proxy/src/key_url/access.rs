@@ -1,37 +1,65 @@
-//! Which token of a request to a key's origin counts, if any. No IO in here, so a refusal starts nothing.
-//!
-//! The origins of all keys are one *site*, so `SameSite` does not keep a browser from sending the cookie for another key's page.
+//! What a request to a key's origin asks for, and which of its tokens counts. No IO in here, so a refusal starts nothing.
 
-use crate::cookie;
-use crate::request::{self, Refusal};
+use super::sender::{is_passed_on, is_visit, may_use_cookie, navigates};
+use crate::cookie::{self, Jar};
+use crate::headers::mentions;
+use crate::request::{self, Refusal, has};
 use crate::response::Own;
-use holdfast_api::key_url::{PARAMETER, Question, TOKEN_BYTES_MAX, host_name};
+use holdfast_api::key_url::{PARAMETER, Question, TOKEN_BYTES_MAX, Verb, host_name, label};
+use holdfast_types::KeyConfig;
+use hyper::header::{self, HeaderValue};
 use hyper::http::{request::Parts, uri::PathAndQuery};
-use hyper::{Method, Uri, header};
+use hyper::{Method, Uri};
 
 const TOKEN_HEADER: &str = "x-holdfast-token";
+const WAKE: &str = "holdfast-wake";
+const LOGOUT: &str = "holdfast-logout";
+// Only `login.js` sends these three.
+const SCRIPT: &str = "holdfast-script";
+const JAR: &str = "holdfast-cookie";
+const SWITCH: &str = "holdfast-switch";
 /// A DNS name with a final dot and a port.
 const HOST_BYTES_MAX: usize = 260;
 
-/// How a request presents its token.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Via {
-    /// In the parameter or the header. Browsers add neither by themselves, so the request may come from anywhere.
+/// What a request asks for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Action {
+    /// The backend, by a token in the parameter or the header. Browsers add neither by themselves, so it may come from anywhere.
     Bearer,
+    /// The backend, by the cookie.
     Cookie,
-    /// In the URL of a browser's navigation. `replaces` is the token of the cookie, unless the person has agreed to lose it.
-    Exchange {
-        replaces: Option<String>,
+    /// The backend, by the cookie, in a navigation that may be for a foreign frame.
+    Resume,
+    /// A CORS preflight with the token parameter.
+    Preflight,
+    /// A CORS preflight for a request that will have the token header.
+    HeaderPreflight,
+    /// A browser's navigation with the token parameter.
+    Visit,
+    /// The cookie, for a page of the key's own origin. With `may_switch` it may replace another user's.
+    LogIn {
+        jar: Jar,
+        may_switch: bool,
     },
+    LogoutPage,
+    LogOut,
+    Script,
 }
 
-/// A request whose token may be looked up.
+/// A request that comes from where its action may.
 #[derive(Debug)]
 pub(crate) struct Access {
-    pub(crate) token: String,
-    pub(crate) via: Via,
-    /// Path and query without the parameter. It begins with `/`.
-    pub(crate) target: PathAndQuery,
+    pub(super) action: Action,
+    /// Empty if the action needs none.
+    pub(super) token: String,
+    /// The cookie's token, which need not be the one that counts.
+    pub(super) cookie: Option<String>,
+    /// How the route is asked for.
+    pub(super) verb: Verb,
+    /// Path and query without the proxy's parameters. It begins with `/`.
+    pub(super) target: PathAndQuery,
+    uri: Uri,
+    sender: Option<HeaderValue>,
     origin: String,
     host_name: String,
 }
@@ -41,62 +69,104 @@ impl Access {
         if host.len() > HOST_BYTES_MAX {
             return Err(Own::BadRequest(Refusal::Host));
         }
-        let (parameter, target) = split_target(&parts.uri).ok_or(Own::BadRequest(Refusal::AboveRoot))?;
+        let uri = parts.uri.clone();
+        let target = PathAndQuery::try_from(without(&uri, &[PARAMETER, WAKE, LOGOUT, SCRIPT, JAR, SWITCH]))
+            .ok()
+            .filter(|_| uri.path().starts_with('/') && !request::leads_above_root(uri.path()))
+            .ok_or(Own::BadRequest(Refusal::AboveRoot))?;
         let origin = origin(host, is_tls);
-        let cookie = cookie::read(&parts.headers);
-        let (token, via) = match (parameter, parts.headers.get(TOKEN_HEADER)) {
-            (Some(token), _) if navigates(parts) => {
-                let is_confirmed = parts.method == Method::POST && has(parts, "origin", &origin);
-                let replaces = cookie.filter(|old| !is_confirmed && *old != token && is_token(old));
-                (token, Via::Exchange { replaces: replaces.map(str::to_owned) })
-            }
-            (Some(token), _) => (token, Via::Bearer),
-            (None, Some(token)) => (token.to_str().unwrap_or_default(), Via::Bearer),
-            (None, None) => (cookie.ok_or(Own::NoToken)?, Via::Cookie),
-        };
-        if via != Via::Bearer && !may_use_cookie(parts, &origin) {
-            return Err(Own::Foreign);
-        }
-        if !is_token(token) {
+        let cookie = cookie::read(&parts.headers, cookie::TOKEN);
+        let (action, token) = decide(parts, &origin, cookie)?;
+        if token.is_some_and(|token| !is_token(token)) {
             return Err(Own::Unknown);
         }
-        Ok(Self { token: token.to_owned(), via, target, origin, host_name: host_name(host) })
+        let lets_sleep = has(parts, "x-holdfast-wake", "no") || parameter(&uri, WAKE) == Some("no");
+        Ok(Self {
+            action,
+            token: token.unwrap_or_default().to_owned(),
+            cookie: cookie.filter(|token| is_token(token)).map(str::to_owned),
+            verb: if lets_sleep { Verb::Find } else { Verb::Start },
+            target,
+            uri,
+            sender: parts.headers.get(header::ORIGIN).cloned(),
+            origin,
+            host_name: host_name(host),
+        })
     }
 
     /// What is looked up for a token at this host.
-    pub(crate) fn question(&self, token: &str, starts: bool) -> String {
-        Question { starts, host: &self.host_name, token }.to_string()
+    pub(super) fn question(&self, token: &str, verb: Verb) -> String {
+        Question { verb, host: &self.host_name, token }.to_string()
     }
 
     /// The URL without the token. It is absolute, because a path such as `//example.com` would name another host.
     pub(crate) fn clean_url(&self) -> String {
-        format!("{}{}", self.origin, self.target)
+        format!("{}{}", self.origin, without(&self.uri, &[PARAMETER]))
+    }
+
+    /// The request's `Origin`, if it is one of these.
+    pub(super) fn allowed_origin(&self, allowed: &[String]) -> Option<HeaderValue> {
+        self.sender
+            .clone()
+            .filter(|sender| allowed.iter().any(|origin| origin.as_bytes() == sender.as_bytes()))
+    }
+
+    /// Stands for a user in a cookie: the same hash as a key's label, here of the host and the name.
+    pub(super) fn user_hash(&self, user: Option<&str>) -> String {
+        let name = user.unwrap_or_default().to_owned();
+        label(&KeyConfig { name, namespace: self.host_name.clone(), tag: String::new() })
     }
 }
 
-/// Whether a browser will display the response, be it to a link or to a form.
-pub(crate) fn navigates(parts: &Parts) -> bool {
-    has(parts, "sec-fetch-mode", "navigate") || has(parts, "sec-fetch-dest", "document")
-}
-
-fn has(parts: &Parts, name: &str, value: &str) -> bool {
-    parts.headers.get_all(name).iter().eq([value])
+/// The action, and its token if it needs one.
+fn decide<'a>(
+    parts: &'a Parts,
+    origin: &str,
+    cookie: Option<&'a str>,
+) -> Result<(Action, Option<&'a str>), Own> {
+    let given = |name: &str| parameter(&parts.uri, name);
+    let is_own_post =
+        parts.method == Method::POST && has(parts, "origin", origin) && may_use_cookie(parts, origin);
+    let is_preflight =
+        parts.method == Method::OPTIONS && parts.headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD);
+    let mut announced = parts.headers.get_all(header::ACCESS_CONTROL_REQUEST_HEADERS).iter();
+    let announces_token = is_preflight && announced.any(|names| mentions(names.as_bytes(), TOKEN_HEADER));
+    if parts.uri.path() == "/" && given(SCRIPT).is_some() {
+        return Ok((Action::Script, None));
+    }
+    if parts.uri.path() == "/" && given(LOGOUT).is_some() {
+        let action = if is_own_post { Action::LogOut } else { Action::LogoutPage };
+        return if is_own_post || parts.method == Method::GET {
+            Ok((action, None))
+        } else {
+            Err(Own::Foreign)
+        };
+    }
+    let (action, token) = match (given(PARAMETER), parts.headers.get(TOKEN_HEADER)) {
+        (Some(token), _) if is_visit(parts) => (Action::Visit, token),
+        (Some(token), _) if navigates(parts) || given(JAR).is_some() => {
+            if !is_own_post {
+                return Err(Own::Foreign);
+            }
+            let jar = if given(JAR) == Some("partitioned") { Jar::Partitioned } else { Jar::Lax };
+            (Action::LogIn { jar, may_switch: navigates(parts) || given(SWITCH).is_some() }, token)
+        }
+        (Some(token), _) if is_preflight => (Action::Preflight, token),
+        (Some(token), _) => (Action::Bearer, token),
+        (None, Some(token)) => (Action::Bearer, token.to_str().unwrap_or_default()),
+        (None, None) if announces_token => return Ok((Action::HeaderPreflight, None)),
+        (None, None) => match cookie.ok_or(Own::NoToken)? {
+            token if may_use_cookie(parts, origin) => (Action::Cookie, token),
+            token if is_visit(parts) && is_passed_on(parts) => (Action::Resume, token),
+            _ => return Err(Own::Foreign),
+        },
+    };
+    Ok((action, Some(token)))
 }
 
 fn is_token(text: &str) -> bool {
     (1..=TOKEN_BYTES_MAX).contains(&text.len())
         && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_'))
-}
-
-fn may_use_cookie(parts: &Parts, origin: &str) -> bool {
-    if parts.headers.contains_key(header::ORIGIN) || parts.headers.contains_key(header::UPGRADE) {
-        return has(parts, "origin", origin);
-    }
-    // A prefetch claims to be for a document too, but a page can cause one unseen.
-    let is_visit = parts.method == Method::GET
-        && has(parts, "sec-fetch-dest", "document")
-        && !parts.headers.contains_key("sec-purpose");
-    is_visit || has(parts, "sec-fetch-site", "same-origin") || has(parts, "sec-fetch-site", "none")
 }
 
 /// The origin as a browser writes it. Key URLs are plain HTTP only below `localhost`; elsewhere TLS may end in front of the proxy.
@@ -106,16 +176,23 @@ fn origin(host: &str, is_tls: bool) -> String {
     format!("{scheme}://{}", host.strip_suffix(port).unwrap_or(host).to_ascii_lowercase())
 }
 
-/// The first token in the query, and the target without any. `None` unless the path stays below `/`.
-fn split_target(uri: &Uri) -> Option<(Option<&str>, PathAndQuery)> {
-    fn token(pair: &str) -> Option<&str> {
-        pair.strip_prefix(PARAMETER)?.strip_prefix('=')
-    }
-    let path = Some(uri.path()).filter(|path| path.starts_with('/') && !request::leads_above_root(path))?;
-    let pairs = || uri.query().into_iter().flat_map(|query| query.split('&'));
-    let rest: Vec<&str> = pairs().filter(|pair| token(pair).is_none()).collect();
-    let target = if rest.is_empty() { path.to_owned() } else { format!("{path}?{}", rest.join("&")) };
-    Some((pairs().find_map(token), target.try_into().ok()?))
+fn pairs(uri: &Uri) -> impl Iterator<Item = &str> {
+    uri.query().into_iter().flat_map(|query| query.split('&'))
+}
+
+fn split_pair(pair: &str) -> (&str, &str) {
+    pair.split_once('=').unwrap_or((pair, ""))
+}
+
+/// The first value of a query parameter.
+fn parameter<'a>(uri: &'a Uri, name: &str) -> Option<&'a str> {
+    pairs(uri).map(split_pair).find(|(given, _)| *given == name).map(|(_, value)| value)
+}
+
+/// Path and query without these parameters.
+fn without(uri: &Uri, names: &[&str]) -> String {
+    let rest: Vec<&str> = pairs(uri).filter(|pair| !names.contains(&split_pair(pair).0)).collect();
+    if rest.is_empty() { uri.path().to_owned() } else { format!("{}?{}", uri.path(), rest.join("&")) }
 }
 
 #[cfg(test)]

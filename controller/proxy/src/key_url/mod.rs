@@ -2,31 +2,34 @@
 //!
 //! Invariants:
 //!
-//! 1. A token is looked up only after [`Access::read`] has accepted where the request comes from.
+//! 1. A route is looked up only after [`Access::read`] has accepted where the request comes from.
 //! 2. A backend never gets the token, and cannot set the cookie.
 //! 3. A request is written to at most one connection. Until then it can wait for the key's next backend.
 //! 4. A request gives up after [`BACKENDS_MAX`] backends, since it may have started each of them.
 
 mod access;
+mod exchange;
+mod pages;
 mod responses;
+mod sender;
 
-pub(crate) use access::{Access, navigates};
+pub(crate) use access::Access;
+pub(crate) use sender::navigates;
 
 use crate::access_log::Record;
-use crate::backend::InUse;
 use crate::backend_request::{Delivery, ForwardError, forward};
 use crate::body::Content;
 use crate::cookie;
 use crate::interim_responses::Relay;
+use crate::places::InUse;
 use crate::prefix::hide_other_tokens;
 use crate::proxy::Proxy;
 use crate::request::{self, Origin};
 use crate::request_body::RequestBody;
 use crate::response::Own;
 use crate::route::Route;
-use crate::route_table::{Found, Valid};
-use access::Via;
-use bytes::Bytes;
+use access::Action;
+use exchange::Exchange;
 use holdfast_api::backoff::{Backoff, jittered};
 use hyper::Response;
 use hyper::http::request::Parts;
@@ -49,28 +52,36 @@ pub(crate) async fn answer(
 ) -> Result<Response<Content>, Own> {
     let host = request::host(&parts).map_err(Own::BadRequest)?;
     let access = Access::read(&parts, host.to_str().unwrap_or_default(), from.is_tls)?;
-    if let Via::Exchange { replaces } = &access.via {
-        return Ok(exchange(proxy, &access, replaces.as_deref(), hold).await?.map(Content::own));
+    let until = Instant::now() + hold;
+    let exchange = Exchange { proxy, parts: &parts, access: &access, hold };
+    // Boxed, or the future of every other request would be as large.
+    if !matches!(access.action, Action::Bearer | Action::Cookie)
+        && let Some(response) = Box::pin(exchange.respond()).await?
+    {
+        return Ok(response.map(Content::own));
     }
-    let (question, until) = (access.question(&access.token, true), Instant::now() + hold);
+    let question = access.question(&access.token, access.verb);
     let left = || until.saturating_duration_since(Instant::now());
     let mut tried = 0;
     let mut route = next_route(proxy, &question, until, None, &mut tried).await?;
     cookie::hide(&mut parts.headers);
     hide_other_tokens(&mut parts.headers, "");
-    let (mut request, relay) = Relay::begin(parts, body, access.target, |parts, body| {
+    if !route.allowed_origins.is_empty() && navigates(&parts) && !sender::is_for_tab(&parts) {
+        responses::ask_for_whole(&mut parts.headers);
+    }
+    let (mut request, relay) = Relay::begin(parts, body, access.target.clone(), |parts, body| {
         request::prepare(parts, body, None, &route, host, record.id.clone(), from);
     });
     let mut backoff = BACKOFF;
     loop {
         let backend = &route.backend;
         record.set_backend(&backend.id);
-        let in_use = InUse::new(backend.clone(), &proxy.places).ok_or(Own::Busy)?;
+        let in_use = InUse::new(&route, &proxy.places).ok_or(Own::Busy)?;
         let delivery = Delivery::Once { connect_within: left() };
         request = match forward(backend, request, delivery, &proxy.limits).await {
             Ok(responded) => {
                 let mut response = relay.finish(proxy, &route, responded, None, in_use, record).await?;
-                responses::isolate(&mut response, &access.via);
+                responses::isolate(&mut response, &access, &route.allowed_origins);
                 return Ok(response);
             }
             Err(ForwardError::NotConnected { request, .. }) => *request,
@@ -108,33 +119,5 @@ async fn next_route(
         if !matches!(routed, Err(Own::Exited)) || *tried >= BACKENDS_MAX {
             return routed;
         }
-    }
-}
-
-/// Exchanges the token of a navigation for the cookie. This starts nothing.
-async fn exchange(
-    proxy: &Proxy,
-    access: &Access,
-    replaces: Option<&str>,
-    hold: Duration,
-) -> Result<Response<Bytes>, Own> {
-    let new = check(proxy, access, &access.token, hold).await?;
-    if let Some(old) = replaces {
-        match check(proxy, access, old, hold).await {
-            Ok(old) if old.user != new.user => {
-                return Ok(responses::confirmation(old.user.as_deref(), new.user.as_deref()));
-            }
-            // The old token may still be valid.
-            Err(own) if own.status().is_server_error() => return Err(own),
-            Ok(_) | Err(_) => {}
-        }
-    }
-    responses::exchanged(access, new.expires_in_ms)
-}
-
-async fn check(proxy: &Proxy, access: &Access, token: &str, hold: Duration) -> Result<Valid, Own> {
-    match proxy.look_up(&access.question(token, false), hold).await? {
-        Found::Valid(valid) => Ok(valid),
-        Found::Route(_) => Err(Own::Gone),
     }
 }

@@ -1,61 +1,94 @@
-//! The responses at a key's origin: those of the cookie exchange, and what is added to a backend's. No IO in here.
+//! The headers of responses at a key's origin: cookies, CORS, and who may frame them. No IO in here.
 
-use super::access::{Access, Via};
-use crate::cookie;
+use super::access::{Access, Action};
+use crate::cookie::{self, Jar};
 use crate::headers::{mentions, remove_values};
-use crate::page::{Sign, escape, page};
 use crate::response::{self, Own};
+use crate::route_table::Valid;
 use bytes::Bytes;
-use hyper::header::{self, HeaderValue};
+use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::{Response, StatusCode};
 
-/// Sets the cookie, and takes the token out of the address bar.
-pub(super) fn exchanged(access: &Access, expires_in_ms: u64) -> Result<Response<Bytes>, Own> {
-    let value = |text: String| HeaderValue::try_from(text).map_err(|_| Own::Unknown);
-    let mut response = response::redirect(StatusCode::SEE_OTHER, value(access.clean_url())?);
+/// Sets the cookies. For a navigation it also takes the token out of the address bar.
+pub(super) fn logged_in(
+    access: &Access,
+    valid: &Valid,
+    jar: Jar,
+    navigates: bool,
+) -> Result<Response<Bytes>, Own> {
+    let mut response = if navigates {
+        response::redirect(StatusCode::SEE_OTHER, access.clean_url().try_into().map_err(|_| Own::Unknown)?)
+    } else {
+        response::own(StatusCode::NO_CONTENT, String::new(), false)
+    };
     let headers = response.headers_mut();
-    headers.insert(header::SET_COOKIE, value(cookie::write(&access.token, expires_in_ms))?);
+    cookie::set(headers, cookie::TOKEN, &access.token, valid.expires_in_ms.div_ceil(1000), jar);
+    cookie::set(headers, cookie::USER, &access.user_hash(valid.user.as_deref()), cookie::AGE_S_MAX, jar);
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
     Ok(response)
 }
 
-/// Asks before a link makes a person work under another name. Its form posts to the same URL, with an `Origin` that no foreign
-/// page can send.
-pub(super) fn confirmation(old: Option<&str>, new: Option<&str>) -> Response<Bytes> {
-    let [old, new] = [old, new]
-        .map(|user| user.map_or("an unnamed user".into(), |user| format!("<bdi>{}</bdi>", escape(user))));
-    let advice = format!("You have this session open as {old}. The link that you followed is for {new}.");
-    let mut response =
-        response::own(StatusCode::CONFLICT, page("Switch user?", &advice, Sign::Question), true);
-    for (name, value) in [
-        ("content-security-policy", "frame-ancestors 'none'"),
-        ("cross-origin-opener-policy", "same-origin"),
-        // With `no-referrer` the form would send `Origin: null`.
-        ("referrer-policy", "strict-origin"),
-    ] {
-        response.headers_mut().insert(name, HeaderValue::from_static(value));
+/// Keeps the Back button from reviving the previous user's page with the next user's cookie.
+pub(super) fn clear_cache(response: &mut Response<Bytes>) {
+    response.headers_mut().insert("clear-site-data", HeaderValue::from_static(r#""cache""#));
+}
+
+/// Clears the token's cookie, of whichever kind it is.
+pub(super) fn log_out(mut response: Response<Bytes>) -> Response<Bytes> {
+    for jar in [Jar::Lax, Jar::Partitioned] {
+        cookie::set(response.headers_mut(), cookie::TOKEN, "", 0, jar);
     }
     response
 }
 
+/// Allows any request without credentials. Only one with a valid token will reach the backend.
+pub(super) fn preflight() -> Response<Bytes> {
+    let mut response = response::own(StatusCode::NO_CONTENT, String::new(), false);
+    response::allow_other_origins(response.headers_mut());
+    response.headers_mut().insert(header::ACCESS_CONTROL_MAX_AGE, HeaderValue::from_static("600"));
+    response
+}
+
+/// The policy that lets the key's own origin and these frame a response.
+pub(super) fn frame_ancestors(allowed: &[String]) -> HeaderValue {
+    const OWN: &str = "frame-ancestors 'self'";
+    let policy = allowed.iter().fold(OWN.to_owned(), |policy, origin| policy + " " + origin.as_str());
+    HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static(OWN))
+}
+
+/// Makes a request unconditional. After a 304 the browser would keep the stored `frame-ancestors`, which may be out of date.
+pub(super) fn ask_for_whole(request: &mut HeaderMap) {
+    request.remove(header::IF_NONE_MATCH);
+    request.remove(header::IF_MODIFIED_SINCE);
+}
+
 /// Keeps a backend's response from the cookie, and other origins from the response. The pages of all keys share the browser's
 /// cache, from which they could load it without a request that the proxy can refuse.
-pub(super) fn isolate<B>(response: &mut Response<B>, via: &Via) {
+pub(super) fn isolate<B>(response: &mut Response<B>, access: &Access, allowed: &[String]) {
     let is_update = response.status() == StatusCode::NOT_MODIFIED;
     let headers = response.headers_mut();
     cookie::protect(headers);
     // It would clear the cookies of all keys.
     remove_values(headers, "clear-site-data", |types| mentions(types, "cookies") || mentions(types, "*"));
+    let vary = if allowed.is_empty() {
+        "cookie, x-holdfast-token, sec-fetch-site, sec-fetch-dest"
+    } else {
+        "cookie, x-holdfast-token, sec-fetch-site, sec-fetch-dest, origin"
+    };
     for (name, value) in [
-        (header::VARY, "cookie, x-holdfast-token, sec-fetch-site, sec-fetch-dest"),
-        (header::CONTENT_SECURITY_POLICY, "frame-ancestors 'self'"),
+        (header::VARY, HeaderValue::from_static(vary)),
+        (header::CONTENT_SECURITY_POLICY, frame_ancestors(allowed)),
     ] {
         // A header of a 304 replaces the stored one, which holds the backend's own values too.
         if !is_update || headers.contains_key(&name) {
-            headers.append(name, HeaderValue::from_static(value));
+            headers.append(name, value);
         }
     }
-    if *via == Via::Cookie {
+    if access.action == Action::Cookie {
         headers.insert("cross-origin-resource-policy", HeaderValue::from_static("same-origin"));
+    } else if let Some(origin) = access.allowed_origin(allowed) {
+        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+        headers.remove(header::ACCESS_CONTROL_ALLOW_CREDENTIALS);
     }
 }

@@ -1,0 +1,131 @@
+//! What the proxy responds to itself at a key's origin: logging in and out, and preflights. Nothing in here starts a key.
+//!
+//! A browser stores a cookie even from a response that `frame-ancestors` keeps it from displaying. So a navigation that may be for a
+//! frame gets no cookie, but a page that runs only where it may be framed, and whose script asks for the cookie.
+
+use super::access::{Access, Action};
+use super::{pages, responses, sender};
+use crate::cookie::{self, Jar};
+use crate::proxy::Proxy;
+use crate::response::{self, Own};
+use crate::route_table::{Found, Valid};
+use bytes::Bytes;
+use holdfast_api::key_url::Verb;
+use hyper::http::request::Parts;
+use hyper::{Response, StatusCode};
+use std::time::Duration;
+
+/// A request that the proxy responds to itself.
+pub(super) struct Exchange<'a> {
+    pub(super) proxy: &'a Proxy,
+    pub(super) parts: &'a Parts,
+    pub(super) access: &'a Access,
+    pub(super) hold: Duration,
+}
+
+/// Another user who has used this origin last in this browser.
+enum Previous {
+    LoggedIn(Option<String>),
+    /// Their token is no longer valid, but their tabs may still be open.
+    Gone,
+}
+
+impl Exchange<'_> {
+    /// The response, unless the request is for the backend.
+    pub(super) async fn respond(&self) -> Result<Option<Response<Bytes>>, Own> {
+        Ok(Some(match self.access.action {
+            Action::Bearer | Action::Cookie => return Ok(None),
+            Action::Preflight => return Ok(self.takes_preflight().await.then(responses::preflight)),
+            Action::HeaderPreflight => responses::preflight(),
+            Action::Visit => self.visit().await?,
+            Action::LogIn { jar, may_switch } => self.log_in(jar, may_switch).await?,
+            Action::Resume => self.resume().await?,
+            Action::LogoutPage => self.logout_page().await?,
+            Action::LogOut => responses::log_out(pages::logged_out()),
+            Action::Script => pages::worker(),
+        }))
+    }
+
+    /// Responds to a navigation with a token.
+    async fn visit(&self) -> Result<Response<Bytes>, Own> {
+        let new = self.check(&self.access.token).await?;
+        if new.allowed_origins.is_empty() && sender::is_for_foreign_frame(self.parts) {
+            return Err(Own::Foreign);
+        }
+        let framers = (!sender::is_for_tab(self.parts)).then_some(new.allowed_origins.as_slice());
+        Ok(match self.previous(&new).await? {
+            Some(Previous::LoggedIn(old)) => {
+                pages::confirmation(Some(old.as_deref()), new.user.as_deref(), framers)
+            }
+            Some(Previous::Gone) => pages::confirmation(None, new.user.as_deref(), framers),
+            None if framers.is_some() => pages::opening(StatusCode::OK, &new.allowed_origins),
+            None => responses::logged_in(self.access, &new, Jar::Lax, true)?,
+        })
+    }
+
+    /// Responds to the form or the script of the page that [`Self::visit`] has sent.
+    async fn log_in(&self, jar: Jar, may_switch: bool) -> Result<Response<Bytes>, Own> {
+        let new = self.check(&self.access.token).await?;
+        if !may_switch && self.previous(&new).await?.is_some() {
+            return Ok(response::own(StatusCode::CONFLICT, "another user was here last\n".into(), false));
+        }
+        let mut response = responses::logged_in(self.access, &new, jar, sender::navigates(self.parts))?;
+        if may_switch {
+            responses::clear_cache(&mut response);
+        }
+        Ok(response)
+    }
+
+    /// Lets a navigation through a service worker start again from the key's own origin. Service workers do not cache this status.
+    async fn resume(&self) -> Result<Response<Bytes>, Own> {
+        // It may come from the application itself, inside an allowed origin's frame.
+        let is_anonymous = sender::is_anonymous(self.parts);
+        let framers =
+            if is_anonymous { self.check(&self.access.token).await?.allowed_origins } else { Vec::new() };
+        Ok(pages::opening(StatusCode::CONFLICT, &framers))
+    }
+
+    async fn logout_page(&self) -> Result<Response<Bytes>, Own> {
+        if sender::is_for_tab(self.parts) || !sender::navigates(self.parts) {
+            return Ok(pages::logout(None));
+        }
+        Ok(self
+            .logged_in()
+            .await?
+            .map_or_else(pages::logged_out, |old| pages::logout(Some(&old.allowed_origins))))
+    }
+
+    /// Whether the proxy responds to a preflight with a token. A refusal is left to the request itself, whose page can read it.
+    async fn takes_preflight(&self) -> bool {
+        let valid = self.check(&self.access.token).await.ok();
+        valid.is_none_or(|valid| self.access.allowed_origin(&valid.allowed_origins).is_some())
+    }
+
+    async fn previous(&self, new: &Valid) -> Result<Option<Previous>, Own> {
+        if self.access.cookie.as_ref() == Some(&self.access.token) {
+            return Ok(None);
+        }
+        if let Some(old) = self.logged_in().await? {
+            return Ok((old.user != new.user).then_some(Previous::LoggedIn(old.user)));
+        }
+        let last = cookie::read(&self.parts.headers, cookie::USER);
+        Ok(last.filter(|last| *last != self.access.user_hash(new.user.as_deref())).map(|_| Previous::Gone))
+    }
+
+    /// What the cookie's token is valid for, if anything.
+    async fn logged_in(&self) -> Result<Option<Valid>, Own> {
+        let Some(token) = &self.access.cookie else { return Ok(None) };
+        match self.check(token).await {
+            // The token may still be valid.
+            Err(own) if own.status().is_server_error() => Err(own),
+            checked => Ok(checked.ok()),
+        }
+    }
+
+    async fn check(&self, token: &str) -> Result<Valid, Own> {
+        match self.proxy.look_up(&self.access.question(token, Verb::Check), self.hold).await? {
+            Found::Valid(valid) => Ok(valid),
+            Found::Route(_) => Err(Own::Gone),
+        }
+    }
+}
