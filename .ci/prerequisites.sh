@@ -3,7 +3,7 @@
 # without output if nothing is.
 #
 #   .ci/prerequisites.sh          what the build needs: RocksDB is C++ and its bindings are made with libclang
-#   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, a browser,
+#   .ci/prerequisites.sh test     also what the tests need: wrong clocks, networks, Python, Node, Prometheus, two browsers,
 #                                 nginx, HAProxy, PostgreSQL, Redis and Podman
 #   .ci/prerequisites.sh demo     also what the demo and the commands of the README need: Python, curl, jq and pgrep
 #   .ci/prerequisites.sh lint     also shellcheck, ESLint, tsc, and Python's virtual environments for ruff and mypy
@@ -67,8 +67,9 @@ if [ "$mode" = test ]; then
     command -v prometheus >/dev/null || { missing+=(prometheus) && services+=(prometheus.service); }
     has_admin_program haproxy || { missing+=(haproxy) && services+=(haproxy.service); }
     command -v redis-server >/dev/null || { missing+=(redis-server) && services+=(redis-server.service); }
-    # Ubuntu has it only as a snap, which containers can't run. Without it, the test of the console says that it was left out.
+    # Ubuntu has them only as snaps, which containers can't run. Without them, the tests in browsers say that they were left out.
     command -v chromium >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(chromium)
+    command -v firefox-esr >/dev/null || grep -qs '^ID=ubuntu' /etc/os-release || missing+=(firefox-esr)
 fi
 if [ "$mode" = test ] || [ "$mode" = demo ]; then
     command -v python3 >/dev/null || missing+=(python3)

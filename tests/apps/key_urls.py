@@ -160,6 +160,10 @@ def other_keys(browser: Browser, cluster: Cluster, output: Path) -> None:
 
         question.get_by_role("link", name="Do not switch").click()
         expect(question.locator("h1")).to_have_text("ann")
+        # The switch waits for the other tabs of this key.
+        for opened in profile.pages:
+            if opened != question:
+                opened.close()
         question.goto(eves)
         question.get_by_role("button", name="Switch").click()
         expect(question.locator("h1")).to_have_text("eve")

@@ -1,8 +1,7 @@
 //! A page in a real browser attacks a controller on loopback that has no authentication.
 
-use crate::console::page::Page;
+use crate::embedding::browser::{Brand, Browser};
 use holdfast_tests::harness::{Cluster, LONG, NO_EXPIRY};
-use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
@@ -22,28 +21,34 @@ async fn serve_page(listener: TcpListener) {
     }
 }
 
-async fn attack(page: &mut Page, base: &str, cluster: &Cluster, backend: &str) -> Value {
-    let expression = format!("({ATTACK})({base:?}, {:?}, {backend:?})", cluster.name);
-    let params = json!({"expression": expression, "returnByValue": true, "awaitPromise": true});
-    let answer = tokio::time::timeout(LONG, page.ask("Runtime.evaluate", params)).await;
-    answer.unwrap()["result"]["value"].take()
+fn attack(base: &str, cluster: &Cluster, backend: &str) -> String {
+    format!("({ATTACK})({base:?}, {:?}, {backend:?})", cluster.name)
+}
+
+#[tokio::test]
+async fn a_page_reaches_ctrl_neither_across_origins_nor_by_dns_rebinding() {
+    attack_in(Brand::Chromium).await;
+}
+
+#[tokio::test]
+async fn a_page_in_firefox_reaches_ctrl_neither_across_origins_nor_by_dns_rebinding() {
+    attack_in(Brand::Firefox).await;
 }
 
 /// To the browser, DNS rebinding is a name and port that lead first to the attacker and then to the controller. Here the name
 /// keeps its address, and the listener behind it changes.
-#[tokio::test]
-async fn a_page_reaches_ctrl_neither_across_origins_nor_by_dns_rebinding() {
-    let mut cluster = Cluster::builder().controllers(1).lease(NO_EXPIRY).start().await;
-    let Some(mut page) = Page::open(&cluster, "about:blank").await else {
+async fn attack_in(brand: Brand) {
+    let Some(mut browser) = Browser::start(brand).await else {
         return;
     };
+    browser.step("the attack");
+    let mut cluster = Cluster::builder().controllers(1).lease(NO_EXPIRY).start().await;
     let own = cluster.url(0);
     let rebound = own.replace("127.0.0.1", "evil.example");
     cluster.controllers[0].kill9();
     let listener = TcpListener::bind(own.trim_start_matches("http://")).await.unwrap();
     let site = tokio::spawn(serve_page(listener));
-    page.ask("Page.navigate", json!({"url": rebound})).await;
-    page.wait_text("hostile").await;
+    let tab = browser.open(&rebound, "hostile").await;
     site.abort();
     site.await.unwrap_err();
     cluster.restart_controller(0);
@@ -53,7 +58,7 @@ async fn a_page_reaches_ctrl_neither_across_origins_nor_by_dns_rebinding() {
 
     for base in [&own, &rebound] {
         // `/pub` shows that the browser lets the page's requests through.
-        assert_eq!(attack(&mut page, base, &cluster, &victim).await, json!(["pub"]), "{base}");
+        assert_eq!(browser.run(&tab, &attack(base, &cluster, &victim)).await, "pub", "{base}");
         assert_eq!(cluster.keys().await.len(), 1, "{base}");
         let backend = cluster.client().get_backend(&victim).await.unwrap().unwrap();
         assert_eq!(backend.termination_kind, None, "{base}");
@@ -61,10 +66,9 @@ async fn a_page_reaches_ctrl_neither_across_origins_nor_by_dns_rebinding() {
     }
 
     // The same script does its harm in a page of the controller's own origin.
-    page.ask("Page.navigate", json!({"url": format!("{own}/ctrl/status")})).await;
-    page.wait_text("version").await;
-    let succeeded = attack(&mut page, &own, &cluster, &victim).await;
-    assert_eq!(succeeded, json!(["pub", "read", "json", "terminate", "drone", "proxy", "dns"]));
+    let tab = browser.open(&format!("{own}/pub/health"), "status").await;
+    let succeeded = browser.run(&tab, &attack(&own, &cluster, &victim)).await;
+    assert_eq!(succeeded, "pub,read,json,terminate,drone,proxy,dns");
     cluster.controllers[0].wait_log(0, SNAPSHOT, LONG).await;
     cluster.wait_free("victim").await;
 }
