@@ -8,6 +8,7 @@ mod asking_proxy;
 mod certificates;
 mod closes;
 mod dns;
+mod host_shares;
 mod key_urls;
 mod routes;
 mod session;

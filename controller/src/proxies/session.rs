@@ -15,6 +15,7 @@ use super::addresses::Addresses;
 use super::asking_proxy::AskingProxy;
 use super::certificates;
 use super::closes;
+use super::host_shares::{HostShares, Share};
 use super::key_urls::{self, Found, Search};
 use super::routes;
 use crate::app::App;
@@ -68,6 +69,7 @@ pub struct ProxySession {
     withheld_warned_at: Option<Instant>,
     /// Tokens that are looked up.
     lookups: HashMap<String, Lookup>,
+    host_shares: HostShares,
     no_drone_warned_at: Option<Instant>,
     /// Whether a lookup was refused, which is logged once.
     has_refused_lookup: bool,
@@ -89,6 +91,8 @@ struct Lookup {
     requests: usize,
     /// What the proxy was last told that they wait for.
     reason: Option<NoRoute>,
+    /// Set for a key URL.
+    _share: Option<Share>,
 }
 
 /// Work that has ended.
@@ -138,6 +142,7 @@ impl ProxySession {
             in_use_turn: Arc::default(),
             withheld_warned_at: None,
             lookups: HashMap::new(),
+            host_shares: HostShares::new(LOOKUPS_MAX / 4 * 3),
             no_drone_warned_at: None,
             has_refused_lookup: false,
             serves_key_urls: false,
@@ -194,17 +199,19 @@ impl ProxySession {
             }
             return;
         }
-        if self.lookups.len() >= LOOKUPS_MAX {
+        let share = Question::parse(&token).map(|question| self.host_shares.take(question.host));
+        if self.lookups.len() >= LOOKUPS_MAX || share == Some(None) {
             if !std::mem::replace(&mut self.has_refused_lookup, true) {
                 tracing::warn!(
                     proxy = self.name,
-                    "routes are not looked up: {LOOKUPS_MAX} of this proxy's tokens wait for their backends"
+                    "routes are not looked up: {} of this proxy's tokens wait for their backends",
+                    self.lookups.len()
                 );
             }
             return;
         }
-        self.lookups.insert(token.clone(), Lookup { requests: 1, reason: None });
-        self.serves_key_urls |= Question::parse(&token).is_some();
+        self.serves_key_urls |= share.is_some();
+        self.lookups.insert(token.clone(), Lookup { requests: 1, reason: None, _share: share.flatten() });
         self.resume(token, Search::default());
     }
 
