@@ -19,6 +19,7 @@ use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::time::Instant;
 
 impl Proxy {
     /// Answers one request of a client. `counted` is dropped at the end of the response.
@@ -82,6 +83,7 @@ impl Proxy {
         let uri = parts.uri.clone();
         let (token, target) = request::split_target(&uri).map_err(Own::BadRequest)?;
         request::check_service_worker(&parts).map_err(Own::BadRequest)?;
+        let until = Instant::now() + hold;
         let route = self.route(token, hold).await?;
         if !request::is_allowed(&host, &route) {
             return Err(Own::WrongHost);
@@ -93,7 +95,7 @@ impl Proxy {
             request::prepare(parts, body, Some(token), &route, host.clone(), record.id.clone(), from);
         });
         let in_use = InUse::new(&route, &self.places).ok_or(Own::Busy)?;
-        let responded = self.forward(token, &route, hold, request).await?;
+        let responded = self.forward(token, &route, until, request).await?;
         let mut response = relay.finish(self, &route, responded, Some(token), in_use, record).await?;
         Prefix::new(token, &host, from.is_tls, route.backend.address).add_to(response.headers_mut());
         Ok(response)
@@ -105,13 +107,13 @@ impl Proxy {
         &self,
         token: &str,
         route: &Route,
-        hold: Duration,
+        until: Instant,
         request: Request<RequestBody>,
     ) -> Result<(Response<Incoming>, Option<Connection>), Own> {
         let mut sent = forward(&route.backend, request, Delivery::Repeatable, &self.limits).await;
         if let Err(ForwardError::NotConnected { request, .. }) = sent {
             self.routes().forget(token);
-            let again = self.route(token, hold).await?;
+            let again = self.route(token, until.saturating_duration_since(Instant::now())).await?;
             if again.backend.id != route.backend.id {
                 return Err(Own::Ended);
             }

@@ -13,14 +13,15 @@ use bytes::Bytes;
 use holdfast_api::key_url::Verb;
 use hyper::http::request::Parts;
 use hyper::{Response, StatusCode};
-use std::time::Duration;
+use tokio::time::Instant;
 
 /// A request that the proxy responds to itself.
 pub(super) struct Exchange<'a> {
     pub(super) proxy: &'a Proxy,
     pub(super) parts: &'a Parts,
     pub(super) access: &'a Access,
-    pub(super) hold: Duration,
+    /// When the request stops waiting for a controller.
+    pub(super) until: Instant,
 }
 
 /// Another user who has used this origin last in this browser.
@@ -123,7 +124,8 @@ impl Exchange<'_> {
     }
 
     async fn check(&self, token: &str) -> Result<Valid, Own> {
-        match self.proxy.look_up(&self.access.question(token, Verb::Check), self.hold).await? {
+        let hold = self.until.saturating_duration_since(Instant::now());
+        match self.proxy.look_up(&self.access.question(token, Verb::Check), hold).await? {
             Found::Valid(valid) => Ok(valid),
             Found::Route(_) => Err(Own::Gone),
         }

@@ -53,7 +53,7 @@ pub(crate) async fn answer(
     let host = request::host(&parts).map_err(Own::BadRequest)?;
     let access = Access::read(&parts, host.to_str().unwrap_or_default(), from.is_tls)?;
     let until = Instant::now() + hold;
-    let exchange = Exchange { proxy, parts: &parts, access: &access, hold };
+    let exchange = Exchange { proxy, parts: &parts, access: &access, until };
     // Boxed, or the future of every other request would be as large.
     if !matches!(access.action, Action::Bearer | Action::Cookie)
         && let Some(response) = Box::pin(exchange.respond()).await?
