@@ -177,7 +177,7 @@ async fn a_backend_gets_the_environment_of_the_contract_whatever_the_user_sets()
         let value = value.to_string();
         assert!(!value.contains("space-of-keys") && !value.contains("tag-of-key"), "{name}={value}");
         // The drone's settings stay with the drone.
-        let own = ["HOLDFAST_BACKEND_DIR", "HOLDFAST_KEY_ID", "HOLDFAST_SOCKET"];
+        let own = ["HOLDFAST_BACKEND_DIR", "HOLDFAST_KEY_ID", "HOLDFAST_PROXY_SECRET", "HOLDFAST_SOCKET"];
         assert!(!name.starts_with("HOLDFAST") || own.contains(&name.as_str()), "{name}");
     }
 }
