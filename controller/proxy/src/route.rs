@@ -69,12 +69,6 @@ impl Route {
     }
 }
 
-/// Whether two cluster names stand for the same host in URLs. A name without a port is reached by HTTPS.
-pub(crate) fn is_same_cluster(one: &str, other: &str) -> bool {
-    let [one, other] = [one, other].map(|name| name.strip_suffix(":443").unwrap_or(name));
-    one.eq_ignore_ascii_case(other)
-}
-
 /// The text as the value of a header, in UTF-8. Controllers allow no control characters; a space stands for one that comes all
 /// the same, since leaving the header out could make a user anonymous.
 fn header_value(text: &str) -> HeaderValue {
@@ -134,12 +128,6 @@ mod tests {
         assert_eq!(headers[0].1.as_bytes(), "Zoë".as_bytes());
         let sent = headers[1].1.to_str().unwrap();
         assert_eq!(serde_json::from_str::<serde_json::Value>(sent).unwrap(), data);
-    }
-
-    #[test]
-    fn case_and_the_port_of_https_do_not_tell_clusters_apart() {
-        let names = ["C.example", "c.example:443", "c.example:80", "c.example:8443", "a.c.example"];
-        assert_eq!(names.map(|name| is_same_cluster(name, "c.example")), [true, true, false, false, false]);
     }
 
     #[test]

@@ -12,7 +12,6 @@
 
 use crate::proxy::Proxy;
 use crate::response::Own;
-use crate::route::is_same_cluster;
 use crate::route_table::Valid;
 use futures::StreamExt;
 use futures::stream::{SplitSink, SplitStream};
@@ -24,6 +23,7 @@ use holdfast_api::proxy::{
     HOLDERS_MAX, MessageFromProxy, MessageToProxy, NoRoute, ProxyHandshake, RouteInfoRequest, TokenHolder,
 };
 use holdfast_program::discovery::{Discovery, Message, Purpose, Socket, SocketError, frame, receive, send};
+use holdfast_types::names::is_same_cluster;
 use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,5 +1,7 @@
 //! What a lookup needs to know about the proxy that asks.
 
+use holdfast_api::names::is_same_cluster;
+
 #[derive(Debug)]
 pub struct AskingProxy {
     pub cluster: String,
@@ -12,9 +14,7 @@ pub struct AskingProxy {
 impl AskingProxy {
     /// Whether this is its cluster. Names that give the same URLs are the same: case and the port 443 do not matter.
     pub fn serves(&self, cluster: &str) -> bool {
-        let [own, other] =
-            [self.cluster.as_str(), cluster].map(|name| name.strip_suffix(":443").unwrap_or(name));
-        own.eq_ignore_ascii_case(other)
+        is_same_cluster(&self.cluster, cluster)
     }
 }
 

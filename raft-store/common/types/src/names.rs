@@ -69,6 +69,12 @@ fn check_prefixed(field: &'static str, value: &str, prefix: &str) -> Result<(), 
     Ok(())
 }
 
+/// Whether two cluster names stand for the same host in URLs. A name without a port is reached by HTTPS.
+pub fn is_same_cluster(one: &str, other: &str) -> bool {
+    let [one, other] = [one, other].map(|name| name.strip_suffix(":443").unwrap_or(name));
+    one.eq_ignore_ascii_case(other)
+}
+
 /// Checks a cluster name: a host name or IP address, an IPv6 address in brackets, with an optional port.
 pub fn check_cluster(field: &'static str, value: &str) -> Result<(), FieldError> {
     if value.is_empty() {
