@@ -444,6 +444,7 @@ mod tests {
                 "x-request-id: 7",
                 "x-verified-backend: ba-1",
                 "x-verified-path: /t/a",
+                "x-verified-proxy-secret: ",
                 "x-verified-secret: secret",
                 "x-verified-username: ada",
                 "x-verify: stays",
