@@ -32,7 +32,8 @@ impl Proxy {
         let from = trusted::origin(&self.trusted_proxies, from, request.headers());
         let id = request_id(request.headers().get(REQUEST_ID));
         let (parts, body) = request.into_parts();
-        let body = RequestBody::new(&parts, body, self.limits.client_silence);
+        let body =
+            RequestBody::new(&parts, body, self.limits.client_silence, self.places.lacks_connections());
         let metrics = self.metrics.clone();
         let mut record = Record::new(id, metrics, from.peer, parts.method.clone(), parts.uri.clone());
         let for_person = request::is_navigation(&parts);

@@ -71,7 +71,12 @@ impl Places {
 
     /// Whether a client's connection is closed after this response. Refused clients would otherwise fill the last quarter.
     pub(crate) fn closes_after(&self, status: StatusCode) -> bool {
-        status.as_u16() >= 400 && is_scarce(self.connections.len(), self.max)
+        status.as_u16() >= 400 && self.lacks_connections()
+    }
+
+    /// Whether only the last quarter of the client connections is left.
+    pub(crate) fn lacks_connections(&self) -> bool {
+        is_scarce(self.connections.len(), self.max)
     }
 
     /// Takes a slot for a request that waits for a route. Beyond its host's share, it displaces that host's oldest request.

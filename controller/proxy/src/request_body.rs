@@ -35,7 +35,8 @@ pub(crate) struct RequestBody {
     silence_max: Duration,
     timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
-    is_http2: bool,
+    /// Whether the rest is read and discarded if the request is refused.
+    discards: bool,
     /// Whether the client waits for `100 Continue`, which the first read sends.
     is_withheld: bool,
     /// Notified when the backend takes a part.
@@ -43,13 +44,14 @@ pub(crate) struct RequestBody {
 }
 
 impl RequestBody {
-    pub(crate) fn new(head: &Parts, incoming: Incoming, silence_max: Duration) -> Self {
+    /// While connections are scarce, a refused upload must not keep its own open.
+    pub(crate) fn new(head: &Parts, incoming: Incoming, silence_max: Duration, are_scarce: bool) -> Self {
         Self {
             incoming: Some(incoming),
             silence_max,
             timer: None,
             is_waiting: false,
-            is_http2: head.version == Version::HTTP_2,
+            discards: head.version != Version::HTTP_2 && !are_scarce,
             is_withheld: head.headers.contains_key(header::EXPECT),
             progress: None,
         }
@@ -117,7 +119,7 @@ impl Drop for RequestBody {
     /// Discards the rest of a refused upload for a while. Closing a connection with unread data resets it, and a client that is
     /// still sending would get that error instead of the response. HTTP/2 ends just the stream.
     fn drop(&mut self) {
-        if self.is_end_stream() || self.is_http2 || self.is_withheld {
+        if self.is_end_stream() || !self.discards || self.is_withheld {
             return;
         }
         let (Some(mut rest), Ok(runtime)) = (self.incoming.take(), Handle::try_current()) else { return };

@@ -63,6 +63,14 @@ async fn slow_requests_leave_room_and_refused_clients_lose_their_connections() {
     for _ in 0..SLOTS {
         assert_eq!(exchange(proxy.address(), &text).await.status, 503);
     }
+    // Each of these stays open on the client's side, and has not finished its body.
+    let upload = format!("POST /slow/ HTTP/1.1\r\nhost: {CLUSTER}\r\ncontent-length: 999\r\n\r\n");
+    for _ in 0..SLOTS {
+        let mut client = connect(proxy.address()).await;
+        client.write_all(upload.as_bytes()).await.unwrap();
+        assert!(read_head(&mut client).await.is_some_and(|head| head.contains(" 503 ")));
+        open.push(client);
+    }
     let mut client = Client::connect(&proxy).await;
     client.send(&request(1, CLUSTER, "/slow/", None)).await;
     client.expect(GOAWAY, 0).await;
