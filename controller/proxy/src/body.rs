@@ -4,6 +4,7 @@
 use crate::access_log::Record;
 use crate::backend::Connection;
 use crate::cookie;
+use crate::headers::ERROR;
 use crate::held_body::{Aborted, HeldBody};
 use crate::places::InUse;
 use bytes::Bytes;
@@ -77,6 +78,7 @@ impl Body for BackendBody {
             Ok(mut frame) => {
                 if let Some(trailers) = frame.as_mut().and_then(Frame::trailers_mut) {
                     cookie::protect(trailers);
+                    trailers.remove(ERROR);
                 }
                 if frame.as_ref().is_none_or(Frame::is_trailers) || self.incoming.is_end_stream() {
                     self.return_connection();

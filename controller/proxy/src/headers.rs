@@ -3,6 +3,9 @@
 use holdfast_api::headers::remove_connection_headers;
 use hyper::header::{self, HeaderMap, HeaderName, HeaderValue};
 
+/// Names the reason of a refusal by the proxy, for programs.
+pub(crate) const ERROR: &str = "x-holdfast-error";
+
 /// Whether a backend could take the name for one that only the proxy may set or read.
 fn is_reserved(name: &HeaderName) -> bool {
     /// How such names begin, without `-`.

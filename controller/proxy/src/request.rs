@@ -41,6 +41,8 @@ pub(crate) enum Refusal {
     Host,
     #[error("a service worker must be below /TOKEN/")]
     ServiceWorker,
+    #[error("x-holdfast-wake and holdfast-wake must be yes or no")]
+    Wake,
 }
 
 /// The token in a path, and the path and query for the backend. A dynamic token is cut off, a static one stays.

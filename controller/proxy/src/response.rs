@@ -1,6 +1,6 @@
 //! Responses: headers that all of them get, and those of the proxy's own.
 
-use crate::headers::remove_hop_headers;
+use crate::headers::{ERROR, remove_hop_headers};
 use crate::page::{Sign, page};
 use crate::request::REQUEST_ID;
 use bytes::Bytes;
@@ -11,8 +11,6 @@ use hyper::{Method, Response, StatusCode};
 
 /// Names the backend of a response, as Plane's proxies do.
 const BACKEND: HeaderName = HeaderName::from_static("x-plane-backend-id");
-/// Names the reason of a refusal by the proxy, for programs.
-const ERROR: &str = "x-holdfast-error";
 const SERVER: HeaderValue = HeaderValue::from_static("holdfast-proxy");
 const HTML: HeaderValue = HeaderValue::from_static("text/html; charset=utf-8");
 const NO_STORE: HeaderValue = HeaderValue::from_static("no-store");
@@ -220,9 +218,11 @@ impl Own {
                 Sign::Problem,
             ),
             Self::NoToken => ("This session needs its link", OPEN_AGAIN, Sign::Problem),
-            Self::Foreign => {
-                ("Another page cannot open this session", "Open it in a tab of its own.", Sign::Problem)
-            }
+            Self::Foreign => (
+                "Another page cannot open this session",
+                "Open it in a tab of its own. A frame needs its token, and a page in the template's allowed_origins.",
+                Sign::Problem,
+            ),
             Self::Held => ("This session is in use by something else", "Try again later.", Sign::Problem),
             Self::Suspended => {
                 ("This session is suspended", "An operator must allow it to start again.", Sign::Ended)

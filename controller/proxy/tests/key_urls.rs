@@ -155,7 +155,7 @@ async fn another_users_cookie_is_replaced_only_from_the_proxys_page() {
 
 #[tokio::test]
 async fn a_backend_cannot_set_or_clear_the_cookie() {
-    const SETS: &str = "set-cookie: __Host-holdfast=bad\r\nset-cookie: __HOST-Holdfast =bad\r\n\
+    const SETS: &str = "x-holdfast-error: bad\r\nset-cookie: __Host-holdfast=bad\r\nset-cookie: __HOST-Holdfast =bad\r\n\
         set-cookie: =__Host-holdfast=bad\r\nset-cookie: own=1; Path=/a\r\n";
     let backend = Backend::start(|mut stream| async move {
         let response = if read_head(&mut stream).await.unwrap().contains("websocket") {

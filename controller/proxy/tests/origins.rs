@@ -263,6 +263,7 @@ async fn a_request_can_let_its_key_sleep() {
         let answer = send(&proxy, line, &[BEARER, header]).await;
         assert_eq!((answer.status, answer.header("x-holdfast-error")), (503, Some("asleep")));
     }
+    assert_eq!(send(&proxy, "GET /", &[BEARER, "x-holdfast-wake: false\r\n"]).await.status, 400);
     let link = send(&proxy, &format!("{LINK}&holdfast-wake=no"), &[VISIT]).await;
     assert!(link.header("location").unwrap().ends_with("/?holdfast-wake=no"));
     controller.set_route(&asks(Verb::Find, "T0KEN"), route(backend.address));

@@ -80,7 +80,15 @@ impl Access {
         if token.is_some_and(|token| !is_token(token)) {
             return Err(Own::Unknown);
         }
-        let lets_sleep = has(parts, "x-holdfast-wake", "no") || parameter(&uri, WAKE) == Some("no");
+        let in_headers = parts.headers.get_all("x-holdfast-wake").iter().map(HeaderValue::as_bytes);
+        let mut lets_sleep = false;
+        for wake in in_headers.chain(parameter(&uri, WAKE).map(str::as_bytes)) {
+            match wake {
+                b"no" => lets_sleep = true,
+                b"yes" => {}
+                _ => return Err(Own::BadRequest(Refusal::Wake)),
+            }
+        }
         Ok(Self {
             action,
             token: token.unwrap_or_default().to_owned(),
