@@ -75,9 +75,10 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
         KeysCommand::RevokeTokens { key: KeyArgs { name, namespace }, user, close_connections } => {
             let whose =
                 user.as_deref().map_or_else(|| "all users".to_owned(), |user| format!("the user {user:?}"));
-            let closing = if close_connections { "; proxies are closing their connections" } else { "" };
+            let closing = if close_connections { ", and proxies close their connections" } else { "" };
             let text = format!(
-                "revoked the key URLs and connection tokens of {whose} for {}{closing}",
+                "revoked the key URLs and connection tokens of {whose} for {}{closing}\n\
+                 A token with the role connect revokes only those that it has issued.",
                 key(&namespace, &name)
             );
             let mut request = RevokeKeyTokens::new(name)

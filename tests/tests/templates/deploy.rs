@@ -92,6 +92,24 @@ async fn a_good_version_reaches_all_running_keys_once_and_can_be_rolled_back() {
 }
 
 #[tokio::test]
+async fn backends_outside_the_new_namespaces_are_left_running() {
+    let site = Site::start().await;
+    site.tokens("old").await;
+    let before = site.cluster.key("k000").await.unwrap().token;
+    let file = site.cluster.dir().join("template.json");
+    let config =
+        json!({"executable": site.version("new").spawn_config("").executable, "namespaces": ["other"]});
+    std::fs::write(&file, config.to_string()).unwrap();
+    let deploy = ["templates", "deploy", TEMPLATE, file.to_str().unwrap()];
+    let said = site.holdfast(&[&deploy[..], &["--try-key", "k", "--namespace", "other"]].concat(), 0).await;
+    assert!(said.contains("is released"), "{said}");
+    let said = site.holdfast(&["keys", "restart", "k000"], 1).await;
+    assert!(said.contains("no longer serves its namespace"), "{said}");
+    site.holdfast(&["templates", "roll", TEMPLATE], 0).await;
+    assert_eq!(site.cluster.key("k000").await.unwrap().token, before);
+}
+
+#[tokio::test]
 async fn a_rollback_does_not_return_to_the_version_that_the_last_one_left() {
     let site = Site::start().await;
     site.tokens("old").await;

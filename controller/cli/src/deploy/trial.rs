@@ -5,7 +5,7 @@ use crate::error::CliError;
 use crate::format::{cause, clean, duration, named};
 use crate::progress;
 use crate::restart::decisions::TemplateKey;
-use crate::restart::{RETRY, Restarted, Restarter};
+use crate::restart::{RETRY, Restarted, Restarter, serves};
 use holdfast_api::template_versions::{
     TemplateHistory, TemplateVersionInfo, TemplateVersionState, TrialInfo, TrialRequest, watch_ms,
 };
@@ -32,7 +32,8 @@ pub(super) async fn run(
     last_files: &mut Option<TrialFiles>,
 ) -> Result<Tried, CliError> {
     let Restarter { client, name, out, .. } = restarter;
-    let known = restarter.keys(history, None).await?;
+    let mut known = restarter.keys(history, None).await?;
+    known.retain(|it| serves(&config, &it.key.namespace));
     let chosen = pending.as_ref().and_then(|trial| {
         let trying = known.iter().find(|key| key.version() == Some(trial.version));
         trial.key.as_ref().or(trying.map(|key| &key.key)).cloned()

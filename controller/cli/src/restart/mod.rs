@@ -65,7 +65,9 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
     let refused = |why: &str| CliError::Failed(format!("{named} is left as it is: {why}"));
     let template = held.template.ok_or_else(|| refused("its holder was not started from a template"))?;
     // Without its template it could not start again.
-    client.template(&template).await?;
+    if !serves(&client.template(&template).await?.spawn_config, &held.namespace) {
+        return Err(refused("its template no longer serves its namespace"));
+    }
     let restarter = Restarter::new(client, &template, args.timeout.timeout_ms, out);
     let mut keys = restarter.survey(&[]).await?.into_iter().filter(|_| held.allow_renew);
     let key = keys.find(|it| it.key.name == held.name && it.key.namespace == held.namespace);
@@ -84,6 +86,11 @@ pub(crate) async fn run(client: &Client, args: RestartArgs, out: &Out) -> Result
         }
         Restarted::TimedOut(why) => Err(CliError::Failed(why)),
     }
+}
+
+/// Whether a template serves a namespace. A backend outside its namespaces is left running, since it could not start again.
+pub(crate) fn serves(spawn_config: &serde_json::Value, namespace: &str) -> bool {
+    spawn_config["namespaces"].as_array().is_none_or(|only| only.iter().any(|it| it == namespace))
 }
 
 #[derive(Debug)]
@@ -137,7 +144,10 @@ impl<'a> Restarter<'a> {
     ) -> Result<Vec<TemplateKey>, ClientError> {
         let unreleased =
             history.versions.iter().filter(|stored| stored.state != TemplateVersionState::Released);
-        self.survey(&Vec::from_iter(unreleased.map(|stored| stored.version).chain(suspect))).await
+        let mut keys =
+            self.survey(&Vec::from_iter(unreleased.map(|stored| stored.version).chain(suspect))).await?;
+        keys.retain(|it| serves(history.spawn_config(history.current), &it.key.namespace));
+        Ok(keys)
     }
 
     /// Leaves out the keys that must not start from the template again.

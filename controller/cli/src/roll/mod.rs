@@ -9,7 +9,7 @@ use crate::format::{cause, count, duration, named};
 use crate::kept::state;
 use crate::output::Out;
 use crate::restart::decisions::is_broken;
-use crate::restart::{POLL, Restarter};
+use crate::restart::{POLL, Restarter, serves};
 use decisions::{Observed, Step};
 use futures::TryStreamExt;
 use holdfast_api::http::BackendInfo;
@@ -127,7 +127,9 @@ async fn observe(client: &Client, name: &str, mut last: Observed) -> Result<Obse
     let keys = client.list_kept_keys(Some(name.to_owned()), Some(LIST_LIMIT_MAX));
     // A key that only its alarm keeps may be a job that never settles, and others can become due at any time.
     let keys = keys.try_filter(|kept| std::future::ready(!kept.by_alarm)).try_collect().await?;
-    let mut seen = Observed { keys, version: client.template(name).await?.version, ..Observed::default() };
+    let template = client.template(name).await?;
+    let mut seen = Observed { keys, version: template.version, ..Observed::default() };
+    seen.keys.retain(|kept| serves(&template.spawn_config, &kept.key.namespace));
     for (id, status) in seen.needed_records() {
         let record = match last.records.remove(&id) {
             Some(record) if record.as_ref().is_none_or(|record| record.status >= status) => record,
