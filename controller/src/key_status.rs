@@ -103,6 +103,9 @@ fn why_free<R: ReadState>(
             )
         }
         Some(Refusal::FilesUnavailable { cause, .. }) => format!("waiting for its files: {cause}"),
+        Some(Refusal::NoSuchTemplate(_)) if is_kept => {
+            "not started, because its template does not serve its namespace".to_owned()
+        }
         _ if is_kept => "free, and due to be started".to_owned(),
         _ => match view.alarm(&key.namespace, &key.name)? {
             Some(alarm) => format!("free until its alarm at {}, or a request", rfc3339(alarm.at_ms)),

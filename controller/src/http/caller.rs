@@ -128,7 +128,7 @@ impl Caller {
         match self.namespace() {
             Some(own) if own != namespace => {
                 let message = format!(
-                    "this access token is restricted to the namespace {own:?}, and cannot use another"
+                    "this access token is restricted to the namespace {own:?}, and cannot use another; a request that names none is for the default namespace"
                 );
                 Err(Failure::new(ApiErrorKind::Forbidden, message))
             }
