@@ -53,6 +53,8 @@ async fn a_kept_key_keeps_its_slot_against_a_visitor_while_it_backs_off() {
     let (kept, _) = site.start("billing").await;
     site.send(Method::POST, "/ctrl/key/keep", Some(json!({"name": "billing", "template": TEMPLATE}))).await;
     let first = responder(&site, &kept).await;
+    // This also replaces the controller's cached list of drones, which may be from before the slot was taken.
+    assert_refused(&site, &visitor, "no drone can take this key").await;
     assert_eq!(site.request(&kept, Method::POST, "/crash").await.unwrap().status, 502);
     assert_refused(&site, &visitor, "no drone can take this key").await;
     assert!(responder(&site, &kept).await.token > first.token);
