@@ -7,6 +7,7 @@ use super::keeper::{FilesKeeper, Logged};
 use super::running::Saver;
 use super::slot::{KeySlot, Turn};
 use crate::runtime::{BackendSpec, FilesDir};
+use holdfast_api::alarms::rfc3339;
 use holdfast_api::files_record::{Fate, FilesChange, Generation, Note, Save, SaveKind, TroubleKind, Verdict};
 use holdfast_files::{FilesError, LiveFiles, Progress};
 use std::sync::Arc;
@@ -63,7 +64,7 @@ impl FilesKeeper {
         let is_turned_back =
             record.head.is_some_and(|head| matches!(head.kind, SaveKind::Resume | SaveKind::Restore));
         let as_of = (record.needs_marker || is_turned_back)
-            .then(|| rfc3339(record.head.map_or(0, |head| head.as_of_ms)));
+            .then(|| whole_second(record.head.map_or(0, |head| head.as_of_ms)));
         if let Some(as_of) = as_of.as_ref().filter(|_| record.needs_marker) {
             warn!(
                 backend = spec.id,
@@ -175,11 +176,8 @@ impl FilesKeeper {
     }
 }
 
-fn rfc3339(unix_ms: u64) -> String {
-    let at = time::UtcDateTime::from_unix_timestamp((unix_ms / 1_000).cast_signed());
-    let at = at.unwrap_or(time::UtcDateTime::UNIX_EPOCH);
-    let ((year, month, day), (hour, minute, second)) = (at.to_calendar_date(), at.as_hms());
-    format!("{year:04}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+fn whole_second(unix_ms: u64) -> String {
+    rfc3339(unix_ms - unix_ms % 1_000)
 }
 
 #[cfg(test)]
@@ -188,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_time_is_rounded_down_to_the_second() {
-        assert_eq!(rfc3339(0), "1970-01-01T00:00:00Z");
-        assert_eq!(rfc3339(1_709_210_096_999), "2024-02-29T12:34:56Z");
+        assert_eq!(whole_second(0), "1970-01-01T00:00:00Z");
+        assert_eq!(whole_second(1_709_210_096_999), "2024-02-29T12:34:56Z");
     }
 }
