@@ -1,4 +1,4 @@
-//! Wrong wall clocks: nothing depends on them, only on their rate.
+//! Wrong wall clocks: no lease depends on them, only on their rate.
 
 use holdfast_api::http::{ClusterInfo, ConnectResponse, KeyInfo};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, libfaketime, skip, wait_until};

@@ -274,7 +274,7 @@ pub enum Command {
         session: String,
         condition: DroneCondition,
     },
-    /// What the leader's wall clock shows, in milliseconds since 1970. It is only shown ([`crate::wall_clock`]).
+    /// What the leader's wall clock shows, in milliseconds since 1970. No rule depends on it ([`crate::wall_clock`]).
     WallClock {
         wall_ms: u64,
     },
