@@ -5,8 +5,9 @@ use holdfast_api::{ApiError, ApiErrorKind, BackendStatus, TerminationReason};
 use holdfast_tests::harness::{Cluster, EventKind, LONG, binary, command, wait_until};
 use serde_json::{Value, json as value};
 use std::path::Path;
-use std::process::Output;
+use std::process::{Output, Stdio};
 use std::time::{Duration, Instant};
+use tokio::io::AsyncWriteExt;
 
 /// Ends a backend within seconds; a test waits for a full expiry.
 const LEASE: &str = "renew=1s,soft=4s,hard=4500ms,expiry=6s";
@@ -103,6 +104,73 @@ async fn a_backup_is_saved_from_any_member_checked_and_refused_when_damaged() {
     // Wrong use has its own exit code.
     let args = ["snapshot", "restore", &file_name, "--data-dir", &into, "--advertise-peer", "nonsense"];
     assert_eq!(holdfast(&args).await.status.code(), Some(2));
+}
+
+/// The command line in `dir`, without a directory for temporary files.
+fn holdfast_in(dir: &Path, args: &[&str]) -> tokio::process::Command {
+    let mut command = tokio::process::Command::from(command(&binary("holdfast"), None));
+    command.current_dir(dir).env("TMPDIR", dir.join("missing")).args(args);
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+async fn piped_into(dir: &Path, args: &[&str], input: &[u8]) -> Output {
+    let mut child = holdfast_in(dir, args).stdin(Stdio::piped()).spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input).await.unwrap();
+    child.wait_with_output().await.unwrap()
+}
+
+#[tokio::test]
+async fn a_backup_is_saved_checked_and_restored_through_pipes() {
+    let mut cluster = Cluster::builder().controllers(1).start().await;
+    cluster.connect_ready("k").await;
+    let (url, dir) = (cluster.url(0), cluster.dir().join("pipes"));
+    std::fs::create_dir(&dir).unwrap();
+    let save = ["--controller", url.as_str(), "snapshot", "save", "-"];
+    let saved = holdfast_in(&dir, &save).output().await.unwrap();
+    let note = String::from_utf8_lossy(&saved.stderr).into_owned();
+    assert!(saved.status.success() && note.contains(" 1 keys"), "{note}");
+    let backup = saved.stdout;
+    let inspected = piped_into(&dir, &["snapshot", "inspect", "-"], &backup).await;
+    assert!(said(&inspected).contains("(checked)"), "{}", said(&inspected));
+
+    let (reader, closed) = std::io::pipe().unwrap();
+    drop(reader);
+    let unread = holdfast_in(&dir, &save).stdout(closed).spawn().unwrap().wait_with_output().await.unwrap();
+    assert!(unread.status.code() == Some(1) && said(&unread).contains("incomplete"), "{}", said(&unread));
+    for subcommand in ["save", "inspect"] {
+        let line = format!("{} --controller {url} snapshot {subcommand} -", binary("holdfast").display());
+        let mut terminal = tokio::process::Command::from(command(Path::new("script"), None));
+        let refused = terminal.current_dir(&dir).args(["-qec", &line, "/dev/null"]).output().await.unwrap();
+        assert!(
+            refused.status.code() == Some(2) && said(&refused).contains("terminal"),
+            "{}",
+            said(&refused)
+        );
+    }
+
+    let addr = cluster.peer_addr(0);
+    let restore = ["snapshot", "restore", "-", "--data-dir", "new/data", "--advertise-peer", addr.as_str()];
+    let cut_off = piped_into(&dir, &restore, &backup[..backup.len() - 9]).await;
+    assert_eq!(cut_off.status.code(), Some(1), "{}", said(&cut_off));
+    assert!(said(&cut_off).contains("standard input: the backup is truncated"), "{}", said(&cut_off));
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0, "a file was left behind");
+
+    for args in
+        [&["--controller", url.as_str(), "snapshot", "save", "./-"][..], &["snapshot", "inspect", "./-"]]
+    {
+        let output = holdfast_in(&dir, args).output().await.unwrap();
+        assert!(output.status.success() && dir.join("-").is_file(), "{}", said(&output));
+    }
+
+    let old_cluster = cluster.info().await.cluster_id;
+    cluster.controllers[0].kill9();
+    let restored = piped_into(&dir, &restore, &backup).await;
+    assert!(restored.status.success() && said(&restored).contains("1 keys are freed"), "{}", said(&restored));
+    cluster.controllers[0].set_flag("--data-dir", &dir.join("new/data").display().to_string());
+    cluster.restart_controller(0);
+    cluster.wait_controller(0).await;
+    assert_ne!(cluster.info().await.cluster_id, old_cluster);
 }
 
 #[tokio::test]

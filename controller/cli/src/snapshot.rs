@@ -14,8 +14,9 @@ use holdfast_backup::{Summary, inspect};
 use holdfast_client::Client;
 use holdfast_program::settings::{checked, number};
 use serde_json::json;
+use std::fmt::Display;
 use std::fs::File;
-use std::io::{BufReader, Write};
+use std::io::{BufReader, IsTerminal, Read, Seek, Write};
 use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
@@ -23,6 +24,8 @@ use tempfile::NamedTempFile;
 
 /// Size of one read from a backup, in bytes.
 const READ_BYTES: usize = 1 << 20;
+/// In place of a file's name, this means standard input or output.
+const STANDARD_STREAM: &str = "-";
 /// Values of `--keep`.
 const KEEP: RangeInclusive<usize> = 1..=100_000;
 /// Printed unless the controller has named the step itself, since a backup may be older than the cluster's first use of a store.
@@ -34,7 +37,8 @@ Do not run it on a test cluster that uses the store of a cluster in production."
 pub(crate) enum SnapshotCommand {
     /// Save a backup of the running cluster
     Save {
-        /// File to write; an existing one is replaced only after the new backup is complete and verified
+        /// File to write, or - for standard output; an existing file is replaced only after the new backup is complete and
+        /// verified
         file: PathBuf,
         /// Treat FILE as a directory: name the backup by cluster and time, and keep only this many of the cluster's newest
         /// backups
@@ -43,7 +47,7 @@ pub(crate) enum SnapshotCommand {
     },
     /// Verify a backup and show what it contains
     Inspect {
-        /// The backup
+        /// The backup, or - for standard input
         file: PathBuf,
     },
     /// Restore a backup into the data directory of a new cluster's first member
@@ -60,7 +64,7 @@ Example:
   holdfast snapshot restore backup --data-dir /var/lib/holdfast/controller-1 --advertise-peer 10.0.0.1:7201 \\
       --bootstrap-token-file /etc/holdfast/bootstrap-token")]
 pub(crate) struct RestoreArgs {
-    /// The backup, or the data directory of a stopped controller of format 0
+    /// The backup, - for standard input, or the data directory of a stopped controller of format 0
     file: PathBuf,
     /// Data directory to create; it must be missing or empty
     #[arg(long, value_name = "DIR")]
@@ -100,13 +104,74 @@ pub(crate) async fn run(
     out: &Out,
 ) -> Result<(), CliError> {
     match command {
+        SnapshotCommand::Save { file, keep } if is_standard_stream(&file) => {
+            check_stdout(keep, out)?;
+            save_to_stdout(&client()?, out).await
+        }
         SnapshotCommand::Save { file, keep } => save(&client()?, &file, keep, out).await,
         SnapshotCommand::Inspect { file } => {
-            let summary = check(&file)?;
+            let summary = match is_standard_stream(&file) {
+                true => check_source("standard input", stdin()?, None)?,
+                false => check(&file)?,
+            };
             out.result(&summary, &shown(&summary))
         }
         SnapshotCommand::Restore(args) => restore(args, out).await,
     }
+}
+
+fn is_standard_stream(file: &Path) -> bool {
+    file.as_os_str() == STANDARD_STREAM
+}
+
+fn stdin() -> Result<impl Read, CliError> {
+    if std::io::stdin().is_terminal() {
+        return Err(CliError::Usage("standard input is a terminal: redirect a backup into it".to_owned()));
+    }
+    Ok(std::io::stdin())
+}
+
+fn check_stdout(keep: Option<usize>, out: &Out) -> Result<(), CliError> {
+    let problem = if keep.is_some() {
+        "--keep needs a directory, but - is standard output; write ./- for a directory of that name"
+    } else if out.json {
+        "--json cannot be used with -, because the backup itself goes to standard output"
+    } else if std::io::stdout().is_terminal() {
+        "standard output is a terminal: redirect it, or name a file (with `kubectl exec` or `docker exec`, omit -t)"
+    } else {
+        return Ok(());
+    };
+    Err(CliError::Usage(problem.to_owned()))
+}
+
+/// Verifies the backup as it passes, so that no file is needed. Only the exit code tells whether the output is complete.
+async fn save_to_stdout(client: &Client, out: &Out) -> Result<(), CliError> {
+    let mut stream = client.snapshot().await?;
+    let (copy, mut to_checker) = std::io::pipe().map_err(|error| CliError::io("creating a pipe", error))?;
+    let checker = tokio::task::spawn_blocking(move || inspect(BufReader::with_capacity(READ_BYTES, copy)));
+    let bar = progress::bytes("saving", None);
+    while let Some(bytes) = stream.next().await? {
+        // Not `CliError::Io`, for which a closed pipe is a success.
+        out.bytes(&bytes).map_err(|error| CliError::Failed(format!("the backup is incomplete: {error}")))?;
+        bar.inc(bytes.len() as u64);
+        // The checker stops reading when it finds damage, which it reports below.
+        if to_checker.write_all(&bytes).is_err() {
+            break;
+        }
+    }
+    drop((bar, to_checker));
+    let checked = checker.await.map_err(|error| CliError::Failed(format!("checking the backup: {error}")))?;
+    let summary = checked.map_err(|error| damaged(stream.url(), error))?;
+    out.note(&saved("standard output", &summary));
+    Ok(())
+}
+
+fn damaged(url: &str, error: impl Display) -> CliError {
+    CliError::Failed(format!("the backup from {url} is damaged, try again: {error}"))
+}
+
+fn saved(target: impl Display, summary: &Summary) -> String {
+    format!("{target}: {} bytes, {} keys, index {}", summary.bytes, summary.keys_held, summary.index)
 }
 
 /// Writes a temporary file, checks it, and then renames it. Old backups are deleted only when the new one is durable.
@@ -137,8 +202,7 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
             out.note(&format!("deleted {name}"));
         }
     }
-    let (bytes, keys, index) = (summary.bytes, summary.keys_held, summary.index);
-    let text = format!("{}: {bytes} bytes, {keys} keys, index {index}", file.display());
+    let text = saved(file.display(), &summary);
     out.result(&json!({ "file": file, "backup": summary }), &text)
 }
 
@@ -155,17 +219,33 @@ async fn download(
     }
     partial.as_file().sync_all().map_err(failed)?;
     drop(bar);
-    check(partial.path()).map_err(|error| {
-        CliError::Failed(format!("the backup from {} is damaged, try again: {error}", stream.url()))
-    })
+    check(partial.path()).map_err(|error| damaged(stream.url(), error))
 }
 
 fn check(file: &Path) -> Result<Summary, CliError> {
     let source =
         File::open(file).map_err(|error| CliError::io(format!("reading {}", file.display()), error))?;
-    let bar = progress::bytes("checking", source.metadata().ok().map(|about| about.len()));
+    let bytes = source.metadata().ok().map(|about| about.len());
+    check_source(file.display(), source, bytes)
+}
+
+fn check_source(name: impl Display, source: impl Read, bytes: Option<u64>) -> Result<Summary, CliError> {
+    let bar = progress::bytes("checking", bytes);
     inspect(BufReader::with_capacity(READ_BYTES, bar.wrap_read(source)))
-        .map_err(|error| CliError::Failed(format!("{}: {error}", file.display())))
+        .map_err(|error| CliError::Failed(format!("{name}: {error}")))
+}
+
+/// Copies standard input into a file without a name and checks it, because a restore reads its backup twice. The file is on the
+/// file system of `data_dir`, which in a container may be the only writable one.
+fn spool_stdin(data_dir: &Path) -> Result<File, CliError> {
+    let mut source = stdin()?;
+    let dir = data_dir.ancestors().find(|dir| dir.is_dir()).unwrap_or(Path::new("."));
+    let failed = |error| CliError::io(format!("copying standard input into {}", dir.display()), error);
+    let mut copy = tempfile::tempfile_in(dir).map_err(failed)?;
+    let bytes = std::io::copy(&mut source, &mut copy).map_err(failed)?;
+    copy.rewind().map_err(failed)?;
+    check_source("standard input", &copy, Some(bytes))?;
+    Ok(copy)
 }
 
 fn shown(summary: &Summary) -> String {
@@ -194,12 +274,18 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
         return Err(CliError::Usage("--advertise-peer HOST:PORT is required".to_owned()));
     }
     // Checked here first, so that a damaged backup gets this program's error.
-    if !args.file.is_dir() {
-        check(&args.file)?;
-    }
+    let (file, input) = if is_standard_stream(&args.file) {
+        // Each open of this path reads the copy from its start.
+        (Path::new("/proc/self/fd/0"), Stdio::from(spool_stdin(&args.data_dir)?))
+    } else {
+        if !args.file.is_dir() {
+            check(&args.file)?;
+        }
+        (args.file.as_path(), Stdio::null())
+    };
     let program = beside_this("holdfast-controller")?;
     let mut command = tokio::process::Command::new(&program);
-    command.arg("restore").arg(&args.file).arg("--data-dir").arg(&args.data_dir);
+    command.arg("restore").arg(file).arg("--data-dir").arg(&args.data_dir);
     for (flag, value) in [
         ("--advertise-peer", args.advertise_peer),
         ("--id", args.id),
@@ -220,7 +306,7 @@ async fn restore(args: RestoreArgs, out: &Out) -> Result<(), CliError> {
     if out.json {
         command.arg("--json");
     }
-    command.stdin(Stdio::null()).stderr(Stdio::piped()).stdout(Stdio::piped());
+    command.stdin(input).stderr(Stdio::piped()).stdout(Stdio::piped());
     let bar = progress::spinner("restoring");
     let output = command
         .output()
