@@ -28,6 +28,15 @@ const CLEAR: &str = "\u{1b}[2J\u{1b}[H";
 /// What each member that has answered sees itself, by member id.
 type Views = BTreeMap<u64, ClusterInfo>;
 
+/// What the members have responded to this program.
+struct Responses {
+    views: Views,
+    /// The URL at which the controller that described the cluster has responded.
+    answering: Option<String>,
+    /// Whether no member has responded at its advertised URL, as through a port-forward or a load balancer.
+    is_indirect: bool,
+}
+
 const COLUMNS: [Column; 8] = [
     Column::Right("ID"),
     Column::Left("ROLE"),
@@ -99,13 +108,13 @@ pub(crate) async fn members(client: &Client, urls: &[ControllerUrl], out: &Out) 
     if let Some(url) = source {
         out.note(&format!("there is no leader; this is the last state that {url} knew"));
     }
-    let (views, _) = ask_members(client, urls, &mut view).await;
+    let Responses { views, .. } = ask_members(client, urls, &mut view).await;
     out.result(&view.members, &member_table(&view, &views))
 }
 
 async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliError> {
     let (mut view, source) = view(client, urls).await?;
-    let (views, answering) = ask_members(client, urls, &mut view).await;
+    let Responses { views, answering, is_indirect } = ask_members(client, urls, &mut view).await;
     let url = source.clone().or(answering).or_else(|| urls.first().map(ToString::to_string));
     let (mut problems, mut notes) = match client.verdict_at(&url.unwrap_or_default()).await {
         Ok(Health { problems, notes, .. }) => (problems, notes),
@@ -122,7 +131,13 @@ async fn look(client: &Client, urls: &[ControllerUrl]) -> Result<Status, CliErro
     }
     let serving = !problems.iter().any(is_no_leader);
     let mut problems: Vec<String> = problems.iter().map(Finding::to_string).collect();
-    add_seen_from_here(&mut problems, &view, &views);
+    let hidden = if is_indirect { reached_only_by_peers(&view, &views) } else { Vec::new() };
+    if !hidden.is_empty() {
+        let note = "the members' advertised URLs are unreachable from here, as expected through a port-forward or a load \
+                    balancer; otherwise check their --advertise-url";
+        notes.push(Finding::new("indirect", note));
+    }
+    add_seen_from_here(&mut problems, &view, &views, &hidden);
     let notes = notes.iter().map(Finding::to_string).collect();
     let drones = if serving { first_drones(client).await } else { None };
     Ok(Status { serving, healthy: problems.is_empty(), view, problems, notes, views, drones })
@@ -152,8 +167,21 @@ fn without_verdict(view: &ClusterInfo, error: &ClientError) -> (Vec<Finding>, Ve
     (problems, Vec::new())
 }
 
-/// Adds the members that do not respond here, and the reports of those that the judging controller could not ask.
-fn add_seen_from_here(problems: &mut Vec<String>, view: &ClusterInfo, views: &Views) {
+/// The members that respond to the controller that gave `view`, but not to this program.
+fn reached_only_by_peers(view: &ClusterInfo, views: &Views) -> Vec<u64> {
+    let is_reached =
+        |member: &&MemberInfo| member.answers == Some(true) || round_trip_ms(view, member.id).is_some();
+    view.members
+        .iter()
+        .filter(is_reached)
+        .map(|member| member.id)
+        .filter(|id| !views.contains_key(id))
+        .collect()
+}
+
+/// Adds the members that do not respond here, except the `hidden` ones, and the reports of those that the judging controller
+/// could not ask.
+fn add_seen_from_here(problems: &mut Vec<String>, view: &ClusterInfo, views: &Views, hidden: &[u64]) {
     for member @ MemberInfo { id, .. } in &view.members {
         let is_said = |start: String| problems.iter().any(|problem| problem.starts_with(&start));
         if let Some(problem) =
@@ -163,6 +191,7 @@ fn add_seen_from_here(problems: &mut Vec<String>, view: &ClusterInfo, views: &Vi
                 problems.push(format!("member {id}: {problem}"));
             }
         } else if !views.contains_key(id)
+            && !hidden.contains(id)
             && !is_said(format!("member {id} does not"))
             && !is_said(format!("member {id}:"))
         {
@@ -205,12 +234,7 @@ async fn view(client: &Client, urls: &[ControllerUrl]) -> Result<(ClusterInfo, O
 }
 
 /// Asks each member for its own view, and fills in what only the member itself knows. Round trips become those of the leader.
-/// Also returns the URL at which the controller that gave `view` has responded.
-async fn ask_members(
-    client: &Client,
-    urls: &[ControllerUrl],
-    view: &mut ClusterInfo,
-) -> (Views, Option<String>) {
+async fn ask_members(client: &Client, urls: &[ControllerUrl], view: &mut ClusterInfo) -> Responses {
     let client =
         client.with_options(RequestOptions { attempt_ms: MEMBER_MS_MAX, ..client.options().clone() });
     let mut asked: BTreeSet<(String, Option<u64>)> =
@@ -230,6 +254,8 @@ async fn ask_members(
     let answers: Vec<_> = answers.await.into_iter().flatten().filter(is_member).collect();
     let answering =
         answers.iter().find(|(id, ..)| Some(*id) == view.answered_by).map(|(.., url)| url.clone());
+    let is_indirect =
+        !answers.iter().any(|(.., url)| view.members.iter().any(|member| member.url.as_ref() == Some(url)));
     let views: Views = answers.into_iter().map(|(id, own, _)| (id, own)).collect();
     for member in &mut view.members {
         if let Some(own) = itself(&views, member.id) {
@@ -247,7 +273,7 @@ async fn ask_members(
     if let Some(leader) = view.leader.and_then(|id| views.get(&id)).filter(|_| view.no_leader.is_none()) {
         (view.answered_by, view.round_trips) = (leader.answered_by, leader.round_trips.clone());
     }
-    (views, answering)
+    Responses { views, answering, is_indirect }
 }
 
 /// A replica that has just joined knows no cluster id yet, nor does one that was killed just after the init.
@@ -393,7 +419,7 @@ mod tests {
     fn a_member_that_does_not_respond_here_is_named_once() {
         let info = cluster(&["leader", "follower", "follower"]);
         let mut problems = vec!["member 2 does not respond to the leader".to_owned()];
-        add_seen_from_here(&mut problems, &info, &views(&info, &[true, false, false]));
+        add_seen_from_here(&mut problems, &info, &views(&info, &[true, false, false]), &[]);
         assert_eq!(problems.len(), 2, "{problems:?}");
         assert!(problems[1].starts_with("member 3 does not respond at http://c3: check"), "{problems:?}");
     }

@@ -464,6 +464,65 @@ async fn cluster_status_says_what_to_do_about_a_member() {
     assert_eq!(second, Some("- member 2: lost disk: remove this member, then add the new one"), "{text:?}");
 }
 
+/// A follower of a healthy cluster that gets responses from the members `reached`. Member 1 advertises `first_url`, and the
+/// others URLs at which no one listens.
+async fn forwarded_follower(first_url: String, reached: &'static [u64]) -> Fake {
+    let closed = closed_url().await;
+    Fake::start(move |_, asked| {
+        if asked.line == "GET /ctrl/health" {
+            return json(r#"{"healthy":true,"problems":[],"notes":[]}"#);
+        }
+        let members = [(1, "leader", &first_url), (2, "follower", &closed), (3, "follower", &closed)]
+            .map(|(id, role, url)| value!({"id": id, "url": url, "peer_addr": "p:1", "role": role}));
+        let trips: Vec<Value> = reached.iter().map(|id| value!({"member": id, "ms": 1.0})).collect();
+        let view = value!({"cluster_id": "cl-1", "leader": 1, "term": 2, "cluster_time": 1000, "members": members,
+            "checksum": {"index": 8, "value": "ff"}, "answered_by": 2, "round_trips": trips});
+        json(&view.to_string())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn cluster_status_through_a_port_forward_relies_on_what_the_controllers_reach() {
+    let check = ["cluster", "status", "--check"];
+    let forwarded = forwarded_follower(closed_url().await, &[1, 2, 3]).await;
+    let status = run(&forwarded.url, &check).await;
+    assert_eq!(status.status.code(), Some(0), "{status:?}");
+    assert!(stdout(&status).starts_with("healthy\nnote: the members' advertised URLs"), "{status:?}");
+
+    let third_is_named = "NOT HEALTHY\n- member 3 does not respond at";
+    let without_third = forwarded_follower(closed_url().await, &[1, 2]).await;
+    let status = run(&without_third.url, &check).await;
+    assert!(stdout(&status).starts_with(third_is_named), "{status:?}");
+
+    // If one advertised URL works from here, the others should too.
+    let leader = Fake::start(|_, _| {
+        json(
+            r#"{"cluster_id":"cl-1","leader":1,"term":2,"cluster_time":1000,"checksum":{"index":8,"value":"ff"},"members":[],
+            "answered_by":1,"round_trips":[{"member":2,"ms":1.0},{"member":3,"ms":1.0}]}"#,
+        )
+    })
+    .await;
+    let inside = forwarded_follower(leader.url.clone(), &[1, 2, 3]).await;
+    let status = run(&inside.url, &check).await;
+    assert!(stdout(&status).starts_with(third_is_named), "{status:?}");
+}
+
+#[tokio::test]
+async fn a_save_to_stdout_fails_unless_the_backup_is_complete() {
+    let save = ["snapshot", "save", "-"];
+    let cut_off = Fake::breaking("HTTP/1.1 200 OK\r\ncontent-length: 100\r\n\r\nfirst bytes").await;
+    let output = run(&cut_off.url, &[&["--timeout", "1s"], &save[..]].concat()).await;
+    assert!(!output.status.success(), "{output:?}");
+    let wrong = Fake::start(|_, _| json("this ends in good order, but is no backup")).await;
+    let output = run(&wrong.url, &save).await;
+    assert!(output.status.code() == Some(1) && stderr(&output).contains("is damaged"), "{output:?}");
+
+    assert_fails(&run(&wrong.url, &["snapshot", "save", "-", "--json"]).await, 2, "--json cannot");
+    assert_fails(&run(&wrong.url, &["snapshot", "save", "-", "--keep", "1"]).await, 2, "--keep needs");
+    assert_eq!(wrong.lines(), ["GET /ctrl/snapshot"]);
+}
+
 #[tokio::test]
 async fn status_and_doctor_show_the_controllers_verdict() {
     let problem = "the drones of pool gpu in c are not known to share one --mount-base";
