@@ -15,6 +15,7 @@
 #   .ci/prerequisites.sh failover also networks, etcd, and pip to download another version of it
 #   .ci/prerequisites.sh deb      also what a Debian package is built with
 #   .ci/prerequisites.sh deploy   also what `make test-deploy` needs to boot machines and to check manifests
+#   .ci/prerequisites.sh kubernetes also what three kubelets need besides Docker: network plugins, conntrack and busybox
 #
 # Services that it installs are neither started nor enabled, although Debian's packages would do both.
 set -euo pipefail
@@ -40,9 +41,9 @@ has_admin_program() {
 
 mode=${1:-build}
 case "$mode" in
-    build | test | demo | lint | deb | deploy | openapi | apps | stores | images | bench | failover) ;;
+    build | test | demo | lint | deb | deploy | openapi | apps | stores | images | kubernetes | bench | failover) ;;
     *)
-        echo "usage: .ci/prerequisites.sh [build|test|demo|lint|deb|deploy|openapi|apps|stores|images|bench|failover]" >&2
+        echo "usage: .ci/prerequisites.sh [build|test|demo|lint|deb|deploy|openapi|apps|stores|images|kubernetes|bench|failover]" >&2
         exit 2
         ;;
 esac
@@ -128,6 +129,15 @@ if [ "$mode" = deploy ]; then
     command -v pgrep >/dev/null || missing+=(procps)
     command -v docker-compose >/dev/null || docker compose version >/dev/null 2>&1 || missing+=(docker-compose)
     python3 -c 'import ensurepip' 2>/dev/null || missing+=(python3-venv)
+fi
+if [ "$mode" = kubernetes ]; then
+    [ -x /usr/lib/cni/ptp ] || missing+=(containernetworking-plugins)
+    [ -x /bin/busybox ] && ! ldd /bin/busybox >/dev/null 2>&1 || missing+=(busybox-static)
+    has_admin_program conntrack || missing+=(conntrack)
+    has_admin_program ip || missing+=(iproute2)
+    has_admin_program iptables || missing+=(iptables)
+    command -v jq >/dev/null || missing+=(jq)
+    command -v openssl >/dev/null || missing+=(openssl)
 fi
 
 if ! command -v cargo >/dev/null; then
