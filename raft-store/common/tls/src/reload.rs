@@ -18,8 +18,8 @@ const WARN_BEFORE: Duration = Duration::from_secs(30 * 24 * 60 * 60);
 
 /// Certificates that can be read again.
 pub trait Reload: Send + Sync {
-    /// Reads them again, if their files have changed or `always`. If they can't be used, the old ones stay, and the log says
-    /// why. May wait for a disk.
+    /// Reads them again, if their files have changed, if the last attempt failed, or `always`. If they can't be used, the old
+    /// ones stay, and the log says why. May wait for a disk.
     fn reload(&self, always: bool);
 
     /// The file with the certificate in use, and when that expires, if it is known.
@@ -93,17 +93,24 @@ pub(crate) struct Reloading<T> {
     make: Make<T>,
     current: RwLock<Arc<T>>,
     expiry: RwLock<Option<SystemTime>>,
-    /// The versions that were read last.
-    seen: Mutex<Vec<Option<Version>>>,
+    last: Mutex<Attempt>,
+}
+
+/// An attempt to read the files.
+#[derive(Debug, PartialEq, Eq)]
+struct Attempt {
+    versions: Vec<Option<Version>>,
+    /// Why it failed. The cause may pass without a new version: a file's owner, a directory's mode, a lack of descriptors.
+    error: Option<String>,
 }
 
 impl<T> Reloading<T> {
     pub(crate) fn new(files: Vec<PathBuf>, make: Make<T>) -> Result<Self, TlsError> {
         // Before they are read: a change meanwhile is noticed later.
-        let seen = Mutex::new(files.iter().map(version).collect());
+        let last = Mutex::new(Attempt { versions: files.iter().map(version).collect(), error: None });
         let current = RwLock::new(Arc::new(make()?));
         let expiry = RwLock::new(files.first().and_then(|file| expiry(file)));
-        Ok(Self { files, make, current, expiry, seen })
+        Ok(Self { files, make, current, expiry, last })
     }
 
     pub(crate) fn current(&self) -> Arc<T> {
@@ -113,24 +120,34 @@ impl<T> Reloading<T> {
     pub(crate) fn name(&self) -> &Path {
         self.files.first().map_or(Path::new(""), PathBuf::as_path)
     }
+
+    /// Does [`Reload::reload`], and returns the outcome to log. A failure that only repeats the last one is not returned.
+    fn read_again(&self, always: bool) -> Option<Result<(), String>> {
+        let mut last = self.last.lock();
+        let versions: Vec<_> = self.files.iter().map(version).collect();
+        if last.versions == versions && last.error.is_none() && !always {
+            return None;
+        }
+        let outcome = (self.make)().map_err(|error| error.to_string()).map(|new| {
+            *self.current.write() = Arc::new(new);
+            *self.expiry.write() = expiry(self.name());
+        });
+        let attempt = Attempt { versions, error: outcome.clone().err() };
+        let is_news = always || attempt != *last;
+        *last = attempt;
+        is_news.then_some(outcome)
+    }
 }
 
 impl<T: Send + Sync> Reload for Reloading<T> {
     fn reload(&self, always: bool) {
-        let mut seen = self.seen.lock();
-        let now: Vec<_> = self.files.iter().map(version).collect();
-        if *seen == now && !always {
-            return;
-        }
-        *seen = now;
         let certificate = self.name().display();
-        match (self.make)() {
-            Ok(new) => {
-                *self.current.write() = Arc::new(new);
-                *self.expiry.write() = expiry(self.name());
+        match self.read_again(always) {
+            None => {}
+            Some(Ok(())) => {
                 tracing::info!(%certificate, "certificates were read again; connections from now on use them");
             }
-            Err(error) => {
+            Some(Err(error)) => {
                 tracing::error!(%certificate, %error, "the old certificates stay in use: the new ones can't be used");
             }
         }
@@ -180,6 +197,33 @@ mod tests {
         let missing = dir.path().join("missing");
         let error = Reloading::new(vec![missing.clone()], Box::new(move || number(&missing))).err().unwrap();
         assert!(error.to_string().contains("missing"), "{error}");
+    }
+
+    #[test]
+    fn a_failed_read_is_repeated_without_a_new_version_and_each_cause_is_logged_once() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("a");
+        std::fs::write(&file, "1").unwrap();
+        // Injected, since permissions do not stop root.
+        let obstacle = Arc::new(Mutex::new(None::<&'static str>));
+        let make = {
+            let (file, obstacle) = (file.clone(), obstacle.clone());
+            move || {
+                let obstacle = *obstacle.lock();
+                obstacle.map_or_else(|| number(&file), |why| Err(TlsError::unusable(&file, &why)))
+            }
+        };
+        let value = Reloading::new(vec![file.clone()], Box::new(make)).unwrap();
+        std::fs::write(&file, "20").unwrap();
+        for why in ["permission denied", "too many open files"] {
+            *obstacle.lock() = Some(why);
+            assert!(value.read_again(false).unwrap().unwrap_err().contains(why));
+            assert_eq!((value.read_again(false), *value.current()), (None, 1));
+            assert!(value.read_again(true).unwrap().is_err(), "SIGHUP always gets a line in the log");
+        }
+        *obstacle.lock() = None;
+        assert_eq!((value.read_again(false), *value.current()), (Some(Ok(())), 20));
+        assert_eq!(value.read_again(false), None);
     }
 
     #[test]
