@@ -1,8 +1,12 @@
-//! Real processes that connect by TLS alone.
+//! Real processes that connect by TLS alone, and clusters that turn it on while they run.
 
-use holdfast_api::BackendStatus;
-use holdfast_tests::harness::{Certificates, Cluster, LONG, binary, command, target_tmp, wait_until};
+use holdfast_api::http::ConnectResponse;
+use holdfast_api::{AccessRole, BackendStatus};
+use holdfast_tests::harness::{
+    Certificates, Cluster, EventKind, LONG, Process, binary, command, target_tmp, wait_until,
+};
 use nix::sys::signal::Signal;
+use std::net::SocketAddr;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -139,6 +143,155 @@ async fn with_a_client_ca_only_its_certificates_reach_ctrl_and_all_reach_pub() {
         let listed = list.output().unwrap();
         assert_eq!(listed.status.code(), Some(exit_code), "{shown:?}: {listed:?}");
     }
+}
+
+/// What the backend of [`Migration`] writes at its start.
+const OUTPUT: &str = "written before TLS";
+
+/// A cluster with access tokens and a backend, in which TLS is turned on as `docs/operating/access.md` says. Its drone, its
+/// proxy and the command line have `--ca`, and keep their `http://` URLs.
+struct Migration {
+    proxy: Process,
+    cluster: Cluster,
+    certificates: Certificates,
+    proxy_address: SocketAddr,
+    backend: ConnectResponse,
+}
+
+impl Migration {
+    async fn start(controllers: usize) -> Self {
+        let mut cluster = Cluster::builder().controllers(controllers).tokens().start().await;
+        let request = cluster.backend().env("OUTPUT", OUTPUT).request("k");
+        let backend = cluster.client().connect_to(&request).await.unwrap();
+        cluster.assert_ready(&backend.backend_id).await;
+
+        let certificates = Certificates::make(cluster.dir().join("certs"));
+        let ca = certificates.ca().display().to_string();
+        // The test's own requests go to controllers with and without TLS.
+        let bearer = format!("Bearer {}", cluster.token.as_ref().unwrap());
+        let mut headers = reqwest::header::HeaderMap::new();
+        headers.insert(reqwest::header::AUTHORIZATION, bearer.parse().unwrap());
+        let http = reqwest::Client::builder().no_proxy().pool_max_idle_per_host(0).default_headers(headers);
+        cluster.http.raw = http.use_preconfigured_tls(certificates.client().config()).build().unwrap();
+
+        let drone = &mut cluster.drones[0];
+        drone.signal(Signal::SIGHUP);
+        drone.wait(LONG).await;
+        let logged = drone.log().len();
+        drone.set_flag("--ca", &ca);
+        drone.start();
+        drone.wait_log(logged, " connected", LONG).await;
+
+        let (mut proxy, proxy_address) = cluster.prepare_proxy();
+        proxy.set_env("HOLDFAST_TOKEN", &cluster.create_token("proxy", AccessRole::Proxy, None).await);
+        proxy.set_flag("--ca", &ca);
+        proxy.start();
+        proxy.wait_log(0, " connected", LONG).await;
+        Self { proxy, cluster, certificates, proxy_address, backend }
+    }
+
+    fn https(&self, index: usize) -> String {
+        self.cluster.url(index).replace("http://", "https://")
+    }
+
+    /// Restarts a controller with those flags for TLS whose names begin with `prefix`.
+    async fn restart(&mut self, index: usize, prefix: &str) {
+        let controller = &mut self.cluster.controllers[index];
+        controller.terminate().await;
+        for (flag, value) in self.certificates.controller_flags() {
+            if flag.starts_with(prefix) {
+                controller.set_flag(&flag, &value);
+            }
+        }
+        controller.start();
+    }
+
+    async fn wait_ready(&self, url: &str) {
+        let ready = format!("{url}/ctrl/ready");
+        wait_until(&ready, LONG, async || self.cluster.http.raw.get(&ready).send().await?.error_for_status())
+            .await;
+    }
+
+    async fn turn_on_api_tls(&mut self, index: usize) {
+        let url = self.https(index);
+        self.cluster.controllers[index].set_flag("--advertise-url", &url);
+        self.restart(index, "--tls").await;
+        self.wait_ready(&url).await;
+    }
+
+    /// Runs the command line, which must succeed, and returns its output.
+    fn holdfast(&self, urls: &str, args: &[&str]) -> String {
+        let output = command(&binary("holdfast"), None)
+            .args(args)
+            .env("HOLDFAST_CONTROLLER", urls)
+            .env("HOLDFAST_CA", self.certificates.ca())
+            .env("HOLDFAST_TOKEN", self.cluster.token.as_ref().unwrap())
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{args:?} at {urls}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    /// The output needs the drone's session. A new connection token needs the proxy's, which has no route for it yet.
+    async fn assert_everything_works(&self) {
+        let urls = self.cluster.urls().join(",");
+        let output = self.holdfast(&urls, &["backends", "logs", &self.backend.backend_id]);
+        assert!(output.contains(OUTPUT), "{output}");
+
+        let backup = self.cluster.dir().join("backup");
+        let saved = self.holdfast(&urls, &["snapshot", "save", backup.to_str().unwrap()]);
+        assert!(saved.contains(" 1 keys"), "{saved}");
+
+        let again: ConnectResponse =
+            serde_json::from_str(&self.holdfast(&urls, &["connect", "--key", "k", "--json"])).unwrap();
+        assert_eq!(again.backend_id, self.backend.backend_id);
+        let page = format!("http://{}/{}/", self.proxy_address, again.token);
+        let browser = reqwest::Client::builder().no_proxy().build().unwrap();
+        wait_until("the proxy routes a new token", LONG, async || {
+            let sent = browser.get(&page).header(reqwest::header::HOST, &self.cluster.name).send().await;
+            sent.and_then(reqwest::Response::error_for_status).map_err(|error| (error, self.proxy.log_tail()))
+        })
+        .await;
+        assert_eq!(self.cluster.journal.kinds("k"), [EventKind::Start]);
+    }
+}
+
+#[tokio::test]
+async fn programs_with_http_urls_follow_their_only_controller_to_tls() {
+    let mut migration = Migration::start(1).await;
+    migration.turn_on_api_tls(0).await;
+    migration.assert_everything_works().await;
+}
+
+#[tokio::test]
+async fn a_running_cluster_turns_on_tls_for_its_api_and_its_peers() {
+    let mut migration = Migration::start(3).await;
+    for index in 0..3 {
+        migration.restart(index, "--ca").await;
+        migration.wait_ready(&migration.cluster.url(index)).await;
+    }
+    // The leader comes last, so no controller names an https:// leader while it can still be reached by http://.
+    let leader = migration.cluster.leader().await;
+    for index in [1, 2, 0].map(|offset| (leader + offset) % 3) {
+        migration.turn_on_api_tls(index).await;
+        migration.assert_everything_works().await;
+    }
+    // Two of the three forward the request.
+    for index in 0..3 {
+        let logs = format!("{}/ctrl/b/{}/logs", migration.https(index), migration.backend.backend_id);
+        wait_until(&logs, LONG, async || {
+            let response = migration.cluster.http.get(&logs).await;
+            if response.text.contains(OUTPUT) { Ok(()) } else { Err(response) }
+        })
+        .await;
+    }
+
+    // There is a majority without peer TLS after the first restart, and one with it after the second.
+    for (restarted, serving) in [(0, 1), (1, 0), (2, 2)] {
+        migration.restart(restarted, "--peer").await;
+        migration.wait_ready(&migration.https(serving)).await;
+    }
+    migration.assert_everything_works().await;
 }
 
 /// Whether the proxy at that address is connected to a controller.

@@ -21,6 +21,8 @@ pub(crate) const HEALTHY_MS: u64 = 500;
 pub(crate) struct Targets {
     /// Those that the client was given; never empty.
     configured: Vec<String>,
+    /// The `https` URLs of controllers that have refused a request without TLS.
+    upgraded: Vec<String>,
     /// The leader that a controller has named last, or the controller that has replaced it.
     leader: Option<String>,
     /// The members that a controller has listed. Through them the client still finds the cluster when all of `configured` are
@@ -59,6 +61,7 @@ impl Targets {
         }
         Ok(Self {
             configured,
+            upgraded: Vec::new(),
             leader: None,
             members: Vec::new(),
             members_version: 0,
@@ -81,12 +84,22 @@ impl Targets {
         urls.filter(|url| self.credentials.follow(from, url)).collect()
     }
 
-    /// All controllers, in the order in which to ask them: the leader, those of the configuration from the cursor on, and the
-    /// other members. Those that could not be reached lately come last.
+    /// Records that the controller at `url` accepts only TLS.
+    pub(crate) fn upgrade(&mut self, url: &str) {
+        if self.upgraded.len() < URLS_MAX
+            && let Some(secure) = self.credentials.upgrade(url)
+            && !self.upgraded.contains(&secure)
+        {
+            self.upgraded.push(secure);
+        }
+    }
+
+    /// All controllers, in the order in which to ask them: the leader, those that have turned on TLS, those of the
+    /// configuration from the cursor on, and the other members. Those that could not be reached lately come last.
     pub(crate) fn order(&self, now_ms: u64) -> Vec<String> {
         let (before, from) = self.configured.split_at(self.cursor);
         let mut order: Vec<String> = Vec::with_capacity(self.configured.len() + self.members.len() + 1);
-        for url in self.leader.iter().chain(from).chain(before).chain(&self.members) {
+        for url in self.leader.iter().chain(&self.upgraded).chain(from).chain(before).chain(&self.members) {
             if !order.contains(url) {
                 order.push(url.clone());
             }
@@ -196,6 +209,17 @@ mod tests {
         assert_eq!(targets.order(0), ["http://a:1", "http://b:2", "http://c:3"]);
         targets.answered("http://a:1", Some("http://c:3/"));
         assert_eq!(targets.order(0), ["http://c:3", "http://a:1", "http://b:2"]);
+    }
+
+    #[test]
+    fn a_controller_that_accepts_only_tls_is_asked_with_it_first() {
+        let mut targets = given(&["http://one@a:1", "http://two@b:2"]).unwrap();
+        targets.upgrade("http://b:2");
+        targets.upgrade("http://b:2");
+        assert_eq!(targets.order(0), ["https://b:2", "http://a:1", "http://b:2"]);
+        assert_eq!(targets.token("https://b:2").map(AccessToken::secret), Some("two"));
+        targets.answered("https://b:2", Some("http://c:3"));
+        assert_eq!(targets.order(0).len(), 3, "https never leads to http");
     }
 
     #[test]

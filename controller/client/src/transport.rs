@@ -6,6 +6,7 @@ use crate::targets::{HEALTHY_MS, Targets};
 use bytes::{Bytes, BytesMut};
 use futures::future::select_ok;
 use holdfast_api::boot_clock::boot_ms;
+use holdfast_api::credentials::TLS_ONLY_HEADER;
 use holdfast_api::http::{
     CLAIM_HEADER, ClusterInfo, IDEMPOTENCY_HEADER, LEADER_HEADER, MEMBERS_HEADER, REQUEST_ID_HEADER,
     WAITED_HEADER,
@@ -403,6 +404,9 @@ impl Transport {
                 Err(error) if error.is_connect() => return Attempt::NotConnected(with_causes(&error)),
                 Err(error) => return Attempt::Lost(with_causes(&error)),
             };
+            if response.headers().contains_key(TLS_ONLY_HEADER) {
+                self.targets.lock().upgrade(url);
+            }
             leader = header(&response, LEADER_HEADER);
             if let Some(version) = header(&response, MEMBERS_HEADER).and_then(|text| text.parse().ok()) {
                 self.learn_members(url, version);

@@ -9,15 +9,15 @@ use super::args::{Clients, PathArgs, QueryArgs, backend_in_path};
 use super::caller::Caller;
 use super::endpoints::Users;
 use super::operation::{Operation, Route};
-use super::passed_on::{pass_on, was_passed_on};
+use super::passed_on::{pass_on_with, was_passed_on};
 use super::sse::{KEEP_ALIVE, UNBUFFERED};
 use crate::app::{App, Consistency};
 use crate::drones::live_sessions::LogsWanted;
 use crate::error::Failure;
 use crate::limits::client_limits::Client;
-use axum::body::Body;
+use axum::body::{Body, Bytes};
 use axum::extract::State;
-use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use futures::{StreamExt, stream};
 use holdfast_api::ApiErrorKind;
@@ -92,7 +92,8 @@ async fn logs(
         .drone(backend.drone.id)?
         .ok_or_else(|| Failure::not_found(format!("{id} ran on {}, which is gone", backend.drone.name)))?;
     if drone.session.controller != app.store.id() && !was_passed_on(&headers) {
-        let answer = pass_on(&app, drone.session.controller, &uri, &headers, 2 * ANSWER_TIMEOUT).await;
+        let (member, line) = (drone.session.controller, (Method::GET, &uri));
+        let answer = pass_on_with(&app, member, line, &headers, Bytes::new(), 2 * ANSWER_TIMEOUT).await;
         return answer.map(|answer| (UNBUFFERED, answer).into_response()).ok_or_else(|| no_answer(&drone));
     }
     // The address of a request that was passed on is that of a controller.

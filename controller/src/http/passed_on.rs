@@ -2,9 +2,11 @@
 
 use super::browsers::FETCH_SITE;
 use crate::app::App;
+use crate::error::Failure;
 use axum::body::{Body, Bytes};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, Uri, header};
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
+use holdfast_api::ApiErrorKind;
 use holdfast_api::headers::remove_connection_headers;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -42,24 +44,40 @@ pub async fn pass_on(
     headers: &HeaderMap,
     within: Duration,
 ) -> Option<Response> {
-    pass_on_with(app, member, (Method::GET, uri), headers, Bytes::new(), within).await
+    send(app, member, (Method::GET, uri), headers, Bytes::new(), within).await.ok().flatten()
 }
 
-/// As [`pass_on`], for any request. Without an answer, it may have taken effect.
+/// As [`pass_on`], for any request. Without an answer, it may have taken effect. If TLS keeps it from being sent, as while TLS is
+/// turned on for one controller after another, the answer is an error by which clients try the next controller.
 pub async fn pass_on_with(
+    app: &App,
+    member: u64,
+    line: (Method, &Uri),
+    headers: &HeaderMap,
+    body: Bytes,
+    within: Duration,
+) -> Option<Response> {
+    send(app, member, line, headers, body, within).await.unwrap_or_else(|why| {
+        let message = format!("this controller cannot forward the request to controller {member}: {why}");
+        Some(Failure::new(ApiErrorKind::NoLeader, message).into_response())
+    })
+}
+
+/// An error says why TLS has kept the request from being sent.
+async fn send(
     app: &App,
     member: u64,
     (method, uri): (Method, &Uri),
     headers: &HeaderMap,
     body: Bytes,
     within: Duration,
-) -> Option<Response> {
+) -> Result<Option<Response>, String> {
     let members = app.store.status().members;
-    let url = members.into_iter().find(|other| other.id == member)?.url?;
-    let path = uri.path_and_query()?;
+    let url = members.into_iter().find(|other| other.id == member).and_then(|other| other.url);
+    let (Some(url), Some(path)) = (url, uri.path_and_query()) else { return Ok(None) };
     if is_downgrade(&app.settings.advertise_url, &url) {
         tracing::warn!(member, url, "a request is not passed on without TLS: it holds a secret");
-        return None;
+        return Err(format!("it has no TLS; send the request to {url}"));
     }
     let request = app.http.request(method, format!("{}{path}", url.trim_end_matches('/')));
     let request = request.headers(passed_on(headers));
@@ -67,10 +85,11 @@ pub async fn pass_on_with(
     let answer = match timeout(within, request.send()).await {
         Ok(Ok(answer)) => answer,
         Ok(Err(error)) => {
-            tracing::warn!(%error, member, "a request can't be passed on");
-            return None;
+            let why = holdfast_tls::explain(&error).filter(|_| error.is_connect());
+            tracing::warn!(%error, member, why = why.as_deref(), "a request can't be passed on");
+            return why.map_or(Ok(None), |why| Err(format!("{why}; check --ca and --client-cert")));
         }
-        Err(_) => return None,
+        Err(_) => return Ok(None),
     };
     let mut response = Response::new(Body::empty());
     *response.status_mut() = answer.status();
@@ -80,7 +99,7 @@ pub async fn pass_on_with(
         }
     }
     *response.body_mut() = Body::from_stream(answer.bytes_stream());
-    Some(response)
+    Ok(Some(response))
 }
 
 #[cfg(test)]

@@ -3,6 +3,7 @@
 use crate::secrets::ids;
 use crate::server::client_stream::Socket;
 use clap::Args;
+use holdfast_api::credentials::TLS_ONLY_HEADER;
 use holdfast_api::limits::BODY_BYTES_MAX;
 use holdfast_api::{ApiError, ApiErrorKind, FieldError};
 use holdfast_tls::{PeerFiles, PeerTls, Reload, ServerFiles, ServerTls, Stream, TlsError};
@@ -123,12 +124,15 @@ pub(crate) async fn accept(tls: &ServerTls, mut socket: Socket) -> io::Result<St
     if !socket.peek().await?.is_ascii_uppercase() {
         return tls.accept(socket).await;
     }
-    // By this error clients try the next controller, as they must while TLS is switched on for one after another.
+    // By this error clients try the next controller, as they must while TLS is switched on for one after another. By the
+    // header, drones, proxies and the Rust client try this one again with TLS.
     let message = "this controller accepts only TLS: use https:// in its URL".to_owned();
     let body =
         serde_json::to_string(&ApiError { id: ids::error_id(), kind: ApiErrorKind::NoLeader, message })?;
     let head = "HTTP/1.1 503 Service Unavailable\r\nconnection: close\r\ncontent-type: application/json";
-    socket.write_all(format!("{head}\r\ncontent-length: {}\r\n\r\n{body}", body.len()).as_bytes()).await?;
+    let response =
+        format!("{head}\r\n{TLS_ONLY_HEADER}: true\r\ncontent-length: {}\r\n\r\n{body}", body.len());
+    socket.write_all(response.as_bytes()).await?;
     // If the request stayed unread, the system would reset the connection, and the answer could be lost.
     tokio::io::copy(&mut socket.take(BODY_BYTES_MAX as u64), &mut tokio::io::sink()).await?;
     Err(io::Error::other("it connects without TLS"))

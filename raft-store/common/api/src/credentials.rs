@@ -11,10 +11,14 @@
 //! 3. `https` never leads to `http`: a controller that advertises the wrong URL would have the token, and all that follows,
 //!    sent in clear.
 //! 4. A URL that must not get a token, while others need one, is not used at all.
+//! 5. An `http` URL that responds with [`TLS_ONLY_HEADER`] names the same host and port with `https`. It stays in use itself, so
+//!    a false answer cannot cut a program off, and an operator can turn TLS off again.
 
 use crate::{AccessToken, ControllerUrl};
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Response header by which a controller with TLS refuses a request that came without it.
+pub const TLS_ONLY_HEADER: &str = "x-holdfast-tls-only";
 /// Most URLs whose token is remembered. A cluster has a few, and their URLs hardly ever change.
 const TOKENS_MAX: usize = 256;
 
@@ -53,6 +57,16 @@ impl Credentials {
             return true;
         }
         self.given.contains(named) || (self.tokens.is_empty() && !is_downgrade)
+    }
+
+    /// The `https` URL to use for the controller at `url`, which has responded with [`TLS_ONLY_HEADER`]. It gets the same token.
+    pub fn upgrade(&mut self, url: &str) -> Option<String> {
+        let rest = url.strip_prefix("http://")?;
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        // The default port differs between the schemes. An IPv6 address without a port ends with a bracket.
+        let port = if authority.contains(':') && !authority.ends_with(']') { "" } else { ":80" };
+        let secure = format!("https://{authority}{port}{path}");
+        self.follow(url, &secure).then_some(secure)
     }
 }
 
@@ -99,6 +113,24 @@ mod tests {
         let mut plain = given(&["http://one@a"]);
         assert!(plain.follow("http://a", "https://a") && plain.follow("http://a", "http://c"));
         assert_eq!(secret(&plain, "https://a"), Some("one"));
+    }
+
+    #[test]
+    fn an_upgrade_keeps_host_port_path_and_token() {
+        for (plain, secure) in [
+            ("a:1", "https://a:1"),
+            ("a/b:c", "https://a:80/b:c"),
+            ("[::1]", "https://[::1]:80"),
+            ("[::1]:1", "https://[::1]:1"),
+        ] {
+            let mut credentials = given(&[&format!("http://one@{plain}")]);
+            assert_eq!(credentials.upgrade(&format!("http://{plain}")).as_deref(), Some(secure));
+            assert_eq!(secret(&credentials, secure), Some("one"));
+            assert_eq!(credentials.upgrade(secure), None);
+        }
+        let mut mixed = given(&["http://one@a:1", "http://b:1"]);
+        assert_eq!(mixed.upgrade("http://b:1"), None, "it has no token to pass on");
+        assert_eq!(given(&["http://a:1"]).upgrade("http://a:1").as_deref(), Some("https://a:1"));
     }
 
     #[test]

@@ -17,7 +17,7 @@ use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use holdfast_api::ControllerUrl;
 use holdfast_api::address::advertised_url;
-use holdfast_api::credentials::Credentials;
+use holdfast_api::credentials::{Credentials, TLS_ONLY_HEADER};
 use holdfast_api::http::{ClusterInfo, LEADER_HEADER, MEMBERS_HEADER};
 use holdfast_resolver::http::look_ahead;
 use holdfast_tls::ClientTls;
@@ -65,6 +65,15 @@ struct Learned {
     version: u64,
     /// Which of the URLs that controllers name are used, and with which access token.
     credentials: Credentials,
+}
+
+/// A controller's response to the question who leads.
+#[derive(Debug)]
+enum Reply {
+    /// The leader's URL, if it knows one.
+    Leader(Option<String>),
+    /// It has been restarted with TLS, and must be asked at this URL.
+    UseTls(String),
 }
 
 /// A controller that has answered.
@@ -160,14 +169,22 @@ impl Discovery {
         let mut asked: BTreeSet<String> = except.map(str::to_owned).into_iter().collect();
         let mut ask_once = |url: String| {
             let is_new = asked.insert(url.clone());
-            is_new.then_some(async move { self.ask(&url).await.map(|leader| Answer { url, leader }) })
+            is_new.then_some(async move { self.reply_of(&url).await.map(|reply| (url, reply)) })
         };
         let known = self.leader.iter().cloned().chain(self.everyone());
         let mut pending: FuturesUnordered<_> = known.filter_map(&mut ask_once).collect();
         let mut answers = Vec::new();
         // A response may be followed by a request for the members.
         let mut end = Instant::now() + 2 * ANSWER_TIMEOUT;
-        while let Ok(Some(answer)) = tokio::time::timeout_at(end, pending.next()).await {
+        while let Ok(Some(reply)) = tokio::time::timeout_at(end, pending.next()).await {
+            let answer = match reply {
+                Some((url, Reply::Leader(leader))) => Some(Answer { url, leader }),
+                Some((_, Reply::UseTls(secure))) => {
+                    pending.extend(ask_once(secure));
+                    None
+                }
+                None => None,
+            };
             let Some(answer) = answer.filter(wanted) else { continue };
             pending.extend(answer.leader.clone().and_then(&mut ask_once));
             // An avoided controller must not end the wait at once: a broken one nearby would hide a working one far away.
@@ -187,7 +204,20 @@ impl Discovery {
 
     /// Asks a controller who leads; none if it does not answer, `Some(None)` if it does not know.
     pub async fn ask(&self, url: &str) -> Option<Option<String>> {
+        match self.reply_of(url).await? {
+            Reply::Leader(leader) => Some(leader),
+            Reply::UseTls(_) => None,
+        }
+    }
+
+    async fn reply_of(&self, url: &str) -> Option<Reply> {
         match self.get(url, "/pub/health").send().await {
+            Ok(answer) if answer.headers().contains_key(TLS_ONLY_HEADER) => {
+                if self.complaints.lock().is_due(url, TLS_ONLY_HEADER, Instant::now()) {
+                    warn!(controller = url, "the controller accepts only TLS: change its URL to https://");
+                }
+                self.learned.lock().credentials.upgrade(url).map(Reply::UseTls)
+            }
             Ok(answer) => {
                 let text = |name| answer.headers().get(name).and_then(|value| value.to_str().ok());
                 if let Some(version) = text(MEMBERS_HEADER).and_then(|text| text.parse().ok()) {
@@ -195,7 +225,7 @@ impl Discovery {
                 }
                 let named = text(LEADER_HEADER);
                 let named = named.and_then(|named| advertised_url("leader", named).ok());
-                Some(named.filter(|named| self.learned.lock().credentials.follow(url, named)))
+                Some(Reply::Leader(named.filter(|named| self.learned.lock().credentials.follow(url, named))))
             }
             Err(e) => {
                 match holdfast_tls::explain(&e) {
