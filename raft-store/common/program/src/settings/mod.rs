@@ -5,9 +5,13 @@
 //! order of precedence follows from its own rules, and `--help` shows the defaults that this very call would use.
 
 mod controllers;
+mod trial;
+mod unknown;
 mod values;
 
 pub use controllers::ControllerAccess;
+pub use trial::{Acceptance, try_as_drone};
+pub use unknown::{UnknownVariable, unknown_variables};
 pub use values::{checked, duration_ms, duration_text, lease, listen_addr, number, size_bytes, size_text};
 
 use clap::builder::{BoolishValueParser, OsStr, Resettable, Str};
@@ -36,6 +40,7 @@ const FILE_BYTES_MAX: u64 = 1024 * 1024;
 
 /// Reads the settings of a program from its arguments (the first one is the program), from the environment, and from the
 /// file that `--config` or else the variable `config_variable` names. `--help` and `--version` are errors too, as in clap.
+/// Warns of [`unknown_variables`].
 pub fn read<P: CommandFactory + FromArgMatches>(
     config_variable: &str,
     args: impl IntoIterator<Item = impl Into<OsString>>,
@@ -43,6 +48,10 @@ pub fn read<P: CommandFactory + FromArgMatches>(
 ) -> Result<P, Error> {
     // An empty variable counts as absent: this is how a service manager's or a container's file unsets one.
     let env = |name: &str| env(name).filter(|value| !value.is_empty());
+    // `env` cannot be listed, and need not be the environment of this process.
+    for unknown in unknown_variables(&P::command()).iter().filter(|unknown| env(&unknown.name).is_some()) {
+        holdfast_logging::line(&format!("warning: {unknown}"));
+    }
     let args: Vec<OsString> = args.into_iter().map(Into::into).collect();
     let file = config_flag(&args).or_else(|| env(config_variable));
     let mut command = file

@@ -1,0 +1,86 @@
+//! Asks a controller whether it accepts a drone's URL, certificates and token. It opens the drone's socket but sends no handshake,
+//! which would replace the session of the drone that is running.
+
+use crate::discovery::percent_encoded;
+use holdfast_api::{ApiError, ControllerUrl};
+use holdfast_tls::ClientTls;
+use reqwest::{RequestBuilder, Response, StatusCode};
+use serde_json::Value;
+use std::error::Error;
+use std::time::Duration;
+
+/// Longest time for each of the three requests.
+const REQUEST_MAX: Duration = Duration::from_secs(5);
+/// Most characters that are shown of a controller's reason for a refusal.
+const REASON_CHARS_MAX: usize = 512;
+
+/// What a controller that accepts a drone's socket says. A `--forward-auth` service may withhold both fields.
+#[derive(Debug)]
+pub struct Acceptance {
+    /// The id of the controller's cluster.
+    pub cluster_id: Option<String>,
+    /// The only name that the drone may have, if its token was issued for one.
+    pub only_name: Option<String>,
+}
+
+/// Tries the controller at `url` as a drone of `cluster`. The error says why that drone would get no session there.
+pub async fn try_as_drone(url: &ControllerUrl, tls: &ClientTls, cluster: &str) -> Result<Acceptance, String> {
+    let http = holdfast_resolver::http::client(REQUEST_MAX)
+        .use_preconfigured_tls(tls.config())
+        .timeout(REQUEST_MAX)
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .build()
+        .map_err(|error| cause(&error))?;
+    let get = |path: &str| {
+        let request = http.get(format!("{}{path}", url.as_str()));
+        match url.token() {
+            Some(token) => request.bearer_auth(token.secret()),
+            None => request,
+        }
+    };
+    let upgrade = get(&format!("/ctrl/c/{}/drone-socket", percent_encoded(cluster)))
+        .header("connection", "upgrade")
+        .header("upgrade", "websocket")
+        .header("sec-websocket-version", "13")
+        .header("sec-websocket-key", "AAAAAAAAAAAAAAAAAAAAAA==");
+    let response = upgrade.send().await.map_err(|error| cause(&error))?;
+    if response.status() != StatusCode::SWITCHING_PROTOCOLS {
+        return Err(refusal(response).await);
+    }
+    drop(response);
+    Ok(Acceptance {
+        cluster_id: field(get("/ctrl/cluster?consistency=local"), "cluster_id").await?,
+        only_name: field(get("/ctrl/access"), "drone").await?,
+    })
+}
+
+/// One text of a JSON response, or `None` if the caller may not ask for it.
+async fn field(request: RequestBuilder, name: &str) -> Result<Option<String>, String> {
+    let response = request.send().await.map_err(|error| cause(&error))?;
+    if response.status().is_server_error() {
+        return Err(refusal(response).await);
+    }
+    if !response.status().is_success() {
+        return Ok(None);
+    }
+    let body: Value = response.json().await.map_err(|error| cause(&error))?;
+    Ok(body.get(name).and_then(Value::as_str).map(str::to_owned))
+}
+
+async fn refusal(response: Response) -> String {
+    let status = response.status();
+    match response.json::<ApiError>().await {
+        Ok(error) => format!("HTTP {status}: {:.REASON_CHARS_MAX$}", error.message),
+        Err(_) => format!("HTTP {status}"),
+    }
+}
+
+/// reqwest's own text only says that a request failed.
+fn cause(error: &reqwest::Error) -> String {
+    let mut innermost: &(dyn Error + 'static) = error;
+    while let Some(source) = innermost.source() {
+        innermost = source;
+    }
+    holdfast_tls::explain(error).unwrap_or_else(|| innermost.to_string())
+}
