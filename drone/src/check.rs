@@ -32,13 +32,18 @@ fn finding(what: &'static str, problem: Option<String>, good: &str) -> Finding {
     Finding { what, is_good: problem.is_none(), says: problem.unwrap_or_else(|| good.to_owned()) }
 }
 
-fn isolation() -> Finding {
+/// Tries to hide a temporary directory as a drone hides its data directory from backends.
+pub(crate) fn probe_isolation() -> std::io::Result<()> {
     let hidden = std::env::temp_dir().join(format!("holdfast-check-{}", std::process::id()));
     let shown = hidden.join("shown");
     let tried = std::fs::create_dir_all(&shown).and_then(|()| probe(&hidden, &shown));
     // It is empty. Left behind, it does no harm.
     let _ = std::fs::remove_dir_all(&hidden);
-    let problem = tried.err().map(|error| {
+    tried
+}
+
+fn isolation() -> Finding {
+    let problem = probe_isolation().err().map(|error| {
         format!("({error}) run the drone as root with CAP_SYS_ADMIN; with --shared-user instead, {SHARED_USER_LOSS}")
     });
     finding("processes", problem, "backends can access neither the drone's files nor each other's")

@@ -28,7 +28,11 @@ const MAX_BACKENDS: RangeInclusive<u32> = 1..=20_000;
 
 /// Runs backends on this machine and renews the leases of their keys.
 #[derive(Debug, Clone, Parser)]
-#[command(name = "holdfast-drone")]
+#[command(
+    name = "holdfast-drone",
+    after_help = "With --check-settings as the first argument, it only checks whether a drone with these settings would start\n\
+                  and keep the running backends. The exit code is 2 if not."
+)]
 pub struct Config {
     /// Name of this drone, unique in its cluster: begins with "dr"; a-z, 0-9 and '-'. By default one is generated for the data
     /// directory

@@ -3,6 +3,7 @@
 //! ```text
 //!   DIR/lock                           held by the running drone
 //!   DIR/cluster_id                     the cluster whose keys the backends here hold
+//!   DIR/settings                       what a reload compares the next drone's settings with, see `last_settings.rs`
 //!   DIR/files/                         with `--files-store`: the copies of keys' files, see `files/copies.rs`
 //!   DIR/images/<id>                    with `--prune-after`: modified when a container last had that image
 //!   DIR/backends/<id>/output.log       what the backend wrote last
@@ -125,16 +126,7 @@ impl DataDir {
 
     /// The cluster id that was kept, if any.
     pub fn cluster_id(&self) -> Result<Option<String>, DataDirError> {
-        let path = self.path.join("cluster_id");
-        let read = || match small_files::read(&path, CLUSTER_ID_BYTES_MAX)? {
-            Content::None => Ok(None),
-            Content::Bytes(bytes) if bytes.len() as u64 <= CLUSTER_ID_BYTES_MAX => {
-                let id = String::from_utf8(bytes).map_err(io::Error::other)?;
-                Ok(Some(id.trim().to_owned()).filter(|id| !id.is_empty()))
-            }
-            Content::Bytes(_) | Content::NoFile => Err(io::Error::other("it is not a file containing an id")),
-        };
-        read().map_err(|source| DataDirError::Io { path: path.clone(), source })
+        read_cluster_id(&self.path)
     }
 
     /// Keeps a cluster id, durably and in one step.
@@ -162,6 +154,20 @@ impl DataDir {
             earlier_guards: Arc::clone(&self.earlier_guards),
         }
     }
+}
+
+/// As [`DataDir::cluster_id`], for a directory that another process may have locked.
+pub(crate) fn read_cluster_id(data_dir: &Path) -> Result<Option<String>, DataDirError> {
+    let path = data_dir.join("cluster_id");
+    let read = || match small_files::read(&path, CLUSTER_ID_BYTES_MAX)? {
+        Content::None => Ok(None),
+        Content::Bytes(bytes) if bytes.len() as u64 <= CLUSTER_ID_BYTES_MAX => {
+            let id = String::from_utf8(bytes).map_err(io::Error::other)?;
+            Ok(Some(id.trim().to_owned()).filter(|id| !id.is_empty()))
+        }
+        Content::Bytes(_) | Content::NoFile => Err(io::Error::other("it is not a file containing an id")),
+    };
+    read().map_err(|source| DataDirError::Io { path: path.clone(), source })
 }
 
 /// Where each backend has its directory.

@@ -127,6 +127,13 @@ pub fn of_directory(dir: &Path, machine: &Machine, new: String) -> io::Result<St
     Ok(stored.data_id)
 }
 
+/// The data id that the next drone would keep, if any. It writes nothing, so the directory need not be locked.
+pub fn kept(dir: &Path, machine: &Machine) -> io::Result<Option<String>> {
+    let Some(stored) = read(&dir.join(FILE))? else { return Ok(None) };
+    let directory = fs::metadata(dir.join("backends")).map(|meta| file_id(&meta));
+    Ok(directory.is_ok_and(|directory| is_valid(&stored, machine, directory)).then_some(stored.data_id))
+}
+
 /// What is stored; nothing if it is damaged. An error says nothing about it.
 fn read(path: &Path) -> io::Result<Option<Stored>> {
     let stored = match small_files::read(path, FILE_BYTES_MAX)? {

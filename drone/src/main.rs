@@ -1,7 +1,7 @@
 //! `holdfast-drone`: the program of one drone, and of the guards that it starts.
 
 use holdfast_api::Build;
-use holdfast_drone::{CHECK_ARGUMENT, Config, DroneClock, StoreVariables};
+use holdfast_drone::{CHECK_ARGUMENT, CHECK_SETTINGS_ARGUMENT, Config, DroneClock, StoreVariables};
 use holdfast_guard::{GUARD_ARGUMENT, Streams};
 use std::process::ExitCode;
 
@@ -16,6 +16,9 @@ fn main() -> ExitCode {
     }
     // SAFETY: no thread has been started, and nothing has changed the environment.
     let store_variables = unsafe { StoreVariables::take() };
+    if std::env::args_os().nth(1).is_some_and(|argument| argument == CHECK_SETTINGS_ARGUMENT) {
+        return holdfast_drone::check_settings(std::env::args_os().skip(2).collect(), store_variables);
+    }
     // The only time that the wall clock is read for leases.
     let clock = DroneClock::start();
     let config = match Config::read(std::env::args_os(), |name| std::env::var_os(name)) {

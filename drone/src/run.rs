@@ -8,6 +8,7 @@ use crate::earlier_guards::EarlierGuards;
 use crate::event::Event;
 use crate::event_loop::{EVENTS_MAX, EventLoop};
 use crate::files::{FilesKeeper, FilesSettings, StoreVariables, WithFiles};
+use crate::last_settings::LastSettings;
 use crate::memory::MemoryPool;
 use crate::metrics;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
@@ -23,6 +24,7 @@ use holdfast_guard::open_files::{self, OpenFiles};
 use holdfast_guard::{Credentials, own_memory_cgroups, precedence, prepare_groups, probe, processes};
 use holdfast_program::discovery::Discovery;
 use std::io;
+use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,7 +36,7 @@ use tracing::{error, info, warn};
 /// Longest time to close the session with the controllers.
 const CLOSE_MAX: Duration = Duration::from_secs(1);
 /// Longest wait for `--mount-base` at the start.
-const MOUNT_BASE_WAIT: Duration = Duration::from_secs(10);
+pub const MOUNT_BASE_WAIT: Duration = Duration::from_secs(10);
 /// The same while backends wait to be adopted: the shortest lease leaves 3 s for a restart.
 const MOUNT_BASE_WAIT_ADOPTING: Duration = Duration::from_secs(1);
 /// Something failed while it ran.
@@ -49,7 +51,7 @@ pub const ENGINE_KILLS_LOSS: &str = "a container keeps running past its deadline
 /// Digits of the data id that make the name of a drone without one.
 const NAME_DIGITS: usize = 12;
 /// Wrong use.
-const EXIT_USAGE: u8 = 2;
+pub const EXIT_USAGE: u8 = 2;
 
 /// Runs a drone until a signal ends it, or it fails. `clock` is that of this process.
 pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneClock) -> ExitCode {
@@ -76,20 +78,12 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
                 );
                 (true, false)
             }
-            Err(e) => {
-                return usage(&format!(
-                    "backends cannot have their own mount namespaces ({e}): run the drone as root with CAP_SYS_ADMIN, or \
-                     accept with --shared-user that {SHARED_USER_LOSS}"
-                ));
-            }
+            Err(e) => return usage(&isolation_refusal(&e)),
         },
     };
     if config.runtime == RuntimeKind::Docker && !processes::may_signal_all().unwrap_or(false) {
-        if !config.engine_kills {
-            return usage(&format!(
-                "--runtime docker: this drone cannot kill containers itself: run it as root or with CAP_KILL, or accept \
-                 with --engine-kills that {ENGINE_KILLS_LOSS}"
-            ));
+        if let Err(e) = check_container_kills(&config) {
+            return usage(&e);
         }
         warn!("--engine-kills, since this drone cannot end containers itself: {ENGINE_KILLS_LOSS}");
     }
@@ -106,23 +100,19 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
              docs/operating/containers.md are in place"
         );
     }
-    let backend_user = match config.backend_user.as_deref().map(Credentials::find).transpose() {
+    let backend_user = match find_backend_user(&config) {
         Ok(user) => user,
-        Err(e) => return usage(&format!("--backend-user: {e}")),
+        Err(e) => return usage(&e),
     };
-    // The engine changes the user of a container.
-    let changes_user = backend_user.is_some() && config.runtime == RuntimeKind::Process;
-    if changes_user && !processes::may_change_user().unwrap_or(false) {
-        return usage(
-            &"--backend-user: this drone cannot change the user of a process: run it as root with CAP_SETUID, CAP_SETGID \
-              and CAP_CHOWN, or omit the flag",
-        );
-    }
     let files = match FilesSettings::read(&config, store_variables, data_dir.path()) {
         Ok(files) => files,
         Err(e) => return usage(&e),
     };
-    if let Err(e) = examine_mount_base(&mut config, &data_dir) {
+    let settings = LastSettings::of(&config);
+    let is_adopting = || data_dir.backends().has_unfinished().unwrap_or(true);
+    let wait =
+        if config.mount_base.is_some() && is_adopting() { MOUNT_BASE_WAIT_ADOPTING } else { MOUNT_BASE_WAIT };
+    if let Err(e) = examine_mount_base(&mut config, data_dir.path(), wait) {
         return usage(&e);
     }
     let docker = (config.runtime == RuntimeKind::Docker).then(|| DockerConfig {
@@ -167,6 +157,12 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
             return ExitCode::from(EXIT_FAILED);
         }
     };
+    // Backends that wait to be adopted must not wait for this write.
+    runtime.spawn_blocking(move || {
+        if let Err(e) = settings.note() {
+            info!("cannot note the settings for the check before a reload: {e}");
+        }
+    });
     let data_dir = Arc::new(data_dir);
     let ran = runtime.block_on(run_on(
         config,
@@ -190,6 +186,44 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
     }
 }
 
+/// Why a drone without `--shared-user` does not start after this error of the probe.
+pub fn isolation_refusal(error: &io::Error) -> String {
+    format!(
+        "backends cannot have their own mount namespaces ({error}): run the drone as root with CAP_SYS_ADMIN, or accept with \
+         --shared-user that {SHARED_USER_LOSS}"
+    )
+}
+
+/// Checks that a drone of containers can kill them, or has `--engine-kills`.
+pub fn check_container_kills(config: &Config) -> Result<(), String> {
+    if config.engine_kills || processes::may_signal_all().unwrap_or(false) {
+        return Ok(());
+    }
+    Err(format!(
+        "--runtime docker: this drone cannot kill containers itself: run it as root or with CAP_KILL, or accept with \
+         --engine-kills that {ENGINE_KILLS_LOSS}"
+    ))
+}
+
+/// Looks up `--backend-user`, and checks that the drone can run backends as that user.
+pub fn find_backend_user(config: &Config) -> Result<Option<Credentials>, String> {
+    let user = config.backend_user.as_deref().map(Credentials::find).transpose();
+    let user = user.map_err(|e| format!("--backend-user: {e}"))?;
+    // The engine changes the user of a container.
+    let changes_user = user.is_some() && config.runtime == RuntimeKind::Process;
+    if changes_user && !processes::may_change_user().unwrap_or(false) {
+        return Err("--backend-user: this drone cannot change the user of a process: run it as root with CAP_SETUID, \
+                    CAP_SETGID and CAP_CHOWN, or omit the flag"
+            .to_owned());
+    }
+    Ok(user)
+}
+
+/// The name of `--name`, or else one that stays the same as long as backends can be adopted.
+pub fn drone_name(given: Option<&str>, data_id: &str) -> String {
+    given.map_or_else(|| format!("dr-{}", data_id.get(..NAME_DIGITS).unwrap_or(data_id)), str::to_owned)
+}
+
 /// Prepares what keeps backends from starving the drone and the guards, and logs what is missing.
 fn take_precedence(runtime: RuntimeKind) {
     if !precedence::stay_in_memory() {
@@ -210,10 +244,8 @@ fn take_precedence(runtime: RuntimeKind) {
 }
 
 /// Checks `--mount-base`, and adds the label that identifies its storage.
-fn examine_mount_base(config: &mut Config, data_dir: &DataDir) -> Result<(), String> {
+pub fn examine_mount_base(config: &mut Config, data_dir: &Path, wait: Duration) -> Result<(), String> {
     let Some(given) = config.mount_base.take() else { return Ok(()) };
-    let is_adopting = data_dir.backends().has_unfinished().unwrap_or(true);
-    let wait = if is_adopting { MOUNT_BASE_WAIT_ADOPTING } else { MOUNT_BASE_WAIT };
     let (base, id) = match mount_base::examine(&given, wait) {
         Ok(examined) => examined,
         Err(e) if config.runtime == RuntimeKind::Docker => {
@@ -222,14 +254,14 @@ fn examine_mount_base(config: &mut Config, data_dir: &DataDir) -> Result<(), Str
         // Released drones of processes ignore the flag, so it must not keep one from starting.
         Err(e) => (given.clone(), Err(e)),
     };
-    if config.backend_user.is_some() && data_dir.path().starts_with(&base) {
+    if config.backend_user.is_some() && data_dir.starts_with(&base) {
         return Err(format!(
             "--mount-base {} contains --data-dir {}, so --backend-user cannot keep backends out of them: move one of the two",
             base.display(),
-            data_dir.path().display()
+            data_dir.display()
         ));
     }
-    if config.runtime == RuntimeKind::Process && data_dir.path().starts_with(&base) {
+    if config.runtime == RuntimeKind::Process && data_dir.starts_with(&base) {
         warn!("mounts are disabled: --mount-base {} contains --data-dir", base.display());
         return Ok(());
     }
@@ -271,8 +303,7 @@ async fn run_on(
     }
     let boot = Boot { id: boot_id, data_id: data_id.clone() };
     let identity = Identity {
-        // The same one as long as backends can be adopted.
-        name: config.name.unwrap_or_else(|| format!("dr-{}", data_id.get(..NAME_DIGITS).unwrap_or(&data_id))),
+        name: drone_name(config.name.as_deref(), &data_id),
         cluster: config.cluster,
         offer: Offer { labels: config.labels.into_iter().collect(), max_backends: config.max_backends },
         pool: config.pool,

@@ -11,6 +11,7 @@
 
 mod adoption;
 mod backend_socket;
+mod check_settings;
 mod common;
 mod condition;
 mod conversation;

@@ -104,6 +104,11 @@ pub struct DockerRuntime {
     used_images: Arc<Mutex<HashSet<String>>>,
 }
 
+/// Checks that the engine listens at `socket`, and that its processes are visible from here.
+pub async fn check_engine(socket: &Path) -> Result<(), String> {
+    preflight::check(socket).await.map_err(|e| e.to_string())
+}
+
 /// A backend counts as watched until this is dropped.
 struct Watched {
     all: Arc<Mutex<HashSet<String>>>,

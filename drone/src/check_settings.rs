@@ -1,0 +1,268 @@
+//! `holdfast-drone --check-settings`: finds out whether a drone with these settings would start and keep the running backends.
+//!
+//! It runs beside the drone that it is to replace. So it takes no lock, changes nothing in the data directory, and sends no
+//! handshake to a controller.
+
+use crate::check::probe_isolation;
+use crate::config::{Config, RuntimeKind};
+use crate::data_dir::{ASIDE, read_cluster_id};
+use crate::data_id::{self, Machine};
+use crate::files::{FilesSettings, StoreVariables};
+use crate::last_settings::{LastSettings, command_line};
+use crate::run::{
+    EXIT_USAGE, MOUNT_BASE_WAIT, check_container_kills, drone_name, examine_mount_base, find_backend_user,
+    isolation_refusal,
+};
+use crate::runtime::docker::check_engine;
+use crate::runtime::mount_base;
+use crate::small_files;
+use clap::CommandFactory;
+use futures::future::join_all;
+use holdfast_agent::{Content, JOURNAL, JOURNAL_BYTES_MAX, Record};
+use holdfast_api::offer::check_labels;
+use holdfast_guard::probe;
+use holdfast_logging::line;
+use holdfast_program::settings::{report, try_as_drone, unknown_variables};
+use nix::unistd::{AccessFlags, access};
+use std::ffi::OsString;
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::ExitCode;
+
+/// The first argument that asks for the check. It is no flag of [`Config`], so that no variable or file can turn it on.
+pub const CHECK_SETTINGS_ARGUMENT: &str = "--check-settings";
+/// What to do about a change that running backends do not survive.
+const DRAIN_FIRST: &str = "undo the change, or drain the drone first";
+
+/// Checks `flags`, the environment and the settings file, and prints each problem. systemd's `MAINPID` names the running drone, whose
+/// flags are used if none are given: a unit's `ExecStart=` may have been replaced by a drop-in.
+pub fn check_settings(flags: Vec<OsString>, store_variables: StoreVariables) -> ExitCode {
+    let pid = std::env::var("MAINPID").ok().and_then(|pid| pid.parse::<i32>().ok());
+    let args = match pid.filter(|_| flags.is_empty()).and_then(command_line) {
+        Some(args) => args,
+        None => [vec![OsString::from("holdfast-drone")], flags].concat(),
+    };
+    let config = match Config::read(args, |name| std::env::var_os(name)) {
+        Ok(config) => config,
+        Err(e) => return report(&e),
+    };
+    let problems = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
+        Ok(runtime) => {
+            let problems = runtime.block_on(problems(&config, store_variables, pid));
+            // A thread that waits for a name server is not waited for.
+            runtime.shutdown_background();
+            problems
+        }
+        Err(e) => vec![format!("cannot check the settings: {e}")],
+    };
+    if problems.is_empty() {
+        line("holdfast-drone: the settings are usable");
+        return ExitCode::SUCCESS;
+    }
+    for problem in problems {
+        line(&format!("holdfast-drone: {problem}"));
+    }
+    ExitCode::from(EXIT_USAGE)
+}
+
+async fn problems(config: &Config, store_variables: StoreVariables, pid: Option<i32>) -> Vec<String> {
+    let misspelt = unknown_variables(&Config::command()).into_iter().filter(|unknown| unknown.is_near_miss);
+    let mut problems: Vec<String> =
+        misspelt.map(|unknown| format!("{unknown}: correct or remove it")).collect();
+    let data_dir = config.data_dir.canonicalize().unwrap_or_else(|_| config.data_dir.clone());
+    let last = LastSettings::find(&data_dir, pid);
+    let backends = journals(&data_dir);
+    let data_id = data_id::boot_id().and_then(|boot_id| data_id::kept(&data_dir, &Machine::read(&boot_id)));
+    let data_id = data_id.unwrap_or_else(|e| {
+        problems.push(format!("--data-dir {}: {e}", data_dir.display()));
+        None
+    });
+    let name = drone_name(config.name.as_deref(), data_id.as_deref().unwrap_or_default());
+    // A drone ends all its backends when it meets another cluster.
+    let cluster_id = read_cluster_id(&data_dir).ok().flatten().filter(|_| !backends.is_empty());
+    let checks = [
+        check_data_dir(&data_dir, last.as_ref()),
+        check_runtime(config, &data_dir).await,
+        find_backend_user(config).map(drop),
+        FilesSettings::read(config, store_variables, &data_dir).map(drop),
+        check_mount_base(config, &data_dir, last.as_ref()),
+        check_metrics(config, last.as_ref()),
+        // A controller refuses the drone's handshake otherwise.
+        check_labels("labels", &config.labels.iter().cloned().collect()).map_err(|e| e.to_string()),
+        check_controllers(config, &name, cluster_id.as_deref()).await,
+    ];
+    problems.extend(checks.into_iter().filter_map(Result::err));
+    if !backends.is_empty() {
+        match (data_id, last) {
+            (None, _) => problems.push(
+                "the data directory has no valid data id, so the next drone would adopt no backend: drain the drone first"
+                    .to_owned(),
+            ),
+            (Some(data_id), Some(last)) => {
+                problems.extend(harmful_changes(&last, &LastSettings::of(config), &data_id, &backends));
+            }
+            (Some(_), None) => {
+                line("warning: the running drone's settings are unknown, so a changed name, cluster or runtime is not noticed");
+            }
+        }
+    }
+    problems
+}
+
+/// One entry for each backend whose end is not acknowledged, with its record if that is readable.
+fn journals(data_dir: &Path) -> Vec<Option<Record>> {
+    let entries = std::fs::read_dir(data_dir.join("backends")).into_iter().flatten().flatten();
+    entries
+        .filter(|entry| !entry.file_name().to_string_lossy().starts_with(ASIDE))
+        .filter_map(|entry| match small_files::read(&entry.path().join(JOURNAL), JOURNAL_BYTES_MAX) {
+            Ok(Content::Bytes(bytes)) => Some(Record::decode(&bytes).ok()),
+            _ => None,
+        })
+        .collect()
+}
+
+/// The changes after which the next drone could not renew the keys of `backends`, or not look after them.
+fn harmful_changes(
+    last: &LastSettings,
+    next: &LastSettings,
+    data_id: &str,
+    backends: &[Option<Record>],
+) -> Vec<String> {
+    let values = |settings: &LastSettings| {
+        let has_files = backends.iter().flatten().any(|record| record.options.files.is_some());
+        [
+            ("name", drone_name(settings.name.as_deref(), data_id)),
+            ("cluster", settings.cluster.clone()),
+            ("runtime", if settings.runs_containers { "docker" } else { "process" }.to_owned()),
+            ("files-store", settings.files_store.clone().filter(|_| has_files).unwrap_or_default()),
+        ]
+    };
+    let changed = values(last).into_iter().zip(values(next)).filter(|(before, after)| before != after);
+    // The new value is not shown: a store's URL that was not checked yet may hold a password.
+    changed
+        .map(|((flag, was), _)| {
+            format!("--{flag} was {was:?}, and the running backends depend on it: {DRAIN_FIRST}")
+        })
+        .collect()
+}
+
+fn check_data_dir(data_dir: &Path, last: Option<&LastSettings>) -> Result<(), String> {
+    let was = last.and_then(|last| last.data_dir.canonicalize().ok());
+    if let Some(was) = was.filter(|was| was != data_dir && !journals(was).is_empty()) {
+        return Err(format!("--data-dir was {was:?}, and the running backends depend on it: {DRAIN_FIRST}"));
+    }
+    // A drone starts on a disk that has become read-only, but it must be able to create what is missing.
+    if data_dir.join("backends").is_dir() {
+        return Ok(());
+    }
+    let existing = data_dir.ancestors().find(|path| path.exists()).unwrap_or(Path::new("."));
+    access(existing, AccessFlags::W_OK | AccessFlags::X_OK)
+        .map_err(|e| format!("--data-dir {}: {e}", data_dir.display()))
+}
+
+async fn check_runtime(config: &Config, data_dir: &Path) -> Result<(), String> {
+    if config.runtime == RuntimeKind::Docker {
+        check_container_kills(config)?;
+        return check_engine(&config.docker_socket).await;
+    }
+    if config.shared_user {
+        return Ok(());
+    }
+    let backends = data_dir.join("backends");
+    let probed = if backends.is_dir() { probe(data_dir, &backends) } else { probe_isolation() };
+    probed.map_err(|e| isolation_refusal(&e))
+}
+
+fn check_mount_base(config: &Config, data_dir: &Path, last: Option<&LastSettings>) -> Result<(), String> {
+    examine_mount_base(&mut config.clone(), data_dir, MOUNT_BASE_WAIT)?;
+    // A process drone starts without its base. That must not hide a typo, but an outage of the storage must not block a reload.
+    let is_new = |base: &&Path| last.is_none_or(|last| last.mount_base.as_deref() != Some(*base));
+    let Some(base) = config.mount_base.as_deref().filter(is_new) else { return Ok(()) };
+    mount_base::examine(base, MOUNT_BASE_WAIT)
+        .map(drop)
+        .map_err(|e| format!("--mount-base {}: {e}", base.display()))
+}
+
+fn check_metrics(config: &Config, last: Option<&LastSettings>) -> Result<(), String> {
+    let own = last.and_then(|last| last.metrics_listen);
+    let Some(address) = config.metrics_listen.filter(|address| Some(*address) != own) else { return Ok(()) };
+    let overlaps_own = own.is_some_and(|own| {
+        own.port() == address.port() && (own.ip().is_unspecified() || address.ip().is_unspecified())
+    });
+    match TcpListener::bind(address) {
+        Err(e) if !(e.kind() == ErrorKind::AddrInUse && overlaps_own) => {
+            Err(format!("--metrics-listen {address}: {e}"))
+        }
+        _ => Ok(()),
+    }
+}
+
+/// At least one controller must accept the drone. An outage fails the check too: it cannot be told from wrong URLs, and the running
+/// drone knows members and addresses that the next one would have to learn again.
+async fn check_controllers(config: &Config, name: &str, cluster_id: Option<&str>) -> Result<(), String> {
+    let urls = config.access.authorise(config.controllers.clone()).map_err(|e| e.to_string())?;
+    let tls = config.access.tls().map_err(|e| e.to_string())?;
+    let responses = join_all(urls.iter().map(|url| try_as_drone(url, &tls, &config.cluster))).await;
+    let mut failures = Vec::new();
+    for (url, response) in urls.iter().map(|url| url.as_str()).zip(responses) {
+        let accepted = match response {
+            Ok(accepted) => accepted,
+            Err(why) => {
+                failures.push(format!("{url}: {why}"));
+                continue;
+            }
+        };
+        if let Some((theirs, ours)) = accepted.cluster_id.zip(cluster_id).filter(|(a, b)| a.as_str() != *b) {
+            return Err(format!(
+                "--controller {url} belongs to cluster {theirs}, and the running backends to cluster {ours}: {DRAIN_FIRST}"
+            ));
+        }
+        if let Some(only) = accepted.only_name.filter(|only| only.as_str() != name) {
+            failures.push(format!("{url}: the access token was issued for the drone {only}, not for {name}"));
+        }
+    }
+    if failures.len() == urls.len() {
+        return Err(format!("no controller accepts these settings: {}", failures.join("; ")));
+    }
+    for failure in failures {
+        line(&format!("warning: --controller {failure}"));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const DATA_ID: &str = "0123456789abcdef";
+
+    fn settings(flags: &[&str]) -> LastSettings {
+        let required = ["holdfast-drone", "--controller=http://h:1", "--cluster=c", "--data-dir=/d"];
+        LastSettings::of(&Config::read(required.iter().chain(flags), |_| None).unwrap())
+    }
+
+    #[test]
+    fn a_generated_name_may_be_written_down_but_not_replaced() {
+        let changes = |flag| harmful_changes(&settings(&[]), &settings(&[flag]), DATA_ID, &[None]);
+        assert!(changes("--name=dr-0123456789ab").is_empty());
+        assert!(changes("--name=dr-a").concat().starts_with("--name was \"dr-0123456789ab\""));
+    }
+
+    #[test]
+    fn the_store_may_change_unless_a_backend_has_files() {
+        let record = |options: &str| {
+            let json = format!(
+                r#"{{"boot_id":"b","backend":"ba","key":{{"name":"k","namespace":"","tag":""}},"token":1,
+                    "address":"127.0.0.1:1","soft_boot_ms":1,"hard_boot_ms":2,"options":{options}}}"#
+            );
+            [Some(serde_json::from_str::<Record>(&json).unwrap())]
+        };
+        let last = settings(&["--files-store=s3://bucket/a"]);
+        let changes =
+            |flags: &[&str], options| harmful_changes(&last, &settings(flags), DATA_ID, &record(options));
+        assert!(changes(&[], "{}").is_empty());
+        assert!(changes(&["--files-store=s3://bucket/a/"], r#"{"files":{}}"#).is_empty());
+        assert!(changes(&[], r#"{"files":{}}"#).concat().starts_with("--files-store was"));
+    }
+}

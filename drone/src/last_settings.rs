@@ -1,0 +1,90 @@
+//! The settings that the running drone was started with, as far as a reload must compare them with the next drone's.
+//!
+//! The drone notes them in `DIR/settings`, because its settings file may have been edited since. Drones before 0.4 leave no note, so
+//! their settings are read from their command line and environment in `/proc`.
+
+use crate::config::{Config, RuntimeKind};
+use crate::small_files;
+use holdfast_agent::Content;
+use holdfast_guard::processes;
+use serde::{Deserialize, Serialize};
+use std::ffi::{OsStr, OsString};
+use std::io;
+use std::net::SocketAddr;
+use std::os::unix::ffi::OsStrExt;
+use std::path::{Path, PathBuf};
+
+/// Name of the note in the data directory.
+const FILE: &str = "settings";
+/// Largest note, in bytes.
+const FILE_BYTES_MAX: u64 = 64 * 1024;
+
+/// See the module. A field is added with `#[serde(default)]`. None may hold a secret.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct LastSettings {
+    /// Tells the running drone's note from one that was left before a downgrade.
+    pid: u32,
+    pub name: Option<String>,
+    pub cluster: String,
+    pub runs_containers: bool,
+    pub files_store: Option<String>,
+    pub mount_base: Option<PathBuf>,
+    pub metrics_listen: Option<SocketAddr>,
+    #[serde(skip)]
+    pub data_dir: PathBuf,
+}
+
+impl LastSettings {
+    /// The settings of this process.
+    pub fn of(config: &Config) -> Self {
+        Self {
+            pid: std::process::id(),
+            name: config.name.clone(),
+            cluster: config.cluster.clone(),
+            runs_containers: config.runtime == RuntimeKind::Docker,
+            files_store: config.files_store.as_deref().map(|url| url.trim_end_matches('/').to_owned()),
+            mount_base: config.mount_base.clone(),
+            metrics_listen: config.metrics_listen,
+            data_dir: config.data_dir.clone(),
+        }
+    }
+
+    /// Writes the note. It is not synced, since no backend outlives the machine's boot.
+    pub fn note(&self) -> io::Result<()> {
+        std::fs::write(self.data_dir.join(FILE), serde_json::to_vec(self)?)
+    }
+
+    /// The settings of the drone with this `pid`, or without one, of the last drone on `data_dir`.
+    pub fn find(data_dir: &Path, pid: Option<i32>) -> Option<Self> {
+        let noted = match small_files::read(&data_dir.join(FILE), FILE_BYTES_MAX) {
+            Ok(Content::Bytes(bytes)) => serde_json::from_slice::<Self>(&bytes).ok(),
+            _ => None,
+        };
+        match noted.filter(|noted| pid.is_none_or(|pid| pid.unsigned_abs() == noted.pid)) {
+            Some(noted) => Some(Self { data_dir: data_dir.to_owned(), ..noted }),
+            None => Self::of_process(pid?),
+        }
+    }
+
+    fn of_process(pid: i32) -> Option<Self> {
+        let environment = strings(pid, "environ")?;
+        let env = |name: &str| {
+            let mut values = environment
+                .iter()
+                .filter_map(|entry| entry.as_bytes().strip_prefix(name.as_bytes())?.strip_prefix(b"="));
+            values.next().map(|value| OsStr::from_bytes(value).to_owned())
+        };
+        Config::read(command_line(pid)?, env).ok().map(|config| Self::of(&config))
+    }
+}
+
+/// The program and the arguments of a process.
+pub fn command_line(pid: i32) -> Option<Vec<OsString>> {
+    strings(pid, "cmdline")
+}
+
+fn strings(pid: i32, file: &str) -> Option<Vec<OsString>> {
+    let bytes = processes::read(pid, file).ok()??;
+    let all = bytes.strip_suffix(b"\0")?.split(|byte| *byte == 0);
+    Some(all.map(|text| OsStr::from_bytes(text).to_owned()).collect())
+}
