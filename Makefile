@@ -68,9 +68,10 @@ test-deploy: prerequisites-test deb image ## run the commands of the operators' 
 	target/tools/python/bin/python tests/deploy/pods.py
 	tests/deploy/demo.sh
 
-# Needs root, and etcd, kube-apiserver, kube-controller-manager and kubectl in PATH.
-test-kubernetes: ## update the controllers' StatefulSet on a Kubernetes control plane without nodes
-	tests/deploy/update.sh
+# Needs root, Docker, and micromamba for the first run.
+test-kubernetes: image ## form, update, back up and restore deploy/kubernetes on three kubelets
+	@.ci/prerequisites.sh kubernetes
+	tests/deploy/kubernetes.sh
 
 # For a release. The test writes the files and reads them again. Those of an earlier release are never replaced.
 fixtures: build
