@@ -2,7 +2,8 @@
 
 use crate::common::replicas::{Cluster, DEADLINE, acquire, beat, drone, end, hold, propose, take};
 use holdfast_core::command::{
-    AlarmCommand, Command, FilesAction, FilesCommand, FromDrone, Renew, RenewKey, Start, Starter,
+    AlarmCommand, Command, FilesAction, FilesCommand, FromDrone, Join, MachineCommand, Renew, RenewKey,
+    Start, Starter,
 };
 use holdfast_core::kv::{ReadState, Table};
 use holdfast_core::limits::CHECKSUM_EVERY;
@@ -10,6 +11,7 @@ use holdfast_core::outcome::{Outcome, Refusal, RenewOutcome};
 use holdfast_core::records::{AlarmCounts, StartQueue, SubdomainRecord, Template, TemplateCounts, Trial};
 use holdfast_raft_store::restore::{INDEX_JUMP, RestoreError, RestoreOptions, restore};
 use holdfast_raft_store::{MemberChange, MemberError, Store};
+use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{AccessGrant, AccessRole, BackendStatus, DroneCondition, FilesCondition, KeyConfig};
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
@@ -390,6 +392,54 @@ async fn a_restore_keeps_waiting_and_due_alarms() {
     assert_eq!(due(), ["free", "held"].map(key));
     propose(new.store(1), ring(AT_MS + 1)).await;
     assert_eq!(due(), names.map(key));
+    new.stop_all().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_keeps_machines_and_drops_join_tokens() {
+    let mut old = Cluster::plan_members(1, 10_000);
+    old.form().await;
+    drone(old.store(1), "s1").await;
+    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    let machine = |command| Command::Machine(Box::new(command));
+    let create = machine(MachineCommand::CreateJoinToken {
+        digest: "j1".into(),
+        name: "first".into(),
+        roles: [MachineRole::Drone].into(),
+        controllers: 0,
+        expires_in_ms: 3_600_000,
+    });
+    let join = |name: &str| {
+        machine(MachineCommand::Join(Join {
+            join_token: "j1".into(),
+            digest: name.into(),
+            name: name.into(),
+            address: "10.0.0.1".into(),
+            cluster: "c".into(),
+            roles: [MachineRole::Drone].into(),
+            tokens: vec![(ProgramToken::Drone, format!("{name}-drone"))],
+        }))
+    };
+    for command in [create, join("one")] {
+        assert_eq!(propose(old.store(1), command).await.outcome, Outcome::Updated(true));
+    }
+    let stored = old.store(1).local().view.machine("one").unwrap().unwrap();
+    let file = old.dir.path().join("backup");
+    save(old.store(1), &file).await;
+    old.stop_all().await;
+
+    let mut new = Cluster::plan_members(1, 10_000);
+    restore(&options(&file, &new)).await.unwrap();
+    new.open(1).await;
+    drone(new.store(1), "s2").await;
+    let view = || new.store(1).local().view;
+    let has_token = || view().access_tokens().unwrap().iter().any(|(digest, _)| digest == "one-drone");
+    assert_eq!(view().machine("one").unwrap(), Some(stored));
+    assert!(has_token());
+    assert!(view().join_tokens().unwrap().is_empty());
+    assert_eq!(propose(new.store(1), join("two")).await.outcome, Outcome::Refused(Refusal::JoinTokenUnknown));
+    propose(new.store(1), machine(MachineCommand::Remove { digest: "one".into() })).await;
+    assert!(!has_token());
     new.stop_all().await;
 }
 

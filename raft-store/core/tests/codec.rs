@@ -13,9 +13,9 @@ use holdfast_core::codec::{
     FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_MAX, Format, OneVersion, decode, encode_at,
 };
 use holdfast_core::command::{
-    ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FromDrone, Listed, Lock,
-    LockToken, Proposal, RegisterDrone, Renew, RenewKey, ReportStates, Spawn, Stamp, Starter, StateReport,
-    Sweep, SweepKey, Withdrawal,
+    ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FromDrone, Join, Listed, Lock,
+    LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey, ReportStates, Spawn, Stamp, Starter,
+    StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
@@ -23,16 +23,17 @@ use holdfast_core::records::{
     AcceptedChecksum, AccessTokenRecord, ActionRecord, ActivityRecord, AlarmCounts, AlarmRecord,
     BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
     ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding,
-    Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, Keep, KeyChange, KeyEventRecord, KeyHolder,
-    KeyRecord, KeyRevocation, KeyRules, LeasePage, LostDroneRecord, MemberIdsRecord, PagedLease,
-    PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable, RestoredRecord, Revocation,
-    SpawnTarget, StartRecord, SubdomainRecord, Template, TemplateCounts, TemplateRecord, TemplateVersion,
-    Trial, VersionState, Workload,
+    Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange,
+    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LeasePage, LostDroneRecord, MachineRecord,
+    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
+    RestoredRecord, Revocation, SpawnTarget, StartRecord, SubdomainRecord, Template, TemplateCounts,
+    TemplateRecord, TemplateVersion, Trial, VersionState, Workload,
 };
 use holdfast_types::files::{
     Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
     SaveKind, SaveMode, Trouble, TroubleKind, Verdict,
 };
+use holdfast_types::machine::{MachineRole, ProgramToken};
 use holdfast_types::{
     AccessGrant, AccessRole, BackendState, BackendStatus, DroneCondition, KeyConfig, Offer, StartCause,
     TerminationKind, TerminationReason,
@@ -290,6 +291,7 @@ pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
         .into_iter()
         .chain(files_commands())
         .chain(alarm_commands())
+        .chain(machine_commands())
         .chain([
             ("put_template_with_origins", put("t", with_origins())),
             ("put_template_with_namespaces", put("t", with_namespaces())),
@@ -440,6 +442,64 @@ fn site_records(out: &mut String) {
     line(out, "record", "key-revocation-closing", &closing);
     let of_issuer = KeyRevocation { issuer: Some("ab12".to_owned()), ..closing };
     line(out, "record", "key-revocation-of-issuer", &of_issuer);
+}
+
+fn machine_commands() -> [(&'static str, Command); 4] {
+    let text = str::to_owned;
+    let create = MachineCommand::CreateJoinToken {
+        digest: text("ab12"),
+        name: text("first"),
+        roles: MachineRole::ALL.into(),
+        controllers: 2,
+        expires_in_ms: 3_600_000,
+    };
+    let join = Join {
+        join_token: text("ab12"),
+        digest: text("cd34"),
+        name: text("one"),
+        address: text("10.0.0.1"),
+        cluster: text("c"),
+        roles: MachineRole::ALL.into(),
+        tokens: ProgramToken::ALL.map(|kind| (kind, text(kind.as_str()))).into(),
+    };
+    [
+        ("create_join_token", create),
+        ("revoke_join_token", MachineCommand::RevokeJoinToken { name: text("first") }),
+        ("join", MachineCommand::Join(join)),
+        ("remove_machine", MachineCommand::Remove { digest: text("cd34") }),
+    ]
+    .map(|(name, command)| (name, Command::Machine(Box::new(command))))
+}
+
+fn machine_records(out: &mut String) {
+    let text = str::to_owned;
+    let token = JoinTokenRecord {
+        name: text("first"),
+        roles: MachineRole::ALL.into(),
+        controllers_left: 2,
+        expires_at_ms: 3_600_000,
+    };
+    line(out, "record", "join-token", &token);
+    let machine = MachineRecord {
+        name: text("one"),
+        address: text("10.0.0.1"),
+        cluster: text("c"),
+        roles: [MachineRole::Drone].into(),
+        join_token: text("first"),
+        joined_at_ms: 1000,
+    };
+    line(out, "record", "machine", &machine);
+    for role in MachineRole::ALL {
+        part(out, "machine-role", role.as_str(), &role);
+    }
+    for (name, refusal) in [
+        ("join_token_unknown", Refusal::JoinTokenUnknown),
+        ("not_admitted", Refusal::NotAdmitted(text("x"))),
+        ("join_token_exists", Refusal::JoinTokenExists(text("first"))),
+        ("no_such_join_token", Refusal::NoSuchJoinToken(text("first"))),
+    ] {
+        part(out, "outcome", name, &Outcome::Refused(refusal));
+    }
 }
 
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
@@ -915,6 +975,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     files_records(&mut out);
     alarm_records(&mut out);
     site_records(&mut out);
+    machine_records(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

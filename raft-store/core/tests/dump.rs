@@ -8,10 +8,11 @@ use crate::show::{
 use holdfast_core::codec::decode;
 use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
-    AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, KeyRevocation,
-    LeasePage, LostDroneRecord, MemberIdsRecord, ProxiesRecord, Renewable, SubdomainRecord, TemplateRecord,
-    TemplateVersion, Trial,
+    AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, JoinTokenRecord,
+    KeyRevocation, LeasePage, LostDroneRecord, MachineRecord, MemberIdsRecord, ProxiesRecord, Renewable,
+    SubdomainRecord, TemplateRecord, TemplateVersion, Trial,
 };
+use holdfast_types::machine::roles_text;
 use std::error::Error;
 use std::fmt::Write as _;
 
@@ -155,7 +156,27 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 let only = grant.namespace.map_or_else(String::new, |namespace| format!(" of {namespace}"));
                 let until = expires_at_ms.map_or_else(String::new, |at| format!(" until {}", seconds(at)));
                 let templates = templates.map_or_else(String::new, |names| format!(" for {names:?}"));
-                format!("{digest} {name}: {}{only}{until}{templates}", grant.role.as_str())
+                let drone = grant.drone.map_or_else(String::new, |drone| format!(" {drone}"));
+                format!("{digest} {name}: {}{drone}{only}{until}{templates}", grant.role.as_str())
+            }
+            Table::JoinTokens => {
+                let JoinTokenRecord { name, roles, controllers_left, expires_at_ms } = decode(&value)?;
+                format!(
+                    "{} {name}: {} controllers={controllers_left} until {}",
+                    String::from_utf8_lossy(&key),
+                    roles_text(&roles),
+                    seconds(expires_at_ms)
+                )
+            }
+            Table::Machines => {
+                let MachineRecord { name, address, cluster, roles, join_token, joined_at_ms } =
+                    decode(&value)?;
+                format!(
+                    "{} {name}: {} address={address} cluster={cluster} joined by {join_token} at {}",
+                    String::from_utf8_lossy(&key),
+                    roles_text(&roles),
+                    seconds(joined_at_ms)
+                )
             }
             Table::FailedStarts => {
                 format!("{} last={}", show_pair(&key), String::from_utf8_lossy(&value))

@@ -22,6 +22,7 @@ mod key_events;
 mod kv;
 mod lease_pages;
 mod lost_drones;
+mod machine_commands;
 mod model;
 mod own_leases;
 mod placement;

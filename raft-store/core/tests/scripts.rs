@@ -15,13 +15,14 @@
 //! `stopping DRONE SESSION` · `enforce_time_limits` · `revoke_tokens BACKEND USER` ·
 //! `activity DRONE INCARNATION NUMBER BACKEND busy|IDLE_FOR [token=]` · `sweep [KEY INDEXED_AT TOKEN]` · `sweep_records` ·
 //! `lock KEY PROGRAM [expiry= claim= attempt=]` · `renew_lock KEY TOKEN` · `unlock KEY TOKEN` ·
-//! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role= [ns= expires=]` · `revoke_token NAME` ·
+//! `withdraw KEY claim=|attempt= [record= ns=]` · `create_token NAME HASH role= [ns= drone= expires=]` · `revoke_token NAME` ·
 //! `keep_alive BACKEND…` · `proxies CONTROLLER NAME…` · `certificate CLUSTER PROXY lease ID|txt VALUE|release` ·
 //! `put TEMPLATE [pool= labels= lifetime= max_idle= domain=]` · `delete TEMPLATE` · `keep KEY TEMPLATE [tag= ns=]` · `unkeep KEY` ·
 //! `start KEY TEMPLATE BACKEND DRONE… [tag= ns= leader=true]`, by a key URL with `issued=INDEX [user= issuer=HASH expires=]` ·
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
 //! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //! [`files_commands`] has those for keys' files. For them `drone` takes `store=`, and `acquire` and `put` take `files=resume|wait`.
+//! [`machine_commands`] has those for join tokens and machines.
 //!
 //! The rest: `advance TIME` (the leader's clock), `clock TIME`, `leader TERM [own_term_only=]`, `skip ENTRIES`,
 //! `due DRONE [after=ACTION session=]`, `due_keys` (what the leader would start), `published`, `dump TABLE`,
@@ -33,6 +34,7 @@ use crate::common::{Replica, form, from_drone, idempotent, plain, register, stat
 use crate::dump::dump;
 use crate::files_commands;
 use crate::format_level::assert_layouts_agree;
+use crate::machine_commands;
 use crate::show::{seconds, show_action, show_outcome, show_wakeup, show_writes};
 use goldenscript::{ArgumentConsumer, Command as ScriptCommand};
 use holdfast_core::command::{
@@ -443,7 +445,7 @@ impl World {
             "create_token" => Command::CreateAccessToken {
                 grant: AccessGrant {
                     role: text_arg(args, "role").parse()?,
-                    drone: None,
+                    drone: args.lookup_parse("drone")?,
                     namespace: args.lookup("ns").map(|arg| arg.value.clone()),
                 },
                 expires_in_ms: time_arg(args, "expires")?,
@@ -482,6 +484,7 @@ impl World {
             name if files_commands::NAMES.contains(&name) => {
                 files_commands::command(&self.replica, name, args)?
             }
+            name if machine_commands::NAMES.contains(&name) => machine_commands::command(name, args)?,
             other => template_command(other, args)?,
         })
     }
