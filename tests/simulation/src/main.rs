@@ -55,6 +55,9 @@ struct Arguments {
     /// Give every seed two keys with alarms. It then has neither a lasting fault nor a broken drone.
     #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
     alarms: bool,
+    /// Have machines join and leave in every seed. It then has neither a lasting fault nor a broken drone.
+    #[arg(long, conflicts_with_all = ["lasting", "broken_drone"])]
+    joins: bool,
     /// Continue after other invariants are broken, to see whether a key gets two running backends.
     #[arg(long)]
     only_exclusion: bool,
@@ -101,6 +104,7 @@ impl Arguments {
             has_templates: self.templates.unwrap_or(usual.has_templates || broken_drone.is_some()),
             has_files: self.files.unwrap_or(usual.has_files && self.faults.is_empty()),
             has_alarms: self.alarms,
+            has_joins: self.joins,
             broken_drone,
             faults: self.faults.clone(),
             lasting: self.lasting(seed),
@@ -113,8 +117,8 @@ impl Arguments {
         if let Some(kinds) = &self.lasting {
             return Some(Lasting::in_turn(kinds, seed));
         }
-        let has_one =
-            self.faults.is_empty() && !self.alarms && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
+        let is_named = !self.faults.is_empty() || self.alarms || self.joins;
+        let has_one = !is_named && seed % SEEDS_PER_LASTING == SEEDS_PER_LASTING - 1;
         has_one.then(|| Lasting::in_turn(&[], seed / SEEDS_PER_LASTING))
     }
 
@@ -122,7 +126,7 @@ impl Arguments {
         if let Some(kinds) = &self.broken_drone {
             return Some(Breakage::in_turn(kinds, seed));
         }
-        let is_named = !self.faults.is_empty() || self.lasting.is_some() || self.alarms;
+        let is_named = !self.faults.is_empty() || self.lasting.is_some() || self.alarms || self.joins;
         let has_one = !is_named && seed % SEEDS_PER_BROKEN_DRONE == SEEDS_PER_BROKEN_DRONE - 1;
         has_one.then(|| Breakage::in_turn(&[], seed / SEEDS_PER_BROKEN_DRONE))
     }
@@ -138,6 +142,7 @@ impl Arguments {
             (self.disks_lie, " --disks-lie"),
             (self.only_exclusion, " --only-exclusion"),
             (self.alarms, " --alarms"),
+            (self.joins, " --joins"),
         ] {
             command += if is_set { flag } else { "" };
         }

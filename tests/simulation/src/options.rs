@@ -22,6 +22,8 @@ pub struct Options {
     /// Two more keys have alarms, unless the run has a lasting fault or a broken drone. The controllers of such a run are never
     /// restored.
     pub has_alarms: bool,
+    /// Machines join and are removed, unless the run has a lasting fault or a broken drone.
+    pub has_joins: bool,
     /// The response to a write waits for a save.
     pub responses_wait: bool,
     /// A save also releases the responses that began to wait after its capture.
@@ -65,6 +67,7 @@ impl Options {
             has_templates: Dice::new(seed).chance(500),
             has_files: seed % 5 == 1,
             has_alarms: false,
+            has_joins: false,
             responses_wait: !planted(Bug::ResponseDoesNotWait),
             saves_begin_too_early: planted(Bug::SaveBeginsTooEarly),
             starts_kept_keys: true,
@@ -82,6 +85,6 @@ impl Options {
 
     /// Whether the run is at the newest format level, and has no released drones.
     pub(crate) fn needs_newest_version(&self) -> bool {
-        self.broken_drone.is_some() || self.has_files || self.has_alarms
+        self.broken_drone.is_some() || self.has_files || self.has_alarms || self.has_joins
     }
 }

@@ -60,6 +60,11 @@ pub struct Counts {
     pub alarms_done: u64,
     pub alarms_changed: u64,
     pub alarms_fenced: u64,
+    pub machines_joined: u64,
+    pub joins_repeated: u64,
+    pub joins_refused: u64,
+    pub machines_removed: u64,
+    pub machines_restored: u64,
     pub starts_on_broken_drone: u64,
     /// Trials of versions, by how they ended.
     pub trials_passed: u64,
@@ -124,6 +129,10 @@ impl Counts {
         let alarms = &invariants.alarms_are_done;
         (self.alarms_done, self.alarms_changed, self.alarms_fenced) =
             (alarms.done, alarms.changed, alarms.fenced);
+        let joins = &invariants.joins_are_allowed;
+        (self.joins_repeated, self.joins_refused) = (joins.repeated, joins.refused);
+        (self.machines_joined, self.machines_removed, self.machines_restored) =
+            (joins.joined, joins.removed, joins.restored);
         let versions = &invariants.versions_are_tried;
         (self.trials_passed, self.trials_failed) = (versions.released, versions.failed);
         (self.trials_withdrawn, self.rollbacks) = (versions.withdrawn, versions.rolled_back);
@@ -154,7 +163,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 56] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 61] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -194,6 +203,11 @@ impl Counts {
             ("alarms done", &mut self.alarms_done),
             ("alarms changed by their holder", &mut self.alarms_changed),
             ("changes of alarms refused to a former holder", &mut self.alarms_fenced),
+            ("machines joined", &mut self.machines_joined),
+            ("joins repeated", &mut self.joins_repeated),
+            ("joins refused", &mut self.joins_refused),
+            ("machines removed", &mut self.machines_removed),
+            ("machines restored", &mut self.machines_restored),
             ("starts on a broken drone", &mut self.starts_on_broken_drone),
             ("trials passed", &mut self.trials_passed),
             ("trials failed", &mut self.trials_failed),

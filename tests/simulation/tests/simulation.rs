@@ -100,6 +100,26 @@ fn the_work_of_every_alarm_is_done_in_simulated_clusters() {
 }
 
 #[test]
+fn machines_join_only_as_their_tokens_allow_in_simulated_clusters() {
+    let (passed, printed) = simulate(&[
+        "--seeds",
+        "300..304",
+        "--minutes",
+        "5",
+        "--joins",
+        "--faults",
+        "crash,moving-cut,restore",
+    ]);
+    assert!(passed, "{printed}");
+    for event in
+        ["machines joined", "joins repeated", "joins refused", "machines removed", "machines restored"]
+    {
+        let count = printed.lines().find_map(|line| line.strip_suffix(event)).unwrap();
+        assert_ne!(count.trim(), "0", "{event}");
+    }
+}
+
+#[test]
 fn a_connect_that_returns_to_a_broken_drone_is_caught() {
     let broken_drone = Some(Breakage::AtOnce);
     let options = Options { broken_drone, ranks_drones: false, ..Options::new(0) };

@@ -12,6 +12,7 @@ mod exclusion;
 mod files_follow_their_key;
 mod held_for_something;
 mod intentions_survive;
+mod joins_are_allowed;
 mod keeps_its_timeline;
 mod kept_keys_run;
 mod keys;
@@ -91,6 +92,7 @@ pub struct Invariants {
     pub starts_are_allowed: starts_are_allowed::StartsAreAllowed,
     pub kept_keys_run: kept_keys_run::KeptKeysRun,
     pub alarms_are_done: alarms_are_done::AlarmsAreDone,
+    pub joins_are_allowed: joins_are_allowed::JoinsAreAllowed,
     pub versions_are_tried: versions_are_tried::VersionsAreTried,
     pub files_follow_their_key: files_follow_their_key::FilesFollowTheirKey,
     quarantine: quarantine::Quarantine,
@@ -253,6 +255,8 @@ impl Invariants {
         self.check("starts_are_allowed", allowed);
         let followed = self.files_follow_their_key.committed(committed);
         self.check("files_follow_their_key", followed);
+        let joined = self.joins_are_allowed.committed(committed);
+        self.check("joins_are_allowed", joined);
         self.check_state(committed);
         let is_by_leader = committed.proposal.is_some_and(
             |proposal| matches!(&proposal.command, Command::Start(start) if start.by == Starter::Leader),

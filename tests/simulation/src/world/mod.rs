@@ -12,6 +12,7 @@ mod fleet;
 mod formation;
 mod heals;
 mod hosts;
+mod joins;
 mod kept_keys;
 mod lasting;
 mod liveness;
@@ -105,6 +106,7 @@ pub struct World {
     pub machines: Vec<Machine>,
     pub clients: Vec<Client>,
     pub files: files::Files,
+    joins: joins::Joins,
     sessions: BTreeMap<u64, Session>,
     /// Proposals of drone sessions that have no answer yet.
     waiting: BTreeMap<u64, Vec<Waiting>>,
@@ -140,6 +142,7 @@ impl World {
     pub fn new(mut options: Options) -> Self {
         options.has_files &= options.lasting.is_none() && options.broken_drone.is_none();
         options.has_alarms &= options.lasting.is_none() && options.broken_drone.is_none();
+        options.has_joins &= options.lasting.is_none() && options.broken_drone.is_none();
         runtime::reset(options.seed);
         invariants::reset();
         observe(|it| it.only_exclusion = options.only_exclusion);
@@ -164,6 +167,7 @@ impl World {
             machines: Vec::new(),
             clients: Vec::new(),
             files: files::Files::default(),
+            joins: joins::Joins::new(options.seed),
             sessions: BTreeMap::new(),
             waiting: BTreeMap::new(),
             connected: BTreeMap::new(),
@@ -202,6 +206,9 @@ impl World {
         }
         if world.options.has_alarms {
             world.use_alarms();
+        }
+        if world.options.has_joins {
+            world.use_join_tokens();
         }
         if let Some(breakage) = world.options.broken_drone {
             world.begin_fleet(breakage);

@@ -1,5 +1,6 @@
 //! The operator stops all controllers and restores a backup, as in `raft-store/src/data_dir/restore.rs`. Drones and programs
-//! are left as they are. Only what decides about keys is carried over.
+//! are left as they are. Only what decides about keys is carried over, and the machines that have joined, with all their
+//! access tokens (as with `--keep-admin-tokens`).
 
 use super::formation::Formation;
 use super::hosts::address;
@@ -8,7 +9,9 @@ use crate::invariants::observe;
 use crate::raft::Image;
 use holdfast_core::codec::encode_at;
 use holdfast_core::kv::{MemState, Table, keys};
-use holdfast_core::records::{ClusterRecord, MemberIdsRecord, RestoredRecord};
+use holdfast_core::records::{
+    AccessTokenRecord, ClusterRecord, MachineRecord, MemberIdsRecord, RestoredRecord,
+};
 use holdfast_raft_store::simulated::{LeaderId, LogId, Member, Naming, SnapshotMeta, StoredMembership, Vote};
 use holdfast_types::planted::{Bug, planted};
 use openraft::Membership;
@@ -26,6 +29,9 @@ pub struct Backup {
     format_level: u32,
     /// What was left of a quarantine when it was made.
     wait_left_ms: u64,
+    /// By their digests, as are their access tokens.
+    machines: Vec<(String, MachineRecord)>,
+    machine_tokens: Vec<(String, AccessTokenRecord)>,
 }
 
 impl Backup {
@@ -43,10 +49,14 @@ impl World {
         let (format_level, now_ms) = (controller.format_level(), controller.state.cluster_time_ms());
         controller.state.read(|view| {
             let wait_left_ms = view.quarantine_left_ms(now_ms).expect("the state can be read").unwrap_or(0);
+            let mut machine_tokens = view.access_tokens().expect("the state can be read");
+            machine_tokens.retain(|(_, token)| token.name.starts_with("machine/"));
             Some(Backup {
                 cluster: view.cluster().expect("the state can be read")?,
                 format_level,
                 wait_left_ms,
+                machines: view.machines().expect("the state can be read"),
+                machine_tokens,
             })
         })
     }
@@ -98,6 +108,8 @@ impl World {
         let leader_id = LeaderId { term: term + 1, voted_for: MEMBER };
         let at = LogId { leader_id: leader_id.to_committed(), index };
         observe(|it| it.restored(at, MEMBER));
+        let machines: Vec<&String> = backup.machines.iter().map(|(digest, _)| digest).collect();
+        observe(|it| it.joins_are_allowed.restore(&machines));
         self.lost_members.clear();
         self.replaces = None;
         let cluster_id = format!("restored-{}", self.number());
@@ -136,8 +148,15 @@ impl World {
             (keys::MEMBER_IDS.to_vec(), encode_at(&ids, format_level)),
             (keys::RESTORED.to_vec(), encode_at(&restored, format_level)),
         ];
+        let mut kept = Vec::from(meta.map(|(key, value)| (Table::Meta, key, value)));
+        for (digest, machine) in &backup.machines {
+            kept.push((Table::Machines, digest.as_bytes().to_vec(), encode_at(machine, format_level)));
+        }
+        for (digest, token) in &backup.machine_tokens {
+            kept.push((Table::AccessTokens, digest.as_bytes().to_vec(), encode_at(token, format_level)));
+        }
         let mut rows = MemState::default();
-        rows.commit(meta.into_iter().map(|(key, value)| ((Table::Meta, key), Some(value))).collect());
+        rows.commit(kept.into_iter().map(|(table, key, value)| ((table, key), Some(value))).collect());
         rows
     }
 }
