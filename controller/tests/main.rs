@@ -21,6 +21,7 @@ mod key_urls;
 mod lists;
 mod locks;
 mod lost;
+mod machines;
 mod process;
 mod proxies;
 mod registration;

@@ -29,7 +29,7 @@ BEYOND_SCHEMAS = [
     # A PUT only warns of the fields that a check and a trial reject, and all three share one schema.
     r"is unknown; the nearest valid field is",
     # These relate two fields.
-    r"^(drone|namespace|templates) (can only be given with the role|is missing: each drone)",
+    r"^(controllers|drone|namespace|templates) (can only be given with the role|is missing: each drone)",
     r"^deadline_ms can't be given together with undo",
     r"^template cannot be given together with spawn_config|^key_url_ttl_ms needs a template",
     # The patterns leave out the grammar of hosts and the range of the numbers in a text.
@@ -83,6 +83,9 @@ def is_accepted(failure, case, response):
         return error["code"] in ("NoDroneAvailable", "BackendFailing") or error["message"].startswith("the output is on dr-known")
     if isinstance(failure, (RejectedPositiveData, AcceptedNegativeData)) and response.status_code == 426:
         # schemathesis opens no WebSockets.
+        return True
+    if case.path.startswith("/machine/") and response.status_code == 401:
+        # These routes refuse the run's access token before they look at the method or the body.
         return True
     if isinstance(failure, RejectedPositiveData):
         return any(re.search(rule, response.json()["message"]) for rule in BEYOND_SCHEMAS)

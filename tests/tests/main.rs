@@ -37,6 +37,7 @@ mod input;
 mod keys;
 mod limits;
 mod lock_scenarios;
+mod machines;
 mod majority;
 mod members;
 mod monitoring;

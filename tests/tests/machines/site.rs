@@ -1,0 +1,224 @@
+//! Machines that are directories, each with its own loopback address, because their ports are fixed.
+
+use holdfast_api::ControllerUrl;
+use holdfast_client::{Client, ClientTls, RequestOptions};
+use holdfast_tests::harness::{
+    LONG, PortBlock, binary, command, files_below, kill_writers_below, wait_slowly,
+};
+use serde_json::Value;
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::PermissionsExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+pub const DOMAIN: &str = "example.test";
+pub const CLUSTER: &str = "connect.example.test";
+pub const API_PORT: u16 = 7101;
+pub const PROXY_PORT: u16 = 8443;
+
+pub struct Site {
+    pub dir: tempfile::TempDir,
+    /// The middle bytes of its addresses: a port of the block, which no other test has.
+    network: [u8; 2],
+    _ports: PortBlock,
+}
+
+impl Site {
+    pub fn new() -> Self {
+        let dir = tempfile::Builder::new().prefix("machines-").tempdir().unwrap();
+        // Root's backends run as another user.
+        fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
+        let mut ports = PortBlock::take();
+        Self { dir, network: ports.give().port().to_be_bytes(), _ports: ports }
+    }
+
+    /// A machine with an empty directory. `host` is the last byte of its address.
+    pub fn machine(&self, name: &str, host: u8) -> Machine {
+        let dir = tempfile::Builder::new().prefix(name).tempdir_in(&self.dir).unwrap().keep();
+        fs::set_permissions(&dir, Permissions::from_mode(0o755)).unwrap();
+        let address = Ipv4Addr::new(127, self.network[0], self.network[1], host);
+        Machine { name: name.to_owned(), address, dir, printed: Value::Null, running: Vec::new() }
+    }
+}
+
+pub struct Machine {
+    pub name: String,
+    pub address: Ipv4Addr,
+    pub dir: PathBuf,
+    /// The output of `init` or `join`.
+    pub printed: Value,
+    running: Vec<(String, Child)>,
+}
+
+/// Runs a command, and returns its standard output or its standard error.
+pub fn run(command: &mut Command) -> Result<String, String> {
+    let ended = command.output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
+    if ended.status.success() { Ok(text(&ended.stdout)) } else { Err(text(&ended.stderr)) }
+}
+
+impl Machine {
+    pub fn at(&self, port: u16) -> SocketAddr {
+        SocketAddr::from((self.address, port))
+    }
+
+    pub fn url(&self) -> String {
+        format!("https://{}", self.at(API_PORT))
+    }
+
+    /// The path of a file among its settings.
+    pub fn file(&self, name: &str) -> PathBuf {
+        self.dir.join("etc").join(name)
+    }
+
+    pub fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.file(name)).unwrap_or_else(|error| panic!("{name}: {error}"))
+    }
+
+    /// All its files with their contents.
+    pub fn contents(&self) -> BTreeMap<PathBuf, Vec<u8>> {
+        let read = |file: PathBuf| (file.clone(), fs::read(self.dir.join(file)).unwrap());
+        files_below(&self.dir).into_iter().map(read).collect()
+    }
+
+    /// A command that takes `--dir`. The words are separated by spaces.
+    pub fn local(&self, words: &str) -> Command {
+        let mut holdfast = command(&binary("holdfast"), None);
+        holdfast.args(words.split_whitespace()).arg("--dir").arg(&self.dir);
+        holdfast
+    }
+
+    /// `init` or `join` with the flags that describe this machine.
+    pub fn setup(&self, words: &str) -> Command {
+        let Self { name, address, .. } = self;
+        self.local(&format!(
+            "{words} --json --name {name} --address {address} --proxy-listen {}",
+            self.at(PROXY_PORT)
+        ))
+    }
+
+    pub fn set_up(&mut self, words: &str) {
+        let printed = run(&mut self.setup(words)).unwrap_or_else(|error| panic!("{}: {error}", self.name));
+        self.printed = serde_json::from_str(&printed).unwrap();
+    }
+
+    /// Returns the join token.
+    pub fn init(&mut self, flags: &str) -> String {
+        self.set_up(&format!("init --domain {DOMAIN} {flags}"));
+        self.printed["join_token"].as_str().unwrap().to_owned()
+    }
+
+    pub fn join(&mut self, token: &str, flags: &str) {
+        self.set_up(&format!("join {token} {flags}"));
+    }
+
+    /// Kills `init` or `join` as soon as `path` exists below the directory. Returns false if it has finished before the signal.
+    pub fn interrupt(&self, words: &str, path: &str) -> bool {
+        let log = File::create(self.dir.join("interrupted.log")).unwrap();
+        let mut child = self.setup(words).stdout(Stdio::null()).stderr(log).spawn().unwrap();
+        let (path, end) = (self.dir.join(path), Instant::now() + LONG);
+        while !path.exists() && child.try_wait().unwrap().is_none() && Instant::now() < end {
+            std::thread::sleep(Duration::from_micros(100));
+        }
+        child.kill().unwrap();
+        child.wait().unwrap();
+        let is_unfinished = self.read("machine.json").contains("unfinished");
+        assert!(!is_unfinished || path.exists(), "{} has not appeared", path.display());
+        is_unfinished
+    }
+
+    /// Runs the command line with the settings that the machine was given.
+    pub fn cli(&self, words: &str) -> String {
+        let mut holdfast = command(&binary("holdfast"), None);
+        holdfast.env("HOLDFAST_CLI_CONFIG", self.file("cli.toml")).args(words.split_whitespace());
+        run(&mut holdfast).unwrap_or_else(|error| panic!("{words}: {error}")).trim().to_owned()
+    }
+
+    /// A client of the controller on `controller`, with the token of this machine's command line.
+    pub fn client_of(&self, controller: &Self) -> Client {
+        let settings = self.read("cli.toml");
+        let token =
+            settings.lines().find_map(|line| line.strip_prefix("token = ")).unwrap().trim_matches('"');
+        let url =
+            ControllerUrl::parse("url", &format!("https://{token}@{}", controller.at(API_PORT))).unwrap();
+        let tls = ClientTls::new(Some(&self.file("ca.pem")), None).unwrap();
+        let options = RequestOptions { retry_no_drone: true, ..RequestOptions::default() };
+        Client::with_tls(&[url], &tls).unwrap().with_options(options)
+    }
+
+    pub fn client(&self) -> Client {
+        self.client_of(self)
+    }
+
+    /// The printed command of the unit whose name begins with `holdfast-UNIT`, if the machine has one.
+    pub fn unit(&self, unit: &str) -> Option<Command> {
+        let (units, prefix) = (self.printed["start"].as_array().unwrap(), format!("holdfast-{unit}"));
+        let found = units.iter().find(|one| one["unit"].as_str().unwrap().starts_with(&prefix))?;
+        let mut shell = command(Path::new("/bin/sh"), None);
+        let line = found["command"].as_str().unwrap();
+        // The process must be the program itself, so that killing it leaves nothing behind.
+        shell.arg("-c").arg(if line.contains("exec ") { line.to_owned() } else { format!("exec {line}") });
+        Some(shell)
+    }
+
+    /// Starts those of these programs that the machine has.
+    pub fn start_only(&mut self, units: &[&str]) {
+        for unit in units {
+            let Some(mut shell) = self.unit(unit) else { continue };
+            let log = File::options().create(true).append(true).open(self.log(unit)).unwrap();
+            let child = shell.stdout(log.try_clone().unwrap()).stderr(log).spawn().unwrap();
+            self.running.push(((*unit).to_owned(), child));
+        }
+    }
+
+    pub fn start(&mut self) {
+        self.start_only(&["controller", "proxy", "drone", "renew"]);
+    }
+
+    fn log(&self, unit: &str) -> PathBuf {
+        self.dir.join(format!("{unit}.log"))
+    }
+
+    pub fn kill(&mut self) {
+        for (_, mut child) in self.running.drain(..).rev() {
+            // Both fail only if it was waited for already.
+            let _ = child.kill();
+            let _ = child.wait();
+        }
+        kill_writers_below(&self.dir);
+    }
+
+    /// Waits until its controller serves requests, and the cluster has so many members, all of them voters.
+    pub async fn wait_for_voters(&self, count: usize) {
+        let client = self.client();
+        wait_slowly(&format!("{count} voters"), LONG, async || {
+            client.list_machines().await.map_err(|error| error.to_string())?;
+            let members = client.get_cluster().await.map_err(|error| error.to_string())?.members;
+            let voters =
+                members.iter().filter(|member| ["leader", "follower"].contains(&member.role.as_str()));
+            if members.len() == count && voters.count() == count {
+                Ok(())
+            } else {
+                Err(format!("{members:?}"))
+            }
+        })
+        .await;
+    }
+}
+
+impl Drop for Machine {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            for (unit, _) in &self.running {
+                let log = fs::read_to_string(self.log(unit)).unwrap_or_default();
+                let lines: Vec<_> = log.lines().collect();
+                let tail = lines[lines.len().saturating_sub(20)..].join("\n");
+                eprintln!("── {unit} of {}:\n{tail}", self.name);
+            }
+        }
+        self.kill();
+    }
+}
