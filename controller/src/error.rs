@@ -156,6 +156,7 @@ impl From<Refusal> for Failure {
             | Refusal::NotKept
             | Refusal::NoSuchBackend(_)
             | Refusal::NoSuchDrone(_)
+            | Refusal::NoSuchJoinToken(_)
             | Refusal::NoSuchAccessToken(_) => ApiErrorKind::NotFound,
             Refusal::NotExpired => ApiErrorKind::KeyNotExpired,
             Refusal::IdempotencyMismatch => {
@@ -166,7 +167,9 @@ impl From<Refusal> for Failure {
                 ApiErrorKind::InvalidRequest
             }
             Refusal::NameTaken | Refusal::DeclaredLost => ApiErrorKind::Other,
-            Refusal::AccessTokenExists(_) => ApiErrorKind::InvalidRequest,
+            Refusal::AccessTokenExists(_) | Refusal::JoinTokenExists(_) => ApiErrorKind::InvalidRequest,
+            Refusal::JoinTokenUnknown => ApiErrorKind::Unauthorized,
+            Refusal::NotAdmitted(_) => ApiErrorKind::Forbidden,
             Refusal::LastAdmin
             | Refusal::TemplateInUse(_)
             | Refusal::VersionChanged(_)

@@ -68,6 +68,8 @@ pub const FORMAT_LEVEL_FILES: u32 = 3;
 pub const FORMAT_LEVEL_ALARMS: u32 = 3;
 /// From this level on, templates can name origins and namespaces, and a revocation can have an issuer or close connections.
 pub const FORMAT_LEVEL_SITES: u32 = 3;
+/// From this level on, there are join tokens and machines.
+pub const FORMAT_LEVEL_MACHINES: u32 = 3;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = FORMAT_LEVEL_EXTENSIBLE;
 

@@ -5,15 +5,18 @@
 mod alarms;
 mod extensible;
 mod files;
+mod machines;
 mod released;
 
 pub use alarms::AlarmCommand;
 pub use files::{FilesAction, FilesCommand};
+pub use machines::{Join, MachineCommand};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES,
-    FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_SITES,
+    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body,
+    write_version,
 };
 use crate::records::{ConnectedProxy, Template};
 use crate::state_error::StateError;
@@ -282,6 +285,8 @@ pub enum Command {
     Files(Box<FilesCommand>),
     /// Changes a key's alarm, or rings those that are due.
     Alarm(AlarmCommand),
+    /// Changes the join tokens or the machines.
+    Machine(Box<MachineCommand>),
 }
 
 impl Command {
@@ -332,6 +337,7 @@ impl Command {
             Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
             Self::Files(_) => FORMAT_LEVEL_FILES,
             Self::Alarm(_) => FORMAT_LEVEL_ALARMS,
+            Self::Machine(_) => FORMAT_LEVEL_MACHINES,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,
             Self::DroneCondition { .. } => FORMAT_LEVEL_PLACEMENT,
         }

@@ -48,6 +48,8 @@
 //! | `due_alarms` | as `due_starts` | empty; for keys that only their alarm keeps |
 //! | `alarm_cursors` | `{template}\0{template_id: u64 BE}` | the key in `alarm_times` at which the next scan begins |
 //! | `issuer_revocations` | `{issuer}` | the number of its rows in `key_revocations`, u64 BE |
+//! | `join_tokens` | `{SHA-256 of the secret, hexadecimal}` | `JoinTokenRecord` |
+//! | `machines` | `{SHA-256 of the machine's token, hexadecimal}` | `MachineRecord` |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -108,11 +110,13 @@ pub enum Table {
     DueAlarms = 40,
     AlarmCursors = 41,
     IssuerRevocations = 42,
+    JoinTokens = 43,
+    Machines = 44,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 43] = [
+    pub const ALL: [Table; 45] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -156,6 +160,8 @@ impl Table {
         Table::DueAlarms,
         Table::AlarmCursors,
         Table::IssuerRevocations,
+        Table::JoinTokens,
+        Table::Machines,
     ];
 
     /// Name of the column family.
@@ -204,6 +210,8 @@ impl Table {
             Table::DueAlarms => "due_alarms",
             Table::AlarmCursors => "alarm_cursors",
             Table::IssuerRevocations => "issuer_revocations",
+            Table::JoinTokens => "join_tokens",
+            Table::Machines => "machines",
         }
     }
 }

@@ -72,6 +72,10 @@ pub const CERTIFICATES_MAX: usize = 1000;
 pub const CERTIFICATE_KEEP_MS: u64 = DAY_MS;
 /// Most access tokens. A cluster of thousands of drones needs one for each.
 pub const ACCESS_TOKENS_MAX: usize = 10_000;
+/// Most machines that have joined. Each has up to four access tokens.
+pub const MACHINES_MAX: usize = 2_000;
+/// Most join tokens that have not expired.
+pub const JOIN_TOKENS_MAX: usize = 1_000;
 /// Most templates.
 pub const TEMPLATES_MAX: u64 = 1_000;
 /// Most versions that are kept of one template. The current one and the released one before it are always among them.

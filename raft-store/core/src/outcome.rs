@@ -220,6 +220,17 @@ pub enum Refusal {
     NoTemplateForAlarm,
     #[error("the key has an alarm of another template; see \"holdfast keys wake --cancel\"")]
     AlarmOfOtherTemplate,
+    #[error(
+        "this join token is unknown; it may have expired or been revoked. Get another with \"holdfast join-tokens create\""
+    )]
+    JoinTokenUnknown,
+    /// The machine may not join as it has asked.
+    #[error("{0}")]
+    NotAdmitted(String),
+    #[error("there is already a join token {0:?}; revoke it first, or choose another name")]
+    JoinTokenExists(String),
+    #[error("there is no join token {0:?}")]
+    NoSuchJoinToken(String),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Encode, Decode)]

@@ -8,6 +8,7 @@ mod files;
 mod key;
 mod key_event;
 mod lease_page;
+mod machine;
 mod placement;
 mod template;
 mod version;
@@ -17,6 +18,7 @@ pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
+pub use machine::{JoinTokenRecord, MachineRecord};
 pub use placement::{Demotion, DroneStanding, StartRecord, Workload};
 pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,

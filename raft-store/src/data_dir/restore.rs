@@ -388,6 +388,7 @@ impl<'a> Carry<'a> {
             | Table::DroneBackends
             | Table::DronesHeard
             | Table::AccessTokenEnds
+            | Table::JoinTokens
             | Table::Proxies
             | Table::Certificates
             | Table::FailedStarts
@@ -479,6 +480,7 @@ impl<'a> Carry<'a> {
             | Table::AlarmCursors
             | Table::NamespaceAlarms
             | Table::DroneNames
+            | Table::Machines
             | Table::LostDrones => kept.push((table, key, value)),
             Table::AccessTokens => {
                 let token = decode::<AccessTokenRecord>(&value)?;

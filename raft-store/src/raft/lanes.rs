@@ -18,7 +18,7 @@ pub enum Lane {
     Reports,
     /// Renewals of keys without a drone. Clients can flood them, so they are kept apart from those of drones.
     LockRenewals,
-    /// Everything else that the role `connect` can propose, templates with their starts, and changes of alarms.
+    /// Everything else that the role `connect` can propose, templates with their starts, and changes of alarms and machines.
     Requests,
 }
 
@@ -44,6 +44,7 @@ impl Lane {
             | Command::Claim { .. }
             | Command::Withdraw { .. }
             | Command::Unlock(_)
+            | Command::Machine(_)
             | Command::Terminate { .. } => Self::Requests,
             Command::Files(_) => Self::Reports,
             Command::RenewLock(_) => Self::LockRenewals,

@@ -19,6 +19,7 @@ pub mod guard;
 mod key;
 pub mod lease;
 pub mod limits;
+pub mod machine;
 pub mod names;
 pub mod offer;
 #[doc(hidden)]

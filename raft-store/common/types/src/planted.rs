@@ -111,6 +111,14 @@ bugs! {
     /// An access token's revocation also voids what others have issued.
     RevocationIgnoresIssuer,
 
+    // Machines.
+    /// A machine gets roles that its join token does not have.
+    JoinIgnoresRoles,
+    /// A join token admits more controllers than it was made for.
+    JoinTokenIsNotUsedUp,
+    /// The access tokens of a removed machine stay valid.
+    RemovalKeepsTokens,
+
     // Planted without knowing the suites.
     /// A drone that has restarted gets deadlines from a heartbeat of its earlier incarnation.
     HeartbeatSurvivesRestart,

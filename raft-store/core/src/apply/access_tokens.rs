@@ -38,21 +38,36 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
     }
 
     pub(super) fn revoke_access_token(&mut self, name: &str) -> Result<Outcome, StateError> {
-        let known = self.view().access_tokens()?;
-        let Some((digest, revoked)) = known.iter().find(|(_, token)| token.name == name) else {
-            return Ok(Outcome::Refused(Refusal::NoSuchAccessToken(name.to_owned())));
-        };
+        Ok(match self.revoke_access_tokens(|token| token.name == name)? {
+            Ok(0) => Outcome::Refused(Refusal::NoSuchAccessToken(name.to_owned())),
+            Ok(_) => Outcome::Updated(true),
+            Err(refusal) => Outcome::Refused(refusal),
+        })
+    }
+
+    /// Revokes all tokens that match, or none, and returns their number.
+    pub(super) fn revoke_access_tokens(
+        &mut self,
+        matches: impl Fn(&AccessTokenRecord) -> bool,
+    ) -> Result<Result<usize, Refusal>, StateError> {
+        let known = self.view().access_tokens()?.into_iter();
+        let (revoked, others): (Vec<_>, Vec<_>) = known.partition(|(_, token)| matches(token));
         let is_admin = |token: &AccessTokenRecord| token.grant.role == AccessRole::Admin;
         // One that expires would leave the cluster without an administrator later.
-        let stays = |token: &AccessTokenRecord| token.name != name && token.expires_at_ms.is_none();
-        if is_admin(revoked) && !known.iter().any(|(_, token)| is_admin(token) && stays(token)) {
-            return Ok(Outcome::Refused(Refusal::LastAdmin));
+        if revoked.iter().any(|(_, token)| is_admin(token))
+            && !others.iter().any(|(_, token)| is_admin(token) && token.expires_at_ms.is_none())
+        {
+            return Ok(Err(Refusal::LastAdmin));
         }
-        if let Some(at_ms) = revoked.expires_at_ms {
-            self.txn.delete(Table::AccessTokenEnds, keys::timed(at_ms, digest.as_bytes()));
+        for (digest, token) in &revoked {
+            if let Some(at_ms) = token.expires_at_ms {
+                self.txn.delete(Table::AccessTokenEnds, keys::timed(at_ms, digest.as_bytes()));
+            }
+            self.txn.delete(Table::AccessTokens, digest.as_bytes().to_vec());
         }
-        self.txn.delete(Table::AccessTokens, digest.as_bytes().to_vec());
-        self.wake(Wakeup::AccessTokens);
-        Ok(Outcome::Updated(true))
+        if !revoked.is_empty() {
+            self.wake(Wakeup::AccessTokens);
+        }
+        Ok(Ok(revoked.len()))
     }
 }

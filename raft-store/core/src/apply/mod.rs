@@ -28,6 +28,7 @@ mod lease_pages;
 mod listed;
 mod lock;
 mod lost_drones;
+mod machines;
 mod namespaces;
 mod placement;
 mod proxies;
@@ -193,6 +194,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             Command::Sweep(sweep) => self.sweep(sweep),
             Command::Files(files) => self.files(files),
             Command::Alarm(alarm) => self.alarm(alarm),
+            Command::Machine(command) => self.machine(command),
             Command::Tick => Ok(Outcome::Done),
             Command::WallClock { wall_ms } => self.wall_clock(*wall_ms),
             Command::Batch(commands) => self.batch(commands),
