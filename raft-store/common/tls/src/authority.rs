@@ -1,15 +1,18 @@
-//! A certificate authority for trials (`holdfast certs`) and for tests.
+//! A certificate authority: for `holdfast init`, for trials (`holdfast certs`) and for tests.
 
 pub use rcgen::Error;
 
 use rcgen::{
-    BasicConstraints, Certificate, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, date_time_ymd,
+    BasicConstraints, Certificate, CertificateParams, CidrSubnet, DnType, ExtendedKeyUsagePurpose,
+    GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose, NameConstraints, PKCS_ECDSA_P256_SHA256,
+    PublicKeyData, SignatureAlgorithm, date_time_ymd,
 };
 use std::time::{Duration, SystemTime};
 
 /// How long before its creation a certificate is valid already, for machines whose clocks are behind.
 const VALID_BEFORE: Duration = Duration::from_secs(24 * 60 * 60);
+/// The purpose in the name of an authority that was made without one.
+const TRIAL: &str = "trial";
 
 /// A certificate and its key.
 #[derive(Clone)]
@@ -22,46 +25,108 @@ pub struct Issued {
     pub key: String,
 }
 
+/// An uncompressed point on the curve P-256.
+#[derive(Debug, Clone)]
+pub struct PublicKey(Vec<u8>);
+
+impl PublicKey {
+    /// Makes a key pair, and returns its private key in PEM too.
+    pub fn generate() -> Result<(Self, String), Error> {
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
+        Ok((Self(key.public_key_raw().to_vec()), key.serialize_pem()))
+    }
+
+    /// Reads what [`Self::to_hex`] has written.
+    pub fn from_hex(text: &str) -> Option<Self> {
+        hex::decode(text).ok().filter(|point| point.len() == 65 && point.first() == Some(&4)).map(Self)
+    }
+
+    pub fn to_hex(&self) -> String {
+        hex::encode(&self.0)
+    }
+}
+
+impl PublicKeyData for PublicKey {
+    fn der_bytes(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn algorithm(&self) -> &'static SignatureAlgorithm {
+        &PKCS_ECDSA_P256_SHA256
+    }
+}
+
 /// Issues certificates.
 pub struct Authority(Issuer<'static, KeyPair>);
 
-/// Depends on the key alone, so that an authority can be opened again by it. Two authorities must not have the same name:
-/// otherwise a certificate of one looks like a damaged one of the other.
-fn authority(key: &KeyPair) -> CertificateParams {
+/// Depends on purpose and key alone, so that an authority can be opened again by them. Two authorities must not have the same
+/// name: otherwise a certificate of one looks like a damaged one of the other.
+fn authority(purpose: &str, key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     let id = hex::encode(params.key_identifier(key).into_iter().take(8).collect::<Vec<_>>());
-    params.distinguished_name.push(DnType::CommonName, format!("Holdfast trial CA {id}"));
+    params.distinguished_name.push(DnType::CommonName, format!("Holdfast {purpose} CA {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params
 }
 
 impl Authority {
-    /// Makes an authority and its own certificate, which is valid until then.
+    /// Makes an authority for trials and its own certificate, which is valid until then.
     pub fn create(until: SystemTime) -> Result<(Self, Issued), Error> {
-        let key = KeyPair::generate()?;
-        let own = issued(&valid(authority(&key), until).self_signed(&key)?, &key);
-        Ok((Self(Issuer::new(authority(&key), key)), own))
+        Self::create_for(TRIAL, None, until)
     }
 
-    /// Opens an authority that was made by [`Authority::create`], by its key in PEM.
+    /// As [`Self::create`], with `purpose` in its name. With a `domain`, clients accept it only for names under that.
+    pub fn create_for(
+        purpose: &str,
+        domain: Option<&str>,
+        until: SystemTime,
+    ) -> Result<(Self, Issued), Error> {
+        let key = KeyPair::generate()?;
+        let mut params = valid(authority(purpose, &key), until);
+        params.name_constraints = domain.map(|domain| NameConstraints {
+            permitted_subtrees: vec![GeneralSubtree::DnsName(domain.to_owned())],
+            excluded_subtrees: [CidrSubnet::V4([0; 4], [0; 4]), CidrSubnet::V6([0; 16], [0; 16])]
+                .map(GeneralSubtree::IpAddress)
+                .into(),
+        });
+        let own = issued(&params.self_signed(&key)?, &key);
+        Ok((Self(Issuer::new(authority(purpose, &key), key)), own))
+    }
+
+    /// Opens an authority that was made by [`Self::create`], by its key in PEM.
     pub fn open(key: &str) -> Result<Self, Error> {
+        Self::open_for(TRIAL, key)
+    }
+
+    /// Opens one that was made by [`Self::create_for`].
+    pub fn open_for(purpose: &str, key: &str) -> Result<Self, Error> {
         let key = KeyPair::from_pem(key)?;
-        Ok(Self(Issuer::new(authority(&key), key)))
+        Ok(Self(Issuer::new(authority(purpose, &key), key)))
     }
 
     /// Issues a certificate for host names and IP addresses, to connect with as well as to be connected to. It is valid
     /// until then.
     pub fn issue(&self, names: &[&str], until: SystemTime) -> Result<Issued, Error> {
-        let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
-        let mut params = valid(CertificateParams::new(names.clone())?, until);
-        params.distinguished_name.push(DnType::CommonName, names.first().map_or("", String::as_str));
-        params.use_authority_key_identifier_extension = true;
-        params.extended_key_usages =
-            vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         let key = KeyPair::generate()?;
-        Ok(issued(&params.signed_by(&key, &self.0)?, &key))
+        let names = names.iter().map(|name| (*name).to_owned()).collect();
+        Ok(issued(&leaf(names, until)?.signed_by(&key, &self.0)?, &key))
     }
+
+    /// As [`Self::issue`], for a key that was made elsewhere. Returns the certificate in PEM.
+    pub fn sign(&self, names: Vec<String>, key: &PublicKey, until: SystemTime) -> Result<String, Error> {
+        Ok(leaf(names, until)?.signed_by(key, &self.0)?.pem())
+    }
+}
+
+fn leaf(names: Vec<String>, until: SystemTime) -> Result<CertificateParams, Error> {
+    let first = names.first().cloned().unwrap_or_default();
+    let mut params = valid(CertificateParams::new(names)?, until);
+    params.distinguished_name.push(DnType::CommonName, first);
+    params.use_authority_key_identifier_extension = true;
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    Ok(params)
 }
 
 fn issued(certificate: &Certificate, key: &KeyPair) -> Issued {

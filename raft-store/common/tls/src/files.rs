@@ -86,7 +86,7 @@ pub(crate) fn read_chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, Tl
 }
 
 /// When the first certificate of a file expires; none if that can't be found out.
-pub(crate) fn expiry(path: &Path) -> Option<SystemTime> {
+pub fn expiry(path: &Path) -> Option<SystemTime> {
     let chain = read_chain(path).ok()?;
     let certificate = ParsedCertificate::try_from(chain.first()?).ok()?;
     // The library names the end of a certificate only when it refuses one that has expired, so it is asked about a time when

@@ -21,13 +21,16 @@ mod client;
 mod error;
 mod files;
 mod peer;
+mod presented;
 mod reload;
 mod server;
 mod stream;
 
 pub use client::ClientTls;
 pub use error::{TlsError, explain};
+pub use files::expiry;
 pub use peer::{PeerFiles, PeerTls, check_names};
+pub use presented::presented_chain;
 pub use reload::{Reload, keep_fresh};
 pub use server::{ServerFiles, ServerTls};
 pub use stream::Stream;
