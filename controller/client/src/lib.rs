@@ -66,6 +66,7 @@ mod health;
 mod lease;
 mod listing;
 mod lock;
+mod machines;
 mod policy;
 mod released;
 mod sse;

@@ -19,6 +19,8 @@ pub use holdfast_api::http::{
     NodeState, Permission, ReadyCheck, RoundTrip, SetMember, SpawnConfig, StatusResponse,
 };
 pub use holdfast_api::lock::{AcquireLock, HeldLock, LockLease};
+pub use holdfast_api::machine::MachineRole;
+pub use holdfast_api::machines::{CreateJoinToken, CreatedJoinToken, JoinTokenInfo, MachineInfo};
 pub use holdfast_api::template_versions::{
     CheckedTemplate, RollbackRequest, StoredTemplate, TemplateHistory, TemplateVersionInfo,
     TemplateVersionState, TrialInfo, TrialRequest,

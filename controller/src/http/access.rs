@@ -40,6 +40,8 @@ use std::time::Duration;
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Header that tells that service which path is asked for.
 const ORIGINAL_PATH: &str = "x-original-path";
+/// The paths below `/machine` that take a join token. Their bodies hold a secret.
+const JOIN_PATHS: [&str; 2] = ["/machine/join", "/machine/check"];
 /// Names a request in the audit log and in its answer.
 const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
 
@@ -130,7 +132,9 @@ async fn authorised(guard: Arc<Guard>, request: Request, next: Next) -> Response
     let role = caller.token().map(|token| token.grant.role);
     let request = Request::from_parts(parts, body);
     let named = endpoint.and(guard.app.as_ref()).and_then(|_| NamedRequest::of(&request));
-    let mut response = if endpoint.is_some_and(|endpoint| endpoint.users.are_audited()) {
+    let is_audited = endpoint.is_some_and(|endpoint| endpoint.users.are_audited())
+        || (caller.machine.is_some() && request.method() != Method::GET);
+    let mut response = if is_audited {
         Box::pin(audited(guard.audit.clone(), caller, request, next)).await
     } else {
         next.run(request).await
@@ -175,9 +179,10 @@ impl Audited {
 impl Drop for Audited {
     fn drop(&mut self) {
         // A template holds secrets, and one that was refused may hold them anywhere.
-        let body = self.body.0.get().filter(|_| !self.what.contains("/ctrl/templates/"));
+        let has_secrets = ["/ctrl/templates/"].iter().chain(&JOIN_PATHS).any(|path| self.what.contains(path));
+        let body = self.body.0.get().filter(|_| !has_secrets);
         self.audit.record(&Act {
-            who: self.caller.token().map(|token| token.name.as_str()),
+            who: self.caller.name(),
             address: self.address.as_deref(),
             what: &self.what,
             outcome: &self.outcome,
@@ -239,6 +244,10 @@ async fn authorise<'a>(
     let below = match below_ctrl(path) {
         Some(below) => below,
         None if path == "/metrics" && guard.protects_metrics => path,
+        None if let (true, Rule::Tokens(known)) = (path.starts_with("/machine/"), &guard.rule) => {
+            let machine = Box::pin(known.find_machine(&request.headers, JOIN_PATHS.contains(&path))).await?;
+            return Ok((machine.into(), None));
+        }
         None => return Ok((Caller::default(), None)),
     };
     guard.own.check_origin(&request.headers)?;

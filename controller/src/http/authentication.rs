@@ -1,6 +1,6 @@
 //! Checks access tokens.
 
-use super::caller::{AccessToken, Caller};
+use super::caller::{AccessToken, Caller, MachineCaller};
 use super::endpoints::Users;
 use crate::error::Failure;
 use crate::secrets::access_secrets::{self, SECRET_BYTES_MAX};
@@ -8,6 +8,7 @@ use axum::http::HeaderMap;
 use axum::http::header::AUTHORIZATION;
 use axum::http::request::Parts;
 use holdfast_api::{AccessGrant, ApiErrorKind};
+use holdfast_core::outcome::Refusal;
 use holdfast_core::records::{AccessTokenRecord, FIRST_ACCESS_TOKEN};
 use holdfast_raft_store::{ReadError, Store};
 use std::path::Path;
@@ -44,6 +45,13 @@ const NO_TOKEN: Refused =
     Refused::Unauthorized("an access token is required: \"Authorization: Bearer TOKEN\"");
 const UNKNOWN_TOKEN: Refused =
     Refused::Unauthorized("this access token is unknown; it may have been revoked, or have expired");
+
+pub fn unknown_machine() -> Failure {
+    Failure::new(
+        ApiErrorKind::Unauthorized,
+        "this machine's token is unknown; the machine may have been removed",
+    )
+}
 
 /// The secret that a request shows.
 fn bearer(headers: &HeaderMap) -> Result<&str, Refused> {
@@ -93,6 +101,24 @@ impl KnownTokens {
         }
         let AccessTokenRecord { name, grant, templates, .. } = found.ok_or(UNKNOWN_TOKEN)?;
         Ok(AccessToken { digest, name, grant, templates })
+    }
+
+    /// The join token of a request, or else the machine whose token it has.
+    pub async fn find_machine(
+        &self,
+        headers: &HeaderMap,
+        is_joining: bool,
+    ) -> Result<MachineCaller, Refused> {
+        let digest = access_secrets::digest(bearer(headers)?);
+        self.catch_up(Duration::ZERO).await?;
+        let local = self.store.local();
+        let name = if is_joining {
+            let token = local.view.join_token(&digest, local.now_ms)?.ok_or(Refusal::JoinTokenUnknown)?;
+            format!("join token {}", token.name)
+        } else {
+            format!("machine {}", local.view.machine(&digest)?.ok_or_else(unknown_machine)?.name)
+        };
+        Ok(MachineCaller { digest, name })
     }
 
     fn look_up(&self, digest: &str) -> Result<Option<AccessTokenRecord>, Failure> {

@@ -18,6 +18,8 @@ use std::sync::Arc;
 #[derive(Debug, Clone, Default)]
 pub struct Caller {
     token: Option<Arc<AccessToken>>,
+    /// Only below `/machine`, where access tokens do not count.
+    pub machine: Option<Arc<MachineCaller>>,
     /// Whether the values of templates' `env` and `credentials` are hidden from it.
     pub hides_secrets: bool,
 }
@@ -32,9 +34,28 @@ pub struct AccessToken {
     pub templates: Option<Vec<String>>,
 }
 
+/// The holder of a join token, or of a machine's own token.
+#[derive(Debug)]
+pub struct MachineCaller {
+    /// Under which the state has the token.
+    pub digest: String,
+    /// For the audit log.
+    pub name: String,
+}
+
+impl From<MachineCaller> for Caller {
+    fn from(machine: MachineCaller) -> Self {
+        Self { machine: Some(Arc::new(machine)), ..Self::without_secrets() }
+    }
+}
+
 impl From<AccessToken> for Caller {
     fn from(token: AccessToken) -> Self {
-        Self { hides_secrets: token.grant.role != AccessRole::Admin, token: Some(Arc::new(token)) }
+        Self {
+            hides_secrets: token.grant.role != AccessRole::Admin,
+            token: Some(Arc::new(token)),
+            machine: None,
+        }
     }
 }
 
@@ -74,7 +95,13 @@ async fn access(State(app): State<App>, caller: Caller) -> Json<AccessInfo> {
 impl Caller {
     /// A caller that the service of `--forward-auth` has allowed, but not to read secrets.
     pub fn without_secrets() -> Self {
-        Self { token: None, hides_secrets: true }
+        Self { hides_secrets: true, ..Self::default() }
+    }
+
+    /// Who it is, for the audit log.
+    pub fn name(&self) -> Option<&str> {
+        let machine = || self.machine.as_ref().map(|machine| machine.name.as_str());
+        self.token().map(|token| token.name.as_str()).or_else(machine)
     }
 
     pub fn token(&self) -> Option<&AccessToken> {

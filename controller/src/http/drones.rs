@@ -40,7 +40,7 @@ fn is_fresh(drone: &DroneRecord, now_ms: u64, demand: &Demand) -> bool {
 }
 
 /// Before the cluster is formed there are no drones to judge.
-fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
+pub(super) fn demand<R: ReadState>(view: &View<R>) -> Result<Demand, Failure> {
     Ok(view.demand()?.unwrap_or(Demand::new(Default::default(), 0)))
 }
 
@@ -64,7 +64,7 @@ fn state(drone: DroneRecord, now_ms: u64, demand: &Demand) -> DroneState {
     }
 }
 
-fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
+pub(super) fn info(id: i32, drone: DroneRecord, lost: bool, now_ms: u64, demand: &Demand) -> DroneInfo {
     let (state, standing) = (drone_state(&drone, now_ms, demand), drone.standing());
     let files_problem = standing.condition.files.as_ref().and_then(|files| files.problem.as_ref());
     let files_problem = files_problem.map(|problem| format!("it cannot use its store for files: {problem}"));
@@ -245,7 +245,7 @@ fn check_drone(cluster: &str, drone: &str) -> Result<(), Failure> {
     Err(Failure::not_found(format!("there is no drone {drone:?} in cluster {cluster:?}")))
 }
 
-async fn drain(
+pub(super) async fn drain(
     State(app): State<App>,
     PathArgs((cluster, drone)): PathArgs<(String, String)>,
     write: Write,

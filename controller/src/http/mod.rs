@@ -24,6 +24,7 @@ mod key_rules;
 mod keys;
 mod locks;
 mod logs;
+mod machines;
 pub mod members;
 pub mod metrics;
 mod openapi;
@@ -69,7 +70,7 @@ pub fn public_router(app: App) -> Router {
 }
 
 /// All routes, under the titles of their sections in the reference.
-fn sections() -> [(&'static str, Vec<Route>); 10] {
+fn sections() -> [(&'static str, Vec<Route>); 11] {
     let of = |files: &[fn() -> Vec<Route>]| files.iter().flat_map(|routes| routes()).collect();
     [
         ("Backends", of(&[connect::routes, backends::routes, sse::routes, logs::routes])),
@@ -86,6 +87,7 @@ fn sections() -> [(&'static str, Vec<Route>); 10] {
             of(&[health::routes, cluster::routes, clock::routes, members::routes, snapshot::routes]),
         ),
         ("Access tokens", of(&[caller::routes, token_admin::routes])),
+        ("Machines", of(&[machines::admin_routes, machines::join_routes, machines::own_routes])),
         ("This process", of(&[ready::routes, metrics::routes, openapi::routes, console::routes])),
         ("Sockets", upgrades::routes()),
     ]

@@ -76,7 +76,7 @@ async fn list(State(app): State<App>, query: QueryArgs) -> Result<Json<AccessTok
 }
 
 /// Proposes a change, and waits until this replica has applied it: a revoked token is refused here from the answer on.
-async fn change(app: &App, command: Command) -> Result<u64, Failure> {
+pub(super) async fn change(app: &App, command: Command) -> Result<u64, Failure> {
     app.require_level(command.level()).await?;
     let answer = app.propose(command, None).await?;
     if let Outcome::Refused(refusal) = answer.outcome {

@@ -92,6 +92,9 @@ pub struct Flags {
     /// File with the access token that may form a cluster here and becomes its first token: at least 43 random characters
     #[arg(long, value_name = "FILE")]
     bootstrap_token_file: Option<PathBuf>,
+    /// Directory with the CAs and shared settings that `holdfast init` has made; with it, machines can join at this controller
+    #[arg(long, value_name = "DIR")]
+    authority_dir: Option<PathBuf>,
     /// Require an access token for /metrics too
     #[arg(long, value_name = "BOOL")]
     protect_metrics: bool,
@@ -281,6 +284,8 @@ pub struct Settings {
     pub default_key_domain: Option<String>,
     /// Who may use `/ctrl`.
     pub access: Access,
+    /// Read for each request of a machine that joins or renews its certificate.
+    pub authority_dir: Option<PathBuf>,
     /// Origins whose pages may use `/ctrl`, besides the advertised URL.
     pub allowed_origins: Vec<Url>,
     /// Whether `/metrics` needs the permission that `/ctrl` needs.
@@ -372,6 +377,15 @@ impl Flags {
         if self.protect_metrics && access == Access::Open {
             return Err(FieldError::new("protect-metrics", "can't be given together with --auth none"));
         }
+        if self.authority_dir.is_some() && !matches!(access, Access::Tokens { .. }) {
+            return Err(FieldError::new("authority-dir", "needs --auth tokens"));
+        }
+        if self.authority_dir.is_some() && tls.api.is_none() {
+            return Err(FieldError::new(
+                "authority-dir",
+                "needs --tls-cert: joiners get secrets, and recognise the cluster by its CA",
+            ));
+        }
         if access == Access::Open && !self.insecure && !listen.ip().to_canonical().is_loopback() {
             let problem = format!(
                 "must be a loopback address, got {listen}: without authentication anyone who can reach it can run commands \
@@ -403,6 +417,7 @@ impl Flags {
             default_cluster: self.default_cluster,
             default_key_domain: self.default_key_domain,
             access,
+            authority_dir: self.authority_dir,
             allowed_origins: self.allowed_origin,
             protects_metrics: self.protect_metrics,
             audit_log: self.audit_log,

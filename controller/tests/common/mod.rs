@@ -344,6 +344,7 @@ impl Prepared {
             default_cluster: Some(CLUSTER.to_owned()),
             access,
             allowed_origins: Vec::new(),
+            authority_dir: None,
             protects_metrics: false,
             audit_log: None,
             connects_per_client: 1000,

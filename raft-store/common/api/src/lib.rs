@@ -31,6 +31,7 @@ pub mod http;
 pub mod key_url;
 pub mod limits;
 pub mod lock;
+pub mod machines;
 pub mod message;
 pub mod proxy;
 pub mod request_id;
@@ -46,5 +47,6 @@ pub use holdfast_types::files as files_record;
 pub use holdfast_types::{
     AccessGrant, AccessRole, AccessToken, BackendState, BackendStatus, Build, ControllerUrl, Deadlines,
     DroneCondition, FieldError, FilesCondition, KeyConfig, Labels, LeaseConfig, Offer, StartCause,
-    TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, names, offer, written,
+    TerminationKind, TerminationReason, address, backend, backoff, boot_clock, lease, machine, names, offer,
+    written,
 };

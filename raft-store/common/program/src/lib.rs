@@ -5,6 +5,8 @@
 pub mod discovery;
 #[cfg(feature = "fake-controller")]
 pub mod fake_controller;
+#[cfg(feature = "authority")]
+pub mod joining;
 pub mod link;
 pub mod metrics;
 pub mod settings;

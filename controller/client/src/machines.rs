@@ -1,0 +1,87 @@
+//! Join tokens and machines. The hidden methods are the steps of `holdfast join`, `leave` and `machines renew`, and may change.
+
+use crate::client::Client;
+use crate::error::ClientError;
+use crate::targets::normal_url;
+use crate::transport::Call;
+use holdfast_api::http::{DrainRequest, DrainResult};
+use holdfast_api::machines::{
+    CertificateRequest, CreateJoinToken, CreatedJoinToken, JoinCheck, JoinChecked, JoinRequest, JoinTerms,
+    JoinTokenInfo, JoinTokenList, Joined, MachineInfo, MachineList, MachineStatus, SignedCertificate,
+};
+use reqwest::Method;
+
+impl Client {
+    /// Creates a token with which machines can run `holdfast join`.
+    pub async fn create_join_token(
+        &self,
+        request: &CreateJoinToken,
+    ) -> Result<CreatedJoinToken, ClientError> {
+        self.run(&self.post(["ctrl", "join-tokens"], request)?).await?.json()
+    }
+
+    /// Lists the join tokens that have not expired.
+    pub async fn list_join_tokens(&self) -> Result<Vec<JoinTokenInfo>, ClientError> {
+        Ok(self.run(&self.get(["ctrl", "join-tokens"])).await?.json::<JoinTokenList>()?.join_tokens)
+    }
+
+    /// Revokes a join token. Machines that have joined with it stay.
+    pub async fn revoke_join_token(&self, name: &str) -> Result<(), ClientError> {
+        self.delete(["ctrl", "join-tokens", name]).await
+    }
+
+    /// Lists the machines that have joined.
+    pub async fn list_machines(&self) -> Result<Vec<MachineInfo>, ClientError> {
+        Ok(self.run(&self.get(["ctrl", "machines"])).await?.json::<MachineList>()?.machines)
+    }
+
+    /// Removes a machine's controller from the members, and revokes the machine's tokens.
+    pub async fn remove_machine(&self, name: &str) -> Result<(), ClientError> {
+        self.delete(["ctrl", "machines", name]).await
+    }
+
+    #[doc(hidden)]
+    pub async fn join_terms(&self) -> Result<JoinTerms, ClientError> {
+        self.run(&self.get(["machine", "join"])).await?.json()
+    }
+
+    #[doc(hidden)]
+    pub async fn check_join_at(&self, url: &str, check: &JoinCheck) -> Result<JoinChecked, ClientError> {
+        let call = Call { changes_state: false, ..self.post(["machine", "check"], check)? };
+        self.transport.once(&call, &normal_url(url)?).await?.json()
+    }
+
+    #[doc(hidden)]
+    pub async fn join(&self, request: &JoinRequest) -> Result<Joined, ClientError> {
+        self.run(&self.post(["machine", "join"], request)?).await?.json()
+    }
+
+    #[doc(hidden)]
+    pub async fn own_machine(&self) -> Result<MachineStatus, ClientError> {
+        self.run(&self.get(["machine", "self"])).await?.json()
+    }
+
+    #[doc(hidden)]
+    pub async fn sign_proxy_key(
+        &self,
+        request: &CertificateRequest,
+    ) -> Result<SignedCertificate, ClientError> {
+        self.run(&Call { changes_state: false, ..self.post(["machine", "certificate"], request)? })
+            .await?
+            .json()
+    }
+
+    #[doc(hidden)]
+    pub async fn drain_own_drone(&self, request: &DrainRequest) -> Result<DrainResult, ClientError> {
+        self.run(&self.post(["machine", "drain"], request)?).await?.json()
+    }
+
+    #[doc(hidden)]
+    pub async fn leave(&self) -> Result<(), ClientError> {
+        self.delete(["machine", "self"]).await
+    }
+
+    async fn delete<'a>(&self, path: impl IntoIterator<Item = &'a str>) -> Result<(), ClientError> {
+        self.run(&Call { method: Method::DELETE, ..self.post_without_body(path) }).await.map(drop)
+    }
+}

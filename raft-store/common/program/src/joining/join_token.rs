@@ -1,0 +1,104 @@
+//! The argument of `holdfast join`: `hfjoin1.ADDRESSES.FINGERPRINT.SECRET`, each part in base64url.
+
+use data_encoding::{BASE64, BASE64URL_NOPAD};
+use holdfast_types::FieldError;
+use holdfast_types::address::check_host_port;
+use sha2::{Digest, Sha256};
+
+const PREFIX: &str = "hfjoin1.";
+const BEGIN: &str = "-----BEGIN CERTIFICATE-----";
+const END: &str = "-----END CERTIFICATE-----";
+/// Bytes of a certificate in each line of PEM.
+const PEM_LINE_BYTES: usize = 48;
+
+#[derive(Clone, PartialEq, Eq)]
+pub struct JoinToken {
+    /// `HOST:PORT` of the controllers' APIs.
+    pub addresses: Vec<String>,
+    /// SHA-256 of the certificate of their CA.
+    fingerprint: [u8; 32],
+    secret: [u8; 32],
+}
+
+impl JoinToken {
+    /// Makes one with a new secret. `None` if `ca` is not a certificate in PEM.
+    pub fn new(addresses: Vec<String>, ca: &str) -> Option<Self> {
+        let body: String = ca.split_once(BEGIN)?.1.split_once(END)?.0.split_whitespace().collect();
+        let fingerprint = Sha256::digest(BASE64.decode(body.as_bytes()).ok()?).into();
+        Some(Self { addresses, fingerprint, secret: rand::random() })
+    }
+
+    /// Reads one as people paste it: in quotes, after the command, or broken into lines. No error shows any of it.
+    pub fn parse(text: &str) -> Result<Self, FieldError> {
+        let wrong = |problem: &str| FieldError::new("the join token", problem);
+        let (_, rest) = text.split_once(PREFIX).ok_or_else(|| {
+            wrong("must begin with \"hfjoin1.\"; `holdfast join-tokens create` prints one on a controller's machine")
+        })?;
+        let rest: String = rest.split_whitespace().collect();
+        let rest = rest.trim_end_matches(['"', '\'', '`', '”', '’']);
+        Self::from_parts(rest).ok_or_else(|| wrong("is incomplete or damaged; copy it again"))
+    }
+
+    fn from_parts(text: &str) -> Option<Self> {
+        let parts = text.split('.').map(|part| BASE64URL_NOPAD.decode(part.as_bytes()).ok());
+        let [addresses, fingerprint, secret] = <[_; 3]>::try_from(parts.collect::<Option<Vec<_>>>()?).ok()?;
+        let addresses: Vec<_> = String::from_utf8(addresses).ok()?.split(',').map(str::to_owned).collect();
+        addresses.iter().try_for_each(|address| check_host_port("address", address)).ok()?;
+        Some(Self { addresses, fingerprint: fingerprint.try_into().ok()?, secret: secret.try_into().ok()? })
+    }
+
+    /// The whole token, with its secret.
+    pub fn reveal(&self) -> String {
+        let addresses = BASE64URL_NOPAD.encode(self.addresses.join(",").as_bytes());
+        format!("{PREFIX}{addresses}.{}.{}", BASE64URL_NOPAD.encode(&self.fingerprint), self.secret())
+    }
+
+    /// What is sent as `Authorization: Bearer`.
+    pub fn secret(&self) -> String {
+        BASE64URL_NOPAD.encode(&self.secret)
+    }
+
+    /// The cluster's CA in PEM, if it is among these certificates in DER.
+    pub fn find_ca(&self, chain: &[Vec<u8>]) -> Option<String> {
+        let der = chain.iter().find(|der| <[u8; 32]>::from(Sha256::digest(der)) == self.fingerprint)?;
+        let lines: String = der.chunks(PEM_LINE_BYTES).map(|line| BASE64.encode(line) + "\n").collect();
+        Some(format!("{BEGIN}\n{lines}{END}\n"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_tls::authority::{Authority, Issued};
+    use std::time::SystemTime;
+
+    fn ca() -> Issued {
+        Authority::create(SystemTime::now()).unwrap().1
+    }
+
+    #[test]
+    fn a_token_is_read_as_people_paste_it_and_never_shown() {
+        let token =
+            JoinToken::new(vec!["10.0.0.1:7101".into(), "[fd00::2]:7101".into()], &ca().certificate).unwrap();
+        let text = token.reveal();
+        let (head, tail) = text.split_at(70);
+        for pasted in
+            [text.clone(), format!("  holdfast join '{text}'\r\n"), format!("\u{feff}{head}\n  {tail}")]
+        {
+            assert!(JoinToken::parse(&pasted).unwrap() == token, "{pasted}");
+        }
+        for length in 0..text.len() {
+            let error = JoinToken::parse(&text[..length]).err().unwrap().to_string();
+            assert!(error.contains("must begin") || error.contains("incomplete"), "{error}");
+            assert!(!error.contains(&token.secret()[..8]), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_the_ca_with_the_fingerprint_is_found() {
+        let (own, other) = (ca(), ca());
+        let token = JoinToken::new(vec!["a:1".into()], &own.certificate).unwrap();
+        assert_eq!(token.find_ca(std::slice::from_ref(&other.der)), None);
+        assert_eq!(token.find_ca(&[other.der, own.der]), Some(own.certificate));
+    }
+}

@@ -1,0 +1,42 @@
+//! What a machine that joins and the controller that admits it must agree on.
+//!
+//! ```text
+//!   joiner                                                      controller
+//!     │── TLS handshake: which CA? ───────────────────────────────▶│   compared with the join token's fingerprint
+//!     │── GET /machine/join, with the token's secret ─────────────▶│   roles, members
+//!     │── POST /machine/check, at each member ────────────────────▶│   would it be admitted? connects back
+//!     │   writes its seed to disk                                  │
+//!     │── POST /machine/join {seed} ──────────────────────────────▶│   one log entry, with digests of the tokens
+//!     │◀─ settings; for a controller also the CAs ─────────────────│   from --authority-dir, never from the log
+//! ```
+
+mod authority_dir;
+mod join_token;
+
+pub use authority_dir::{AuthorityDir, Purpose, SETTINGS_FILE};
+pub use join_token::JoinToken;
+
+use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use holdfast_types::machine::ProgramToken;
+use sha2::{Digest, Sha256};
+
+/// 256 random bits in hexadecimal.
+pub fn random_hex() -> String {
+    HEXLOWER.encode(&rand::random::<[u8; 32]>())
+}
+
+/// The token with which a machine renews its certificate and leaves.
+pub fn machine_token(seed: &str) -> String {
+    derived(seed, "machine")
+}
+
+/// The secret of one of a machine's access tokens.
+pub fn program_token(seed: &str, kind: ProgramToken) -> String {
+    derived(seed, kind.as_str())
+}
+
+/// Tokens are derived so that a repeated join yields the same ones, and hashed so that a joiner cannot choose one, such as a
+/// revoked token whose key URLs it wants to revive. No token reveals the seed or another token.
+fn derived(seed: &str, purpose: &str) -> String {
+    format!("hf-{}", BASE64URL_NOPAD.encode(&Sha256::digest(format!("holdfast/{purpose}/{seed}"))))
+}
