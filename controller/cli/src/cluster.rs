@@ -6,7 +6,7 @@ use crate::error::CliError;
 use crate::output::{Column, Out, table};
 use crate::progress;
 use holdfast_api::health::TWO_VOTERS;
-use holdfast_api::http::{Checksum, ClusterInfo, DrainResult, InitCluster, MemberChangeResult, SetMember};
+use holdfast_api::http::{Checksum, ClusterInfo, DrainResult, InitCluster, SetMember};
 use holdfast_api::{ApiErrorKind, ControllerUrl};
 use holdfast_client::{Client, ClientError};
 use std::time::Duration;
@@ -60,7 +60,7 @@ pub(crate) async fn run(
                 &format!("the format level is {before} {level}"),
             )
         }
-        ClusterCommand::TransferLeader { to } => transfer_leader(client, to, out).await,
+        ClusterCommand::TransferLeader { to } => transfer_leader(client, urls, to, out).await,
     }
 }
 
@@ -149,10 +149,10 @@ async fn ready(client: &Client, urls: &[ControllerUrl], out: &Out) -> Result<(),
 }
 
 /// Repeats a request while another change of the membership is in progress.
-async fn when_free<F: Future<Output = Result<MemberChangeResult, ClientError>>>(
+pub(crate) async fn when_free<T, F: Future<Output = Result<T, ClientError>>>(
     client: &Client,
     ask: impl Fn() -> F,
-) -> Result<MemberChangeResult, ClientError> {
+) -> Result<T, ClientError> {
     let until = Instant::now() + Duration::from_millis(client.options().deadline_ms);
     loop {
         match ask().await {
@@ -180,7 +180,12 @@ async fn add(client: &Client, change: SetMember, wait_ms: Option<u64>, out: &Out
 }
 
 /// Fails at `until`: a script that continued might remove another member next.
-async fn wait_for_vote(client: &Client, change: &SetMember, id: u64, until: Instant) -> Result<(), CliError> {
+pub(crate) async fn wait_for_vote(
+    client: &Client,
+    change: &SetMember,
+    id: u64,
+    until: Instant,
+) -> Result<(), CliError> {
     let bar = progress::entries(&format!("member {id} is catching up"));
     loop {
         let info = client.get_cluster().await?;
@@ -220,7 +225,12 @@ async fn accept_checksum(client: &Client, checksum: Checksum, out: &Out) -> Resu
     out.result(&DrainResult { updated, remaining: None }, &text)
 }
 
-async fn transfer_leader(client: &Client, to: Option<u64>, out: &Out) -> Result<(), CliError> {
+async fn transfer_leader(
+    client: &Client,
+    urls: &[ControllerUrl],
+    to: Option<u64>,
+    out: &Out,
+) -> Result<(), CliError> {
     let info = client.get_cluster().await?;
     let Some(url) = leader_of(&info).and_then(|leader| leader.url.clone()) else {
         return Err(CliError::Failed("no leader is known; try again in a few seconds".to_owned()));
@@ -229,7 +239,13 @@ async fn transfer_leader(client: &Client, to: Option<u64>, out: &Out) -> Result<
         return out
             .result(&DrainResult { updated: false, remaining: None }, "that member is already the leader");
     }
-    let updated = client.transfer_leader_at(&url, to).await?;
+    let updated = match (client.transfer_leader_at(&url, to).await, urls) {
+        // Through a port-forward the leader is reached only under the URL that was given.
+        (Err(ClientError::Unreachable { .. }), [given]) if given.as_str() != url => {
+            client.transfer_leader_at(given.as_str(), to).await?
+        }
+        (updated, _) => updated?,
+    };
     let text = if updated {
         "the leader has handed over"
     } else {
