@@ -4,6 +4,7 @@ use crate::certs::CertsArgs;
 use crate::doctor::DoctorArgs;
 use crate::key_args::{KeyArgs, json_object};
 use crate::listing::Limit;
+use crate::machine::{InitArgs, JoinArgs, JoinTokensCommand, LeaveArgs, MachinesCommand};
 use crate::snapshot::SnapshotCommand;
 use crate::spawn_args::SpawnArgs;
 use crate::templates::TemplatesCommand;
@@ -23,6 +24,8 @@ use std::path::PathBuf;
 
 /// The variable that names the settings file.
 pub(crate) const CONFIG_VARIABLE: &str = "HOLDFAST_CLI_CONFIG";
+/// The settings file that `init` and `join` write.
+const MACHINE_CONFIG: &str = "/etc/holdfast/cli.toml";
 /// For durations that have no bounds of their own.
 const ANY_MS: RangeInclusive<u64> = 0..=u64::MAX;
 /// Lines that `backends logs` prints unless `--tail` says otherwise.
@@ -37,6 +40,7 @@ const GLOBAL: &str = "Global options";
 
 const AFTER_HELP: &str = "\
 A subcommand's flags are prefixed with its name: HOLDFAST_KEYS_LIST_LIMIT, or [keys.list] limit = 10 in the file.
+If neither controllers nor a file are given, /etc/holdfast/cli.toml is used by those who can read it.
 
 Exit codes: 0 success, 1 refused by the service or failed, 2 usage error, 3 no controller reachable.";
 
@@ -92,6 +96,18 @@ pub(crate) struct Cli {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Start a new cluster on this machine, with TLS, access tokens and backups
+    Init(InitArgs),
+    /// Make this machine part of a cluster
+    Join(JoinArgs),
+    /// Drain this machine and take it out of its cluster
+    Leave(LeaveArgs),
+    /// List the machines that have joined, remove a dead one, or renew this one's certificates
+    #[command(subcommand)]
+    Machines(MachinesCommand),
+    /// Create, list and revoke the tokens with which machines join
+    #[command(subcommand)]
+    JoinTokens(JoinTokensCommand),
     /// Run a whole cluster on this machine until Ctrl-C
     Dev(DevArgs),
     /// Get the backend that holds a key; start one if the key is free
@@ -547,6 +563,27 @@ pub(crate) fn read(
     )
 }
 
+/// Reads the arguments and the environment of this process.
+pub(crate) fn read_on_this_machine() -> Result<Cli, clap::Error> {
+    let args: Vec<OsString> = std::env::args_os().collect();
+    let env = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
+    let uses_machine = !names_a_cluster(&args, env) && std::fs::File::open(MACHINE_CONFIG).is_ok();
+    read(
+        args,
+        |name| if uses_machine && name == CONFIG_VARIABLE { Some(MACHINE_CONFIG.into()) } else { env(name) },
+    )
+}
+
+/// Whether controllers or a settings file are given. The machine's own token must then stay out of it.
+fn names_a_cluster(args: &[OsString], env: impl Fn(&str) -> Option<OsString>) -> bool {
+    let mut flags =
+        args.iter().take_while(|arg| *arg != "--").filter_map(|arg| arg.to_str()?.split('=').next());
+    flags.any(|flag| flag == "--controller" || flag == "--config")
+        || ["HOLDFAST_CONTROLLER", "HOLDFAST_CONFIG", CONFIG_VARIABLE]
+            .into_iter()
+            .any(|name| env(name).is_some())
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -628,6 +665,20 @@ mod tests {
         let cli = parse(&["cluster", "init"], &env).unwrap();
         let Command::Cluster(ClusterCommand::Init { members, .. }) = cli.command else { panic!("{cli:?}") };
         assert_eq!(members, ["a:1", "b:2"]);
+    }
+
+    #[test]
+    fn the_machines_token_is_not_sent_to_other_controllers() {
+        let names = |args: &str, variable: &str| {
+            let args: Vec<OsString> = args.split(' ').map(Into::into).collect();
+            names_a_cluster(&args, |name| (name == variable).then(|| "x".into()))
+        };
+        assert!(names("keys list --controller=a:1", "") && names("--controller a:1 keys list", ""));
+        assert!(names("keys list", "HOLDFAST_CONTROLLER") && names("keys list", CONFIG_VARIABLE));
+        assert!(
+            !names("join-tokens create --controllers 2", "")
+                && !names("run k -- x --controller a", "HOLDFAST_LOG")
+        );
     }
 
     #[test]

@@ -30,7 +30,7 @@ const SYNC_US_MAX: u128 = 10_000;
 /// A disk that takes longer once looks like a dead leader: the default election time-out, in microseconds.
 const SYNC_WORST_US_MAX: u128 = 200_000;
 /// Free space below which a look at the disk is due, in bytes.
-const FREE_BYTES_MIN: u64 = 1 << 30;
+pub(crate) const FREE_BYTES_MIN: u64 = 1 << 30;
 
 #[derive(Debug, Args)]
 #[command(after_help = "\
@@ -280,6 +280,12 @@ async fn drone() -> Vec<Finding> {
         finding(&format!("drone: {}", of.what), grade, of.says)
     };
     guarantees.into_iter().map(graded).collect()
+}
+
+/// Why a drone that this user starts could not keep backends from its own files.
+pub(crate) async fn isolation_problem() -> Option<String> {
+    let found = drone().await.into_iter().find(|finding| finding.what == "drone: processes");
+    found.filter(|finding| finding.grade != Grade::Ok).map(|finding| finding.says)
 }
 
 #[cfg(test)]

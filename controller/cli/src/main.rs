@@ -46,6 +46,7 @@ mod keys;
 mod listing;
 mod lock;
 mod logs;
+mod machine;
 mod output;
 mod programs;
 mod progress;
@@ -78,7 +79,7 @@ fn main() -> ExitCode {
         return holdfast_guard::main(Streams::Passed);
     }
     Build::set_current(env!("CARGO_PKG_VERSION"), option_env!("HOLDFAST_COMMIT"));
-    let cli = match args::read(std::env::args_os(), |name| std::env::var_os(name)) {
+    let cli = match args::read_on_this_machine() {
         Ok(cli) => cli,
         Err(error) => return CliError::from(error).report(),
     };
@@ -105,9 +106,14 @@ async fn run(cli: Cli) -> Result<ExitCode, CliError> {
     let client = || {
         let controllers = cli.access.authorise(cli.controller.clone())?;
         let client = Client::with_tls(&controllers, &cli.access.tls()?)?;
-        Ok::<_, CliError>(client.with_options(options))
+        Ok::<_, CliError>(client.with_options(options.clone()))
     };
     match cli.command {
+        Command::Init(args) => machine::init(args, options, &out).await,
+        Command::Join(args) => machine::join(args, options, &out).await,
+        Command::Leave(args) => machine::leave(args, options, &out).await,
+        Command::Machines(command) => machine::machines(client, command, &options, &out).await,
+        Command::JoinTokens(command) => machine::join_tokens(&client()?, command, &out).await,
         Command::Dev(args) => dev::run(args, &out).await,
         Command::Connect(args) => connect::run(&client()?, *args, &out).await,
         Command::Keys(command) => keys::run(&client()?, command, &out).await,

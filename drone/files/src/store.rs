@@ -110,6 +110,11 @@ impl Store {
         &self.url
     }
 
+    /// The directory of a `file://` store.
+    pub fn directory(&self) -> Option<&std::path::Path> {
+        self.root.as_deref()
+    }
+
     pub fn stats(&self) -> Stats {
         *self.stats.lock()
     }

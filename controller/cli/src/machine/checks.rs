@@ -1,0 +1,202 @@
+//! What `init` and `join` find out about this machine before they change it.
+
+use super::args::MachineArgs;
+use super::layout::{
+    BACKEND_USER, CONTROLLER_DATA, CONTROLLER_USER, DRONE_DATA, Layout, PROXY_USER, SETTINGS,
+};
+use super::record::{Machine, Unfinished};
+use super::services::{self, Service, has_systemd};
+use super::settings_files::{DRONE_METRICS_PORT, PROXY_METRICS_PORT};
+use crate::doctor::{self, FREE_BYTES_MIN};
+use crate::error::CliError;
+use crate::programs::beside_this;
+use holdfast_api::machine::{MachineRole, check_machine_name};
+use holdfast_api::machines::{API_PORT, PEER_PORT, check_address};
+use nix::unistd::Uid;
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
+use std::path::Path;
+
+const DOCKER_SOCKET: &str = "/var/run/docker.sock";
+/// The drone's unit hides these, or makes them read-only.
+const SANDBOXED: [&str; 6] = ["/home", "/root", "/run/user", "/usr", "/etc", "/boot"];
+
+/// Fails with all the problems, if there is one.
+pub(super) fn verdict(problems: &[String]) -> Result<(), CliError> {
+    if problems.is_empty() { Ok(()) } else { Err(failure(problems)) }
+}
+
+pub(super) fn failure(problems: &[String]) -> CliError {
+    let list: String = problems.iter().map(|problem| format!("\n  - {problem}")).collect();
+    CliError::Failed(format!("nothing was changed, because:{list}"))
+}
+
+/// The record of an interrupted run, if there is one. Any other installation is refused.
+pub(super) fn interrupted(layout: &Layout) -> Result<Option<(Machine, Unfinished)>, CliError> {
+    if let Some(machine) = Machine::read(layout)? {
+        let Some(unfinished) = machine.unfinished.clone() else {
+            return Err(CliError::Failed(format!(
+                "nothing was changed: this machine is already part of a cluster, as {}. `holdfast leave` takes it out, and \
+                 `holdfast join-tokens create` lets others in",
+                machine.name
+            )));
+        };
+        return Ok(Some((machine, unfinished)));
+    }
+    let has_content =
+        |path: &Path| path.read_dir().map_or(path.exists(), |mut entries| entries.next().is_some());
+    let entries = layout.settings.read_dir().into_iter().flatten().flatten();
+    let controllers = entries.map(|entry| entry.file_name().to_string_lossy().into_owned());
+    let controllers = controllers.filter(|name| name.starts_with("controller-") && name.ends_with(".env"));
+    let settings = SETTINGS.map(str::to_owned).into_iter().chain(controllers).map(|name| layout.path(&name));
+    let found: std::collections::BTreeSet<_> = settings
+        .chain([CONTROLLER_DATA, DRONE_DATA].map(|name| layout.data.join(name)))
+        .filter(|path| has_content(path))
+        .map(|path| path.display().to_string())
+        .collect();
+    if found.is_empty() {
+        return Ok(None);
+    }
+    Err(CliError::Failed(format!(
+        "nothing was changed: this machine has an installation already. If it is not needed any more, stop its programs, and \
+         move these away: {}",
+        Vec::from_iter(found).join(" ")
+    )))
+}
+
+/// The first label of the host name, in the letters that a name may have.
+pub(super) fn default_name() -> Result<String, CliError> {
+    let host = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().to_ascii_lowercase();
+    let name = host.split('.').next().unwrap_or_default().replace('_', "-");
+    check_machine_name("name", &name).map_err(|error| {
+        CliError::Usage(format!("the host name {host:?} will not do ({error}); choose a --name"))
+    })?;
+    Ok(name)
+}
+
+/// The source address of the default route, or else this machine's only address.
+pub(super) fn default_address() -> Result<IpAddr, CliError> {
+    // Connecting a UDP socket only chooses a route. These addresses are reserved for documentation.
+    let routed = |own: IpAddr, far: IpAddr| {
+        let socket = UdpSocket::bind((own, 0)).ok()?;
+        socket.connect((far, 9)).and_then(|()| socket.local_addr()).ok().map(|own| own.ip())
+    };
+    let is_usable = |address: &IpAddr| !address.is_loopback() && check_address(*address).is_ok();
+    let by_route = routed(Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 1).into()).or_else(|| {
+        routed(Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into())
+    });
+    if let Some(address) = by_route.filter(is_usable) {
+        return Ok(address);
+    }
+    let all = nix::ifaddrs::getifaddrs().into_iter().flatten().filter_map(|interface| {
+        let address = interface.address?;
+        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::from(v4.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|v6| v6.ip().into()))
+    });
+    match all.filter(is_usable).collect::<Vec<_>>()[..] {
+        [only] => Ok(only),
+        ref several => Err(CliError::Usage(format!(
+            "choose the --address at which other machines reach this one; it has no default route, and the addresses {several:?}"
+        ))),
+    }
+}
+
+/// What would keep the machine's programs from starting. After an interruption they may hold their ports already.
+pub(super) async fn local_problems(
+    layout: &Layout,
+    args: &MachineArgs,
+    machine: &Machine,
+    is_resumed: bool,
+) -> Vec<String> {
+    let mut problems = Vec::new();
+    for service in Service::of(machine) {
+        problems.extend(beside_this(service.program()).err().map(|error| error.to_string()));
+        if has_systemd(layout) && !services::is_installed(service).await {
+            problems
+                .push(format!("systemd has no unit {}; install the package, or the units", service.unit()));
+        }
+    }
+    let users = [
+        (MachineRole::Controller, CONTROLLER_USER),
+        (MachineRole::Drone, BACKEND_USER),
+        (MachineRole::Proxy, PROXY_USER),
+    ];
+    for (_, user) in users.into_iter().filter(|(role, _)| machine.has(*role)) {
+        problems.extend(layout.user(user).err().map(|error| error.to_string()));
+    }
+    problems.extend(port_problems(args, machine, is_resumed));
+    problems.extend(disk_problem(&layout.data));
+    if machine.has(MachineRole::Drone) && args.runtime == "docker" {
+        let engine = std::os::unix::net::UnixStream::connect(DOCKER_SOCKET);
+        problems.extend(
+            engine.err().map(|error| format!("no container engine responds at {DOCKER_SOCKET}: {error}")),
+        );
+    } else if machine.has(MachineRole::Drone) && Uid::effective().is_root() {
+        problems.extend(
+            doctor::isolation_problem()
+                .await
+                .map(|why| format!("the drone could not isolate backends: {why}")),
+        );
+    }
+    problems
+}
+
+fn port_problems(args: &MachineArgs, machine: &Machine, is_resumed: bool) -> Vec<String> {
+    if let Err(error) = TcpListener::bind(machine.at(0)) {
+        return vec![format!(
+            "{} is not an address of this machine ({error}); choose another --address",
+            machine.address
+        )];
+    }
+    let wanted: [(MachineRole, SocketAddr); 5] = [
+        (MachineRole::Controller, machine.at(API_PORT)),
+        (MachineRole::Controller, machine.at(PEER_PORT)),
+        (MachineRole::Drone, machine.at(DRONE_METRICS_PORT)),
+        (MachineRole::Proxy, machine.at(PROXY_METRICS_PORT)),
+        (MachineRole::Proxy, args.proxy_listen),
+    ];
+    // All are held until the end, so that two of them cannot be the same.
+    let bound: Vec<_> = wanted
+        .into_iter()
+        .filter(|(role, _)| machine.has(*role))
+        .map(|(role, at)| (role, at, TcpListener::bind(at)))
+        .collect();
+    let problem = |(role, at, bound): &(MachineRole, SocketAddr, std::io::Result<TcpListener>)| {
+        let error =
+            bound.as_ref().err().filter(|error| !is_resumed || error.kind() != ErrorKind::AddrInUse)?;
+        let or = if *at == args.proxy_listen { ", choose another --proxy-listen" } else { "" };
+        Some(format!(
+            "the {} cannot listen on {at}: {error}. Free that port{or}, or leave out the role",
+            role.as_str()
+        ))
+    };
+    bound.iter().filter_map(problem).collect()
+}
+
+fn disk_problem(data: &Path) -> Option<String> {
+    let dir = data.ancestors().find(|dir| dir.exists())?;
+    let free = tempfile::tempfile_in(dir).and_then(|_| Ok(nix::sys::statvfs::statvfs(dir)?));
+    match free.map(|disk| disk.blocks_available().saturating_mul(disk.fragment_size())) {
+        Ok(FREE_BYTES_MIN..) => None,
+        Ok(free) => Some(format!(
+            "only {} MiB are free in {}; {} are needed",
+            free >> 20,
+            dir.display(),
+            FREE_BYTES_MIN >> 20
+        )),
+        Err(error) => Some(format!("{} cannot be written to: {error}", dir.display())),
+    }
+}
+
+/// Why a drone on this machine could not use a `file://` store.
+pub(super) fn store_problem(layout: &Layout, url: &str) -> Option<String> {
+    let store = holdfast_files::Store::open_with(url, []).ok().filter(|_| url.starts_with("file://"))?;
+    let dir = store.directory()?;
+    if let Some(hidden) = SANDBOXED.iter().find(|hidden| has_systemd(layout) && dir.starts_with(hidden)) {
+        return Some(format!(
+            "the store {url} is below {hidden}, where the drone's unit does not let it write"
+        ));
+    }
+    (!dir.is_dir())
+        .then(|| format!("the store {url} is not a directory here; mount the storage that all drones share"))
+}

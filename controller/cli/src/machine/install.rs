@@ -1,0 +1,164 @@
+//! The steps that `init` and `join` share once their checks have passed.
+
+use super::layout::{
+    AUTHORITY, BACKUPS, CA, CLI, CONTROLLER_DATA, CONTROLLER_USER, CONTROLLERS, DRONE_DATA, Layout, PROXY_CA,
+};
+use super::record::Machine;
+use super::services::{self, Service, has_systemd};
+use super::settings_files::{Entry, Plan};
+use crate::error::CliError;
+use crate::format::{clean, count, shell_word};
+use crate::output::{Out, fields};
+use crate::progress;
+use holdfast_api::machine::{MachineRole, roles_text};
+use holdfast_client::Client;
+use holdfast_program::joining::AuthorityDir;
+use serde_json::json;
+use std::net::IpAddr;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// Time between two requests of a step that waits.
+pub(super) const POLL: Duration = Duration::from_millis(100);
+
+pub(super) fn write_authority(layout: &Layout, authority: &AuthorityDir) -> Result<(), CliError> {
+    authority.files().iter().try_for_each(|(name, text)| layout.write(&format!("{AUTHORITY}/{name}"), text))
+}
+
+pub(super) fn write_settings(
+    plan: &Plan<'_>,
+    entry: Entry,
+    api_ca: &str,
+    proxy_ca: &str,
+) -> Result<(), CliError> {
+    let Plan { layout, machine, .. } = plan;
+    layout.write(CA, api_ca)?;
+    layout.write(PROXY_CA, proxy_ca)?;
+    layout.write(CONTROLLERS, &(plan.controllers.join("\n") + "\n"))?;
+    plan.files(entry).iter().try_for_each(|(name, text)| layout.write(name, text))?;
+    if machine.has(MachineRole::Controller) {
+        layout.make_data_dir(CONTROLLER_DATA, Some(CONTROLLER_USER))?;
+        layout.make_data_dir(BACKUPS, Some(CONTROLLER_USER))?;
+    }
+    if machine.has(MachineRole::Drone) {
+        layout.make_data_dir(DRONE_DATA, None)?;
+    }
+    Ok(())
+}
+
+/// Starts the machine's other programs, and waits for its drone. `own` has the machine's token.
+pub(super) async fn start(
+    layout: &Layout,
+    machine: &Machine,
+    own: &Client,
+    out: &Out,
+) -> Result<(), CliError> {
+    if !has_systemd(layout) {
+        return Ok(());
+    }
+    let _spinner = progress::spinner("starting the programs");
+    for service in Service::of(machine).into_iter().filter(|service| *service != Service::Controller) {
+        services::enable(service).await?;
+    }
+    let until = Instant::now() + Duration::from_millis(own.options().deadline_ms);
+    while machine.has(MachineRole::Drone) {
+        let info = own.own_machine().await?.machine;
+        let problem = info.drone_problem.as_deref().map(clean);
+        match info.drone_state.as_deref() {
+            Some("ready") => {
+                problem
+                    .into_iter()
+                    .for_each(|problem| out.note(&format!("warning: the drone is ready, but {problem}")));
+                break;
+            }
+            state if Instant::now() >= until => {
+                let why = problem.unwrap_or_else(|| "`journalctl -u holdfast-drone` shows why".to_owned());
+                return Err(CliError::Failed(format!(
+                    "the drone is {}: {why}",
+                    state.unwrap_or("not registered")
+                )));
+            }
+            _ => sleep(POLL).await,
+        }
+    }
+    Ok(())
+}
+
+/// An error after the first change says how to go on.
+pub(super) fn unfinished(error: CliError) -> CliError {
+    let problem = super::plain(error);
+    CliError::Failed(format!(
+        "{problem}\nRun the same command again to finish, or `holdfast leave --force` to give up."
+    ))
+}
+
+/// Prints the result, and only then deletes the seed, so that a run whose output was lost can be repeated.
+pub(super) fn finish(plan: &Plan<'_>, join_token: Option<&str>, out: &Out) -> Result<(), CliError> {
+    let Plan { layout, machine, shared, controllers, .. } = *plan;
+    if machine.has(MachineRole::Drone) && is_public(machine.address) {
+        out.note(&format!(
+            "warning: {} is a public address, and backends listen on it without authentication. Let only the proxies reach them",
+            machine.address
+        ));
+    }
+    let store = shared.files_store.clone();
+    let mut text = fields(&[
+        ("machine", format!("{} at {}: {}", machine.name, machine.address, roles_text(&machine.roles))),
+        ("cluster", tolerance(controllers.len())),
+        (
+            "URLs",
+            format!(
+                "https://*.{}; until they have a public certificate, trust {}",
+                shared.domain,
+                layout.path(PROXY_CA).display()
+            ),
+        ),
+        ("files", store.unwrap_or_else(|| "no --files-store, so keys cannot have files".to_owned())),
+    ]);
+    let mut commands = Vec::new();
+    if !has_systemd(layout) {
+        text += "\n\nNothing is running yet. Have your service manager keep these running:\n";
+        for service in Service::of(machine) {
+            if service == Service::Backups {
+                text += "\nand run this every hour:\n";
+            }
+            let command = service.shell_command(layout)?;
+            text += &format!("  sh -c {}\n", shell_word(&command));
+            commands.push(json!({"unit": service.unit(), "command": command}));
+        }
+        if layout.trial_dir.is_some() {
+            let settings = shell_word(&layout.path(CLI).display().to_string());
+            text += &format!("\nFor the command line:\n  export HOLDFAST_CLI_CONFIG={settings}\n");
+        }
+    }
+    let (name, address, roles) = (&machine.name, machine.address, &machine.roles);
+    let mut value = json!({"name": name, "address": address, "roles": roles, "controllers": controllers, "start": commands});
+    let mut text = text.trim_end().to_owned();
+    if let Some(token) = join_token {
+        value["join_token"] = token.into();
+        text += "\n\nWithin an hour, run this on two more machines. Any further ones become drones. Keep it secret:\n";
+        text += &format!("  holdfast join {token}");
+    }
+    out.result(&value, &text)?;
+    layout.delete_unfinished()?;
+    machine.write_finished(layout)
+}
+
+fn is_public(address: IpAddr) -> bool {
+    match address {
+        // 100.64.0.0/10 is that of carrier-grade NAT and of some VPNs.
+        IpAddr::V4(v4) => !(v4.is_private() || v4.is_loopback() || matches!(v4.octets(), [100, 64..128, ..])),
+        IpAddr::V6(v6) => !(v6.is_unique_local() || v6.is_loopback()),
+    }
+}
+
+/// What a cluster of so many controllers survives.
+pub(super) fn tolerance(controllers: usize) -> String {
+    let all = count(controllers as u64, "controller");
+    match controllers.saturating_sub(1) / 2 {
+        0 => format!(
+            "{all}; it tolerates no failure: while one is down, no key is acquired or renewed. Three tolerate one"
+        ),
+        failures => format!("{all}; it tolerates the failure of {failures}"),
+    }
+}

@@ -1,0 +1,192 @@
+//! Where a machine's files are, who may read them, and how they are written.
+
+use super::args::DirArgs;
+use crate::error::CliError;
+use holdfast_program::joining::Purpose;
+use nix::unistd::{Uid, User};
+use std::fs::{self, DirBuilder, File, Permissions, TryLockError};
+use std::io::{self, ErrorKind, Write};
+use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::path::{Path, PathBuf};
+
+const SETTINGS_DIR: &str = "/etc/holdfast";
+const DATA_DIR: &str = "/var/lib/holdfast";
+/// Begins the name of a file that is being written.
+const UNFINISHED_PREFIX: &str = ".holdfast-new-";
+pub(super) const CONTROLLER_USER: &str = "holdfast";
+/// The proxy faces the internet, so it must not be able to read what the controller can.
+pub(super) const PROXY_USER: &str = "holdfast-proxy";
+pub(super) const BACKEND_USER: &str = "holdfast-backend";
+
+// Below the directory of settings.
+pub(super) const RECORD: &str = "machine.json";
+pub(super) const CONTROLLERS: &str = "controllers";
+pub(super) const CA: &str = "ca.pem";
+pub(super) const PROXY_CA: &str = "proxy-ca.pem";
+pub(super) const CLI: &str = "cli.toml";
+pub(super) const CONTROLLER_ENV: &str = "controller-1.env";
+pub(super) const DRONE_ENV: &str = "drone.env";
+pub(super) const PROXY_ENV: &str = "proxy.env";
+pub(super) const BACKUP_ENV: &str = "backup.env";
+pub(super) const CONTROLLER_DIR: &str = "controller";
+pub(super) const PROXY_DIR: &str = "proxy";
+pub(super) const AUTHORITY: &str = "controller/authority";
+pub(super) const BOOTSTRAP_TOKEN: &str = "controller/bootstrap-token";
+/// All that `init` and `join` write there. The record comes last, since `leave` needs it until the rest is gone.
+pub(super) const SETTINGS: [&str; 11] = [
+    CONTROLLER_ENV,
+    DRONE_ENV,
+    PROXY_ENV,
+    BACKUP_ENV,
+    CLI,
+    CONTROLLER_DIR,
+    PROXY_DIR,
+    CONTROLLERS,
+    CA,
+    PROXY_CA,
+    RECORD,
+];
+
+// Below the directory of data, as in the units.
+pub(super) const CONTROLLER_DATA: &str = "controller-1";
+pub(super) const DRONE_DATA: &str = "drone";
+pub(super) const BACKUPS: &str = "backups";
+
+/// The file with a certificate and its key. They share it so that they are replaced together.
+pub(super) fn certificate(purpose: Purpose) -> &'static str {
+    match purpose {
+        Purpose::Api => "controller/api.pem",
+        Purpose::Peer => "controller/peer.pem",
+        Purpose::Proxy => "proxy/proxy.pem",
+    }
+}
+
+#[derive(Debug, Clone)]
+pub(super) struct Layout {
+    pub(super) settings: PathBuf,
+    pub(super) data: PathBuf,
+    /// `--dir`. Without it this is an installation for the whole system, whose programs have users of their own.
+    pub(super) trial_dir: Option<PathBuf>,
+}
+
+impl Layout {
+    pub(super) fn new(place: &DirArgs) -> Result<Self, CliError> {
+        let Some(dir) = &place.dir else {
+            if !Uid::effective().is_root() {
+                return Err(CliError::Failed("run this command as root, or try it with --dir".to_owned()));
+            }
+            return Ok(Self { settings: SETTINGS_DIR.into(), data: DATA_DIR.into(), trial_dir: None });
+        };
+        let dir = std::path::absolute(dir).map_err(|error| CliError::io("finding --dir", error))?;
+        if dir.to_str().is_none_or(|dir| dir.contains(|c: char| c == '\'' || c.is_control())) {
+            return Err(CliError::Usage("dir must be UTF-8 without quotes or control characters".to_owned()));
+        }
+        Ok(Self { settings: dir.join("etc"), data: dir.join("lib"), trial_dir: Some(dir) })
+    }
+
+    pub(super) fn path(&self, name: &str) -> PathBuf {
+        self.settings.join(name)
+    }
+
+    /// Keeps other runs of `init`, `join` and `leave` out while the result is open. The package makes the directory.
+    pub(super) fn lock(&self) -> Result<File, CliError> {
+        let failed = |error| CliError::io(format!("opening {}", self.settings.display()), error);
+        DirBuilder::new().recursive(true).mode(0o755).create(&self.settings).map_err(failed)?;
+        let dir = File::open(&self.settings).map_err(failed)?;
+        match dir.try_lock() {
+            Ok(()) => Ok(dir),
+            Err(TryLockError::WouldBlock) => Err(CliError::Failed(
+                "another holdfast init, join or leave is running on this machine".to_owned(),
+            )),
+            Err(TryLockError::Error(error)) => Err(failed(error)),
+        }
+    }
+
+    /// Deletes the files that a killed command was writing, since they may hold secrets.
+    pub(super) fn delete_unfinished(&self) -> Result<(), CliError> {
+        let dirs = ["", CONTROLLER_DIR, AUTHORITY, PROXY_DIR].map(|dir| self.path(dir));
+        let entries = dirs.iter().flat_map(|dir| dir.read_dir()).flatten().flatten();
+        let mut unfinished =
+            entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(UNFINISHED_PREFIX));
+        unfinished.try_for_each(|entry| delete(&entry.path()))
+    }
+
+    /// The user of this name; none in a trial.
+    pub(super) fn user(&self, name: &str) -> io::Result<Option<User>> {
+        if self.trial_dir.is_some() {
+            return Ok(None);
+        }
+        let missing = format!(
+            "there is no user {name}; install the package, or run `useradd --system --user-group {name}`"
+        );
+        User::from_name(name)?.ok_or_else(|| io::Error::other(missing)).map(Some)
+    }
+
+    /// Root owns every file. Its name decides which program's group may read it, and gives the mode.
+    fn readers(&self, name: &str) -> io::Result<(Option<u32>, u32)> {
+        let user = match name.split_once('/') {
+            Some((CONTROLLER_DIR, _)) => self.user(CONTROLLER_USER)?,
+            Some(_) => self.user(PROXY_USER)?,
+            None if [CA, PROXY_CA].contains(&name) => return Ok((None, 0o644)),
+            None => None,
+        };
+        Ok(user.map_or((None, 0o600), |user| (Some(user.gid.as_raw()), 0o640)))
+    }
+
+    pub(super) fn read(&self, name: &str) -> Result<Option<String>, CliError> {
+        match fs::read(self.path(name)) {
+            Ok(bytes) => Ok(Some(String::from_utf8_lossy(&bytes).into_owned())),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(CliError::io(format!("reading {}", self.path(name).display()), error)),
+        }
+    }
+
+    pub(super) fn write(&self, name: &str, text: &str) -> Result<(), CliError> {
+        let path = self.path(name);
+        let write = || {
+            let (group, mode) = self.readers(name)?;
+            let mut dir = self.settings.clone();
+            for part in Path::new(name).parent().into_iter().flatten() {
+                let above = File::open(&dir)?;
+                dir.push(part);
+                DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+                chown(&dir, None, group)?;
+                fs::set_permissions(
+                    &dir,
+                    Permissions::from_mode(if group.is_some() { 0o750 } else { 0o700 }),
+                )?;
+                above.sync_all()?;
+            }
+            let mut file = tempfile::NamedTempFile::with_prefix_in(UNFINISHED_PREFIX, &dir)?;
+            file.write_all(text.as_bytes())?;
+            chown(file.path(), None, group)?;
+            file.as_file().set_permissions(Permissions::from_mode(mode))?;
+            file.as_file().sync_all()?;
+            file.persist(&path)?;
+            File::open(&dir)?.sync_all()
+        };
+        write().map_err(|error: io::Error| CliError::io(format!("writing {}", path.display()), error))
+    }
+
+    /// Makes a directory for data as systemd's `StateDirectory=` would.
+    pub(super) fn make_data_dir(&self, name: &str, owner: Option<&str>) -> Result<(), CliError> {
+        let dir = self.data.join(name);
+        let make = || {
+            DirBuilder::new().recursive(true).mode(0o755).create(&self.data)?;
+            DirBuilder::new().recursive(true).mode(0o700).create(&dir)?;
+            let user = owner.map(|name| self.user(name)).transpose()?.flatten();
+            user.map_or(Ok(()), |user| chown(&dir, Some(user.uid.as_raw()), Some(user.gid.as_raw())))
+        };
+        make().map_err(|error| CliError::io(format!("creating {}", dir.display()), error))
+    }
+}
+
+/// Deletes a file or a directory, if it exists.
+pub(super) fn delete(path: &Path) -> Result<(), CliError> {
+    match if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) } {
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(CliError::io(format!("deleting {}", path.display()), error))
+        }
+        _ => Ok(()),
+    }
+}

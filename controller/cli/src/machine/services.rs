@@ -1,0 +1,204 @@
+//! Starts and stops a machine's programs with systemd, or says how to start them without it.
+
+use super::layout::{
+    BACKUP_ENV, BACKUPS, CONTROLLER_DATA, CONTROLLER_ENV, CONTROLLER_USER, DRONE_DATA, DRONE_ENV, Layout,
+    PROXY_ENV, PROXY_USER, delete,
+};
+use super::record::Machine;
+use crate::error::CliError;
+use crate::format::{clean, shell_word};
+use crate::programs::beside_this;
+use holdfast_api::machine::MachineRole;
+use nix::sys::prctl::set_pdeathsig;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use std::io::{Read, Seek};
+use std::path::Path;
+use std::process::Stdio;
+use tokio::process::{Child, Command};
+
+/// Exists if systemd has booted the machine.
+const SYSTEMD_MARK: &str = "/run/systemd/system";
+/// Gives the proxy its own user. The unit itself keeps the one that installations by hand rely on.
+const PROXY_DROP_IN: &str = "/etc/systemd/system/holdfast-proxy.service.d/holdfast-machine.conf";
+/// Lines of a program's log that an error shows.
+const LOG_LINES: usize = 5;
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Service {
+    Controller,
+    Drone,
+    Proxy,
+    Renew,
+    Backups,
+}
+
+impl Service {
+    /// Those of a machine, in the order in which they start.
+    pub(super) fn of(machine: &Machine) -> Vec<Self> {
+        let runs = |service: &Self| match service {
+            Self::Controller | Self::Backups => machine.has(MachineRole::Controller),
+            Self::Drone => machine.has(MachineRole::Drone),
+            Self::Proxy => machine.has(MachineRole::Proxy),
+            Self::Renew => true,
+        };
+        [Self::Controller, Self::Proxy, Self::Drone, Self::Renew, Self::Backups]
+            .into_iter()
+            .filter(runs)
+            .collect()
+    }
+
+    pub(super) fn unit(self) -> &'static str {
+        match self {
+            Self::Controller => "holdfast-controller@1.service",
+            Self::Drone => "holdfast-drone.service",
+            Self::Proxy => "holdfast-proxy.service",
+            Self::Renew => "holdfast-renew.service",
+            Self::Backups => "holdfast-backup.timer",
+        }
+    }
+
+    pub(super) fn program(self) -> &'static str {
+        match self {
+            Self::Controller => "holdfast-controller",
+            Self::Drone => "holdfast-drone",
+            Self::Proxy => "holdfast-proxy",
+            Self::Renew | Self::Backups => "holdfast",
+        }
+    }
+
+    /// The shell command that does what its unit does, without the sandbox.
+    pub(super) fn shell_command(self, layout: &Layout) -> Result<String, CliError> {
+        let word = |path: &Path| shell_word(&path.display().to_string());
+        let data = |name| word(&layout.data.join(name));
+        let (settings, user, arguments) = match self {
+            Self::Controller => {
+                (CONTROLLER_ENV, Some(CONTROLLER_USER), format!(" --data-dir {}", data(CONTROLLER_DATA)))
+            }
+            Self::Drone => (DRONE_ENV, None, format!(" --data-dir {}", data(DRONE_DATA))),
+            Self::Proxy => (PROXY_ENV, Some(PROXY_USER), String::new()),
+            Self::Backups => {
+                (BACKUP_ENV, Some(CONTROLLER_USER), format!(" snapshot save {} --keep $KEEP", data(BACKUPS)))
+            }
+            Self::Renew => {
+                let dir = layout
+                    .trial_dir
+                    .as_deref()
+                    .map(|dir| format!(" --dir {}", word(dir)))
+                    .unwrap_or_default();
+                return Ok(format!(
+                    "exec {} machines renew --watch{dir}",
+                    word(&beside_this(self.program())?)
+                ));
+            }
+        };
+        let capabilities = if self == Self::Proxy {
+            "--inh-caps +net_bind_service --ambient-caps +net_bind_service "
+        } else {
+            ""
+        };
+        let as_user = user.filter(|_| layout.trial_dir.is_none()).map(|user| {
+            format!("setpriv --reuid {user} --regid {user} --clear-groups --pdeathsig keep {capabilities}")
+        });
+        let (settings, program) = (word(&layout.path(settings)), word(&beside_this(self.program())?));
+        Ok(format!("set -a && . {settings} && exec {}{program}{arguments}", as_user.unwrap_or_default()))
+    }
+}
+
+pub(super) fn has_systemd(layout: &Layout) -> bool {
+    layout.trial_dir.is_none() && Path::new(SYSTEMD_MARK).is_dir()
+}
+
+/// Returns its standard output, or else why it has failed.
+async fn output(program: &str, arguments: &[&str]) -> Result<String, String> {
+    let ended = Command::new(program).args(arguments).stdin(Stdio::null()).output().await;
+    let ended = ended.map_err(|error| format!("{program} cannot be run: {error}"))?;
+    let text = |bytes: &[u8]| {
+        String::from_utf8_lossy(bytes).trim().lines().map(clean).collect::<Vec<_>>().join("\n")
+    };
+    if ended.status.success() { Ok(text(&ended.stdout)) } else { Err(text(&ended.stderr)) }
+}
+
+pub(super) async fn is_installed(service: Service) -> bool {
+    output("systemctl", &["cat", service.unit()]).await.is_ok()
+}
+
+/// Starts it now and at every boot. One that is running is left alone.
+pub(super) async fn enable(service: Service) -> Result<(), CliError> {
+    if service == Service::Proxy {
+        let path = Path::new(PROXY_DROP_IN);
+        let written = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+        let written = written.and_then(|()| {
+            std::fs::write(path, format!("[Service]\nUser={PROXY_USER}\nGroup={PROXY_USER}\n"))
+        });
+        written.map_err(|error| CliError::io(format!("writing {PROXY_DROP_IN}"), error))?;
+    }
+    let unit = service.unit();
+    // `enable` also makes systemd read the drop-in. With `--now` it would exit with 0 although the start has failed.
+    let Err(problem) = async {
+        output("systemctl", &["enable", "--quiet", unit]).await?;
+        output("systemctl", &["start", unit]).await
+    }
+    .await
+    else {
+        return Ok(());
+    };
+    let lines = (2 * LOG_LINES).to_string();
+    let log = output("journalctl", &["--no-pager", "--output=cat", "--lines", &lines, "--unit", unit]).await;
+    Err(CliError::Failed(format!("{unit} did not start: {problem}\n{}", log.unwrap_or_default())))
+}
+
+/// Waits until it has stopped.
+pub(super) async fn disable(service: Service) -> Result<(), CliError> {
+    let unit = service.unit();
+    if service == Service::Proxy {
+        delete(Path::new(PROXY_DROP_IN))?;
+    }
+    let stopped = output("systemctl", &["disable", "--now", "--quiet", unit]).await;
+    stopped.map(drop).map_err(|problem| CliError::Failed(format!("{unit} did not stop: {problem}")))
+}
+
+/// A controller that runs only while `init` forms the cluster on a machine without systemd.
+pub(super) struct TemporaryController {
+    child: Child,
+    log: std::fs::File,
+}
+
+impl TemporaryController {
+    pub(super) fn start(layout: &Layout) -> Result<Self, CliError> {
+        let failed = |error| CliError::io("starting the controller", error);
+        let log = tempfile::tempfile().map_err(failed)?;
+        let mut command = Command::new("/bin/sh");
+        command.arg("-c").arg(Service::Controller.shell_command(layout)?).kill_on_drop(true);
+        command.env_clear().envs(std::env::var_os("PATH").map(|path| ("PATH", path)));
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log.try_clone().map_err(failed)?);
+        // SAFETY: between fork and exec the closure makes one system call, which is async-signal-safe.
+        unsafe { command.pre_exec(|| Ok(set_pdeathsig(Signal::SIGKILL)?)) };
+        Ok(Self { child: command.spawn().map_err(failed)?, log })
+    }
+
+    /// Completes if the controller exits by itself.
+    pub(super) async fn failure(&mut self) -> CliError {
+        let mut log = String::new();
+        // Without its log the error still says what has happened.
+        let _ = self
+            .child
+            .wait()
+            .await
+            .and_then(|_| self.log.rewind())
+            .and_then(|()| self.log.read_to_string(&mut log));
+        let lines: Vec<_> = log.lines().map(clean).collect();
+        CliError::Failed(format!(
+            "the controller has exited:\n{}",
+            lines[lines.len().saturating_sub(LOG_LINES)..].join("\n")
+        ))
+    }
+
+    pub(super) async fn stop(mut self) -> Result<(), CliError> {
+        if let Some(pid) = self.child.id().and_then(|pid| i32::try_from(pid).ok()) {
+            // An error means that it has just exited.
+            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
+        }
+        self.child.wait().await.map(drop).map_err(|error| CliError::io("stopping the controller", error))
+    }
+}

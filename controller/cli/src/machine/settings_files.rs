@@ -1,0 +1,194 @@
+//! The text of a machine's settings files. It does no IO.
+
+use super::args::MachineArgs;
+use super::layout::{
+    AUTHORITY, BACKEND_USER, BACKUP_ENV, BOOTSTRAP_TOKEN, CA, CLI, CONTROLLER_ENV, DRONE_ENV, Layout,
+    PROXY_ENV, certificate,
+};
+use super::record::Machine;
+use crate::format::shell_word;
+use holdfast_api::machine::{MachineRole, ProgramToken, drone_name};
+use holdfast_api::machines::{API_PORT, SharedSettings};
+use holdfast_program::joining::{Purpose, program_token};
+use serde_json::json;
+
+pub(super) const DRONE_METRICS_PORT: u16 = 7180;
+pub(super) const PROXY_METRICS_PORT: u16 = 7190;
+/// Stands above each list of the controllers' URLs.
+const KEPT_CURRENT: &str =
+    "# `holdfast machines renew` keeps the next line current for as long as this comment is above it.";
+/// The files that have such a list.
+pub(super) const WITH_CONTROLLERS: [&str; 5] = [CONTROLLER_ENV, DRONE_ENV, PROXY_ENV, BACKUP_ENV, CLI];
+
+/// How the machine's controller becomes a member.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Entry {
+    /// It accepts the bootstrap token.
+    FormsCluster,
+    /// It asks the others, with `--join`, because an operator starts it later.
+    Asks,
+    /// It is a member, or this command adds it.
+    Added,
+}
+
+/// All that the files depend on.
+pub(super) struct Plan<'a> {
+    pub(super) layout: &'a Layout,
+    pub(super) args: &'a MachineArgs,
+    pub(super) machine: &'a Machine,
+    pub(super) seed: &'a str,
+    pub(super) shared: &'a SharedSettings,
+    pub(super) controllers: &'a [String],
+    pub(super) is_root: bool,
+}
+
+impl Plan<'_> {
+    /// Names and texts of the files for the machine's roles.
+    pub(super) fn files(&self, entry: Entry) -> Vec<(&'static str, String)> {
+        let mut files = vec![(CLI, self.cli())];
+        if self.machine.has(MachineRole::Controller) {
+            files.push((CONTROLLER_ENV, self.controller(entry)));
+            files.push((BACKUP_ENV, self.access(ProgramToken::Backups) + "KEEP=48\n"));
+        }
+        if self.machine.has(MachineRole::Drone) {
+            files.push((DRONE_ENV, self.drone()));
+        }
+        if self.machine.has(MachineRole::Proxy) {
+            files.push((PROXY_ENV, self.proxy()));
+        }
+        files
+    }
+
+    fn path(&self, name: &str) -> String {
+        self.layout.path(name).display().to_string()
+    }
+
+    fn urls(&self, variable: &str) -> String {
+        format!("{KEPT_CURRENT}\n{}", lines([(variable, self.controllers.join(","))]))
+    }
+
+    fn access(&self, token: ProgramToken) -> String {
+        self.urls("CONTROLLER") + &lines([("CA", self.path(CA)), ("TOKEN", program_token(self.seed, token))])
+    }
+
+    /// With the most powerful token that the machine has. Every role may read the cluster's status.
+    fn cli(&self) -> String {
+        let token = ProgramToken::ALL.into_iter().find(|token| self.machine.has(token.role()));
+        let token = token.map(|token| program_token(self.seed, token)).unwrap_or_default();
+        // Strings and their arrays are the same in JSON and in TOML.
+        let (urls, ca, token) = (json!(self.controllers), json!(self.path(CA)), json!(token));
+        format!("{KEPT_CURRENT}\ncontroller = {urls}\nca = {ca}\ntoken = {token}\n")
+    }
+
+    fn controller(&self, entry: Entry) -> String {
+        let (api, peer) = (self.path(certificate(Purpose::Api)), self.path(certificate(Purpose::Peer)));
+        let [peer_ca, _] = Purpose::Peer.ca_files();
+        let always = lines([
+            ("LISTEN", self.machine.at(API_PORT).to_string()),
+            ("PEER_LISTEN", self.machine.peer_addr()),
+            ("AUTH", "tokens".to_owned()),
+            ("DEFAULT_CLUSTER", self.shared.cluster()),
+            ("DEFAULT_KEY_DOMAIN", self.shared.domain.clone()),
+            ("CA", self.path(CA)),
+            ("TLS_CERT", api.clone()),
+            ("TLS_KEY", api),
+            ("PEER_TLS_CERT", peer.clone()),
+            ("PEER_TLS_KEY", peer),
+            ("PEER_CA", self.path(&format!("{AUTHORITY}/{peer_ca}"))),
+            ("AUTHORITY_DIR", self.path(AUTHORITY)),
+        ]);
+        always
+            + &match entry {
+                Entry::FormsCluster => lines([("BOOTSTRAP_TOKEN_FILE", self.path(BOOTSTRAP_TOKEN))]),
+                Entry::Asks => {
+                    self.urls("JOIN") + &lines([("TOKEN", program_token(self.seed, ProgramToken::Admin))])
+                }
+                Entry::Added => String::new(),
+            }
+    }
+
+    fn drone(&self) -> String {
+        let user = match (&self.layout.trial_dir, self.is_root) {
+            (None, _) => ("BACKEND_USER", BACKEND_USER),
+            (Some(_), true) => ("BACKEND_USER", "nobody"),
+            (Some(_), false) => ("SHARED_USER", "true"),
+        };
+        let mut text = self.access(ProgramToken::Drone)
+            + &lines([
+                ("CLUSTER", self.shared.cluster()),
+                ("NAME", drone_name(&self.machine.name)),
+                ("IP", self.machine.address.to_string()),
+                ("METRICS_LISTEN", self.machine.at(DRONE_METRICS_PORT).to_string()),
+                ("RUNTIME", self.args.runtime.clone()),
+                (user.0, user.1.to_owned()),
+                ("ISOLATE_CONTAINERS", "true".to_owned()),
+            ]);
+        text += &lines(self.shared.files_store.clone().map(|url| ("FILES_STORE", url)));
+        text.extend(
+            self.shared.store_variables.iter().map(|(name, value)| format!("{name}={}\n", shell_word(value))),
+        );
+        text
+    }
+
+    fn proxy(&self) -> String {
+        let certificate = self.path(certificate(Purpose::Proxy));
+        self.access(ProgramToken::Proxy)
+            + &lines([
+                ("CLUSTER", self.shared.cluster()),
+                ("LISTEN", self.args.proxy_listen.to_string()),
+                ("TLS_CERT", certificate.clone()),
+                ("TLS_KEY", certificate),
+                ("METRICS_LISTEN", self.machine.at(PROXY_METRICS_PORT).to_string()),
+            ])
+    }
+}
+
+/// Lines that systemd and a shell read alike.
+fn lines<'a>(settings: impl IntoIterator<Item = (&'a str, String)>) -> String {
+    settings.into_iter().map(|(name, value)| format!("HOLDFAST_{name}={}\n", shell_word(&value))).collect()
+}
+
+/// Whether systemd and a shell read this value alike once it is quoted.
+pub(super) fn can_hold(value: &str) -> bool {
+    !value.contains(|c: char| c == '\'' || c.is_control())
+}
+
+/// The text with these URLs in each line that is kept current.
+pub(super) fn with_controllers(text: &str, urls: &[String]) -> String {
+    let mut is_kept = false;
+    let updated = |line: &str| {
+        let follows_mark = std::mem::replace(&mut is_kept, line.trim() == KEPT_CURRENT);
+        match line.split_once('=').filter(|_| follows_mark) {
+            Some(("controller ", _)) => format!("controller = {}\n", json!(urls)),
+            Some((name @ ("HOLDFAST_CONTROLLER" | "HOLDFAST_JOIN"), _)) => {
+                format!("{name}={}\n", shell_word(&urls.join(",")))
+            }
+            _ => line.to_owned(),
+        }
+    };
+    text.split_inclusive('\n').map(updated).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_marked_lists_of_controllers_are_replaced() {
+        let urls = ["https://10.0.0.2:7101".to_owned(), "https://[fd00::3]:7101".to_owned()];
+        let own = "HOLDFAST_CONTROLLER=https://balancer\r\nOTHER=1";
+        assert_eq!(with_controllers(own, &urls), own);
+        let stray = format!("{KEPT_CURRENT}\nHOLDFAST_TOKEN=a\n");
+        assert_eq!(with_controllers(&stray, &urls), stray);
+        assert_eq!(
+            with_controllers(
+                &format!("{KEPT_CURRENT}\nHOLDFAST_CONTROLLER=old\n{KEPT_CURRENT}\ncontroller = []\n{own}"),
+                &urls
+            ),
+            format!(
+                "{KEPT_CURRENT}\nHOLDFAST_CONTROLLER='https://10.0.0.2:7101,https://[fd00::3]:7101'\n\
+                 {KEPT_CURRENT}\ncontroller = [\"https://10.0.0.2:7101\",\"https://[fd00::3]:7101\"]\n{own}"
+            )
+        );
+    }
+}
