@@ -60,7 +60,11 @@ image: build ## the container image holdfast:dev
 # Needs root, Docker, and the ports of `holdfast dev`.
 test-deploy: prerequisites-test deb image ## run the commands of the operators' documents on the package, the image and the manifests
 	@.ci/prerequisites.sh deploy
+	tests/build-released.sh 934b95c1
+	tests/deploy/join.sh
+	tests/deploy/acme.sh
 	tests/deploy/machines.sh
+	tests/deploy/upgrade.sh
 	tests/deploy/quickstart.sh
 	python3 -m venv target/tools/python
 	target/tools/python/bin/pip install --quiet kubernetes-validate==1.37.0
