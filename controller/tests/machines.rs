@@ -48,7 +48,15 @@ impl Joiner {
 
     /// A valid body for a route. A check names no ports, so nothing is probed.
     fn body(&self, route: &str) -> Value {
-        let join = json!({"seed": self.seed, "name": self.name, "address": "127.0.0.9", "roles": self.roles});
+        // Two controllers cannot share an address.
+        let address = format!(
+            "127.0.0.{}",
+            self.name
+                .strip_prefix('m')
+                .and_then(|number| number.parse().ok())
+                .map_or(9, |number: u8| 100 + number)
+        );
+        let join = json!({"seed": self.seed, "name": self.name, "address": address, "roles": self.roles});
         match route {
             "POST /machine/join" => join,
             "POST /machine/check" => json!({"join": join, "ports": [], "greeting": random_hex()}),

@@ -4,7 +4,7 @@ use super::{View, read, text};
 use crate::codec::{Format, decode};
 use crate::command::Join;
 use crate::kv::{ReadState, StateError, Table};
-use crate::limits::{ACCESS_TOKENS_MAX, JOIN_TOKENS_MAX, MACHINES_MAX};
+use crate::limits::{ACCESS_TOKENS_MAX, JOIN_TOKENS_MAX, MACHINES_MAX, MACHINES_RESERVED};
 use crate::outcome::Refusal;
 use crate::records::{JoinTokenRecord, MachineRecord};
 use holdfast_types::machine::{MachineRole, ProgramToken, roles_text};
@@ -88,6 +88,18 @@ impl<R: ReadState> View<R> {
                  remove {name}\" on a controller"
             ));
         }
+        // A machine is matched with its member by the address, so removing the one would remove the other's controller.
+        let is_controller = |machine: &MachineRecord| machine.roles.contains(&MachineRole::Controller);
+        if is_controller(&machine)
+            && let Some((_, other)) =
+                machines.iter().find(|(_, other)| is_controller(other) && other.address == join.address)
+        {
+            return refused(format!(
+                "the machine {0} has a controller at {1}; if it is dead, run \"holdfast machines remove {0}\" on a controller",
+                other.name, other.address
+            ));
+        }
+        let machines_max = MACHINES_MAX - if is_controller(&machine) { 0 } else { MACHINES_RESERVED };
         // The joiner could otherwise act as a drone that was set up by hand, and revoke its token by leaving.
         if tokens
             .iter()
@@ -97,7 +109,7 @@ impl<R: ReadState> View<R> {
                 "an access token exists for a machine or drone {name}; choose another --name"
             ));
         }
-        if machines.len() >= MACHINES_MAX || tokens.len() + ProgramToken::ALL.len() > ACCESS_TOKENS_MAX {
+        if machines.len() >= machines_max || tokens.len() + ProgramToken::ALL.len() > ACCESS_TOKENS_MAX {
             return refused("the cluster has too many machines or access tokens; remove some".to_owned());
         }
         Ok(Admission::New(machine, token))

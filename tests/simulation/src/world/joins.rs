@@ -70,7 +70,7 @@ impl Joins {
         MachineCommand::Join(Join {
             join_token: self.recent_token(),
             name: format!("node-{}", self.dice.below(MACHINE_NAMES)),
-            address: "10.0.0.1".to_owned(),
+            address: format!("address of {digest}"),
             cluster: DRONE_CLUSTER.to_owned(),
             roles: self.roles(300),
             tokens: ProgramToken::ALL.map(|kind| (kind, format!("{digest}-{}", kind.as_str()))).into(),
