@@ -2,7 +2,7 @@
 //!
 //! A controller's machine signs for itself, so a cluster recovers even if it was off until all its certificates expired.
 
-use super::layout::{AUTHORITY, CONTROLLERS, Layout, PROXY_CA, certificate};
+use super::layout::{AUTHORITY, CONTROLLERS, Layout, certificate};
 use super::record::{Machine, known_controllers};
 use super::settings_files::{WITH_CONTROLLERS, with_controllers};
 use crate::error::CliError;
@@ -21,6 +21,8 @@ const CHECK_CERTIFICATES: Duration = Duration::from_secs(2);
 /// Time between two requests for the members. A new cluster's members change within seconds, and its first machines are few.
 const ASK_AS_CONTROLLER: Duration = Duration::from_secs(5);
 const ASK_AS_OTHER: Duration = Duration::from_secs(60);
+/// The first line of a certificate's file. A proxy's without it is the operator's, and is left alone.
+const OWN_MARK: &str = "# Issued by the cluster. `holdfast machines renew` replaces this file.";
 /// A certificate's file counts as written in the future only beyond this, because file systems round.
 const CLOCK_SLACK: Duration = Duration::from_secs(60);
 
@@ -34,17 +36,12 @@ fn needs_renewal(layout: &Layout, purpose: Purpose) -> Result<bool, CliError> {
     let (name, path) = (certificate(purpose), layout.path(certificate(purpose)));
     let written = path.metadata().and_then(|file| file.modified()).ok();
     let Some((written, expiry)) = written.zip(holdfast_tls::expiry(&path)) else { return Ok(true) };
-    if purpose == Purpose::Proxy {
-        let (text, ca) = (layout.read(name)?.unwrap_or_default(), layout.read(PROXY_CA)?.unwrap_or_default());
-        // The operator has put a public certificate there.
-        if ca.trim().is_empty() || !text.contains(ca.trim()) {
-            return Ok(false);
-        }
-    }
-    Ok(is_due(written, expiry, SystemTime::now()))
+    let is_operators =
+        purpose == Purpose::Proxy && !layout.read(name)?.unwrap_or_default().contains(OWN_MARK);
+    Ok(!is_operators && is_due(written, expiry, SystemTime::now()))
 }
 
-/// Replaces the certificates that are missing or due, each with a new key. Returns what it has done.
+/// Replaces the certificates that are missing or due. Returns what it has done. The failure of one does not hold up the others.
 pub(super) async fn certificates(
     layout: &Layout,
     machine: &Machine,
@@ -56,33 +53,40 @@ pub(super) async fn certificates(
         (MachineRole::Proxy, Purpose::Proxy),
     ];
     let mut done = Vec::new();
-    for (role, purpose) in needed {
-        if !machine.has(role) || !needs_renewal(layout, purpose)? {
-            continue;
-        }
-        let (public, private) = PublicKey::generate()
-            .map_err(|error| CliError::Failed(format!("making a key failed: {error}")))?;
-        let chain = if machine.has(MachineRole::Controller) {
-            let signed = AuthorityDir::read(&layout.path(AUTHORITY)).and_then(|authority| match purpose {
-                Purpose::Proxy => authority.sign_proxy(&public),
-                Purpose::Api | Purpose::Peer => authority.sign_controller(purpose, machine.address, &public),
-            });
-            signed.map_err(CliError::Failed)?
-        } else {
-            let request = CertificateRequest { public_key: public.to_hex() };
-            machine.client(layout, options)?.sign_proxy_key(&request).await?.chain
-        };
-        // A public certificate may have arrived meanwhile.
-        if needs_renewal(layout, purpose)? {
-            layout.write(certificate(purpose), &(private + &chain))?;
-            let path = layout.path(certificate(purpose));
-            let left =
-                holdfast_tls::expiry(&path).and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
-            let left = duration(u64::try_from(left.unwrap_or_default().as_millis()).unwrap_or(u64::MAX));
-            done.push(format!("{} is renewed, and expires in {left}", path.display()));
-        }
+    for (_, purpose) in needed.into_iter().filter(|(role, _)| machine.has(*role)) {
+        done.extend(renew(layout, machine, purpose, options).await.transpose());
     }
-    Ok(done)
+    done.into_iter().collect()
+}
+
+/// Replaces one certificate and its key, if it is due.
+async fn renew(
+    layout: &Layout,
+    machine: &Machine,
+    purpose: Purpose,
+    options: &RequestOptions,
+) -> Result<Option<String>, CliError> {
+    if !needs_renewal(layout, purpose)? {
+        return Ok(None);
+    }
+    let (public, private) =
+        PublicKey::generate().map_err(|error| CliError::Failed(format!("making a key failed: {error}")))?;
+    let chain = if machine.has(MachineRole::Controller) {
+        AuthorityDir::sign(&layout.path(AUTHORITY), purpose, &machine.address.to_string(), &public)
+            .map_err(CliError::Failed)?
+    } else {
+        let request = CertificateRequest { public_key: public.to_hex() };
+        machine.client(layout, options)?.sign_proxy_key(&request).await?.chain
+    };
+    // A public certificate may have arrived meanwhile.
+    if !needs_renewal(layout, purpose)? {
+        return Ok(None);
+    }
+    layout.write(certificate(purpose), &format!("{OWN_MARK}\n{private}{chain}"))?;
+    let path = layout.path(certificate(purpose));
+    let left = holdfast_tls::expiry(&path).and_then(|expiry| expiry.duration_since(SystemTime::now()).ok());
+    let left = duration(u64::try_from(left.unwrap_or_default().as_millis()).unwrap_or(u64::MAX));
+    Ok(Some(format!("{} is renewed, and expires in {left}", path.display())))
 }
 
 /// Running programs discover new members by themselves. This is for their next start.

@@ -23,6 +23,7 @@ use holdfast_core::records::{JoinTokenRecord, MachineRecord};
 use holdfast_program::joining::AuthorityDir;
 use holdfast_raft_store::{MemberChange, MemberStatus, ReadPoint};
 use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
 
 const NO_AUTHORITY: &str =
     "`ChangeUnsafe`: this controller was not set up by `holdfast init` or `holdfast join`.";
@@ -35,11 +36,18 @@ fn digest_of(caller: &Caller) -> Result<String, Failure> {
 }
 
 async fn authority(app: &App) -> Result<AuthorityDir, Failure> {
+    in_authority_dir(app, AuthorityDir::read).await
+}
+
+async fn in_authority_dir<T: Send + 'static>(
+    app: &App,
+    work: impl FnOnce(&Path) -> Result<T, String> + Send + 'static,
+) -> Result<T, Failure> {
     let Some(dir) = app.settings.authority_dir.clone() else {
         let message = "machines can join only a cluster that `holdfast init` has set up: this controller has no --authority-dir";
         return Err(Failure::new(ApiErrorKind::ChangeUnsafe, message));
     };
-    scan(move || AuthorityDir::read(&dir).map_err(unusable)).await
+    scan(move || work(&dir).map_err(unusable)).await
 }
 
 /// Clients try the next controller after this error, and its directory may be sound.

@@ -1,6 +1,6 @@
 //! What a machine can do with its own token. It concerns that machine alone.
 
-use super::{NO_AUTHORITY, authority, controller_urls, digest_of, machine_info, remove, unusable};
+use super::{NO_AUTHORITY, controller_urls, digest_of, in_authority_dir, machine_info, remove};
 use crate::app::{App, Consistency};
 use crate::error::Failure;
 use crate::http::answers::Replayable;
@@ -16,6 +16,7 @@ use holdfast_api::http::{DrainRequest, DrainResult};
 use holdfast_api::machine::MachineRole;
 use holdfast_api::machines::{CertificateRequest, MachineStatus, SignedCertificate};
 use holdfast_core::records::MachineRecord;
+use holdfast_program::joining::{AuthorityDir, Purpose};
 use holdfast_raft_store::ReadPoint;
 use holdfast_tls::authority::PublicKey;
 
@@ -93,8 +94,9 @@ async fn certificate(
     let key = PublicKey::from_hex(&request.public_key).ok_or_else(|| {
         Failure::invalid("public_key", "must be an uncompressed point on P-256, in hexadecimal")
     })?;
-    let authority = authority(&app).await?;
-    let chain = authority.sign_proxy(&key).map_err(unusable)?;
+    let chain =
+        in_authority_dir(&app, move |dir| AuthorityDir::sign(dir, Purpose::Proxy, &machine.address, &key))
+            .await?;
     Ok(Json(SignedCertificate { chain }))
 }
 

@@ -8,6 +8,8 @@ use rcgen::{
     PublicKeyData, SignatureAlgorithm, date_time_ymd,
 };
 use std::time::{Duration, SystemTime};
+use tokio_rustls::rustls::pki_types::CertificateDer;
+use tokio_rustls::rustls::pki_types::pem::PemObject;
 
 /// How long before its creation a certificate is valid already, for machines whose clocks are behind.
 const VALID_BEFORE: Duration = Duration::from_secs(24 * 60 * 60);
@@ -117,6 +119,16 @@ impl Authority {
     pub fn sign(&self, names: Vec<String>, key: &PublicKey, until: SystemTime) -> Result<String, Error> {
         Ok(leaf(names, until)?.signed_by(key, &self.0)?.pem())
     }
+}
+
+/// Whether this private key is that of this certificate. Both are in PEM.
+pub fn is_key_of(key: &str, certificate: &str) -> bool {
+    let (Ok(key), Ok(certificate)) =
+        (KeyPair::from_pem(key), CertificateDer::from_pem_slice(certificate.as_bytes()))
+    else {
+        return false;
+    };
+    certificate.windows(key.public_key_raw().len()).any(|bytes| bytes == key.public_key_raw())
 }
 
 fn leaf(names: Vec<String>, until: SystemTime) -> Result<CertificateParams, Error> {

@@ -1,10 +1,9 @@
 //! A controller's `--authority-dir`: the cluster's CAs, and the settings that all machines share.
 
 use holdfast_api::machines::{CaFiles, ClusterCas, SharedSettings};
-use holdfast_tls::authority::{Authority, PublicKey};
+use holdfast_tls::authority::{Authority, PublicKey, is_key_of};
 use holdfast_types::written::read_text;
 use std::fs::File;
-use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
@@ -58,20 +57,9 @@ impl AuthorityDir {
 
     /// May wait for a disk.
     pub fn read(dir: &Path) -> Result<Self, String> {
-        let read = |name: &str| {
-            let text = File::open(dir.join(name)).and_then(|file| read_text(file, FILE_BYTES_MAX));
-            text.map_err(|error| format!("{}: {error}", dir.join(name).display()))
-        };
-        let ca = |purpose: Purpose| {
-            let [certificate, key] = purpose.ca_files();
-            Ok::<_, String>(CaFiles { certificate: read(&certificate)?, key: read(&key)? })
-        };
-        // The parser's own message may quote a credential.
-        let settings = serde_json::from_str(&read(SETTINGS_FILE)?).map_err(|error| {
-            format!("{} is not valid at line {}", dir.join(SETTINGS_FILE).display(), error.line())
-        })?;
+        let ca = |purpose| read_ca(dir, purpose);
         let cas = ClusterCas { api: ca(Purpose::Api)?, peer: ca(Purpose::Peer)?, proxy: ca(Purpose::Proxy)? };
-        Ok(Self { settings, cas })
+        Ok(Self { settings: read_settings(dir)?, cas })
     }
 
     /// Names and contents of its files. [`SETTINGS_FILE`] comes last, so that it marks a complete directory.
@@ -92,29 +80,70 @@ impl AuthorityDir {
         }
     }
 
-    /// Signs a key for the API or the peer port of the controller at `address`.
-    pub fn sign_controller(
-        &self,
-        purpose: Purpose,
-        address: IpAddr,
-        key: &PublicKey,
-    ) -> Result<String, String> {
-        self.sign(purpose, vec![address.to_string()], key)
-    }
-
-    /// Signs a key for the cluster's name, its subdomains, and key URLs.
-    pub fn sign_proxy(&self, key: &PublicKey) -> Result<String, String> {
-        let names = [self.settings.domain.clone(), self.settings.cluster()].map(|name| format!("*.{name}"));
-        self.sign(Purpose::Proxy, names.into(), key)
-    }
-
-    /// Returns the certificate and that of its CA, which joiners look for, in PEM.
-    fn sign(&self, purpose: Purpose, names: Vec<String>, key: &PublicKey) -> Result<String, String> {
-        let lifetime = Duration::from_millis(self.settings.certificate_lifetime_ms).min(CA_LIFETIME);
-        let ca = self.ca(purpose);
+    /// Signs a key of the machine at `address`, and reads only the CA that this needs. Returns the certificate and that of its CA,
+    /// which joiners look for, in PEM. May wait for a disk.
+    pub fn sign(dir: &Path, purpose: Purpose, address: &str, key: &PublicKey) -> Result<String, String> {
+        let (settings, ca) = (read_settings(dir)?, read_ca(dir, purpose)?);
+        let names = match purpose {
+            Purpose::Api | Purpose::Peer => vec![address.to_owned()],
+            Purpose::Proxy => vec![format!("*.{}", settings.domain), format!("*.{}", settings.cluster())],
+        };
+        let lifetime = Duration::from_millis(settings.certificate_lifetime_ms).min(CA_LIFETIME);
         let signed = Authority::open_for(purpose.as_str(), &ca.key)
             .and_then(|authority| authority.sign(names, key, SystemTime::now() + lifetime))
             .map_err(|error| format!("signing with the {} CA failed: {error}", purpose.as_str()))?;
         Ok(signed + &ca.certificate)
+    }
+}
+
+fn read_file(path: &Path) -> Result<String, String> {
+    let text = File::open(path).and_then(|file| read_text(file, FILE_BYTES_MAX));
+    text.map_err(|error| format!("{}: {error}", path.display()))
+}
+
+fn read_settings(dir: &Path) -> Result<SharedSettings, String> {
+    let path = dir.join(SETTINGS_FILE);
+    // The parser's own message may quote a credential.
+    serde_json::from_str(&read_file(&path)?)
+        .map_err(|error| format!("{} is not valid at line {}", path.display(), error.line()))
+}
+
+/// A wrong key would sign certificates that no one accepts, and spread to the controllers that join.
+fn read_ca(dir: &Path, purpose: Purpose) -> Result<CaFiles, String> {
+    let [certificate, key] = purpose.ca_files().map(|name| dir.join(name));
+    let ca = CaFiles { certificate: read_file(&certificate)?, key: read_file(&key)? };
+    if !is_key_of(&ca.key, &ca.certificate) {
+        return Err(format!(
+            "{} is not the key of {}; copy both from another controller",
+            key.display(),
+            certificate.display()
+        ));
+    }
+    Ok(ca)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_ca_with_a_wrong_key_is_not_used_and_does_not_stop_the_others() {
+        let dir = tempfile::tempdir().unwrap();
+        let settings = SharedSettings {
+            domain: "example.net".into(),
+            certificate_lifetime_ms: 60_000,
+            files_store: None,
+            store_variables: Default::default(),
+        };
+        for (name, text) in AuthorityDir::create(settings).unwrap().files() {
+            std::fs::write(dir.path().join(name), text).unwrap();
+        }
+        assert!(AuthorityDir::read(dir.path()).is_ok());
+        let (public, other_key) = PublicKey::generate().unwrap();
+        std::fs::write(dir.path().join("peer-ca-key.pem"), other_key).unwrap();
+        let sign = |purpose| AuthorityDir::sign(dir.path(), purpose, "10.0.0.1", &public);
+        assert!(sign(Purpose::Peer).unwrap_err().contains("peer-ca-key.pem is not the key of"));
+        assert!(AuthorityDir::read(dir.path()).is_err());
+        assert!(sign(Purpose::Api).is_ok() && sign(Purpose::Proxy).is_ok());
     }
 }
