@@ -116,9 +116,12 @@ async fn four_machines_form_a_cluster_that_serves_https_and_one_leaves() {
 #[tokio::test]
 async fn a_dead_controller_is_replaced_under_its_name_and_address() {
     let site = Site::new();
-    let ([one, _two, mut dead], _) = three_machines(&site).await;
+    let ([one, two, mut dead], _) = three_machines(&site).await;
     wait_until_healthy(&one, &["one", "three", "two"]).await;
     dead.kill();
+    let refusal = run(&mut two.local("leave")).unwrap_err();
+    assert!(refusal.contains("nothing was changed") && !refusal.contains("--force"), "{refusal}");
+    assert!(!one.cli("drones list").contains("draining"), "a refused leave must end no backend");
     let token = one.cli("join-tokens create --roles controller,drone,proxy");
     let mut new = site.machine("three", 3);
     let refusal = run(&mut new.setup(&format!("join {token}"))).unwrap_err();

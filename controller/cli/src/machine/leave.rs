@@ -9,6 +9,7 @@ use crate::clock::wall_ms;
 use crate::error::CliError;
 use crate::output::Out;
 use crate::progress;
+use futures::future::join_all;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::http::DrainRequest;
 use holdfast_api::machine::{MachineRole, drone_name};
@@ -34,12 +35,7 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
     if args.force {
         lines.push(format!("The cluster was not told. If it lists {name}, run `holdfast machines remove {name}` on a controller."));
     } else {
-        let left = leave_cluster(&layout, &machine, &args, &options).await.map_err(|error| {
-            let problem = super::plain(error);
-            CliError::Failed(format!(
-                "{problem}\nRun this again, or with --force to stop this machine without telling the cluster."
-            ))
-        })?;
+        let left = leave_cluster(&layout, &machine, &args, &options).await.map_err(with_next_step)?;
         has_left = left.is_some();
         lines.push(match left {
             Some(controllers) => format!("{name} has left. The cluster has {}.", tolerance(controllers)),
@@ -71,6 +67,17 @@ pub(crate) async fn run(args: LeaveArgs, options: RequestOptions, out: &Out) -> 
     out.result(&json!({"name": name, "data": data, "settings": settings}), &lines.join("\n"))
 }
 
+/// Only a failed request suggests `--force`. After a refusal it could cause the outage that the refusal has prevented.
+fn with_next_step(error: CliError) -> CliError {
+    match error {
+        CliError::Client(_) => CliError::Failed(format!(
+            "{}\nRun this again, or with --force to stop this machine without telling the cluster.",
+            super::plain(error)
+        )),
+        error => error,
+    }
+}
+
 fn is_removed(error: &ClientError) -> bool {
     error.kind() == Some(ApiErrorKind::Unauthorized)
 }
@@ -89,11 +96,15 @@ async fn leave_cluster(
     others.retain(|url| !machine.has(MachineRole::Controller) || *url != machine.url());
     if others.is_empty() {
         return Err(CliError::Failed(
-            "nothing was changed: this machine has the cluster's last controller".to_owned(),
+            "nothing was changed: this machine has the cluster's last controller. --force ends the cluster"
+                .to_owned(),
         ));
     }
     // This machine's own controller stops when it is removed, and could not finish the request.
     let client = machine.client_of(&others, layout, options)?;
+    if machine.has(MachineRole::Controller) {
+        check_majority(&client, &others).await?;
+    }
     if machine.has(MachineRole::Drone) {
         progress::until("draining", drain(&client, machine, args.deadline_ms)).await?;
     }
@@ -114,6 +125,22 @@ async fn leave_cluster(
             _ => return Ok(Some(others.len())),
         }
     }
+}
+
+/// The cluster checks this too, but only after the drain has terminated the backends.
+async fn check_majority(client: &Client, others: &[String]) -> Result<(), CliError> {
+    let asked = join_all(
+        others.iter().map(async |url| (client.ready_at(url).await != Ok(true)).then_some(url.as_str())),
+    );
+    let down: Vec<_> = asked.await.into_iter().flatten().collect();
+    if 2 * down.len() < others.len() {
+        return Ok(());
+    }
+    Err(CliError::Failed(format!(
+        "nothing was changed: the cluster would stop without this machine, because {} is not ready. Start that, or if its \
+         machine is dead, run `holdfast machines remove NAME` first",
+        down.join(", ")
+    )))
 }
 
 /// Waits until the drone has neither backends nor unsaved files.
