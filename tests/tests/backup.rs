@@ -134,6 +134,16 @@ async fn a_backup_is_saved_checked_and_restored_through_pipes() {
     let inspected = piped_into(&dir, &["snapshot", "inspect", "-"], &backup).await;
     assert!(said(&inspected).contains("(checked)"), "{}", said(&inspected));
 
+    nix::unistd::mkfifo(&dir.join("fifo"), nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let refused =
+        holdfast_in(&dir, &["--controller", &url, "snapshot", "save", "fifo"]).output().await.unwrap();
+    assert!(
+        said(&refused).contains("not a regular file") && !dir.join("fifo").is_file(),
+        "{}",
+        said(&refused)
+    );
+    std::fs::remove_file(dir.join("fifo")).unwrap();
+
     let (reader, closed) = std::io::pipe().unwrap();
     drop(reader);
     let unread = holdfast_in(&dir, &save).stdout(closed).spawn().unwrap().wait_with_output().await.unwrap();

@@ -181,6 +181,14 @@ async fn save(client: &Client, target: &Path, keep: Option<usize>, out: &Out) ->
         Some(dir) if dir != Path::new("") => dir,
         _ => Path::new("."),
     };
+    // The rename would replace a device or a pipe instead of writing to it, and `/dev/stdout` is a link.
+    let is_special = target.metadata().is_ok_and(|about| !about.is_file() && !about.is_dir());
+    if keep.is_none() && (is_special || (target.starts_with("/dev") && target.is_symlink())) {
+        return Err(CliError::Usage(format!(
+            "{} is not a regular file; - writes to standard output",
+            target.display()
+        )));
+    }
     let interrupted = interrupt::catch()?;
     let failed = |error| CliError::io(format!("writing {}", target.display()), error);
     // Removed when it is dropped without being renamed.
