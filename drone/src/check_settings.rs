@@ -93,6 +93,12 @@ async fn problems(config: &Config, store_variables: StoreVariables, pid: Option<
         check_controllers(config, &name, cluster_id.as_deref()).await,
     ];
     problems.extend(checks.into_iter().filter_map(Result::err));
+    if TcpListener::bind((config.ip, 0)).is_err() {
+        line(&format!(
+            "warning: --ip {} is not an address of this machine, which is right only behind NAT",
+            config.ip
+        ));
+    }
     if !backends.is_empty() {
         match (data_id, last) {
             (None, _) => problems.push(

@@ -2,6 +2,7 @@
 
 use crate::certs::CertsArgs;
 use crate::doctor::DoctorArgs;
+use crate::error::MACHINE_CONFIG;
 use crate::key_args::{KeyArgs, json_object};
 use crate::listing::Limit;
 use crate::machine::{InitArgs, JoinArgs, JoinTokensCommand, LeaveArgs, MachinesCommand};
@@ -24,8 +25,6 @@ use std::path::PathBuf;
 
 /// The variable that names the settings file.
 pub(crate) const CONFIG_VARIABLE: &str = "HOLDFAST_CLI_CONFIG";
-/// The settings file that `init` and `join` write.
-const MACHINE_CONFIG: &str = "/etc/holdfast/cli.toml";
 /// For durations that have no bounds of their own.
 const ANY_MS: RangeInclusive<u64> = 0..=u64::MAX;
 /// Lines that `backends logs` prints unless `--tail` says otherwise.

@@ -6,6 +6,8 @@ use holdfast_logging::clean;
 use std::io::{ErrorKind, Write};
 use std::process::ExitCode;
 
+/// The settings file that `init` and `join` write.
+pub(crate) const MACHINE_CONFIG: &str = "/etc/holdfast/cli.toml";
 /// Exit code: refused by the service, or failed on this machine.
 const EXIT_REFUSED: u8 = 1;
 /// Exit code: wrong use.
@@ -59,6 +61,15 @@ impl CliError {
             Self::Client(ClientError::Refused(error, _)) => {
                 let next = next_step(error).map(|next| format!("\n{next}")).unwrap_or_default();
                 writeln!(stderr, "holdfast: {} ({:?}){next}", clean(&error.message), error.kind)
+            }
+            Self::Client(ClientError::Unreachable { .. })
+                if std::fs::File::open(MACHINE_CONFIG)
+                    .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied) =>
+            {
+                writeln!(
+                    stderr,
+                    "holdfast: {self}; this machine's cluster is named in {MACHINE_CONFIG}, which only root can read"
+                )
             }
             Self::Client(ClientError::Unreachable { .. }) => {
                 writeln!(

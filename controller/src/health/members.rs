@@ -104,7 +104,8 @@ impl Members {
         let cut_off: Vec<u64> = cut_off.filter_map(|view| view.answered_by).collect();
         if led.is_some_and(|led| led.answers == Some(false)) && (cut_off.is_empty() || !self.is_running(id)) {
             let advice = format!(
-                "start it, or replace it with `holdfast cluster remove {id}` and `holdfast cluster add HOST:PORT`"
+                "start it, or replace it: with `holdfast machines remove NAME` and `holdfast join`, or if it was set up by hand, \
+                 with `holdfast cluster remove {id}` and `holdfast cluster add HOST:PORT`"
             );
             return Some(
                 Finding::new("member_unreachable", format!("member {id} does not respond to the leader"))

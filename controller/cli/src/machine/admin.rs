@@ -9,6 +9,7 @@ use crate::error::CliError;
 use crate::format::duration;
 use crate::listing;
 use crate::output::{Column, Out};
+use holdfast_api::ApiErrorKind;
 use holdfast_api::machine::{MachineRole, drone_name, roles_text};
 use holdfast_api::machines::{CreateJoinToken, JoinTokenInfo, MachineInfo};
 use holdfast_client::{Client, RequestOptions};
@@ -73,17 +74,27 @@ async fn remove(client: &Client, name: &str, yes: bool, out: &Out) -> Result<(),
         let drone =
             machine.drone_state.as_ref().map(|state| format!(" Its drone is {state}.")).unwrap_or_default();
         let risk = format!(
-            "{name} loses its tokens permanently, so backends that still run there end when their leases do, and their files are \
+            "{name} loses its tokens, so backends that still run there end when their leases do, and their files are \
              not saved.{drone} A working machine runs `holdfast leave` instead."
         );
         confirm(&risk, "Remove it?", "if the machine is dead, or not to be trusted", out)?;
     }
-    when_free(client, || client.remove_machine(name)).await?;
+    match when_free(client, || client.remove_machine(name)).await {
+        // An attempt whose response was lost has revoked the token of the next one.
+        Err(error) if error.kind() == Some(ApiErrorKind::Unauthorized) => {
+            return Err(CliError::Failed(format!(
+                "this command's token was revoked meanwhile. If it was one of {name}'s, {name} is removed; `holdfast machines list` \
+                 on another controller shows it"
+            )));
+        }
+        removed => removed?,
+    }
     let mut text = format!("{name} is removed, and its tokens are revoked");
     if machine.drone_state.is_some() {
         let drone = drone_name(name);
         text += &format!(
-            "\nIts keys expire by themselves. Those with unsaved files there wait for `holdfast drones lost {drone}`."
+            "\nIts keys expire by themselves. Those with files go on from their last save, or with on_loss: wait, \
+             wait for `holdfast drones lost {drone}`."
         );
     }
     if machine.roles.contains(&MachineRole::Controller) {

@@ -144,7 +144,7 @@ async fn find_cluster(token: &JoinToken) -> Result<(String, IpAddr), CliError> {
         Box::pin(async {
             let found = timeout(CONNECT_DEADLINE, ask(address))
                 .await
-                .unwrap_or_else(|_| Err("no response".to_owned()));
+                .unwrap_or_else(|_| Err("no response; is that port open to this machine?".to_owned()));
             found.map_err(|why| {
                 problems.borrow_mut().push(format!("no controller was found at {}: {why}", address.as_str()))
             })

@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 /// Said of a cluster of two voters.
 pub const TWO_VOTERS: &str = "a cluster of two voters tolerates no failure: it stops if either of them does. Add a third with \
-                              `holdfast cluster add HOST:PORT`";
+                              `holdfast join`, or by hand with `holdfast cluster add HOST:PORT`";
 
 /// Whether the cluster needs an operator's attention, and why.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
