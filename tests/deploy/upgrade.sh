@@ -95,7 +95,8 @@ follow 1 "$manual" "6. Back up every hour"
 for m in 2 3; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"; done
 on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version 0.3"
 
-on 1 'echo "{\"executable\": {\"command\": [\"/usr/share/holdfast/demo-backend.pl\"]}}" | holdfast templates put demo -
+on 1 'echo "{\"executable\": {\"command\": [\"sh\", \"-c\", \"echo started; exec /usr/share/holdfast/demo-backend.pl\"]}}" |
+    holdfast templates put demo -
     holdfast keys keep notes --template demo' >/dev/null
 url=$(on 1 'holdfast connect --key notes --template demo --wait-for-drone --json' | jq -r .url)
 first=$(curl -fsS "$url" | sed 's/ requests=.*//')
@@ -165,8 +166,9 @@ for m in 1 2 3; do
 done
 healthy 1
 id=$(on 1 'holdfast keys show notes --json' | jq -r .backend)
-for m in 1 2 3; do on 1 "holdfast --controller https://10.0.0.$m:7101 backends logs $id" >/dev/null; done
-ok "each controller serves the backend's output"
+for m in 1 2 3; do
+    check "controller $m serves the backend's output" "$(on 1 "holdfast --controller https://10.0.0.$m:7101 backends logs $id")" started
+done
 
 step "A backend whose lease is not renewed would end within 50 s"
 sleep 55
