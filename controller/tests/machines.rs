@@ -49,13 +49,7 @@ impl Joiner {
     /// A valid body for a route. A check names no ports, so nothing is probed.
     fn body(&self, route: &str) -> Value {
         // Two controllers cannot share an address.
-        let address = format!(
-            "127.0.0.{}",
-            self.name
-                .strip_prefix('m')
-                .and_then(|number| number.parse().ok())
-                .map_or(9, |number: u8| 100 + number)
-        );
+        let address = format!("fd00::{}:{}", &self.seed[..4], &self.seed[4..8]);
         let join = json!({"seed": self.seed, "name": self.name, "address": address, "roles": self.roles});
         match route {
             "POST /machine/join" => join,
