@@ -566,11 +566,19 @@ pub(crate) fn read(
 pub(crate) fn read_on_this_machine() -> Result<Cli, clap::Error> {
     let args: Vec<OsString> = std::env::args_os().collect();
     let env = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
-    let uses_machine = !names_a_cluster(&args, env) && std::fs::File::open(MACHINE_CONFIG).is_ok();
+    let uses_machine = !names_a_cluster(&args, env)
+        && !manages_this_machine(&args)
+        && std::fs::File::open(MACHINE_CONFIG).is_ok();
     read(
         args,
         |name| if uses_machine && name == CONFIG_VARIABLE { Some(MACHINE_CONFIG.into()) } else { env(name) },
     )
+}
+
+/// These commands need nothing of the machine's file, so a mistake in it must not stop them, least of all the renewal.
+fn manages_this_machine(args: &[OsString]) -> bool {
+    let word = |at: usize| args.get(at).and_then(|arg| arg.to_str()).unwrap_or_default();
+    matches!((word(1), word(2)), ("init" | "join" | "leave", _) | ("machines", "renew"))
 }
 
 /// Whether controllers or a settings file are given. The machine's own token must then stay out of it.
