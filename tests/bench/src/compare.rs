@@ -5,20 +5,25 @@
 //! run does so for all systems.
 
 use crate::holdfast::LockRequest;
+use crate::holdfast::fleet::{Fleet, Rounds};
+use crate::holdfast::long_locks::LongLocker;
 use crate::load::{self, Measured, Span};
 use crate::place::Place;
-use crate::problem::{During, Result, write_json};
+use crate::problem::{During, Result, problem, write_json};
 use crate::report::{self, Operation, Row, System};
 use crate::summary::{self, first_line};
 use crate::usage::Steal;
 use crate::{etcd, holdfast, postgres, zookeeper};
+use holdfast_api::limits::RENEW_KEYS_MAX;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tempfile::TempDir;
 
 /// How long the load runs before it is counted.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// Keys of each client for `renew`, renewed in turn.
+/// Longest time between two renewals of a drone or a session: that of Holdfast's default lease.
+const RENEW_EVERY_MAX: Duration = Duration::from_secs(10);
+/// Keys that each client holds, unless the operation has a number of its own.
 const RENEW_KEYS: usize = 100;
 /// Keys of each drone for `renew_batched`.
 const BATCH_KEYS: usize = 1_000;
@@ -88,6 +93,11 @@ impl Options {
         Span { warm_up: WARM_UP, measured: Duration::from_secs(self.seconds) }
     }
 
+    /// Returns the time between two renewals of a drone or a session. Every window includes one, however short it is.
+    fn renew_every(&self) -> Duration {
+        self.span().measured.min(RENEW_EVERY_MAX)
+    }
+
     async fn cluster(&self) -> Result<holdfast::Cluster> {
         holdfast::Cluster::start(self.election_timeout.as_deref(), &[]).await
     }
@@ -139,24 +149,38 @@ impl Options {
     }
 }
 
+/// Starts a cluster whose drones take backends and renew their keys.
+async fn cluster_with_drones(options: &Options) -> Result<(holdfast::Cluster, Fleet)> {
+    let cluster = options.cluster().await?;
+    let rounds = Rounds { every: options.renew_every(), batch: RENEW_KEYS_MAX, end_after: None };
+    let fleet = Fleet::start(&cluster, options.drones, rounds, options.holdfast_place);
+    cluster.wait_ready("", options.holdfast_place).await?;
+    Ok((cluster, fleet))
+}
+
+/// Stops the drones. It is an error if one has failed, or if none has renewed a key.
+async fn stop_drones(fleet: Fleet) -> Result<()> {
+    let seen = fleet.published();
+    fleet.stop().await?;
+    if seen.lost_sessions > 0 || seen.counts.refused > 0 || seen.counts.renewed == 0 {
+        return problem(format!("the drones did not keep their sessions and keys: {seen:?}"));
+    }
+    Ok(())
+}
+
 async fn acquire(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
     let span = options.span();
     match system {
         System::Holdfast => {
-            let cluster = options.cluster().await?;
-            let place = options.holdfast_place;
-            let drones = cluster.drones(options.drones, place, |_| String::new()).await?;
-            let working: Vec<_> = drones.into_iter().map(holdfast::Working::start).collect();
-            cluster.wait_ready("", place).await?;
-            let load = cluster.acquirers(clients, place).await?;
+            let (cluster, fleet) = cluster_with_drones(options).await?;
+            let load = cluster.acquirers(clients, options.holdfast_place).await?;
             let measured = load::run(load, span, &cluster.servers()).await?.0;
-            // Returns the error of a drone that has failed.
-            holdfast::Working::stop_all(working, 0).await?;
+            stop_drones(fleet).await?;
             Ok(measured)
         }
         System::Etcd | System::Etcd35 => {
             let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
-            let load = cluster.acquirers(clients, options.etcd_place).await?;
+            let load = cluster.acquirers(clients, options.etcd_place, options.renew_every()).await?;
             Ok(load::run(load, span, &cluster.servers()).await?.0)
         }
         System::Zookeeper => {
@@ -179,6 +203,14 @@ async fn lock(request: LockRequest, clients: usize, options: &Options) -> Result
     Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
 }
 
+async fn long_lock(clients: usize, options: &Options) -> Result<Measured> {
+    let cluster = options.cluster().await?;
+    let load = LongLocker::open(&cluster, clients, options.holdfast_place, RENEW_KEYS).await?;
+    // From here on, acquisitions and renewals alternate.
+    let load = load::prepare(load, RENEW_KEYS).await?;
+    Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
+}
+
 async fn renew(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
     let span = options.span();
     match system {
@@ -190,7 +222,8 @@ async fn renew(system: System, clients: usize, options: &Options, dir: &Path) ->
         }
         System::Etcd | System::Etcd35 => {
             let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
-            let load = cluster.renewers(clients, RENEW_KEYS, options.etcd_place).await?;
+            let sessions = cluster.acquirers(clients, options.etcd_place, options.renew_every()).await?;
+            let load = load::prepare(sessions, RENEW_KEYS).await?.into_iter().map(etcd::Renewer).collect();
             Ok(load::run(load, span, &cluster.servers()).await?.0)
         }
         System::Zookeeper => {
@@ -225,6 +258,7 @@ async fn measure(
     match operation {
         Operation::Acquire => acquire(system, clients, options, dir.path()).await,
         Operation::Lock => lock(LockRequest::Acquire, clients, options).await,
+        Operation::LongLock => long_lock(clients, options).await,
         Operation::EmptyWrite => lock(LockRequest::Release, clients, options).await,
         Operation::Renew => renew(system, clients, options, dir.path()).await,
         Operation::RenewBatched => renew_batched(clients, options).await,

@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 /// A client of one of the systems.
 pub trait Client: Send + 'static {
-    /// Sends one request and waits for its answer. Returns the number of operations that it was.
+    /// Sends one request and waits for its answer. Returns the number of operations that it was. A request that only keeps
+    /// keys alive returns 0: it delays the client's next request, but its own time is not recorded.
     fn once(&mut self) -> impl Future<Output = Result<u64>> + Send;
 }
 
@@ -121,7 +122,7 @@ async fn one<C: Client>(mut client: C, begin: Instant, end: Instant) -> Result<(
         let ops = client.once().await?;
         let answered = Instant::now();
         tally.all_ops += ops;
-        if answered >= begin && answered < end {
+        if ops > 0 && answered >= begin && answered < end {
             tally.times.add(answered - asked);
             tally.ops += ops;
         }
@@ -226,6 +227,24 @@ mod tests {
         let all: u64 = clients.iter().map(|client| client.0).sum::<u64>() - 106;
         assert!(measured.ops > 0 && measured.ops < all * 10, "{measured:?} of {all}");
         assert!(measured.p99_us >= measured.p50_us && measured.p50_us >= 1000);
+    }
+
+    /// Every second request is a renewal.
+    struct Renewing(u64);
+
+    impl Client for Renewing {
+        async fn once(&mut self) -> Result<u64> {
+            self.0 += 1;
+            Ok(self.0 % 2)
+        }
+    }
+
+    #[tokio::test]
+    async fn renewals_are_neither_counted_nor_timed() {
+        let begin = Instant::now();
+        let (client, tally) = one(Renewing(0), begin, begin + Duration::from_millis(20)).await.unwrap();
+        assert_eq!(tally.all_ops, client.0.div_ceil(2));
+        assert_eq!(tally.times.count(), tally.ops);
     }
 
     struct Failing;

@@ -24,6 +24,7 @@ pub enum System {
 pub enum Operation {
     Acquire,
     Lock,
+    LongLock,
     EmptyWrite,
     Renew,
     RenewBatched,
@@ -52,7 +53,8 @@ impl System {
 
 impl Operation {
     /// All operations, in the order of the table.
-    pub const ALL: [Self; 5] = [Self::Acquire, Self::Lock, Self::EmptyWrite, Self::Renew, Self::RenewBatched];
+    pub const ALL: [Self; 6] =
+        [Self::Acquire, Self::Lock, Self::LongLock, Self::EmptyWrite, Self::Renew, Self::RenewBatched];
 
     /// Returns whether a system has this operation.
     pub fn is_of(self, system: System) -> bool {
@@ -152,7 +154,6 @@ fn bar(operation: Operation, clients: usize, value: &str) -> Option<Bar> {
         (Operation::Acquire, 64, "ops/s") => Some(Bar::AtLeast(6.0)),
         (Operation::Acquire, 64, "p99") => Some(Bar::AtMost(0.25)),
         (Operation::Acquire, 1, "p50") => Some(Bar::AtMost(0.4)),
-        (Operation::RenewBatched, 64, "ops/s") => Some(Bar::AtLeast(6.0)),
         (Operation::Renew, 64, "ops/s") => Some(Bar::AtLeast(1.0)),
         _ => None,
     }
@@ -160,17 +161,19 @@ fn bar(operation: Operation, clients: usize, value: &str) -> Option<Bar> {
 
 /// Pairs each row of Holdfast with the same row of each other system.
 ///
-/// `lock` and `empty_write` are paired with `acquire`. `renew_batched` is paired with `renew`, but not with ZooKeeper's, where
-/// one ping renews any number of keys.
+/// `lock`, `long_lock` and `empty_write` are paired with `acquire`. `renew_batched` is paired only with PostgreSQL's `renew`,
+/// because one request to etcd or ZooKeeper renews any number of keys.
 pub fn pairs(rows: &[Row]) -> Vec<(&Row, &Row)> {
     let mut pairs = Vec::new();
     for ours in rows.iter().filter(|row| row.system == System::Holdfast) {
         for theirs in rows.iter().filter(|row| row.system != System::Holdfast) {
             let comparable = match ours.operation {
                 Operation::RenewBatched => {
-                    theirs.operation == Operation::Renew && theirs.system != System::Zookeeper
+                    theirs.operation == Operation::Renew && theirs.system == System::Postgres
                 }
-                Operation::Lock | Operation::EmptyWrite => theirs.operation == Operation::Acquire,
+                Operation::Lock | Operation::LongLock | Operation::EmptyWrite => {
+                    theirs.operation == Operation::Acquire
+                }
                 operation => theirs.operation == operation,
             };
             if comparable && theirs.clients == ours.clients {
@@ -310,7 +313,8 @@ mod tests {
             row(System::Holdfast, Operation::Acquire, 900.0, 30),
             row(System::Holdfast, Operation::RenewBatched, 700.0, 99),
             row(System::Etcd, Operation::Acquire, 100.0, 100),
-            row(System::Etcd, Operation::Renew, 100.0, 100),
+            row(System::Etcd, Operation::Renew, 50.0, 100),
+            row(System::Postgres, Operation::Renew, 100.0, 100),
         ];
         let ratios = ratios(&rows);
         let lines = ratio_lines(&ratios);

@@ -11,7 +11,7 @@ use std::process::Command;
 const UNKNOWN: &str = "unknown";
 
 const NOTES: &str = "Syncs are cache flushes of the block device, of all nodes together. The kernel merges concurrent ones.
-A dash means that the device counts none. etcd and ZooKeeper renew in memory, and a ping of ZooKeeper renews a whole session.
+A dash means that the device counts none. etcd and ZooKeeper renew in memory, and one request renews a whole session.
 PostgreSQL is one node. `tests/bench/README.md` describes each operation.";
 
 /// Returns the first line that a program prints, or "unknown".

@@ -50,16 +50,53 @@ pub struct Compare {
 pub struct PutRequest {
     #[prost(string, tag = "1")]
     pub key: String,
-    #[prost(string, tag = "2")]
-    pub value: String,
     #[prost(int64, tag = "3")]
     pub lease: i64,
 }
 
+/// A read. It is linearizable, because the field `serializable` is not sent.
+#[derive(Clone, PartialEq, Message)]
+pub struct RangeRequest {
+    #[prost(string, tag = "1")]
+    pub key: String,
+    /// The first key after the range; empty to read `key` alone.
+    #[prost(string, tag = "2")]
+    pub range_end: String,
+    #[prost(int64, tag = "3")]
+    pub limit: i64,
+    /// 1: ascending.
+    #[prost(int32, tag = "5")]
+    pub sort_order: i32,
+    /// 2: by the revision at which a key was created.
+    #[prost(int32, tag = "6")]
+    pub sort_target: i32,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct KeyValue {
+    #[prost(string, tag = "1")]
+    pub key: String,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct RangeResponse {
+    #[prost(message, repeated, tag = "2")]
+    pub kvs: Vec<KeyValue>,
+}
+
+/// A `oneof`: exactly one field is set.
 #[derive(Clone, PartialEq, Message)]
 pub struct RequestOp {
+    #[prost(message, optional, tag = "1")]
+    pub request_range: Option<RangeRequest>,
     #[prost(message, optional, tag = "2")]
     pub request_put: Option<PutRequest>,
+}
+
+#[derive(Clone, PartialEq, Message)]
+pub struct ResponseOp {
+    #[prost(message, optional, tag = "1")]
+    pub response_range: Option<RangeResponse>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -68,12 +105,16 @@ pub struct TxnRequest {
     pub compare: Vec<Compare>,
     #[prost(message, repeated, tag = "2")]
     pub success: Vec<RequestOp>,
+    #[prost(message, repeated, tag = "3")]
+    pub failure: Vec<RequestOp>,
 }
 
 #[derive(Clone, PartialEq, Message)]
 pub struct TxnResponse {
     #[prost(bool, tag = "2")]
     pub succeeded: bool,
+    #[prost(message, repeated, tag = "3")]
+    pub responses: Vec<ResponseOp>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -95,13 +136,34 @@ pub struct StatusResponse {
     pub leader: u64,
 }
 
-/// Puts `key` with its lease if it was never created.
-pub fn create_if_absent(key: &str, value: &str, lease: i64) -> TxnRequest {
-    let key = key.to_owned();
+/// Returns the key with which a session queues for the lock `name`.
+pub fn lock_key(name: &str, lease: i64) -> String {
+    format!("{name}/{lease:x}")
+}
+
+/// Reads one key.
+pub fn get(key: String) -> RangeRequest {
+    RangeRequest { key, ..RangeRequest::default() }
+}
+
+/// Queues a session for the lock `name` unless it is queued already, and reads the oldest key of the queue, which is the owner's.
+pub fn lock(name: &str, lease: i64) -> TxnRequest {
+    let key = lock_key(name, lease);
+    let read = |range: RangeRequest| RequestOp { request_range: Some(range), request_put: None };
+    let put = RequestOp { request_range: None, request_put: Some(PutRequest { key: key.clone(), lease }) };
+    // '0' is the character after '/'.
+    let (first, range_end) = (format!("{name}/"), format!("{name}0"));
+    let oldest = read(RangeRequest { key: first, range_end, limit: 1, sort_order: 1, sort_target: 2 });
     TxnRequest {
         compare: vec![Compare { result: 0, target: 1, key: key.clone(), create_revision: Some(0) }],
-        success: vec![RequestOp { request_put: Some(PutRequest { key, value: value.to_owned(), lease }) }],
+        success: vec![put, oldest.clone()],
+        failure: vec![read(get(key)), oldest],
     }
+}
+
+/// Returns the owner's key from the response to [`lock`].
+pub fn owner(response: &TxnResponse) -> Option<&str> {
+    Some(response.responses.last()?.response_range.as_ref()?.kvs.first()?.key.as_str())
 }
 
 #[cfg(test)]
@@ -109,11 +171,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_has_the_bytes_of_the_specification() {
-        let expected = [
-            0x0a, 0x07, 0x10, 0x01, 0x1a, 0x01, b'k', 0x28, 0x00, // compare
-            0x12, 0x0a, 0x12, 0x08, 0x0a, 0x01, b'k', 0x12, 0x01, b'v', 0x18, 0x05, // success: put
+    fn a_lock_is_one_transaction_with_the_bytes_of_the_specification() {
+        let oldest: &[u8] = b"\x0a\x0e\x0a\x02k/\x12\x02k0\x18\x01\x28\x01\x30\x02";
+        let expected: [&[u8]; 7] = [
+            b"\x0a\x09\x10\x01\x1a\x03k/5\x28\x00",
+            b"\x12\x09\x12\x07\x0a\x03k/5\x18\x05",
+            b"\x12\x10",
+            oldest,
+            b"\x1a\x07\x0a\x05\x0a\x03k/5",
+            b"\x1a\x10",
+            oldest,
         ];
-        assert_eq!(create_if_absent("k", "v", 5).encode_to_vec(), expected);
+        assert_eq!(lock("k", 5).encode_to_vec(), expected.concat());
+    }
+
+    #[test]
+    fn the_owner_is_read_from_the_last_response() {
+        let bytes: &[u8] = b"\x10\x01\x1a\x02\x12\x00\x1a\x09\x0a\x07\x12\x05\x0a\x03k/5";
+        assert_eq!(owner(&TxnResponse::decode(bytes).unwrap()), Some("k/5"));
+        assert_eq!(owner(&TxnResponse::default()), None);
     }
 }

@@ -2,10 +2,10 @@
 //!
 //! What is measured:
 //!
-//! - *acquire*: `LeaseGrant` of 60 s, then a `Txn` that puts the key with that lease if it was never created. A user of
-//!   etcd's locks sends the same two requests. Each is an entry that a quorum has synced.
-//! - *renew*: `LeaseKeepAlive` of one lease, on one stream for each client. The leader answers it from memory: it is
-//!   neither written nor replicated.
+//! - *acquire*: the one `Txn` with which `Mutex` of etcd's package `concurrency` takes a free lock. It is an entry that a quorum
+//!   has synced. As in that package, a client has one lease for all its locks, which it gets beforehand and keeps alive.
+//! - *renew*: `LeaseKeepAlive` of that lease, on one stream for each client. It renews all locks of the client. The leader
+//!   answers it from memory: it is neither written nor replicated.
 //!
 //! Each client has its own connection, by default to the leader. That is faster for etcd, because a follower forwards each
 //! keepalive to the leader over HTTP.
@@ -22,7 +22,7 @@ use grpc::{Connection, Stream};
 use holdfast_tests::harness::PortBlock;
 use messages::{
     LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, StatusRequest,
-    StatusResponse, TxnResponse, create_if_absent,
+    StatusResponse, TxnResponse, lock, lock_key, owner,
 };
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
@@ -109,78 +109,87 @@ impl Cluster {
         Connection::open(self.addrs[place.node(client, self.leader, NODES)]).await
     }
 
-    /// Returns clients that acquire keys.
-    pub async fn acquirers(&self, count: usize, place: Place) -> Result<Vec<Acquirer>> {
+    /// Returns clients that acquire locks. Each has one lease, which it renews after every `renew_every`.
+    pub async fn acquirers(
+        &self,
+        count: usize,
+        place: Place,
+        renew_every: Duration,
+    ) -> Result<Vec<Acquirer>> {
         let mut clients = Vec::with_capacity(count);
         for client in 0..count {
             let connection = self.connect(client, place).await?;
+            let granted: LeaseGrantResponse =
+                connection.unary("/etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { ttl: TTL_S }).await?;
+            if granted.id == 0 {
+                return problem("etcd granted no lease");
+            }
+            let keep_alives = connection.stream("/etcdserverpb.Lease/LeaseKeepAlive").await?;
             clients.push(Acquirer {
                 connection,
-                prefix: format!("load-{client}"),
-                number: 0,
-                leases: vec![],
+                keep_alives,
+                lease: granted.id,
+                renew_every,
+                renew_at: Instant::now() + renew_every,
+                client,
+                locks: 0,
             });
         }
         Ok(clients)
     }
-
-    /// Returns clients that have acquired `keys` keys each and renew them in turn.
-    pub async fn renewers(&self, count: usize, keys: usize, place: Place) -> Result<Vec<Renewer>> {
-        let holders = crate::load::prepare(self.acquirers(count, place).await?, keys).await?;
-        let mut clients = Vec::with_capacity(count);
-        for holder in holders {
-            let stream = holder.connection.stream("/etcdserverpb.Lease/LeaseKeepAlive").await?;
-            clients.push(Renewer { stream, leases: holder.leases, at: 0 });
-        }
-        Ok(clients)
-    }
 }
 
-/// Acquires one free key after another.
+/// A session that acquires one free lock after another.
 pub struct Acquirer {
     connection: Connection,
-    prefix: String,
-    number: u64,
-    leases: Vec<i64>,
+    keep_alives: Stream,
+    lease: i64,
+    renew_every: Duration,
+    renew_at: Instant,
+    client: usize,
+    /// How many locks it holds. They are numbered from 0.
+    locks: u64,
+}
+
+impl Acquirer {
+    fn lock_name(&self, number: u64) -> String {
+        format!("load-{}-{number}", self.client)
+    }
+
+    async fn renew(&mut self) -> Result<()> {
+        let lease = self.lease;
+        self.renew_at = Instant::now() + self.renew_every;
+        let kept: LeaseKeepAliveResponse = self.keep_alives.ask(&LeaseKeepAliveRequest { id: lease }).await?;
+        match kept {
+            LeaseKeepAliveResponse { id, ttl } if id == lease && ttl > 0 => Ok(()),
+            other => problem(format!("lease {lease} was not renewed: {other:?}")),
+        }
+    }
 }
 
 impl Client for Acquirer {
     async fn once(&mut self) -> Result<u64> {
-        self.number += 1;
-        let key = format!("{}-{}", self.prefix, self.number);
-        let granted: LeaseGrantResponse = self
-            .connection
-            .unary("/etcdserverpb.Lease/LeaseGrant", &LeaseGrantRequest { ttl: TTL_S })
-            .await?;
-        let lease = granted.id;
-        if lease == 0 {
-            return problem("etcd granted no lease");
+        if Instant::now() >= self.renew_at {
+            self.renew().await?;
+            return Ok(0);
         }
-        let txn = create_if_absent(&key, &self.prefix, lease);
+        let name = self.lock_name(self.locks);
+        let txn = lock(&name, self.lease);
         let done: TxnResponse = self.connection.unary("/etcdserverpb.KV/Txn", &txn).await?;
-        if !done.succeeded {
-            return problem(format!("{key} was held"));
+        if !done.succeeded || owner(&done) != Some(lock_key(&name, self.lease).as_str()) {
+            return problem(format!("{name} was held: {done:?}"));
         }
-        self.leases.push(lease);
+        self.locks += 1;
         Ok(1)
     }
 }
 
-/// Renews one lease after another.
-pub struct Renewer {
-    stream: Stream,
-    leases: Vec<i64>,
-    at: usize,
-}
+/// Renews the lease of a session again and again.
+pub struct Renewer(pub Acquirer);
 
 impl Client for Renewer {
     async fn once(&mut self) -> Result<u64> {
-        let lease = *self.leases.get(self.at).during("no lease to renew")?;
-        self.at = (self.at + 1) % self.leases.len();
-        let kept: LeaseKeepAliveResponse = self.stream.ask(&LeaseKeepAliveRequest { id: lease }).await?;
-        match kept {
-            LeaseKeepAliveResponse { id, ttl } if id == lease && ttl > 0 => Ok(1),
-            other => problem(format!("lease {lease} was not renewed: {other:?}")),
-        }
+        self.0.renew().await?;
+        Ok(1)
     }
 }

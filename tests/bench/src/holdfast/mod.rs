@@ -3,8 +3,10 @@
 //! What is measured:
 //!
 //! - *acquire*: `POST /ctrl/connect` to a free key, with one request in flight for each client. Meanwhile the drones
-//!   acknowledge the spawns and report four states of each backend, which are written, replicated and synced too.
+//!   acknowledge the spawns and report four states of each backend, which are written, replicated and synced too. Each drone
+//!   also renews all its keys in the window.
 //! - *lock*: `POST /ctrl/key/acquire` of a free key, with the headers that the clients send. No backend is started.
+//! - *long_lock*: the same, and one `POST /ctrl/key/renew` for each lock.
 //! - *empty_write*: `POST /ctrl/key/release` of a free key: a request and a log entry that change no key. This is the limit for
 //!   any write.
 //! - *renew*: a frame for one key (`RenewKey`). Each client is the session of a drone, with one frame in flight.
@@ -17,6 +19,7 @@
 pub mod fleet;
 pub mod hosted;
 pub mod http;
+pub mod long_locks;
 
 use crate::load::Client;
 use crate::place::Place;

@@ -3,7 +3,7 @@
 //! What is measured:
 //!
 //! - *acquire*: the statements that Plane 0.5.6 sends when a client connects to a free key ([`statements`]): two reads, a
-//!   transaction of five statements and one of a single statement. Both commits are synced.
+//!   transaction of five statements and one of a single statement. Both commits are synced. Each key is then renewed once.
 //! - *renew*: Plane's `UPDATE` of one key, with a synced commit.
 //!
 //! Neither Plane's controller nor the reports of its drones are part of this, so it is the upper limit that the database sets.
@@ -142,7 +142,8 @@ impl Database {
     /// Returns clients that acquire keys over at most `connections` connections.
     pub async fn acquirers(&self, count: usize, connections: usize) -> Result<Vec<Acquirer>> {
         let pool = self.pool(connections.min(count)).await?;
-        Ok((0..count).map(|client| Acquirer { pool: Arc::clone(&pool), client, number: 0 }).collect())
+        let acquirer = |client| Acquirer { pool: Arc::clone(&pool), client, number: 0, to_renew: None };
+        Ok((0..count).map(acquirer).collect())
     }
 
     /// Returns clients that renew `keys` keys each over at most `connections` connections.
@@ -206,21 +207,28 @@ impl Drop for Lent<'_> {
     }
 }
 
-/// Acquires one free key after another.
+/// Acquires one free key after another, and renews each once.
 pub struct Acquirer {
     pool: Arc<Pool>,
     client: usize,
     number: u64,
+    /// The backend whose key it renews next.
+    to_renew: Option<String>,
 }
 
 impl Client for Acquirer {
     async fn once(&mut self) -> Result<u64> {
+        if let Some(backend) = self.to_renew.take() {
+            self.pool.take().await?.renew(&backend).await?;
+            return Ok(0);
+        }
         self.number += 1;
         let (key, backend) = (
             format!("load-{}-{}", self.client, self.number),
             format!("ba-load-{}-{}", self.client, self.number),
         );
         self.pool.take().await?.acquire(&key, &backend).await?;
+        self.to_renew = Some(backend);
         Ok(1)
     }
 }

@@ -2,7 +2,8 @@
 //!
 //! What is measured:
 //!
-//! - *acquire*: one `create` of an ephemeral node in the client's session. A quorum has synced it.
+//! - *acquire*: one `create` of an ephemeral node in the client's session. A quorum has synced it. Every request renews
+//!   the session, so a busy client sends no pings, like ZooKeeper's own.
 //! - *renew*: one ping, which renews the whole session. It is neither written nor replicated.
 //!
 //! Each client has its own session at the leader.
