@@ -7,6 +7,7 @@
 use crate::holdfast::LockRequest;
 use crate::holdfast::fleet::{Fleet, Rounds};
 use crate::holdfast::long_locks::LongLocker;
+use crate::holdfast::lookup::Finder;
 use crate::load::{self, Measured, Span};
 use crate::place::Place;
 use crate::problem::{During, Result, problem, write_json};
@@ -71,7 +72,7 @@ pub struct Options {
     /// Connections that the clients of PostgreSQL share
     #[arg(long, default_value_t = 20, value_parser = positive)]
     postgres_connections: usize,
-    /// Drones that take the backends of `acquire`
+    /// Drones that take the backends of `acquire` and `lookup`
     #[arg(long, default_value_t = 12, value_parser = positive)]
     drones: usize,
     /// Directory for the data of the other systems; Holdfast's is in target/tmp
@@ -197,6 +198,21 @@ async fn acquire(system: System, clients: usize, options: &Options, dir: &Path) 
     }
 }
 
+async fn lookup(clients: usize, options: &Options) -> Result<Measured> {
+    let (cluster, fleet) = cluster_with_drones(options).await?;
+    let load = Finder::prepare(&cluster, clients, options.holdfast_place, RENEW_KEYS).await?;
+    let measured = load::run(load, options.span(), &cluster.servers()).await?.0;
+    stop_drones(fleet).await?;
+    Ok(measured)
+}
+
+async fn etcd_lookup(system: System, clients: usize, options: &Options, dir: &Path) -> Result<Measured> {
+    let cluster = etcd::Cluster::start(options.etcd(system), dir).await?;
+    let sessions = cluster.acquirers(clients, options.etcd_place, options.renew_every()).await?;
+    let load = load::prepare(sessions, RENEW_KEYS).await?.into_iter().map(etcd::Reader::new).collect();
+    Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
+}
+
 async fn lock(request: LockRequest, clients: usize, options: &Options) -> Result<Measured> {
     let cluster = options.cluster().await?;
     let load = cluster.lockers(clients, options.holdfast_place, request).await?;
@@ -257,6 +273,8 @@ async fn measure(
     let dir = options.temp_dir()?;
     match operation {
         Operation::Acquire => acquire(system, clients, options, dir.path()).await,
+        Operation::Lookup if system == System::Holdfast => lookup(clients, options).await,
+        Operation::Lookup => etcd_lookup(system, clients, options, dir.path()).await,
         Operation::Lock => lock(LockRequest::Acquire, clients, options).await,
         Operation::LongLock => long_lock(clients, options).await,
         Operation::EmptyWrite => lock(LockRequest::Release, clients, options).await,

@@ -23,6 +23,7 @@ pub enum System {
 #[value(rename_all = "snake_case")]
 pub enum Operation {
     Acquire,
+    Lookup,
     Lock,
     LongLock,
     EmptyWrite,
@@ -53,12 +54,23 @@ impl System {
 
 impl Operation {
     /// All operations, in the order of the table.
-    pub const ALL: [Self; 6] =
-        [Self::Acquire, Self::Lock, Self::LongLock, Self::EmptyWrite, Self::Renew, Self::RenewBatched];
+    pub const ALL: [Self; 7] = [
+        Self::Acquire,
+        Self::Lookup,
+        Self::Lock,
+        Self::LongLock,
+        Self::EmptyWrite,
+        Self::Renew,
+        Self::RenewBatched,
+    ];
 
     /// Returns whether a system has this operation.
     pub fn is_of(self, system: System) -> bool {
-        matches!(self, Self::Acquire | Self::Renew) || system == System::Holdfast
+        match self {
+            Self::Acquire | Self::Renew => true,
+            Self::Lookup => matches!(system, System::Holdfast | System::Etcd | System::Etcd35),
+            _ => system == System::Holdfast,
+        }
     }
 }
 
@@ -154,7 +166,8 @@ fn bar(operation: Operation, clients: usize, value: &str) -> Option<Bar> {
         (Operation::Acquire, 64, "ops/s") => Some(Bar::AtLeast(6.0)),
         (Operation::Acquire, 64, "p99") => Some(Bar::AtMost(0.25)),
         (Operation::Acquire, 1, "p50") => Some(Bar::AtMost(0.4)),
-        (Operation::Renew, 64, "ops/s") => Some(Bar::AtLeast(1.0)),
+        (Operation::Lookup, 1, "p50") => Some(Bar::AtMost(1.0)),
+        (Operation::Lookup | Operation::Renew, 64, "ops/s") => Some(Bar::AtLeast(1.0)),
         _ => None,
     }
 }
@@ -333,6 +346,19 @@ mod tests {
         ];
         let values: Vec<_> = ratios(&rows).into_iter().map(|ratio| (ratio.value, ratio.bar)).collect();
         assert_eq!(values, [(9.0, None), (1.0, None), (0.3, None)]);
+    }
+
+    #[test]
+    fn lookups_are_compared_with_the_reads_of_etcd() {
+        let systems: Vec<_> = System::ALL.into_iter().filter(|it| Operation::Lookup.is_of(*it)).collect();
+        assert_eq!(systems, [System::Holdfast, System::Etcd, System::Etcd35]);
+        let rows = [
+            row(System::Holdfast, Operation::Lookup, 900.0, 30),
+            row(System::Etcd, Operation::Acquire, 100.0, 100),
+            row(System::Etcd, Operation::Lookup, 450.0, 60),
+        ];
+        let values: Vec<_> = ratios(&rows).into_iter().map(|ratio| (ratio.value, ratio.bar)).collect();
+        assert_eq!(values, [(2.0, Some(Bar::AtLeast(1.0))), (1.0, None), (0.5, None)]);
     }
 
     #[test]

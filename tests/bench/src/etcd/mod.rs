@@ -4,6 +4,7 @@
 //!
 //! - *acquire*: the one `Txn` with which `Mutex` of etcd's package `concurrency` takes a free lock. It is an entry that a quorum
 //!   has synced. As in that package, a client has one lease for all its locks, which it gets beforehand and keeps alive.
+//! - *lookup*: a linearizable `Range` of the key of a held lock.
 //! - *renew*: `LeaseKeepAlive` of that lease, on one stream for each client. It renews all locks of the client. The leader
 //!   answers it from memory: it is neither written nor replicated.
 //!
@@ -21,8 +22,8 @@ use crate::usage::Servers;
 use grpc::{Connection, Stream};
 use holdfast_tests::harness::PortBlock;
 use messages::{
-    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, StatusRequest,
-    StatusResponse, TxnResponse, lock, lock_key, owner,
+    LeaseGrantRequest, LeaseGrantResponse, LeaseKeepAliveRequest, LeaseKeepAliveResponse, RangeResponse,
+    StatusRequest, StatusResponse, TxnResponse, get, lock, lock_key, owner,
 };
 use nix::sys::signal::Signal;
 use std::net::SocketAddr;
@@ -180,6 +181,36 @@ impl Client for Acquirer {
             return problem(format!("{name} was held: {done:?}"));
         }
         self.locks += 1;
+        Ok(1)
+    }
+}
+
+/// Reads the keys of a session's locks in turn.
+pub struct Reader {
+    session: Acquirer,
+    sent: u64,
+}
+
+impl Reader {
+    /// Takes a session that holds locks.
+    pub fn new(session: Acquirer) -> Self {
+        Self { session, sent: 0 }
+    }
+}
+
+impl Client for Reader {
+    async fn once(&mut self) -> Result<u64> {
+        if Instant::now() >= self.session.renew_at {
+            self.session.renew().await?;
+            return Ok(0);
+        }
+        let number = self.sent.checked_rem(self.session.locks).during("no key to read")?;
+        self.sent += 1;
+        let request = get(lock_key(&self.session.lock_name(number), self.session.lease));
+        let found: RangeResponse = self.session.connection.unary("/etcdserverpb.KV/Range", &request).await?;
+        if found.kvs.is_empty() {
+            return problem(format!("{} is not held", request.key));
+        }
         Ok(1)
     }
 }

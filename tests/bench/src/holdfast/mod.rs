@@ -5,6 +5,7 @@
 //! - *acquire*: `POST /ctrl/connect` to a free key, with one request in flight for each client. Meanwhile the drones
 //!   acknowledge the spawns and report four states of each backend, which are written, replicated and synced too. Each drone
 //!   also renews all its keys in the window.
+//! - *lookup*: `POST /ctrl/connect` to a held key, which is a linearizable read. The drones renew as for *acquire*.
 //! - *lock*: `POST /ctrl/key/acquire` of a free key, with the headers that the clients send. No backend is started.
 //! - *long_lock*: the same, and one `POST /ctrl/key/renew` for each lock.
 //! - *empty_write*: `POST /ctrl/key/release` of a free key: a request and a log entry that change no key. This is the limit for
@@ -20,6 +21,7 @@ pub mod fleet;
 pub mod hosted;
 pub mod http;
 pub mod long_locks;
+pub mod lookup;
 
 use crate::load::Client;
 use crate::place::Place;
