@@ -6,7 +6,7 @@
 
 use crate::holdfast::LockRequest;
 use crate::holdfast::fleet::{Fleet, Rounds};
-use crate::holdfast::long_locks::LongLocker;
+use crate::holdfast::long_locks::{LockRenewer, LongLocker};
 use crate::holdfast::lookup::Finder;
 use crate::load::{self, Measured, Span};
 use crate::place::Place;
@@ -26,9 +26,9 @@ const WARM_UP: Duration = Duration::from_secs(2);
 const RENEW_EVERY_MAX: Duration = Duration::from_secs(10);
 /// Keys that each client holds, unless the operation has a number of its own.
 const RENEW_KEYS: usize = 100;
-/// Keys of each drone for `renew_batched`.
+/// Keys of each drone for `renew_batched`, and of each client for `renew_lock`.
 const BATCH_KEYS: usize = 1_000;
-/// Keys of all drones together for `renew_batched`: with more than 64 drones each has fewer.
+/// Keys of all of them together: if there are more than 64, each has fewer.
 const BATCH_KEYS_ALL: usize = 64_000;
 
 fn positive(text: &str) -> std::result::Result<usize, String> {
@@ -264,6 +264,14 @@ async fn renew_batched(clients: usize, options: &Options) -> Result<Measured> {
     Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
 }
 
+async fn renew_lock(clients: usize, options: &Options) -> Result<Measured> {
+    let keys = BATCH_KEYS.min(BATCH_KEYS_ALL / clients).max(1);
+    let cluster = options.cluster().await?;
+    let lockers = LongLocker::open(&cluster, clients, options.holdfast_place, keys).await?;
+    let load = load::prepare(lockers, keys).await?.into_iter().map(LockRenewer).collect();
+    Ok(load::run(load, options.span(), &cluster.servers()).await?.0)
+}
+
 async fn measure(
     system: System,
     operation: Operation,
@@ -280,6 +288,7 @@ async fn measure(
         Operation::EmptyWrite => lock(LockRequest::Release, clients, options).await,
         Operation::Renew => renew(system, clients, options, dir.path()).await,
         Operation::RenewBatched => renew_batched(clients, options).await,
+        Operation::RenewLock => renew_lock(clients, options).await,
     }
 }
 

@@ -29,6 +29,7 @@ pub enum Operation {
     EmptyWrite,
     Renew,
     RenewBatched,
+    RenewLock,
 }
 
 fn write_name(value: &impl ValueEnum, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -54,7 +55,7 @@ impl System {
 
 impl Operation {
     /// All operations, in the order of the table.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::Acquire,
         Self::Lookup,
         Self::Lock,
@@ -62,6 +63,7 @@ impl Operation {
         Self::EmptyWrite,
         Self::Renew,
         Self::RenewBatched,
+        Self::RenewLock,
     ];
 
     /// Returns whether a system has this operation.

@@ -54,3 +54,14 @@ impl Client for LongLocker {
         Ok(1)
     }
 }
+
+/// Renews the locks that a [`LongLocker`] has not renewed yet, in turn and again and again.
+pub struct LockRenewer(pub LongLocker);
+
+impl Client for LockRenewer {
+    async fn once(&mut self) -> Result<u64> {
+        let body = self.0.renew().await?;
+        self.0.renewals.push_back(body);
+        Ok(1)
+    }
+}

@@ -13,6 +13,7 @@
 //! - *renew*: a frame for one key (`RenewKey`). Each client is the session of a drone, with one frame in flight.
 //! - *renew_batched*: a frame for all keys of a drone (`RenewKeys`), with one frame in flight for each drone. An operation is
 //!   one key; a time is that of a frame.
+//! - *renew_lock*: `POST /ctrl/key/renew` of one held lock after another. Its rate limits how many locks can be held.
 //!
 //! Every renewal is part of an entry that a quorum has synced. Clients and drones connect to the leader by default, as
 //! `holdfast-client` and the real drone do.
