@@ -16,7 +16,7 @@ use collector::{Collector, Tasks};
 use holdfast_core::command::{Command, HeartbeatItem, Idempotency, Proposal};
 use holdfast_raft_store::{Answer, ProposeError, Store};
 use parking_lot::Mutex;
-use signs_of_life::{KeepAlive, propose_heartbeats, propose_keep_alives};
+use signs_of_life::{KEEP_ALIVE_ENTRIES_MAX, KeepAlive, propose_heartbeats, propose_keep_alives};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -42,7 +42,9 @@ impl Proposals {
         Self {
             batcher: Batcher::start(&proposer, tasks),
             heartbeats: collector::start(tasks, usize::MAX, move |all| propose_heartbeats(one.clone(), all)),
-            keep_alives: collector::start(tasks, 1, move |all| propose_keep_alives(other.clone(), all)),
+            keep_alives: collector::start(tasks, KEEP_ALIVE_ENTRIES_MAX, move |all| {
+                propose_keep_alives(other.clone(), all)
+            }),
             proposer,
         }
     }

@@ -3,14 +3,17 @@
 //! Neither is answered. A lost heartbeat is replaced by the next. A proxy's next keep-alive may be 7 s away, so those are
 //! proposed until they are known to be applied. Their backends count as in use at that later time: no limit ends one early.
 
+use super::collector::Collector;
 use super::{DEADLINE, Proposals, Proposer};
 use holdfast_api::LeaseConfig;
 use holdfast_core::command::{Command, HeartbeatItem};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
-/// How long a keep-alive waits for others.
+/// How long a proxy's keep-alive waits for others.
 const KEEP_ALIVE_WAIT: Duration = Duration::from_secs(1);
+/// Entries of keep-alives in flight. All that arrive meanwhile share the next entry, so connects cannot flood the lane of renewals.
+pub(super) const KEEP_ALIVE_ENTRIES_MAX: usize = 1;
 /// How long the first heartbeat of a session waits for others. Its drone may get no backends until it is recorded.
 const FIRST_WAIT: Duration = Duration::from_millis(20);
 /// Later ones wait for this part of the lease's `renew`. The first lease of a new backend is shorter by that wait.
@@ -39,10 +42,15 @@ impl Proposals {
 
     /// As [`Self::keep_alive`], with the next entry, and waits for that.
     pub async fn keep_alive_now(&self, backend_id: String) {
-        let (waiter, recorded) = oneshot::channel();
-        let _ = self.keep_alives.send(((backend_id, Some(waiter)), 1, FIRST_WAIT)).await;
-        let _ = recorded.await;
+        record_now(&self.keep_alives, backend_id).await;
     }
+}
+
+/// A user waits for this keep-alive, so it waits for no others.
+async fn record_now(keep_alives: &Collector<KeepAlive>, backend_id: String) {
+    let (waiter, recorded) = oneshot::channel();
+    let _ = keep_alives.send(((backend_id, Some(waiter)), 1, Duration::ZERO)).await;
+    let _ = recorded.await;
 }
 
 /// How long a heartbeat may wait for others to share its entry.
@@ -78,6 +86,35 @@ pub(super) async fn propose_heartbeats(proposer: Proposer, all: Vec<HeartbeatIte
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::proposals::collector;
+    use tokio_util::{sync::CancellationToken, task::TaskTracker};
+
+    #[tokio::test]
+    async fn the_first_connect_has_its_own_entry_and_those_behind_it_share_the_next() {
+        let (proposed, mut entries) = tokio::sync::mpsc::unbounded_channel();
+        let propose = move |all: Vec<KeepAlive>| {
+            let (commit, committed) = oneshot::channel::<()>();
+            proposed.send((all.len(), commit)).unwrap();
+            async move {
+                let _ = committed.await;
+                drop(all);
+            }
+        };
+        let (tasks, stopping) = (TaskTracker::new(), CancellationToken::new());
+        let keep_alives = collector::start((&tasks, &stopping), KEEP_ALIVE_ENTRIES_MAX, propose);
+        for number in 0..100 {
+            let keep_alives = keep_alives.clone();
+            tokio::spawn(async move { record_now(&keep_alives, format!("ba-{number}")).await });
+            // The runtime has one thread, so this lets the connect and the collector run until they wait.
+            for _ in 0..8 {
+                tokio::task::yield_now().await;
+            }
+        }
+        let (first, commit) = entries.recv().await.unwrap();
+        assert_eq!((first, entries.len()), (1, 0));
+        drop(commit);
+        assert_eq!(entries.recv().await.unwrap().0, 99);
+    }
 
     #[test]
     fn only_the_latest_heartbeat_of_each_session_is_kept() {
