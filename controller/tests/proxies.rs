@@ -1,6 +1,6 @@
 //! The sockets of proxies and DNS servers, with one controller or three.
 
-use crate::common::{CLUSTER, Client, Drone, Server, process, wait_until};
+use crate::common::{ADMIN, CLUSTER, Client, Drone, Server, process, wait_until};
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::Message;
 
@@ -92,6 +92,56 @@ async fn a_route_is_held_until_the_backend_is_ready_and_ends_with_it() {
     assert_eq!(proxy.read().await, removed);
     proxy.send(&json!({"KeepAlive": "ba-none"})).await;
     assert_eq!(proxy.read().await, json!({"BackendRemoved": {"backend": "ba-none"}}));
+    server.stop().await;
+}
+
+/// The backends whose ends the proxy hears of, up to that of `last`.
+async fn removed_until(proxy: &mut Client, last: &Value) -> Vec<Value> {
+    let mut removed = Vec::new();
+    while removed.last() != Some(&last["backend_id"]) {
+        removed.push(proxy.next("BackendRemoved").await["backend"].take());
+    }
+    removed.dedup();
+    removed
+}
+
+/// Below format level 3, a released controller may have given the proxy a route to another cluster's backend.
+#[tokio::test]
+async fn a_proxy_hears_of_the_end_of_another_clusters_backend_only_if_it_began_below_format_level_3() {
+    let server = Server::start_at_level(2).await;
+    let mut drone = server.drone_with_token(ADMIN, "dr-a").await;
+    server.wait_for_drone("dr-a").await;
+    let start = async |name: &str| {
+        let body = json!({"key": {"name": name}, "spawn_config": process()});
+        let (status, connected) = server.ask(ADMIN, "POST", "/ctrl/connect", Some(&body)).await;
+        assert_eq!(status.as_u16(), 200, "{connected}");
+        connected
+    };
+    let open = async |cluster: &str, name: &str| {
+        let path = format!("/ctrl/c/{cluster}/proxy-socket");
+        let mut proxy = Client::open_with_token(&server, &path, ADMIN, handshake(name)).await.unwrap();
+        // A session that has responded follows the changes of backends.
+        proxy.send(&ask(&json!("none"))).await;
+        proxy.next("RouteInfoResponse").await;
+        proxy
+    };
+    let (mut own, mut other) = (open(CLUSTER, "px-a").await, open("other.example", "px-b").await);
+    let ended = json!({"status": "terminated", "last_status": "ready", "exit_code": 0});
+
+    let (early, old) = (start("early").await, start("old").await);
+    report(&mut drone, 1, &early, ready()).await;
+    report(&mut drone, 2, &early, ended.clone()).await;
+    assert_eq!(removed_until(&mut other, &early).await, [early["backend_id"].clone()]);
+
+    let raised = server.ask(ADMIN, "POST", "/ctrl/cluster/format-level", Some(&json!({"level": 3}))).await;
+    assert_eq!(raised.0.as_u16(), 200, "{}", raised.1);
+    let new = start("new").await;
+    for (event_id, connected) in [(3, &new), (5, &old)] {
+        report(&mut drone, event_id, connected, ready()).await;
+        report(&mut drone, event_id + 1, connected, ended.clone()).await;
+    }
+    assert!(!removed_until(&mut other, &old).await.contains(&new["backend_id"]));
+    removed_until(&mut own, &new).await;
     server.stop().await;
 }
 

@@ -31,6 +31,7 @@ use holdfast_api::proxy::{
     ROUTES_AWAITED_MAX, RouteInfo, SaveRequest, TokenHolder,
 };
 use holdfast_api::{ApiErrorKind, BackendStatus};
+use holdfast_core::codec::FORMAT_LEVEL_SITES;
 use holdfast_core::kv::StateError;
 use holdfast_core::limits::NAME_HELD_MS;
 use holdfast_core::records::BackendRecord;
@@ -162,6 +163,19 @@ impl ProxySession {
     fn life(&self, backend: &str) -> Result<Life, StateError> {
         let backend = self.app.store.local().view.backend(backend)?;
         Ok(life(backend.as_ref().filter(|backend| self.proxy.serves(&backend.cluster))))
+    }
+
+    /// Whether the proxy may have a route to this backend, and so must hear of its end.
+    ///
+    /// Controllers of version 0.3 and older also gave routes to other clusters' backends, and a proxy keeps its routes when it
+    /// reconnects. Those controllers cannot know a backend that began at [`FORMAT_LEVEL_SITES`] or above.
+    fn may_have_route(&self, backend: &str) -> Result<bool, StateError> {
+        let view = self.app.store.local().view;
+        let Some(backend) = view.backend(backend)? else { return Ok(true) };
+        // The fencing token is the log index at which the backend began.
+        Ok(self.proxy.serves(&backend.cluster)
+            || view.format_level()? < FORMAT_LEVEL_SITES
+            || backend.token < view.format_since()?)
     }
 
     /// Whether a template's backend should get no more requests by key URL.
@@ -419,15 +433,24 @@ impl ProxySession {
         match change {
             Ok(Some(backend)) => {
                 if self.life_at_address(&backend)? == Life::Ended {
-                    self.remove(backend.as_ref().to_owned());
-                } else if self.serves_key_urls && self.is_ending(&backend)? {
+                    if self.may_have_route(&backend)? {
+                        self.remove(backend.as_ref().to_owned());
+                    }
+                } else if self.serves_key_urls
+                    && self.is_ending(&backend)?
+                    && self.may_have_route(&backend)?
+                {
                     self.answers
                         .push_back(MessageToProxy::BackendEnding { backend: backend.as_ref().to_owned() });
                 }
             }
             Ok(None) | Err(RecvError::Lagged(_)) => {
                 let ended = self.app.store.local().view.terminated(self.followed_until_ms, MISSED_MAX)?;
-                ended.into_iter().for_each(|(_, backend)| self.remove(backend));
+                for (_, backend) in ended {
+                    if self.may_have_route(&backend)? {
+                        self.remove(backend);
+                    }
+                }
             }
             Err(RecvError::Closed) => return Err(End::go_elsewhere("this controller has stopped")),
         }
