@@ -6,6 +6,7 @@ use super::caller::Caller;
 use super::endpoints::Users;
 use super::keys::key_in_query;
 use super::operation::{Operation, Route};
+use super::prefix_search::files_page;
 use crate::app::App;
 use crate::error::Failure;
 use crate::files::status;
@@ -18,8 +19,6 @@ use holdfast_api::names::check_text;
 use holdfast_core::kv::keys;
 use holdfast_raft_store::ReadPoint;
 
-/// Most records that one page reads to find a prefix in all namespaces. Its cursor continues from there.
-const PAGE_READS_MAX: usize = 10_000;
 pub const NO_FILES: &str = "`NotFound`: the key has no files.";
 
 pub fn routes() -> Vec<Route> {
@@ -72,20 +71,13 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
         let last = [first.as_slice(), &[0xff]].concat();
         (start, end) = (start.clamp(first, last.clone()), Some(last));
     }
-    let reads = if end.is_none() && !prefix.is_empty() { PAGE_READS_MAX } else { limit };
     let ReadPoint { view, now_ms, .. } = app.read(query.consistency()?).await?;
     let page = scan(move || {
-        let mut page = FilesPage { files: Vec::new(), next_cursor: None };
-        for (read, (key, record)) in
-            view.files_from(&start, end.as_deref(), reads + 1)?.into_iter().enumerate()
-        {
-            if read == reads || page.files.len() == limit {
-                page.next_cursor = Some(encode_cursor(&format!("{}\0{}", key.namespace, key.name)));
-                break;
-            }
-            if key.name.starts_with(&prefix) {
-                page.files.push(status::info(&view, key, record, now_ms)?);
-            }
+        let (rows, next) = files_page(&view, start, end.as_deref(), &prefix, limit)?;
+        let next_cursor = next.map(|(namespace, name)| encode_cursor(&format!("{namespace}\0{name}")));
+        let mut page = FilesPage { files: Vec::new(), next_cursor };
+        for (key, record) in rows {
+            page.files.push(status::info(&view, key, record, now_ms)?);
         }
         Ok(page)
     });

@@ -6,6 +6,7 @@ use super::backends;
 use super::caller::Caller;
 use super::endpoints::Users;
 use super::operation::{Operation, Route, UPDATED};
+use super::prefix_search::{Position, keys_after, keys_page};
 use crate::alarms::describe;
 use crate::app::App;
 use crate::drones::schedule::TimedView;
@@ -134,9 +135,6 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-/// A namespace and a name.
-type Position = (String, String);
-
 /// A page of the keys that the caller may see. Others do not count towards it, so only very many of them make it end early. It
 /// takes several scans only for a token that is restricted to templates, which cannot watch from the listing's index.
 fn visible_keys<R: ReadState>(
@@ -147,10 +145,7 @@ fn visible_keys<R: ReadState>(
     mut cursor: Option<Position>,
     limit: usize,
 ) -> Result<(Vec<NamedKey>, Option<Position>), StateError> {
-    let read = |cursor: &Option<Position>, limit| {
-        let from = cursor.as_ref().map(|(namespace, name)| (namespace.as_str(), name.as_str()));
-        view.keys(namespace, prefix, from, limit)
-    };
+    let read = |cursor: &Option<Position>, limit| keys_after(view, namespace, prefix, cursor.as_ref(), limit);
     if caller.templates().is_none() {
         return read(&cursor, limit);
     }
@@ -202,8 +197,16 @@ async fn list(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     };
     let point = app.read(query.consistency()?).await?;
     let page = scan(move || {
-        let ((rows, next), index) =
-            point.dated(|view| visible_keys(view, &caller, namespace.as_deref(), &prefix, cursor, limit))?;
+        let is_search = namespace.is_none() && !prefix.is_empty() && caller.templates().is_none();
+        let ((rows, next), index) = if is_search {
+            keys_page(
+                |from, limit| point.dated(|view| keys_after(view, None, &prefix, from, limit)),
+                cursor.as_ref(),
+                limit,
+            )?
+        } else {
+            point.dated(|view| visible_keys(view, &caller, namespace.as_deref(), &prefix, cursor, limit))?
+        };
         let mut drones = HashMap::new();
         let rows = rows
             .into_iter()

@@ -30,6 +30,7 @@ pub mod metrics;
 mod openapi;
 pub mod operation;
 mod passed_on;
+mod prefix_search;
 pub mod ready;
 mod request_log;
 mod snapshot;

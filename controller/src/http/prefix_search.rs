@@ -1,0 +1,234 @@
+//! Pages of keys and of files whose names begin with a prefix.
+//!
+//! Both tables are ordered by namespace and then by name, so each namespace has at most one run of matches. A search in all
+//! namespaces therefore makes short scans, and after each one skips to that run, or from its end to the next namespace.
+
+use holdfast_api::KeyConfig;
+use holdfast_api::files_record::FilesRecord;
+use holdfast_core::kv::{ReadState, StateError, keys};
+use holdfast_core::view::{NamedKey, View};
+
+/// Most short scans for one page. Its cursor continues from there.
+const SCANS_MAX: usize = 250;
+/// Rows of a short scan.
+const ROWS_PER_SCAN: usize = 40;
+/// The limit at which [`View::keys`] reads that many rows.
+const KEYS_PER_SCAN: usize = ROWS_PER_SCAN / 10;
+
+/// A namespace and a name.
+pub type Position = (String, String);
+/// Rows, and where the next page continues.
+pub type Page<T> = (Vec<T>, Option<Position>);
+
+/// A name from which a scan that has reached `name` can continue without missing a match. It is `name` itself if that matches.
+fn skip(name: &str, prefix: &str) -> String {
+    if name.starts_with(prefix) {
+        return name.to_owned();
+    }
+    let mut target = String::new();
+    if name < prefix {
+        // Just below the prefix, because the cursor of keys is exclusive.
+        target.push_str(prefix);
+        let Some(below) = target.pop().and_then(|last| ('\0'..last).next_back()) else {
+            return name.to_owned();
+        };
+        target.push(below);
+    }
+    target.push(char::MAX);
+    target.max(name.to_owned())
+}
+
+/// As [`View::keys`], but it skips the names after the cursor that cannot match. It scans once.
+pub fn keys_after<R: ReadState>(
+    view: &View<R>,
+    namespace: Option<&str>,
+    prefix: &str,
+    cursor: Option<&Position>,
+    limit: usize,
+) -> Result<Page<NamedKey>, StateError> {
+    let from = cursor.map(|(namespace, name)| (namespace.as_str(), skip(name, prefix)));
+    view.keys(namespace, prefix, from.as_ref().map(|(namespace, name)| (*namespace, name.as_str())), limit)
+}
+
+/// A page of the keys of all namespaces, and its log index. `read` calls [`keys_after`], and adds the index that the scan saw.
+///
+/// A page must show the state at exactly one index, so it ends early if an entry is applied between two scans.
+pub fn keys_page(
+    read: impl Fn(Option<&Position>, usize) -> Result<(Page<NamedKey>, u64), StateError>,
+    cursor: Option<&Position>,
+    limit: usize,
+) -> Result<(Page<NamedKey>, u64), StateError> {
+    let ((mut found, mut next), index) = read(cursor, limit)?;
+    for _ in 0..SCANS_MAX {
+        if next.is_none() || found.len() >= limit {
+            break;
+        }
+        let ((more, after), seen) = read(next.as_ref(), KEYS_PER_SCAN.min(limit - found.len()))?;
+        if seen != index {
+            break;
+        }
+        found.extend(more);
+        next = after;
+    }
+    Ok(((found, next), index))
+}
+
+/// A page of the records of files from the row `start` up to `end`. The next page begins with the position that it returns.
+pub fn files_page<R: ReadState>(
+    view: &View<R>,
+    mut start: Vec<u8>,
+    end: Option<&[u8]>,
+    prefix: &str,
+    limit: usize,
+) -> Result<Page<(KeyConfig, FilesRecord)>, StateError> {
+    let rows_max = if end.is_none() && !prefix.is_empty() { ROWS_PER_SCAN } else { limit };
+    let (mut found, mut next) = (Vec::new(), None);
+    for _ in 0..SCANS_MAX {
+        next = None;
+        for (read, (key, record)) in view.files_from(&start, end, rows_max + 1)?.into_iter().enumerate() {
+            if read == rows_max || found.len() == limit {
+                next = Some((key.namespace, key.name));
+                break;
+            }
+            if key.name.starts_with(prefix) {
+                found.push((key, record));
+            }
+        }
+        match &next {
+            Some((namespace, name)) if found.len() < limit => {
+                start = keys::pair(namespace, &skip(name, prefix));
+            }
+            _ => break,
+        }
+    }
+    Ok((found, next))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use holdfast_core::codec::encode;
+    use holdfast_core::kv::{MemState, Row, Table, Writes};
+    use holdfast_core::records::{KeyHolder, KeyRecord};
+    use std::cell::Cell;
+
+    /// A state that counts the rows of its scans.
+    struct CountedRows {
+        state: MemState,
+        rows: Cell<usize>,
+    }
+
+    impl ReadState for CountedRows {
+        fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
+            self.state.get(table, key)
+        }
+
+        fn scan(
+            &self,
+            table: Table,
+            start: &[u8],
+            end: Option<&[u8]>,
+            limit: usize,
+        ) -> Result<Vec<Row>, StateError> {
+            let rows = self.state.scan(table, start, end, limit)?;
+            self.rows.set(self.rows.get() + rows.len());
+            Ok(rows)
+        }
+    }
+
+    /// 2,000 numbered names and some unusual ones in each of four namespaces, in order.
+    fn positions() -> Vec<Position> {
+        let unusual = ["k", "é", "\u{d7ff}", "\u{e000}", "\u{10ffff}", "\u{10ffff}a", "j\u{10ffff}a"];
+        let mut all = Vec::new();
+        for namespace in ["", "a", "a b", "b"] {
+            let names = (0..2_000).map(|number| format!("k{number:04}")).chain(unusual.map(str::to_owned));
+            all.extend(names.map(|name| (namespace.to_owned(), name)));
+        }
+        all.sort();
+        all
+    }
+
+    /// Each of [`positions`] is held and has files.
+    fn state() -> View<CountedRows> {
+        let key = KeyRecord {
+            tag: String::new(),
+            holder: KeyHolder::Program { name: "p".into(), expiry_ms: 1 },
+            token: 9,
+            allow_renew: true,
+            acquired_at_ms: 0,
+            expires_at_ms: 1,
+            indexed_at_ms: 1,
+            claim: None,
+        };
+        let mut writes = Writes::new();
+        for (namespace, name) in positions() {
+            let row = keys::pair(&namespace, &name);
+            writes.insert((Table::Keys, row.clone()), Some(encode(&key)));
+            writes.insert((Table::Files, row), Some(encode(&FilesRecord::default())));
+        }
+        let mut state = MemState::default();
+        state.commit(writes);
+        View(CountedRows { state, rows: Cell::new(0) })
+    }
+
+    /// The keys of all pages. With `is_busy` an entry is applied before every scan.
+    fn all_keys(view: &View<CountedRows>, prefix: &str, limit: usize, is_busy: bool) -> Vec<Position> {
+        let (mut all, mut cursor, applied) = (Vec::new(), None::<Position>, Cell::new(0_u64));
+        loop {
+            let first_seen = applied.get() + u64::from(is_busy);
+            let page = keys_page(
+                |from, limit| {
+                    applied.set(applied.get() + u64::from(is_busy));
+                    let (mut rows, next) = keys_after(view, None, prefix, from, limit)?;
+                    rows.iter_mut().for_each(|key| key.record.token = applied.get());
+                    Ok(((rows, next), applied.get()))
+                },
+                cursor.as_ref(),
+                limit,
+            );
+            let ((rows, next), index) = page.unwrap();
+            assert!(rows.len() <= limit && index == first_seen);
+            assert!(rows.iter().all(|key| key.record.token == index), "a page shows one index");
+            all.extend(rows.into_iter().map(|key| (key.namespace, key.name)));
+            if next.is_none() {
+                return all;
+            }
+            cursor = next;
+        }
+    }
+
+    fn all_files(view: &View<CountedRows>, prefix: &str, limit: usize) -> Vec<Position> {
+        let (mut all, mut start) = (Vec::new(), Vec::new());
+        loop {
+            let (rows, next) = files_page(view, start, None, prefix, limit).unwrap();
+            assert!(rows.len() <= limit);
+            all.extend(rows.into_iter().map(|(key, _)| (key.namespace, key.name)));
+            let Some((namespace, name)) = next else { return all };
+            start = keys::pair(&namespace, &name);
+        }
+    }
+
+    #[test]
+    fn a_search_finds_every_match_once_and_in_order() {
+        let view = state();
+        for prefix in ["a", "j", "k", "k0", "k100", "k1999", "z", "é", "\u{e000}", "\u{10ffff}"] {
+            let mut expected = positions();
+            expected.retain(|(_, name)| name.starts_with(prefix));
+            for limit in [1, 7, 1_000] {
+                assert!(all_keys(&view, prefix, limit, false) == expected, "{prefix:?}, {limit}");
+                assert!(all_keys(&view, prefix, limit, true) == expected, "{prefix:?}, {limit}, busy");
+                assert!(all_files(&view, prefix, limit) == expected, "{prefix:?}, {limit}, files");
+            }
+        }
+    }
+
+    #[test]
+    fn a_search_reads_few_rows_of_each_namespace() {
+        let view = state();
+        assert_eq!(all_keys(&view, "k1000", 10, false).len(), 4);
+        let of_keys = view.0.rows.take();
+        assert_eq!(all_files(&view, "k1000", 10).len(), 4);
+        let of_files = view.0.rows.take();
+        assert!(of_keys.max(of_files) < 800, "{of_keys} and {of_files} rows of more than 8,000");
+    }
+}
