@@ -451,10 +451,12 @@ impl EventLoop {
         }
     }
 
-    /// Polls the connections of a ready backend from now on, and probes it if it has a liveness check.
+    /// Polls the connections of a ready backend if it may have an idle limit, and probes it if it has a liveness check.
     fn watch_ready(&mut self, backend: String, token: u64, place: Place) {
         let polled = Arc::new(Polled::new(token, place));
-        self.places.insert(backend.clone(), Arc::clone(&polled));
+        if self.agent.may_have_idle_limit(&backend) {
+            self.places.insert(backend.clone(), Arc::clone(&polled));
+        }
         let Some(running) = self.running.get_mut(&backend) else { return };
         running.stop_probing();
         let (address, Some(live)) = (running.address, running.live.clone()) else { return };

@@ -1,9 +1,11 @@
 //! What a drone says of itself and of its backends' connections.
 
 use crate::common::*;
+use crate::readiness::spawn;
 use holdfast_api::BackendStatus;
 use holdfast_api::drone::{ActivityItem, MessageFromDrone, MessageToDrone};
 use nix::sys::signal::Signal;
+use serde_json::json;
 
 /// The next word about connections; it is acknowledged.
 async fn word(conn: &mut Conn) -> ActivityItem {
@@ -47,6 +49,23 @@ async fn a_backends_open_connections_are_told_and_when_the_last_one_is_gone() {
     assert!(again.idle_ms >= idle.idle_ms, "{again:?} after {idle:?}");
     assert!(conn.activity_id > said, "{} after {said}", conn.activity_id);
     server.abort();
+}
+
+#[tokio::test]
+async fn a_backend_without_an_idle_limit_is_not_polled() {
+    let (mut fake, _dir, _drone, mut conn) = connected(long_lease()).await;
+    let mut servers = Vec::new();
+    // In this order, no poll can find the second without the first.
+    for (backend, options) in [("ba-never-idle", json!({"no_idle_limit": true})), ("ba-may-idle", json!({}))]
+    {
+        servers.push(answer_http(spawn(&mut conn, backend, "exec sleep 300", options).await).await);
+        conn.expect(backend, BackendStatus::Ready).await;
+    }
+    assert_eq!(word(&mut conn).await.backend, "ba-may-idle");
+    // A new session begins with one notice of all backends that are polled.
+    conn.drop_it();
+    assert_eq!(word(&mut fake.conn().await).await.backend, "ba-may-idle");
+    servers.iter().for_each(|server| server.abort());
 }
 
 #[tokio::test]

@@ -448,6 +448,11 @@ impl Agent {
         self.backends.get(id)?.options.proxy_secret.as_deref()
     }
 
+    /// Whether controllers may have a use for this backend's connections. No backend gets an idle limit after its spawn.
+    pub fn may_have_idle_limit(&self, id: &str) -> bool {
+        self.backends.get(id).is_none_or(|backend| backend.may_have_idle_limit)
+    }
+
     /// When the grace of a soft end that begins now is over, in drone time.
     fn grace_until(&self, id: &str, now: i64) -> i64 {
         let options = self.backends.get(id).map(|backend| &backend.options);
