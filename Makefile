@@ -40,11 +40,11 @@ test: prerequisites-test lint ## formatting, clippy, build, all tests
 
 # `--workspace` and `--examples` give every dependency the features that it has in `make test`, which would otherwise compile
 # most of them a second time.
-build: prerequisites ## the four programs, in target/release
+build: prerequisites ## the programs, in target/release
 	@ls target/release/build/librocksdb-sys-*/out/librocksdb.a >/dev/null 2>&1 \
 		|| echo "The first build compiles RocksDB, which takes about ten minutes on two cores: the step 'librocksdb-sys(build)'."
 	$(CARGO) build --release --workspace --examples --bin holdfast --bin holdfast-controller --bin holdfast-drone \
-		--bin holdfast-proxy
+		--bin holdfast-guard --bin holdfast-proxy
 
 release: build ## programs, manual pages, image and checksums of this version, into target/release-files
 	@deploy/release.sh
@@ -205,7 +205,7 @@ sensitivity-tests: prerequisites
 .PHONY: sensitivity-torture
 sensitivity-torture: prerequisites-test
 	$(CARGO) build --release --workspace --features holdfast-simulation/planted --examples \
-		$(foreach bin,holdfast holdfast-controller holdfast-drone holdfast-proxy test-backend test-s3 torture,--bin $(bin))
+		$(foreach bin,holdfast holdfast-controller holdfast-drone holdfast-guard holdfast-proxy test-backend test-s3 torture,--bin $(bin))
 	tests/planted/torture.sh target/release/torture
 
 sensitivity: sensitivity-tests sensitivity-torture ## plant bugs one after the other, and see which test or seed of the simulation finds each; SEEDS=40

@@ -11,7 +11,7 @@ command -v cargo-deb >/dev/null || cargo install --debug --locked --root target/
 readonly FILES=target/package-files
 rm -rf "$FILES"
 mkdir -p "$FILES"/{bin,man}
-for program in holdfast{,-controller,-drone,-proxy}; do
+for program in holdfast{,-controller,-drone,-guard,-proxy}; do
     # The symbols stay, for backtraces.
     strip --strip-debug -o "$FILES/bin/$program" "target/release/$program"
 done

@@ -7,7 +7,7 @@ set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
 readonly IMAGE=${1:-holdfast:dev}
-readonly BINARIES=(holdfast holdfast-controller holdfast-drone holdfast-proxy)
+readonly BINARIES=(holdfast holdfast-controller holdfast-drone holdfast-guard holdfast-proxy)
 # What backend commands may call by name in the container; `busybox NAME` reaches the rest.
 readonly APPLETS=(sh cat cp date echo env expr false head httpd id kill ls mkdir mv nc ps rm seq sleep tail test tr true wget)
 

@@ -10,7 +10,7 @@
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-readonly PROGRAMS=(holdfast holdfast-controller holdfast-drone holdfast-proxy)
+readonly PROGRAMS=(holdfast holdfast-controller holdfast-drone holdfast-guard holdfast-proxy)
 read -r _ version commit < <(target/release/holdfast --version)
 readonly version commit
 name=holdfast-$version-$(uname -m)-linux

@@ -12,6 +12,7 @@ use crate::last_settings::LastSettings;
 use crate::memory::MemoryPool;
 use crate::metrics;
 use crate::runtime::docker::{DockerConfig, DockerRuntime, Owner};
+use crate::runtime::guard_program::GuardProgram;
 use crate::runtime::process::ProcessRuntime;
 use crate::runtime::supervised::Supervised;
 use crate::runtime::{Runtime, mount_base, own_ip};
@@ -125,6 +126,7 @@ pub fn run(mut config: Config, store_variables: StoreVariables, clock: DroneCloc
         // The engine would look a name up in the image, which the request chooses.
         backend_user: backend_user.map(|user| user.numbers()),
     });
+    GuardProgram::find();
     take_precedence(config.runtime);
     // What a killed guard leaves comes to us, and can be reaped: it is gone only then.
     if let Err(e) = nix::sys::prctl::set_child_subreaper(true) {

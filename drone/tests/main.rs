@@ -30,6 +30,7 @@ mod failing_leader;
 mod flags;
 mod guard;
 mod guard_faults;
+mod guard_program;
 mod intentions;
 mod isolation;
 mod liveness;

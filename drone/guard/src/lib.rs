@@ -1,5 +1,5 @@
 //! The guard: a small process of its own above each backend, which ends the backend at its deadline even if the drone
-//! is dead, stopped or cut off. It is `holdfast-drone` itself, started as `holdfast-drone guard`.
+//! is dead, stopped or cut off. It is the program `holdfast-guard`, or else the drone's own. Both run as `holdfast-drone guard`.
 //! The command of `holdfast run` is guarded in the same way, by `holdfast guard`; what is said of drones here is true of
 //! `holdfast run` too, unless [`Job`] says otherwise.
 //!
@@ -184,7 +184,7 @@ pub struct ContainerTarget {
 }
 
 /// Version of what guards and later drones say through the socket, for either side may be the older one. (The drone that
-/// starts a guard is the same program.)
+/// starts a guard is of the same build.)
 ///
 /// - *A field* is added with `#[serde(default)]`. The other side may ignore it, or not send it.
 /// - *A report* is added as a variant: earlier drones skip it.

@@ -1,5 +1,6 @@
 //! A guard's process, as the drone starts or adopts it, and what is sent to it.
 
+use super::guard_program::GuardProgram;
 use super::leftovers::{Family, KnownGuard};
 use crate::adopt::{AdoptedProcess, Link};
 use crate::data_dir::{BackendPaths, BackendsDir};
@@ -13,9 +14,6 @@ use std::process::Stdio;
 use tokio::io::{AsyncBufRead, AsyncWrite, AsyncWriteExt, BufReader};
 use tokio::process::{Child, Command};
 use tokio::task::spawn_blocking;
-
-/// This program, also after its file was replaced by an upgrade.
-pub(super) const OWN_PROGRAM: &str = "/proc/self/exe";
 
 /// A guard's process.
 pub(super) enum GuardProcess {
@@ -78,7 +76,7 @@ pub(super) struct Guard {
 }
 
 impl Guard {
-    /// Starts one. It does nothing before it has got the line that arms it.
+    /// Starts one: the [`GuardProgram`] if it can, or else `program`. It does nothing before it has got the line that arms it.
     pub(super) fn start(
         family: &Family,
         program: &Path,
@@ -134,11 +132,15 @@ fn exec_unawaited(command: &mut Command, program: &Path, arguments: [&str; 3]) -
     let program = CString::new(program.as_os_str().as_bytes())?;
     let [name, first, second] = arguments.map(CString::new);
     let (name, first, second) = (name?, first?, second?);
+    let small = GuardProgram::found();
     // SAFETY: only system calls between fork and exec, on strings that the closure owns. It never returns.
     unsafe {
         command.pre_exec(move || {
-            libc::syscall(libc::SYS_close_range, libc::STDERR_FILENO + 1, u32::MAX, 0u32);
             let arguments = [name.as_ptr(), first.as_ptr(), second.as_ptr(), std::ptr::null()];
+            if let Some(small) = small {
+                small.exec(&arguments);
+            }
+            libc::syscall(libc::SYS_close_range, libc::STDERR_FILENO + 1, u32::MAX, 0u32);
             libc::execv(program.as_ptr(), arguments.as_ptr());
             libc::write(libc::STDERR_FILENO, FAILED.as_ptr().cast(), FAILED.len());
             libc::_exit(libc::EXIT_FAILURE)

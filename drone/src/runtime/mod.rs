@@ -2,6 +2,7 @@
 
 pub mod docker;
 mod guard_process;
+pub(crate) mod guard_program;
 mod leftovers;
 mod mount;
 pub mod mount_base;

@@ -36,7 +36,8 @@ mod stats;
 
 pub use labels::Owner;
 
-use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
+use super::guard_process::{Guard, open_guard_log};
+use super::guard_program::OWN_PROGRAM;
 use super::leftovers::{Family, end_left};
 use super::proof::{note_container, prove_end};
 use super::watcher::{GUARD_DIED, Watcher, acknowledge_renewals, end_desired, tell};

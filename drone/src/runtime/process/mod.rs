@@ -3,7 +3,8 @@
 mod held;
 mod stats;
 
-use super::guard_process::{Guard, OWN_PROGRAM, open_guard_log};
+use super::guard_process::{Guard, open_guard_log};
+use super::guard_program::OWN_PROGRAM;
 use super::leftovers::{Family, end_left};
 use super::mount::{self, MountField};
 use super::proof::prove_end;
