@@ -29,6 +29,8 @@ use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+/// Bytes read from a drone at once. The buffer is on the stack, of which the guard and its init each keep a copy.
+const CHUNK_BYTES: usize = 2 * 1024;
 /// Name of the socket in the backend's directory.
 pub const SOCKET: &str = "guard.sock";
 /// Name of the file that says how the backend ended, in its directory.
@@ -119,20 +121,26 @@ pub(crate) fn bind(dir: &Path, name: &str) -> io::Result<UnixListener> {
 
 /// Bytes, of which lines are taken.
 #[derive(Default)]
-struct Lines(Vec<u8>);
+struct Lines {
+    bytes: Vec<u8>,
+    /// So many bytes are known to hold no line break, so that a long line is searched only once.
+    searched: usize,
+}
 
 impl Lines {
     fn take(&mut self) -> Option<Vec<u8>> {
-        let end = self.0.iter().position(|b| *b == b'\n')?;
-        let mut line: Vec<u8> = self.0.drain(..=end).collect();
+        let from = std::mem::replace(&mut self.searched, self.bytes.len());
+        let end = from + self.bytes[from..].iter().position(|b| *b == b'\n')?;
+        self.searched = 0;
+        let mut line: Vec<u8> = self.bytes.drain(..=end).collect();
         line.pop();
         Some(line)
     }
 
     /// Adds what was read; an error if that is no line.
     fn add(&mut self, bytes: &[u8]) -> io::Result<()> {
-        self.0.extend_from_slice(bytes);
-        if self.0.len() > LINE_BYTES_MAX {
+        self.bytes.extend_from_slice(bytes);
+        if self.bytes.len() > LINE_BYTES_MAX {
             return Err(io::Error::other("a line from the drone is too long"));
         }
         Ok(())
@@ -318,7 +326,7 @@ impl Input {
     }
 
     fn read_stdin(&mut self) {
-        let mut chunk = [0u8; 16 * 1024];
+        let mut chunk = [0u8; CHUNK_BYTES];
         // SAFETY: descriptor 0 stays open for the life of the guard.
         let stdin = unsafe { BorrowedFd::borrow_raw(libc::STDIN_FILENO) };
         match nix::unistd::read(stdin, &mut chunk) {
@@ -377,7 +385,7 @@ fn peer_credentials(stream: &UnixStream) -> io::Result<(i32, u32)> {
 
 /// Reads what is there; whether more may come.
 fn read_all(stream: &mut UnixStream, lines: &mut Lines) -> bool {
-    let mut chunk = [0u8; 16 * 1024];
+    let mut chunk = [0u8; CHUNK_BYTES];
     loop {
         match stream.read(&mut chunk) {
             Ok(0) => return false,
