@@ -28,6 +28,7 @@ mod registration;
 mod reuse;
 mod single;
 mod sockets;
+mod starts;
 mod templates;
 mod tenants;
 mod three;

@@ -1,10 +1,12 @@
 //! The drone's acknowledgements of its actions.
 
 use super::actions::is_recorded;
+use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
 use crate::app::App;
 use crate::websocket::End;
 use holdfast_core::command::FromDrone;
+use holdfast_core::kv::keys;
 use holdfast_core::limits::ACKS_PER_ENTRY_MAX;
 use holdfast_core::outcome::Outcome;
 use holdfast_raft_store::ProposeError;
@@ -32,15 +34,29 @@ impl Acknowledgements {
         self.is_in_flight
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.action_ids.is_empty()
+    }
+
+    /// Whether all that is queued acknowledges spawns, which have the number 0 within their entries.
+    pub fn can_wait(&self) -> bool {
+        self.action_ids.len() <= DEFERRED_MAX
+            && self.action_ids.iter().all(|id| matches!(keys::split_action_id(id), Some((_, 0))))
+    }
+
     /// The next proposal, if one can begin now.
-    pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
+    pub fn next(
+        &mut self,
+        drone: &Drone,
+        urgent: bool,
+    ) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.is_in_flight || self.action_ids.is_empty() {
             return None;
         }
         self.is_in_flight = true;
         let count = self.action_ids.len().min(ACKS_PER_ENTRY_MAX);
         let action_ids = self.action_ids.drain(..count).collect();
-        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), action_ids))
+        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), action_ids, urgent))
     }
 
     pub fn finish(&mut self, Proposed(answer): Proposed, drone: &Drone) -> Result<(), End> {
@@ -61,8 +77,14 @@ pub fn closed(drone: &Drone) -> impl Future<Output = ()> + Send + use<> {
     async move { drop(app.proposals.batcher.propose_once(command, true).await) }
 }
 
-async fn propose(app: App, drone_id: i32, session: String, action_ids: Vec<String>) -> Proposed {
+async fn propose(
+    app: App,
+    drone_id: i32,
+    session: String,
+    action_ids: Vec<String>,
+    urgent: bool,
+) -> Proposed {
     let command =
         || FromDrone::AckActions { drone_id, session: session.clone(), action_ids: action_ids.clone() };
-    Proposed(app.proposals.batcher.propose(command, false).await)
+    Proposed(app.proposals.batcher.propose(command, urgent).await)
 }

@@ -3,16 +3,19 @@
 //! A drone repeats a report until it is acknowledged. A repetition of one that waits is dropped, so late
 //! acknowledgements cause no further entries.
 
+use super::deferral::DEFERRED_MAX;
 use super::drone::Drone;
 use super::renewals::Answers;
 use crate::app::App;
 use crate::wakeups::{Topic, Wakeups};
 use crate::websocket::End;
 use holdfast_api::drone::{BackendEvent, MessageToDrone};
-use holdfast_api::{BackendState, BackendStatus};
+use holdfast_api::{BackendState, BackendStatus, StartCause};
 use holdfast_core::command::{FromDrone, ReportStates, StateReport};
+use holdfast_core::kv::StateError;
 use holdfast_core::limits::REPORTS_PER_ENTRY_MAX;
 use holdfast_core::outcome::{Outcome, ReportOutcome};
+use holdfast_core::records::BackendRecord;
 use holdfast_raft_store::ProposeError;
 use std::collections::{HashSet, VecDeque};
 use std::time::Duration;
@@ -25,6 +28,8 @@ pub struct Reports {
     queue: VecDeque<BackendEvent>,
     /// Event ids of the reports that are queued or in flight.
     unanswered: HashSet<i64>,
+    /// How many reports at the front of the queue were deferred.
+    deferred: usize,
     pub is_in_flight: bool,
 }
 
@@ -41,12 +46,36 @@ impl Reports {
         }
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.queue.is_empty()
+    }
+
+    /// Whether all queued reports can wait for a later one. If so, they count as deferred.
+    pub fn defer(&mut self, drone: &Drone) -> Result<bool, StateError> {
+        // This comes first, so that a drone that reports all states at once causes no reads.
+        if self.queue.len() > DEFERRED_MAX
+            || self.queue.iter().any(|event| event.state.status() >= BackendStatus::Ready)
+        {
+            return Ok(false);
+        }
+        for event in self.queue.iter().skip(self.deferred) {
+            let backend = drone.app.store.local().view.backend(&event.backend_id)?;
+            let own = backend.filter(|it| it.drone.id == drone.id && it.drone.data_id == drone.data_id);
+            if !own.is_some_and(|backend| can_wait(event, &backend)) {
+                return Ok(false);
+            }
+        }
+        self.deferred = self.queue.len();
+        Ok(true)
+    }
+
     /// The next proposal, if one can begin now.
     pub fn next(&mut self, drone: &Drone) -> Option<impl Future<Output = Proposed> + Send + use<>> {
         if self.is_in_flight || self.queue.is_empty() || drone.outbox.is_busy() {
             return None;
         }
-        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), self.take()))
+        let has_waited = std::mem::take(&mut self.deferred) > 0;
+        Some(propose(drone.app.clone(), drone.id, drone.session.clone(), self.take(), has_waited))
     }
 
     fn take(&mut self) -> Vec<BackendEvent> {
@@ -80,6 +109,15 @@ impl Reports {
         }
         Ok(answers.unheld)
     }
+}
+
+/// Whether nothing depends on this early state of a backend. A report of one that must not run is answered by an order to end it,
+/// and the leader starts further kept keys and alarms on a drone only when earlier ones are `waiting`.
+fn can_wait(event: &BackendEvent, backend: &BackendRecord) -> bool {
+    let is_paced =
+        backend.start.as_ref().is_some_and(|it| matches!(it.cause, StartCause::Keep | StartCause::Alarm));
+    let is_expected = event.token.is_none_or(|token| token == backend.token) && !backend.is_waited_for();
+    is_expected && !(is_paced && event.state.status() == BackendStatus::Waiting)
 }
 
 /// Counts a state that was recorded.
@@ -127,8 +165,14 @@ pub fn answers(events: Vec<BackendEvent>, outcomes: &[ReportOutcome]) -> Answers
     answers
 }
 
-/// Records states in their order. A repetition is harmless, since states only rise.
-async fn propose(app: App, drone_id: i32, session: String, events: Vec<BackendEvent>) -> Proposed {
+/// Records states in their order. A repetition is harmless, since states only rise. Reports that were deferred do not linger again.
+async fn propose(
+    app: App,
+    drone_id: i32,
+    session: String,
+    events: Vec<BackendEvent>,
+    has_waited: bool,
+) -> Proposed {
     let command = || {
         FromDrone::ReportStates(ReportStates {
             drone_id,
@@ -136,7 +180,8 @@ async fn propose(app: App, drone_id: i32, session: String, events: Vec<BackendEv
             reports: reports(&events),
         })
     };
-    let answer = app.proposals.batcher.propose(command, is_urgent(&app.wakeups, &events)).await;
+    let urgent = has_waited || is_urgent(&app.wakeups, &events);
+    let answer = app.proposals.batcher.propose(command, urgent).await;
     Proposed { events, answer }
 }
 
@@ -152,6 +197,46 @@ fn is_urgent(wakeups: &Wakeups, events: &[BackendEvent]) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::test_records;
+    use holdfast_api::{TerminationKind, TerminationReason};
+    use holdfast_core::records::{Presence, StartRecord, Workload};
+
+    #[test]
+    fn an_early_state_waits_unless_its_backend_must_end_or_it_paces_the_leaders_starts() {
+        let started = |cause| {
+            let start = StartRecord {
+                workload: Workload::Template("app".into()),
+                memory_bytes: 0,
+                previous: None,
+                failed_on: Vec::new(),
+                cut_short_on: None,
+                suspects: Vec::new(),
+                never_ready: 0,
+                crashes: 0,
+                is_evidence: false,
+                files: None,
+                cause,
+            };
+            BackendRecord { start: Some(start), ..test_records::backend() }
+        };
+        let waits = |backend: BackendRecord| {
+            let address = "127.0.0.1:1".parse().unwrap();
+            [BackendState::Loading, BackendState::Waiting { address }].map(|state| {
+                let event =
+                    BackendEvent { event_id: 1, backend_id: "b".into(), state, timestamp: 0, token: Some(9) };
+                can_wait(&event, &backend)
+            })
+        };
+        assert_eq!(waits(started(StartCause::KeyUrl)), [true, true]);
+        assert_eq!(waits(started(StartCause::Keep)), [true, false]);
+        assert_eq!(waits(started(StartCause::Alarm)), [true, false]);
+        assert_eq!(waits(BackendRecord { token: 10, ..test_records::backend() }), [false, false]);
+        let termination_asked = Some((TerminationKind::Soft, TerminationReason::External));
+        assert_eq!(waits(BackendRecord { termination_asked, ..test_records::backend() }), [false, false]);
+        let mut leaving = test_records::backend();
+        leaving.drone.presence = Presence::Leaving;
+        assert_eq!(waits(leaving), [false, false]);
+    }
 
     #[test]
     fn repeated_reports_are_proposed_once_and_in_their_order() {

@@ -5,6 +5,7 @@ use super::actions::{self, Actions};
 use super::alarms::{self, Alarms};
 use super::backend_list::{BackendList, Compared};
 use super::condition::{self, Condition};
+use super::deferral::Deferral;
 use super::drone::Drone;
 use super::drone_notices::{self, Notices};
 use super::files::{self, Files};
@@ -87,6 +88,7 @@ pub struct Session {
     renewals: Renewals,
     reports: Reports,
     acknowledgements: Acknowledgements,
+    deferral: Deferral,
     notices: Notices,
     condition: Condition,
     list: BackendList,
@@ -140,6 +142,7 @@ impl Session {
             renewals: Renewals::default(),
             reports: Reports::default(),
             acknowledgements: Acknowledgements::default(),
+            deferral: Deferral::Idle,
             notices: Notices::default(),
             condition,
             list,
@@ -179,7 +182,7 @@ impl Session {
         }
         loop {
             self.drone.outbox.clear();
-            self.begin_records()?;
+            self.begin_records(true)?;
             if !(self.reports.is_in_flight
                 || self.acknowledgements.is_in_flight()
                 || self.notices.is_in_flight())
@@ -210,6 +213,7 @@ impl Session {
         tick.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let stopping = self.drone.app.stopping.clone();
         loop {
+            let deferral = self.deferral;
             let turn = tokio::select! {
                 () = stopping.cancelled() => return End::go_elsewhere("this controller is stopping"),
                 frame = stream.next() => self.frames(frame, stream),
@@ -232,6 +236,7 @@ impl Session {
                     self.tick()
                 }
                 room = self.drone.outbox.room() => room,
+                () = deferral.ended() => Ok(()),
             };
             if let Err(end) = turn.and_then(|()| self.advance()) {
                 return end;
@@ -347,7 +352,7 @@ impl Session {
         while let Some(renewals) = self.renewals.next(&self.drone) {
             self.in_flight.push(renewals.map(Done::Renewals).boxed());
         }
-        self.begin_records()?;
+        self.begin_records(false)?;
         if let Some(condition) = self.condition.next(&self.drone)? {
             self.in_flight.push(condition.map(Done::Condition).boxed());
         }
@@ -367,12 +372,35 @@ impl Session {
         Ok(())
     }
 
-    fn begin_records(&mut self) -> Result<(), End> {
-        if let Some(reports) = self.reports.next(&self.drone) {
-            self.in_flight.push(reports.map(Done::Reports).boxed());
+    fn has_queued_records(&self) -> bool {
+        !(self.reports.is_empty() && self.acknowledgements.is_empty())
+    }
+
+    /// Defers the queued reports and acknowledgements if all of them can wait, and returns whether it has.
+    fn defer_records(&mut self) -> Result<bool, End> {
+        // A drone of Plane's may start a second process if a spawn is sent again because its acknowledgement was not recorded.
+        if !self.has_queued_records() || self.drone.data_id.is_none() {
+            return Ok(false);
         }
-        if let Some(acknowledgements) = self.acknowledgements.next(&self.drone) {
-            self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
+        let Some(deferral) = self.deferral.continued(Instant::now()) else { return Ok(false) };
+        let can_wait = self.acknowledgements.can_wait() && self.reports.defer(&self.drone)?;
+        if can_wait {
+            self.deferral = deferral;
+        }
+        Ok(can_wait)
+    }
+
+    /// Once the session `has_ended`, nothing waits: the drone's next session would void what is not recorded by then.
+    fn begin_records(&mut self, has_ended: bool) -> Result<(), End> {
+        if has_ended || !self.defer_records()? {
+            // Acknowledgements linger, so they must come first to share the entry of an urgent report.
+            if let Some(acknowledgements) = self.acknowledgements.next(&self.drone, has_ended) {
+                self.in_flight.push(acknowledgements.map(Done::Acknowledgements).boxed());
+            }
+            if let Some(reports) = self.reports.next(&self.drone) {
+                self.in_flight.push(reports.map(Done::Reports).boxed());
+            }
+            self.deferral = if self.has_queued_records() { Deferral::Over } else { Deferral::Idle };
         }
         if let Some(notice) = self.notices.next(&mut self.drone)? {
             self.in_flight.push(notice.map(Done::Notice).boxed());
