@@ -86,6 +86,7 @@ impl Site {
             if let Some(held) = held.filter(|held| held.backend_id() == Some(id)) {
                 let mut options = spawn["executable"]["run_options"].clone();
                 options.as_object_mut().unwrap().remove("proxy_secret");
+                options.as_object_mut().unwrap().remove("no_idle_limit");
                 return Spawned { id: id.to_owned(), token: held.token, options };
             }
         }

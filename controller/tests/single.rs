@@ -36,7 +36,8 @@ async fn a_key_is_acquired_found_and_freed_by_its_backends_end() {
     assert_eq!(action["backend_id"], backend);
     assert_eq!(action["action"]["Spawn"]["key"]["token"], fencing);
     let executable = &action["action"]["Spawn"]["executable"];
-    let options = json!({"proxy_secret": executable["run_options"]["proxy_secret"].as_str().unwrap()});
+    let secret = executable["run_options"]["proxy_secret"].as_str().unwrap();
+    let options = json!({"proxy_secret": secret, "no_idle_limit": true});
     assert_eq!(*executable, json!({"command": ["true"], "run_options": options}));
     let deadlines = &action["action"]["Spawn"]["key"]["deadlines"];
     let local_time = deadlines["renew_at"].as_i64().unwrap() - 60_000;

@@ -139,6 +139,7 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
         if lane != Lane::FIRST && drone.outbox.is_full(lane) && is_repeated(&action) {
             continue;
         }
+        let has_idle_limit = action.backend.limits.max_idle_seconds.is_some();
         match message(drone.id, action) {
             Ok(mut message) => {
                 // Only our own drones have an incarnation.
@@ -146,6 +147,12 @@ fn send(due: Vec<DueAction>, now_ms: u64, drone: &mut Drone) -> Result<(), End> 
                     && let Some(secret) = proxy_secret::of(&drone.app.store.local().view, key.token)?
                 {
                     RunOptions::add_proxy_secret(executable, &secret);
+                }
+                // The drone then does not poll its connections. No backend gets an idle limit later.
+                if let Action::Spawn { executable, incarnation: Some(_), .. } = &mut message.action
+                    && !has_idle_limit
+                {
+                    RunOptions::add_no_idle_limit(executable);
                 }
                 if let Action::Spawn { executable, .. } = &message.action
                     && let Some(request_id) = RunOptions::request_id_of(executable)

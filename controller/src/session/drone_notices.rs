@@ -108,7 +108,7 @@ impl Notices {
         };
         let mut items = Vec::new();
         for item in backends {
-            // Most backends have no idle limit, which their drone does not know.
+            // Older drones report a backend even if it has no idle limit.
             if view.backend(&item.backend)?.is_none_or(|backend| backend.limits.max_idle_seconds.is_some()) {
                 items.push(report(item));
             }

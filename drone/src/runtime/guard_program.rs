@@ -63,13 +63,16 @@ impl GuardProgram {
     fn open() -> io::Result<Self> {
         let beside = std::env::current_exe()?.with_file_name(NAME);
         // To open a named pipe would block.
-        let file = File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(beside)?;
+        let file =
+            File::options().read(true).custom_flags(libc::O_NOFOLLOW | libc::O_NONBLOCK).open(beside)?;
         let (its, own) = (file.metadata()?, fs::metadata(OWN_PROGRAM)?);
         // It runs with the drone's rights, and the directory may be one that others can write.
-        let has_other_writers =
-            (its.uid(), its.gid()) != (own.uid(), own.gid()) || its.mode() & !own.mode() & WRITE_BY_OTHERS != 0;
+        let has_other_writers = (its.uid(), its.gid()) != (own.uid(), own.gid())
+            || its.mode() & !own.mode() & WRITE_BY_OTHERS != 0;
         if !its.is_file() || has_other_writers {
-            return Err(io::Error::other("it must be a file of the same owner and group, with no more writers"));
+            return Err(io::Error::other(
+                "it must be a file of the same owner and group, with no more writers",
+            ));
         }
         let stamp = stamp(&file).ok_or_else(io::Error::last_os_error)?;
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
@@ -80,9 +83,11 @@ impl GuardProgram {
             return Err(io::Error::other(format!("it must be {expected:?}, got {:?}", version.trim_end())));
         }
         // The drone locks the mapping, so that no guard waits for the disk to get the code that kills its backend.
-        let (anywhere, bytes) = (std::ptr::null_mut(), usize::try_from(its.size()).map_err(io::Error::other)?);
+        let (anywhere, bytes) =
+            (std::ptr::null_mut(), usize::try_from(its.size()).map_err(io::Error::other)?);
         // SAFETY: a new mapping, which is never read and never removed.
-        let mapped = unsafe { libc::mmap(anywhere, bytes, libc::PROT_READ, libc::MAP_PRIVATE, file.as_raw_fd(), 0) };
+        let mapped =
+            unsafe { libc::mmap(anywhere, bytes, libc::PROT_READ, libc::MAP_PRIVATE, file.as_raw_fd(), 0) };
         if mapped == libc::MAP_FAILED {
             return Err(io::Error::last_os_error());
         }

@@ -80,8 +80,6 @@ pub(super) struct Backend {
     /// Where its connections are seen, once that is known.
     pub(super) place: Option<Place>,
     pub(super) connections_watched: bool,
-    /// False only if its spawn has said so. The record does not keep that, so it is true of an adopted backend.
-    pub(super) may_have_idle_limit: bool,
 }
 
 impl Backend {
@@ -105,7 +103,6 @@ impl Backend {
             on_disk,
             place: None,
             connections_watched: false,
-            may_have_idle_limit: true,
         }
     }
 

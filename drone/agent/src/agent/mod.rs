@@ -450,7 +450,7 @@ impl Agent {
 
     /// Whether controllers may have a use for this backend's connections. No backend gets an idle limit after its spawn.
     pub fn may_have_idle_limit(&self, id: &str) -> bool {
-        self.backends.get(id).is_none_or(|backend| backend.may_have_idle_limit)
+        self.backends.get(id).is_none_or(|backend| !backend.options.no_idle_limit)
     }
 
     /// When the grace of a soft end that begins now is over, in drone time.

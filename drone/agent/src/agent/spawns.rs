@@ -132,7 +132,6 @@ impl Agent {
         let mut backend = Backend::new(Phase::Preparing { spawn: spawn.clone(), give_up_at: None }, true);
         backend.token = Some(spawn.token);
         backend.options = options;
-        backend.may_have_idle_limit = executable["run_options"]["no_idle_limit"].as_bool() != Some(true);
         backend.lease = own_lease;
         backend.spawn_acks.push(action_id);
         self.add_backend(id.to_owned(), backend);

@@ -58,6 +58,9 @@ pub struct RunOptions {
     /// The backend's `HOLDFAST_PROXY_SECRET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub proxy_secret: Option<String>,
+    /// Controllers have no use for the backend's connections, so the drone need not poll them. Older drones ignore it.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub no_idle_limit: bool,
 }
 
 /// A request on a backend's socket that overrides the operator's limits, and therefore must be allowed.
@@ -199,6 +202,11 @@ impl RunOptions {
     /// Sets `proxy_secret` in a stored executable.
     pub fn add_proxy_secret(executable: &mut Value, secret: &str) {
         Self::add(executable, "proxy_secret", secret.into());
+    }
+
+    /// Sets `no_idle_limit` in a stored executable.
+    pub fn add_no_idle_limit(executable: &mut Value) {
+        Self::add(executable, "no_idle_limit", true.into());
     }
 
     /// Options that only a newer controller knows are kept.

@@ -230,6 +230,7 @@ impl SpawnConfig {
             allow: self.allow.clone(),
             started_by: None,
             proxy_secret: None,
+            no_idle_limit: false,
         }
     }
 
