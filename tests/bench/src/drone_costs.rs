@@ -1,8 +1,7 @@
 //! `bench drone`: how long a backend takes to be ready, and what its drone costs.
 //!
-//! First the run connects to free keys one after the other and follows each backend until it is ready. The parts of that
-//! time are the differences between the cluster times at which the backend's states were recorded. Then one drone holds many
-//! backends at once, and the run measures the memory of the guards and the CPU of the drone.
+//! First the run connects to free keys one after the other and follows each backend until it is ready. Then one
+//! drone holds many backends at once, and the run measures the memory of the guards and the CPU of the drone.
 
 use crate::holdfast::LEASE;
 use crate::load::{Times, float};
@@ -16,13 +15,6 @@ use std::time::{Duration, Instant};
 
 /// Connects in flight while the many backends are started.
 const CONNECTS_AT_ONCE: usize = 8;
-/// The states on the way to a ready backend, and what happens before each.
-const STATES: [(BackendStatus, BackendStatus, &str); 4] = [
-    (BackendStatus::Scheduled, BackendStatus::Loading, "to loading: the drone has the spawn"),
-    (BackendStatus::Loading, BackendStatus::Starting, "to starting: the journal is durable"),
-    (BackendStatus::Starting, BackendStatus::Waiting, "to waiting: guard, namespace and process run"),
-    (BackendStatus::Waiting, BackendStatus::Ready, "to ready: the backend answers"),
-];
 
 /// What to do.
 #[derive(Debug, Clone, clap::Args)]
@@ -42,19 +34,17 @@ async fn start() -> Cluster {
     Cluster::builder().lease(LEASE).start().await
 }
 
-/// Connects to a free key and returns the cluster time of each state up to `ready`.
-async fn follow(cluster: &Cluster, key: &str, to_answer: &mut Times) -> Result<BTreeMap<BackendStatus, u64>> {
+/// Connects to a free key and waits until its backend is ready.
+async fn follow(cluster: &Cluster, key: &str, to_answer: &mut Times) -> Result<()> {
     let client = cluster.client();
     let begin = Instant::now();
     let answer = client.connect_to(&cluster.backend().request(key)).await.during("a connect")?;
     to_answer.add(begin.elapsed());
     let mut stream = std::pin::pin!(client.status_stream(&answer.backend_id));
-    let mut times = BTreeMap::new();
     while let Some(message) = stream.next().await {
         let message = message.during("a status")?;
-        times.insert(message.status, message.time);
         match message.status {
-            BackendStatus::Ready => return Ok(times),
+            BackendStatus::Ready => return Ok(()),
             status if status > BackendStatus::Ready => break,
             _ => {}
         }
@@ -64,21 +54,13 @@ async fn follow(cluster: &Cluster, key: &str, to_answer: &mut Times) -> Result<B
 
 async fn latencies(cluster: &Cluster, count: usize) -> Result<()> {
     let (mut to_answer, mut to_ready) = (Times::default(), Times::default());
-    let mut parts = STATES.map(|_| Times::default());
     for number in 0..count {
         let begin = Instant::now();
-        let at = follow(cluster, &format!("latency-{number}"), &mut to_answer).await?;
+        follow(cluster, &format!("latency-{number}"), &mut to_answer).await?;
         to_ready.add(begin.elapsed());
-        for ((from, to, _), times) in STATES.iter().zip(&mut parts) {
-            let (from, to) = (at.get(from), at.get(to));
-            let ms = to.zip(from).map(|(to, from)| to - from).during("a state was not reported")?;
-            times.add(Duration::from_millis(ms));
-        }
     }
     println!("{:<56} {:>8} {:>8} {:>8}", format!("{count} connects, ms"), "p50", "p99", "worst");
-    let parts = STATES.iter().map(|(_, _, name)| *name).zip(&parts);
-    for (name, times) in [("to the answer", &to_answer)].into_iter().chain(parts).chain([("all", &to_ready)])
-    {
+    for (name, times) in [("to the answer", &to_answer), ("to ready", &to_ready)] {
         let [p50, p99, worst] = [0.5, 0.99, 1.0].map(|share| times.quantile_ms(share));
         println!("  {name:<54} {p50:>8.1} {p99:>8.1} {worst:>8.1}");
     }
@@ -92,7 +74,8 @@ struct Memory {
     resident: u64,
     /// With shared pages divided among the processes that share them.
     proportional: u64,
-    private: u64,
+    /// The same for anonymous pages. A guard shares most of them with its init alone, so they do not count as private.
+    anonymous: u64,
 }
 
 fn memory() -> Result<BTreeMap<String, Memory>> {
@@ -112,7 +95,7 @@ fn memory() -> Result<BTreeMap<String, Memory>> {
         memory.processes += 1;
         memory.resident += kib("Rss:");
         memory.proportional += kib("Pss:");
-        memory.private += kib("Private_");
+        memory.anonymous += kib("Pss_Anon:");
     }
     Ok(found)
 }
@@ -129,10 +112,14 @@ async fn costs(cluster: &Cluster, backends: usize, seconds: u64) -> Result<()> {
         cluster.assert_ready(id).await;
     }
     println!("\n{backends} backends were ready after {:.1} s", begin.elapsed().as_secs_f64());
-    println!("{:<20} {:>8} {:>14} {:>18} {:>13}", "KiB each", "count", "resident", "proportional", "private");
-    for (name, Memory { processes, resident, proportional, private }) in memory()? {
-        let [resident, proportional, private] = [resident, proportional, private].map(|sum| sum / processes);
-        println!("{name:<20} {processes:>8} {resident:>14} {proportional:>18} {private:>13}");
+    println!(
+        "{:<20} {:>8} {:>14} {:>18} {:>13}",
+        "KiB each", "count", "resident", "proportional", "anonymous"
+    );
+    for (name, Memory { processes, resident, proportional, anonymous }) in memory()? {
+        let [resident, proportional, anonymous] =
+            [resident, proportional, anonymous].map(|sum| sum / processes);
+        println!("{name:<20} {processes:>8} {resident:>14} {proportional:>18} {anonymous:>13}");
     }
     let drone = cluster.drones[0].pid().during("the drone does not run")?;
     let before = usage::own_cpu_s(drone)?;
