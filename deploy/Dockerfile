@@ -1,4 +1,4 @@
-# Holdfast's four binaries with the libraries they load, and busybox for backends that are shell commands. Nothing is
+# Holdfast's binaries with the libraries they load, and busybox for backends that are shell commands. Nothing is
 # pulled: deploy/image.sh lays out ./rootfs from this machine and builds this.
 FROM scratch
 COPY rootfs/ /
