@@ -3,7 +3,7 @@
 use crate::common::*;
 use holdfast_api::TerminationKind;
 use std::fs;
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use std::process::{Command, Stdio};
 
@@ -73,4 +73,22 @@ async fn a_small_program_that_was_overwritten_in_place_is_not_used() {
     let overwrite = |path: &Path| fs::write(path, fs::read("/bin/true").unwrap()).unwrap();
     let (program, _) = guard_of("ba-overwritten-guard", |path| install(GUARD, "755", path), overwrite).await;
     assert_eq!(program, inode(DRONE));
+}
+
+#[tokio::test]
+async fn a_small_program_that_others_can_write_since_the_drones_start_is_not_used() {
+    let open = |path: &Path| fs::set_permissions(path, fs::Permissions::from_mode(0o777)).unwrap();
+    let (program, _) = guard_of("ba-opened-guard", |path| install(GUARD, "755", path), open).await;
+    assert_eq!(program, inode(DRONE));
+}
+
+#[tokio::test]
+async fn a_small_program_that_hangs_does_not_hold_up_the_drone() {
+    let hanging = |path: &Path| {
+        let (source, built) = (path.with_extension("c"), path.with_extension("out"));
+        fs::write(&source, "#include <unistd.h>\nint main(void) { return (int)sleep(300); }\n").unwrap();
+        assert!(Command::new("cc").arg(source).arg("-o").arg(&built).status().unwrap().success());
+        install(built.to_str().unwrap(), "755", path);
+    };
+    assert_eq!(guard_of("ba-hanging-guard", hanging, |_| {}).await.0, inode(DRONE));
 }

@@ -7,7 +7,7 @@
 use holdfast_types::Build;
 use std::ffi::{CString, c_char};
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Read};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::process::{Command, Stdio};
@@ -20,8 +20,11 @@ const NAME: &str = "holdfast-guard";
 /// The bits of a file's mode that let its group and others write it.
 const WRITE_BY_OTHERS: u32 = 0o022;
 
-/// A file's size, and the seconds and nanoseconds of its last modification.
-type Stamp = (i64, i64, i64);
+/// How long it may take to print its version. After a reload, the backends' leases run down meanwhile.
+const VERSION_WAIT_MS: i32 = 2_000;
+
+/// A file's size, the seconds and nanoseconds of its last modification, and its owner, group and mode.
+type Stamp = ([i64; 3], [u32; 3]);
 
 static FOUND: OnceLock<GuardProgram> = OnceLock::new();
 
@@ -34,15 +37,41 @@ pub(crate) struct GuardProgram {
     stamp: Stamp,
 }
 
-/// Changes when a file is overwritten in place, but not when it is removed. It makes the system call itself: a wrapper of a
+/// Changes when a file is overwritten in place or given to others, but not when it is removed. It makes the system call itself: a wrapper of a
 /// preloaded library may take a lock, which a forked child must not.
 fn stamp(file: &File) -> Option<Stamp> {
     // SAFETY: all zeros are a valid `stat`, which the kernel fills for an open descriptor.
     unsafe {
         let mut status: libc::stat = std::mem::zeroed();
         let is_read = libc::syscall(libc::SYS_fstat, file.as_raw_fd(), &raw mut status) == 0;
-        is_read.then_some((status.st_size, status.st_mtime, status.st_mtime_nsec))
+        is_read.then_some((
+            [status.st_size, status.st_mtime, status.st_mtime_nsec],
+            [status.st_uid, status.st_gid, status.st_mode],
+        ))
     }
+}
+
+/// What the program prints first. The program is killed afterwards, so one that hangs does not hold up the drone.
+fn version_of(path: &str) -> io::Result<Vec<u8>> {
+    let (mut output, input) = io::pipe()?;
+    let mut child = Command::new(path)
+        .arg("--version")
+        .stdin(Stdio::null())
+        .stdout(input)
+        .stderr(Stdio::null())
+        .spawn()?;
+    let mut awaited = libc::pollfd { fd: output.as_raw_fd(), events: libc::POLLIN, revents: 0 };
+    // SAFETY: one valid `pollfd`.
+    let is_readable = unsafe { libc::poll(&raw mut awaited, 1, VERSION_WAIT_MS) } == 1;
+    let mut line = [0; 256];
+    let read = if is_readable {
+        output.read(&mut line)
+    } else {
+        Err(io::Error::other("it does not print its version"))
+    };
+    child.kill()?;
+    child.wait()?;
+    Ok(line[..read?].to_vec())
 }
 
 impl GuardProgram {
@@ -77,7 +106,7 @@ impl GuardProgram {
         let stamp = stamp(&file).ok_or_else(io::Error::last_os_error)?;
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         // A guard of another build would ignore the fields of `Arm` that it does not know.
-        let version = Command::new(&path).arg("--version").stdin(Stdio::null()).output()?.stdout;
+        let version = version_of(&path)?;
         let (version, expected) = (String::from_utf8_lossy(&version), format!("{NAME} {}", Build::current()));
         if version.trim_end() != expected {
             return Err(io::Error::other(format!("it must be {expected:?}, got {:?}", version.trim_end())));
