@@ -70,13 +70,13 @@ pub fn key_event(record: KeyEventRecord) -> FeedEvent {
     FeedEvent::Key(event)
 }
 
-pub fn renewal_event(renewal: &Renewal, namespace: String, name: String) -> FeedEvent {
+pub fn renewal_event(renewal: &Renewal, (namespace, name, token): (String, String, u64)) -> FeedEvent {
     FeedEvent::Key(KeyEvent {
         kind: KeyEventKind::Renewed,
         id: None,
         name,
         namespace,
-        token: renewal.token,
+        token,
         time: renewal.at_ms,
         tag: None,
         backend: None,

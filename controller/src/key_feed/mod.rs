@@ -20,7 +20,7 @@ use events::{key_event, renewal_event};
 use fanout::{Fanout, FanoutReader, TAKEN_MAX, Taken};
 use holdfast_api::watch::KeyPosition;
 use holdfast_core::kv::StateError;
-use holdfast_core::outcome::{Renewal, RenewedKey};
+use holdfast_core::outcome::Renewal;
 use holdfast_raft_store::{RenewalsWanted, Store};
 use std::sync::Arc;
 use std::time::Duration;
@@ -78,11 +78,7 @@ impl KeyFeed {
     /// Events come first, so that no renewal precedes the acquisition of its key.
     async fn round(&self, renewed: &[Arc<Renewal>]) -> Result<(), StateError> {
         self.push_events().await?;
-        for renewals in renewed.chunks(ROWS_PER_TURN) {
-            self.push_renewals(renewals)?;
-            yield_now().await;
-        }
-        Ok(())
+        self.push_renewals(renewed).await
     }
 
     /// Brings the ring up to the events that the state has now.
@@ -113,17 +109,16 @@ impl KeyFeed {
         Ok(())
     }
 
-    fn push_renewals(&self, renewals: &[Arc<Renewal>]) -> Result<(), StateError> {
-        let view = self.store.local().view;
+    async fn push_renewals(&self, renewals: &[Arc<Renewal>]) -> Result<(), StateError> {
+        let (view, mut rows) = (self.store.local().view, 0);
         for renewal in renewals {
-            let (namespace, name) = match &renewal.key {
-                RenewedKey::Named { namespace, name } => (namespace.clone(), name.clone()),
-                RenewedKey::OfBackend(id) => match view.backend(id)? {
-                    Some(backend) => (backend.key.namespace, backend.key.name),
-                    None => continue,
-                },
-            };
-            self.renewals.push(renewal_event(renewal, namespace, name), RING_MAX as usize);
+            for key in view.renewed_keys(renewal)? {
+                self.renewals.push(renewal_event(renewal, key), RING_MAX as usize);
+                rows += 1;
+                if rows % ROWS_PER_TURN == 0 {
+                    yield_now().await;
+                }
+            }
         }
         Ok(())
     }

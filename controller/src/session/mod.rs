@@ -50,7 +50,9 @@ mod session;
 #[doc(hidden)]
 pub mod decisions {
     pub use super::actions::{Tracker, end_unheld, is_recorded, message};
-    pub use super::renewals::{Answers, Request, answers as answer_renewals, give_up_at, keys};
+    pub use super::renewals::{
+        Answers, Request, answers as answer_renewals, give_up_at, keys, plan as plan_renewal,
+    };
     pub use super::reports::{answers as answer_reports, reports};
 }
 

@@ -9,7 +9,6 @@
 use super::drone::Drone;
 use crate::app::App;
 use crate::proposals::batcher::within;
-use crate::proposals::collector::ITEMS_PER_ENTRY;
 use crate::websocket::End;
 use futures::future::join_all;
 use holdfast_api::LeaseConfig;
@@ -17,13 +16,16 @@ use holdfast_api::drone::{
     MessageToDrone, RenewKeyRequest, RenewKeyResponse, RenewKeysRequest, RenewKeysResponse, RenewRefusal,
     RenewedKey,
 };
-use holdfast_core::command::{FromDrone, Renew, RenewKey};
-use holdfast_core::kv::keys::page_number;
+use holdfast_core::command::RenewKey;
+use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::limits::RENEWALS_PER_ENTRY_MAX;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
+use holdfast_core::renewal::RenewalPlan;
+use holdfast_core::view::View;
 use holdfast_raft_store::ProposeError;
 use holdfast_types::planted::{Bug, planted};
 use std::collections::{HashMap, VecDeque};
+use std::hash::BuildHasher;
 use std::time::{Duration, Instant};
 
 /// Keys that can wait for an entry. Beyond it the oldest requests are left unanswered, and the drone asks again.
@@ -67,8 +69,9 @@ pub struct Renewals {
     requests: VecDeque<Request>,
     keys: usize,
     in_flight: usize,
-    /// Since when the renewal of each backend's key waits or is in flight.
-    unanswered: HashMap<String, Instant>,
+    /// Since when the renewal of each backend's key waits or is in flight, by the map's own hash of its id. If two ids collided,
+    /// the one would wait for the other's answer.
+    unanswered: HashMap<u64, Instant>,
 }
 
 /// Requests that were proposed.
@@ -80,8 +83,9 @@ pub struct Proposed {
 impl Renewals {
     pub fn push(&mut self, mut request: Request) {
         let (had_keys, now) = (!request.keys.is_empty(), request.received);
+        self.unanswered.reserve(request.keys.len());
         request.keys.retain(|key| {
-            let since = self.unanswered.entry(key.backend_id.clone()).or_insert(now);
+            let since = self.unanswered.entry(self.hash(key)).or_insert(now);
             now.saturating_duration_since(*since) < REPETITION_AFTER
         });
         if had_keys && request.keys.is_empty() {
@@ -103,6 +107,10 @@ impl Renewals {
         }
     }
 
+    fn hash(&self, key: &RenewKey) -> u64 {
+        self.unanswered.hasher().hash_one(&key.backend_id)
+    }
+
     /// Whether no request waits for its response.
     pub fn is_idle(&self) -> bool {
         self.unanswered.is_empty()
@@ -111,7 +119,7 @@ impl Renewals {
     /// These requests are answered now or never.
     fn forget(&mut self, requests: &[Request]) {
         for key in keys(requests) {
-            self.unanswered.remove(&key.backend_id);
+            self.unanswered.remove(&self.hash(key));
         }
         if self.unanswered.is_empty() {
             self.unanswered.shrink_to_fit();
@@ -170,24 +178,26 @@ impl Renewals {
     }
 }
 
-/// Renews the keys of some requests, in pieces that share entries with other sessions. It retries through a leader
+/// Renews the keys of some requests, in commands that share entries with other sessions. It retries through a leader
 /// change, while the leases can still be saved.
 async fn propose(app: App, drone_id: i32, requests: Vec<Request>, lease: LeaseConfig) -> Proposed {
     let left = give_up_at(&requests, &lease).map_or(Duration::MAX, |until| until - Instant::now());
     let answer = within(left, async {
-        let by_page = ByPage::of(&requests);
-        let pieces = by_page.0.chunks(ITEMS_PER_ENTRY).map(|piece| {
-            let keys = || piece.iter().map(|(_, key)| RenewKey::clone(key)).collect();
-            app.proposals.batcher.propose(move || FromDrone::Renew(Renew { drone_id, keys: keys() }), true)
-        });
-        let mut outcomes = Vec::new();
-        for answer in join_all(pieces).await {
-            match answer? {
-                Outcome::Renewed(renewed) => outcomes.extend(renewed),
-                other => return Ok(other),
+        let keys: Vec<_> = keys(&requests).collect();
+        let plan = plan(&app.store.local().view, drone_id, &requests);
+        let mut plan = plan.map_err(|error| ProposeError::Stopped(error.to_string()))?;
+        loop {
+            if let Some(outcomes) = plan.outcomes() {
+                return Ok(Outcome::Renewed(outcomes.to_vec()));
+            }
+            let commands = plan.commands(&keys).into_iter();
+            let proposed =
+                commands.map(|command| app.proposals.batcher.propose(move || command.clone(), true));
+            let outcomes = join_all(proposed).await.into_iter().collect::<Result<_, _>>()?;
+            if let Err(unexpected) = plan.record(&keys, outcomes) {
+                return Ok(Outcome::Batch(vec![*unexpected]));
             }
         }
-        Ok(Outcome::Renewed(by_page.as_asked(outcomes)))
     });
     Proposed { answer: answer.await, requests }
 }
@@ -197,25 +207,17 @@ pub fn keys(requests: &[Request]) -> impl Iterator<Item = &RenewKey> {
     requests.iter().flat_map(|request| &request.keys)
 }
 
-/// Keys with their positions among those of their requests, in the order of their lease pages. Otherwise each entry of a round
-/// would read and write all pages of the drone.
-struct ByPage<'a>(Vec<(usize, &'a RenewKey)>);
-
-impl<'a> ByPage<'a> {
-    fn of(requests: &'a [Request]) -> Self {
-        let mut keys: Vec<_> = keys(requests).enumerate().collect();
-        keys.sort_by_cached_key(|(_, key)| page_number(&key.backend_id));
-        Self(keys)
-    }
-
-    /// Puts the outcomes of these keys into the order of the requests.
-    fn as_asked(&self, outcomes: Vec<RenewOutcome>) -> Vec<RenewOutcome> {
-        assert_eq!(outcomes.len(), self.0.len(), "each key has an outcome");
-        let mut asked = outcomes.clone();
-        for ((at, _), outcome) in self.0.iter().zip(outcomes) {
-            asked[*at] = outcome;
-        }
-        asked
+/// How the [`keys`] of some requests are renewed. A drone that asks for each key by itself would never renew a round.
+pub fn plan(
+    view: &View<impl ReadState>,
+    drone_id: i32,
+    requests: &[Request],
+) -> Result<RenewalPlan, StateError> {
+    let keys: Vec<_> = keys(requests).collect();
+    if requests.iter().any(|request| request.single) {
+        Ok(RenewalPlan::by_name(drone_id, &keys))
+    } else {
+        RenewalPlan::new(view, drone_id, &keys)
     }
 }
 
@@ -333,21 +335,6 @@ mod tests {
             ]
         );
         assert!(answers.unheld.is_empty());
-    }
-
-    #[test]
-    fn keys_are_proposed_page_by_page_and_answered_as_they_were_asked() {
-        let now = Instant::now();
-        let requests = [batch(1, 100, now), single(2, "ba-7", now), batch(3, 30, now)];
-        let outcome = |key: &RenewKey| match (key.token, key.backend_id.ends_with('7')) {
-            (None, _) => RenewOutcome::Prevented,
-            (_, true) => RenewOutcome::NotHolder,
-            (_, false) => RenewOutcome::Renewed,
-        };
-        let by_page = ByPage::of(&requests);
-        assert!(by_page.0.is_sorted_by_key(|(_, key)| page_number(&key.backend_id)));
-        let outcomes = by_page.0.iter().map(|(_, key)| outcome(key)).collect();
-        assert_eq!(by_page.as_asked(outcomes), keys(&requests).map(outcome).collect::<Vec<_>>());
     }
 
     #[test]

@@ -70,6 +70,10 @@ pub const FORMAT_LEVEL_ALARMS: u32 = 3;
 pub const FORMAT_LEVEL_SITES: u32 = 3;
 /// From this level on, there are join tokens and machines.
 pub const FORMAT_LEVEL_MACHINES: u32 = 3;
+/// From this level on, a drone's keys of one ttl can be renewed as a round.
+pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
+/// From this level on, access tokens are indexed by name.
+pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
 /// The newest format level that this program knows.
 pub const FORMAT_LEVEL_MAX: u32 = FORMAT_LEVEL_EXTENSIBLE;
 

@@ -14,9 +14,9 @@ pub use machines::{Join, MachineCommand};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_SITES,
-    FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body,
-    write_version,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS,
+    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format,
+    decode, newer, read_body, write_version,
 };
 use crate::records::{ConnectedProxy, Template};
 use crate::state_error::StateError;
@@ -303,6 +303,9 @@ impl Command {
                 drone.level().max(FORMAT_LEVEL_EXTENSIBLE)
             }
             Self::RegisterDrone(drone) => drone.level(),
+            Self::Batch(commands) => {
+                commands.iter().map(FromDrone::level).max().unwrap_or(FORMAT_LEVEL_FIRST)
+            }
             Self::SetAllowRenew { .. }
             | Self::RevokeKey { .. }
             | Self::Heartbeats(_)
@@ -311,7 +314,6 @@ impl Command {
             | Self::RevokeTokens { .. }
             | Self::Sweep(_)
             | Self::Tick
-            | Self::Batch(_)
             | Self::EnforceTimeLimits
             | Self::ChecksumSplit { .. }
             | Self::AcceptChecksum { .. }
@@ -396,13 +398,29 @@ pub enum FromDrone {
         session: String,
     },
     Listed(Listed),
+    /// As [`Self::Renew`], and the keys that are renewed join the drone's rounds of their ttls.
+    RenewAndJoin(Renew),
+    RenewRound(RenewRound),
 }
 
 impl FromDrone {
+    fn level(&self) -> u32 {
+        match self {
+            Self::Renew(_)
+            | Self::ReportStates(_)
+            | Self::AckActions { .. }
+            | Self::Activity { .. }
+            | Self::Stopping { .. }
+            | Self::Listed(_) => FORMAT_LEVEL_FIRST,
+            Self::RenewAndJoin(_) | Self::RenewRound(_) => FORMAT_LEVEL_ROUNDS,
+        }
+    }
+
     /// How much of a batch it takes ([`crate::limits::BATCH_ITEMS_MAX`]): its keys, reports or ids, and one for itself.
     pub fn items(&self) -> usize {
         1 + match self {
-            Self::Renew(renew) => renew.keys.len(),
+            Self::Renew(renew) | Self::RenewAndJoin(renew) => renew.keys.len(),
+            Self::RenewRound(round) => round.leave.len(),
             Self::ReportStates(report) => report.reports.len(),
             Self::AckActions { action_ids, .. } => action_ids.len(),
             Self::Activity { items, .. } => items.len(),
@@ -555,6 +573,21 @@ pub struct Renew {
     pub keys: Vec<RenewKey>,
 }
 
+/// Renews all members of a [round](crate::records::Round) but those that leave it ([`crate::renewal`]). The outcome is
+/// `Renewed`, with one item for all of them. It is `Updated(false)`, and nothing changes, if the round has expired or has other
+/// members than the proposer saw.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct RenewRound {
+    pub drone_id: i32,
+    pub own_ttl_ms: Option<u64>,
+    /// The round's serial before the proposer read its members.
+    pub serial: u64,
+    /// Backends whose keys keep the expiry that they have now.
+    pub leave: Vec<String>,
+    /// How many members the drone has named, which is how many must stay.
+    pub members: u32,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct RenewKey {
     pub backend_id: String,
@@ -652,7 +685,7 @@ pub struct ActivityReport {
     pub idle_ms: Option<u64>,
 }
 
-/// The proposer names the keys that it saw in the expiry index; apply checks them again. It finds those in pages by itself.
+/// The proposer names the keys that it saw in the expiry index; apply checks them again. It finds those in pages and rounds by itself.
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Sweep {
     /// Keys that looked expired; at most [`crate::limits::SWEEP_KEYS_MAX`].

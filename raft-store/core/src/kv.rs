@@ -50,6 +50,9 @@
 //! | `issuer_revocations` | `{issuer}` | the number of its rows in `key_revocations`, u64 BE |
 //! | `join_tokens` | `{SHA-256 of the secret, hexadecimal}` | `JoinTokenRecord` |
 //! | `machines` | `{SHA-256 of the machine's token, hexadecimal}` | `MachineRecord` |
+//! | `rounds` | `{drone id: u32 BE}` | `Rounds` |
+//! | `round_expiry` | `{expires_at_ms: u64 BE}{drone id: u32 BE}` | empty; one for each row of `rounds` |
+//! | `access_token_names` | `{name}` | key in `access_tokens`; one for each, once `meta` has `access_token_count` |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -112,11 +115,14 @@ pub enum Table {
     IssuerRevocations = 42,
     JoinTokens = 43,
     Machines = 44,
+    Rounds = 45,
+    RoundExpiry = 46,
+    AccessTokenNames = 47,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 45] = [
+    pub const ALL: [Table; 48] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -162,6 +168,9 @@ impl Table {
         Table::IssuerRevocations,
         Table::JoinTokens,
         Table::Machines,
+        Table::Rounds,
+        Table::RoundExpiry,
+        Table::AccessTokenNames,
     ];
 
     /// Name of the column family.
@@ -212,6 +221,9 @@ impl Table {
             Table::IssuerRevocations => "issuer_revocations",
             Table::JoinTokens => "join_tokens",
             Table::Machines => "machines",
+            Table::Rounds => "rounds",
+            Table::RoundExpiry => "round_expiry",
+            Table::AccessTokenNames => "access_token_names",
         }
     }
 }
@@ -364,7 +376,7 @@ impl<'a, R: ReadState + ?Sized> Txn<'a, R> {
         Self { head, ..Self::new(base) }
     }
 
-    /// Lets every renewal of a key give a [`crate::outcome::Wakeup::Renewed`]. There are so many that they are told only while
+    /// Lets every renewal of a key or a round give a [`crate::outcome::Wakeup::Renewed`]. There are so many that they are told only while
     /// someone wants to know. What is written does not depend on it.
     pub fn tell_renewals(&mut self) {
         self.tells_renewals = true;
@@ -532,6 +544,8 @@ pub mod keys {
     pub const TEMPLATE_COUNTS: &[u8] = b"template_counts";
     pub const ALARM_COUNTS: &[u8] = b"alarm_counts";
     pub const WALL_CLOCK: &[u8] = b"wall_clock";
+    /// The number of access tokens, as a `u64`. Absent until `access_token_names` is filled.
+    pub const ACCESS_TOKEN_COUNT: &[u8] = b"access_token_count";
     /// The id up to which `namespace_backends` has the backends of format level 1. Absent once it has all.
     pub const BACKFILL: &[u8] = b"backfill";
 

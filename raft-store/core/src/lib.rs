@@ -122,6 +122,7 @@ pub mod limits;
 pub mod listing;
 pub mod outcome;
 pub mod records;
+pub mod renewal;
 mod state_error;
 pub mod view;
 pub mod wall_clock;

@@ -119,6 +119,12 @@ pub const TOKEN_MAX: u64 = (1 << 53) - 1;
 pub const PAGES_PER_DRONE: u8 = 16;
 /// Most leases in a page: about 8 KiB with generated backend ids. Further keys are renewed in their own rows.
 pub const LEASES_PER_PAGE_MAX: usize = 256;
+/// Most rounds of one drone. Keys of further ttls are renewed by name.
+pub const ROUNDS_PER_DRONE_MAX: usize = 16;
+/// Most drones whose rounds one sweep entry looks at.
+pub const SWEEP_ROUNDS_MAX: usize = 256;
+/// A sweep entry looks at no further drone once it has dissolved so many rounds. Each rewrites the pages of its drone.
+pub const SWEEP_EXPIRED_ROUNDS_MAX: usize = 8;
 /// Most pages that one sweep entry reads.
 pub const SWEEP_PAGES_MAX: usize = 256;
 const _: () = assert!(LEASES_PER_PAGE_MAX <= SWEEP_KEYS_MAX, "a sweep frees whole pages");

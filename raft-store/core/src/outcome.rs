@@ -281,11 +281,10 @@ impl ReportOutcome {
     }
 }
 
-/// The renewal of a key.
+/// The renewal of a key, or of the members of a round.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Renewal {
     pub key: RenewedKey,
-    pub token: u64,
     pub at_ms: u64,
     pub expires_at_ms: u64,
 }
@@ -296,9 +295,18 @@ pub enum RenewedKey {
     Named {
         namespace: String,
         name: String,
+        token: u64,
     },
     /// A page does not have the name, and applying an entry must not wait for a read that only a watch needs.
-    OfBackend(String),
+    OfBackend {
+        id: String,
+        token: u64,
+    },
+    /// Nor for the members of a round. [`crate::view::View::renewed_keys`] finds them.
+    OfRound {
+        drone_id: i32,
+        own_ttl_ms: Option<u64>,
+    },
 }
 
 /// What changed, for the sessions and requests that wait for it.

@@ -10,6 +10,7 @@ mod key_event;
 mod lease_page;
 mod machine;
 mod placement;
+mod rounds;
 mod template;
 mod version;
 
@@ -20,6 +21,7 @@ pub use key_event::{KeyChange, KeyEventRecord};
 pub use lease_page::{LeasePage, PagedId, PagedLease, Renewable};
 pub use machine::{JoinTokenRecord, MachineRecord};
 pub use placement::{Demotion, DroneStanding, StartRecord, Workload};
+pub use rounds::{Round, Rounds};
 pub use template::{
     BackendTemplate, Due, Keep, KeyRevocation, KeyRules, StartQueue, Template, TemplateCounts,
     TemplateRecord, issuer_id,

@@ -380,6 +380,8 @@ impl<'a> Carry<'a> {
             | Table::KeyExpiry
             | Table::LeasePages
             | Table::PageExpiry
+            | Table::Rounds
+            | Table::RoundExpiry
             | Table::Actions
             | Table::Idempotency
             | Table::IdempotencyExpiry
@@ -388,6 +390,7 @@ impl<'a> Carry<'a> {
             | Table::DroneBackends
             | Table::DronesHeard
             | Table::AccessTokenEnds
+            | Table::AccessTokenNames
             | Table::JoinTokens
             | Table::Proxies
             | Table::Certificates

@@ -61,7 +61,7 @@ impl Lane {
     /// The lane of a command in a batch: one of the first three.
     pub fn of_drone(command: &FromDrone) -> Self {
         match command {
-            FromDrone::Renew(_) => Self::Renewals,
+            FromDrone::Renew(_) | FromDrone::RenewAndJoin(_) | FromDrone::RenewRound(_) => Self::Renewals,
             FromDrone::Listed(_) | FromDrone::Stopping { .. } => Self::Lists,
             FromDrone::ReportStates(_) | FromDrone::AckActions { .. } | FromDrone::Activity { .. } => {
                 Self::Reports

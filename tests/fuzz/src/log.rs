@@ -69,7 +69,7 @@ fn of_first_drone(bytes: &[u8]) -> Vec<u8> {
     let Command::Batch(commands) = &mut proposal.command else { return bytes.to_vec() };
     for command in commands {
         match command {
-            FromDrone::Renew(renew) => {
+            FromDrone::Renew(renew) | FromDrone::RenewAndJoin(renew) => {
                 renew.drone_id = DRONE;
                 renew.keys.iter_mut().for_each(|key| key.token = None);
             }
@@ -81,6 +81,7 @@ fn of_first_drone(bytes: &[u8]) -> Vec<u8> {
                 *drone_id = DRONE;
                 items.iter_mut().for_each(|item| item.token = None);
             }
+            FromDrone::RenewRound(round) => round.drone_id = DRONE,
             FromDrone::Listed(listed) => listed.drone_id = DRONE,
             FromDrone::AckActions { drone_id, .. } | FromDrone::Stopping { drone_id, .. } => {
                 *drone_id = DRONE

@@ -44,6 +44,12 @@ bugs! {
     NoQuarantineAfterRestore,
     /// An attempt that was given up frees its key although another attempt has handed it out.
     ReceivedLockIsWithdrawn,
+    /// A round goes on renewing a key that its drone has stopped naming.
+    RoundKeepsUnnamedKeys,
+    /// A round is renewed although a key has joined or left since its proposer looked.
+    RoundIgnoresChangedMembers,
+    /// A key that leaves its round falls back to the expiry that it had when it joined.
+    LeavingKeyLosesItsRenewals,
 
     // Time.
     /// Each replica applies entries by its own clock.

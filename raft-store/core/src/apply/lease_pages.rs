@@ -6,8 +6,9 @@
 //!                      └──────────▶ freed ◀───────────────┴────────────────────────────────────────┘
 //! ```
 //!
-//! Each page has one entry in `page_expiry`, no later than the first expiry in it. Renewals leave that entry behind. The sweep
-//! moves it on, and alone deletes pages. A lease that is added and expires sooner moves it back.
+//! Each page has one entry in `page_expiry`, no later than the first expiry of its keys that are in no round. Renewals leave that
+//! entry behind, and the sweep moves it on. A lease that expires sooner moves it back. The sweep deletes empty pages, unless they
+//! are never due.
 
 use super::step::Step;
 use crate::codec::FORMAT_LEVEL_OWN_LEASES;
@@ -24,8 +25,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         name: &str,
         key: &KeyRecord,
     ) -> Result<(), StateError> {
-        match key.page() {
-            Some((place, id)) => self.change_lease(place, id, |leases, at| drop(leases.remove(at))),
+        match key.paged_holder() {
+            Some((drone_id, id)) => self.change_lease(drone_id, id, |leases, at| drop(leases.remove(at))),
             None => {
                 self.txn
                     .delete(Table::KeyExpiry, keys::timed(key.indexed_at_ms, &keys::pair(namespace, name)));
@@ -36,9 +37,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     /// Has the next renewal of a backend's key decided by their records. Whatever forbids a renewal must call this.
     pub(super) fn doubt_renewals(&mut self, drone_id: i32, id: &str) -> Result<(), StateError> {
-        self.change_lease(keys::lease_page(drone_id, id), id, |leases, at| {
-            leases[at].renewable = Renewable::InDoubt
-        })
+        self.change_lease(drone_id, id, |leases, at| leases[at].renewable = Renewable::InDoubt)
     }
 
     /// Makes a backend [`Presence::Leaving`]. The caller writes the record.
@@ -47,27 +46,45 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.doubt_renewals(backend.drone.id, id)
     }
 
-    /// Changes a page that has the lease of that backend.
+    /// Takes the lease of that backend out of its round and changes it, if a page has it.
     fn change_lease(
         &mut self,
-        place: Vec<u8>,
+        drone_id: i32,
         id: &str,
         change: impl FnOnce(&mut Vec<PagedLease>, usize),
     ) -> Result<(), StateError> {
+        let place = keys::lease_page(drone_id, id);
         let mut page = self.view().lease_page(&place)?.unwrap_or_default();
-        if let Ok(at) = page.find(id) {
-            change(&mut page.leases, at);
-            self.put_page(place, &page);
+        let Ok(at) = page.find(id) else { return Ok(()) };
+        if page.leases[at].is_in_round() {
+            let mut rounds = self.view().rounds(drone_id)?;
+            self.leave_round(&mut rounds, &mut page.leases[at])?;
+            self.store_rounds(drone_id, rounds);
         }
+        change(&mut page.leases, at);
+        self.store_page(place, page, false);
         Ok(())
     }
 
-    pub(super) fn put_page(&mut self, place: Vec<u8>, page: &LeasePage) {
+    /// Writes a page, and files it if it `is_new` or is due sooner than its entry says.
+    pub(super) fn store_page(&mut self, place: Vec<u8>, mut page: LeasePage, is_new: bool) {
+        if page.leases.is_empty() && page.filed_at_ms == Some(LeasePage::NEVER) {
+            self.txn.delete(Table::PageExpiry, keys::timed(LeasePage::NEVER, &place));
+            return self.txn.delete(Table::LeasePages, place);
+        }
+        let due_at_ms = page.due_at_ms();
+        if is_new || page.filed_at_ms.is_some_and(|at_ms| due_at_ms < at_ms) {
+            self.file_page(&place, &mut page, due_at_ms);
+        }
+        self.put_page(place, &page);
+    }
+
+    fn put_page(&mut self, place: Vec<u8>, page: &LeasePage) {
         self.txn.put(Table::LeasePages, place, self.encode(page));
     }
 
     /// Files a page under `at_ms` instead of the time that it knows. The caller writes the page.
-    pub(super) fn file_page(&mut self, place: &[u8], page: &mut LeasePage, at_ms: u64) {
+    fn file_page(&mut self, place: &[u8], page: &mut LeasePage, at_ms: u64) {
         if self.format_level >= FORMAT_LEVEL_OWN_LEASES
             && let Some(before_ms) = page.filed_at_ms.replace(at_ms)
         {
@@ -84,7 +101,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let (_, place) = keys::split_timed(&entry).ok_or_else(no_page)?;
             let page = self.view().lease_page(place)?.ok_or_else(no_page)?;
             let (expired, held): (Vec<_>, Vec<_>) = page.leases.into_iter().partition(|lease| {
-                lease.expires_at_ms <= self.now_ms || planted(Bug::SweepTrustsItsProposer)
+                (lease.expires_at_ms <= self.now_ms && !lease.is_in_round())
+                    || planted(Bug::SweepTrustsItsProposer)
             });
             freed += expired.len();
             if freed > SWEEP_KEYS_MAX {
@@ -97,15 +115,15 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 let key = key.ok_or_else(|| damaged(format!("backend {id} has a lease and no key")))?;
                 self.end_expired(&of.namespace, &of.name, &key)?;
             }
-            match held.iter().map(|lease| lease.expires_at_ms).min() {
-                Some(at_ms) => {
-                    let mut page = LeasePage { leases: held, filed_at_ms: None };
-                    self.file_page(place, &mut page, at_ms);
-                    if page.filed_at_ms.is_some() {
-                        self.put_page(place.to_vec(), &page);
-                    }
+            let mut page = LeasePage { leases: held, filed_at_ms: None };
+            if page.leases.is_empty() {
+                self.txn.delete(Table::LeasePages, place.to_vec());
+            } else {
+                let due_at_ms = page.due_at_ms();
+                self.file_page(place, &mut page, due_at_ms);
+                if page.filed_at_ms.is_some() {
+                    self.put_page(place.to_vec(), &page);
                 }
-                None => self.txn.delete(Table::LeasePages, place.to_vec()),
             }
             self.txn.delete(Table::PageExpiry, entry);
         }

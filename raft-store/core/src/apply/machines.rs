@@ -64,6 +64,10 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         self.txn.put(Table::Machines, join.digest.as_bytes().to_vec(), self.encode(&machine));
         for kind in ProgramToken::ALL.into_iter().filter(|kind| machine.roles.contains(&kind.role())) {
             let Some((_, digest)) = join.tokens.iter().find(|(given, _)| *given == kind) else { continue };
+            // A joiner may have given one digest twice.
+            if self.view().access_token(digest)?.is_some() {
+                continue;
+            }
             let record = AccessTokenRecord {
                 name: token_prefix(&machine.name) + kind.as_str(),
                 grant: kind.grant(&machine.name),
@@ -71,7 +75,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 expires_at_ms: None,
                 templates: None,
             };
-            self.txn.put(Table::AccessTokens, digest.as_bytes().to_vec(), self.encode(&record));
+            self.put_access_token(digest, &record)?;
         }
         // A drain outlasts its drone, and an earlier machine of this name may have left.
         if let Some(drone) = machine.drone() {

@@ -36,6 +36,7 @@ mod raise_format_level;
 mod release;
 mod renew;
 mod reports;
+mod rounds;
 mod running_checksum;
 mod step;
 mod sweep;
@@ -235,7 +236,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             return Ok(Outcome::Refused(Refusal::Full("the number of items in one entry".to_owned())));
         }
         let outcomes = commands.iter().map(|command| match command {
-            FromDrone::Renew(renew) => self.renew(renew),
+            FromDrone::Renew(renew) => self.renew(renew, false),
+            FromDrone::RenewAndJoin(renew) => self.renew(renew, true),
+            FromDrone::RenewRound(round) => self.renew_round(round),
             FromDrone::ReportStates(report) => self.report_states(report),
             FromDrone::AckActions { drone_id, session, action_ids } => {
                 self.ack_actions(*drone_id, session, action_ids)

@@ -9,14 +9,20 @@ use crate::records::{KeyHolder, KeyRecord, LeasePage, PagedLease, Presence, Rene
 use holdfast_types::LeaseConfig;
 use holdfast_types::planted::{Bug, planted};
 
-fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
+pub(super) fn renewed(own_ttl_ms: Option<u64>) -> RenewOutcome {
     own_ttl_ms.map_or(RenewOutcome::Renewed, RenewOutcome::RenewedFor)
 }
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
-    /// Reads and writes each of the drone's pages once at most.
-    pub(super) fn renew(&mut self, Renew { drone_id, keys: items }: &Renew) -> Result<Outcome, StateError> {
+    /// Renews keys by name. Reads and writes each of the drone's pages once at most. `joins`: they join the drone's rounds.
+    pub(super) fn renew(
+        &mut self,
+        Renew { drone_id, keys: items }: &Renew,
+        joins: bool,
+    ) -> Result<Outcome, StateError> {
         let formed = self.cluster()?.lease;
+        let mut rounds = self.view().rounds(*drone_id)?;
+        let mut has_joined = false;
         let mut outcomes = vec![RenewOutcome::Unknown; items.len()];
         let mut by_page: Vec<_> =
             items.iter().map(|item| keys::page_number(&item.backend_id)).zip(0..).collect();
@@ -25,6 +31,8 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             let place = keys::numbered_page(*drone_id, of_page[0].0);
             let stored = self.view().lease_page(&place)?;
             let (is_new, mut page) = (stored.is_none(), stored.unwrap_or_default());
+            // A key that leaves its round may have to move the page's entry back.
+            let joins = joins && (is_new || page.filed_at_ms.is_some());
             for &(_, at) in of_page {
                 let item = &items[at];
                 outcomes[at] = match page.find(&item.backend_id).map(|found| &mut page.leases[found]) {
@@ -34,18 +42,25 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                     Ok(paged @ &mut PagedLease { renewable: Renewable::For(ttl_ms), .. }) => {
                         self.renew_paged(paged, item, &formed, Some(ttl_ms))
                     }
+                    Ok(paged @ &mut PagedLease { renewable: Renewable::InRound(own_ttl_ms), .. }) => {
+                        paged.expires_at_ms = rounds.expiry_of(paged);
+                        self.renew_paged(paged, item, &formed, own_ttl_ms)
+                    }
                     _ => self.renew_by_records(*drone_id, (&mut page, is_new), item, &formed)?,
                 };
+                if joins
+                    && outcomes[at].granted(&formed).is_some()
+                    && let Ok(found) = page.find(&item.backend_id)
+                {
+                    has_joined |= self.join_round(&mut rounds, &mut page.leases[found]);
+                }
             }
             if of_page.iter().any(|&(_, at)| outcomes[at].granted(&formed).is_some()) {
-                let first_ms = page.leases.iter().map(|lease| lease.expires_at_ms).min();
-                let is_unfiled =
-                    |first_ms: &u64| is_new || page.filed_at_ms.is_some_and(|at_ms| *first_ms < at_ms);
-                if let Some(first_ms) = first_ms.filter(is_unfiled) {
-                    self.file_page(&place, &mut page, first_ms);
-                }
-                self.put_page(place, &page);
+                self.store_page(place, page, is_new);
             }
+        }
+        if has_joined {
+            self.store_rounds(*drone_id, rounds);
         }
         Ok(Outcome::Renewed(outcomes))
     }
@@ -56,11 +71,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             && (expires_at_ms > self.now_ms || planted(Bug::RenewalRevivesKeys))
     }
 
-    fn count_if_late(&mut self, expires_at_ms: u64, lease: &LeaseConfig) {
+    pub(super) fn is_late(&self, expires_at_ms: u64, lease: &LeaseConfig) -> bool {
         let late_after_ms = lease.renew_ms.midpoint(lease.soft_terminate_ms);
-        if expires_at_ms.saturating_sub(self.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms) {
-            self.tally.late_renewals += 1;
-        }
+        expires_at_ms.saturating_sub(self.now_ms) < lease.expiry_ms.saturating_sub(late_after_ms)
+    }
+
+    pub(super) fn count_if_late(&mut self, expires_at_ms: u64, lease: &LeaseConfig) {
+        self.tally.late_renewals += u64::from(self.is_late(expires_at_ms, lease));
     }
 
     /// Renews a key whose records are known to allow it.
@@ -77,12 +94,11 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         }
         self.count_if_late(paged.expires_at_ms, lease);
         paged.expires_at_ms = paged.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
-        paged.renewable = own_ttl_ms.map_or(Renewable::Yes, Renewable::For);
-        self.tell_renewal(
-            || RenewedKey::OfBackend(item.backend_id.clone()),
-            paged.token,
-            paged.expires_at_ms,
-        );
+        if !paged.is_in_round() {
+            paged.renewable = Renewable::granted(own_ttl_ms);
+        }
+        let key = || RenewedKey::OfBackend { id: item.backend_id.clone(), token: paged.token };
+        self.tell_renewal(key, paged.expires_at_ms);
         renewed(own_ttl_ms)
     }
 

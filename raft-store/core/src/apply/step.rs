@@ -121,14 +121,15 @@ impl<'s, 'b, R: ReadState + ?Sized> Step<'s, 'b, R> {
     /// Renews a key that is in no page. Its entry in the expiry index is left behind, so that a renewal writes one record only.
     pub(super) fn extend_key(&mut self, namespace: &str, name: &str, mut key: KeyRecord, expiry_ms: u64) {
         key.expires_at_ms = key.expires_at_ms.max(self.now_ms.saturating_add(expiry_ms));
-        let named = || RenewedKey::Named { namespace: namespace.to_owned(), name: name.to_owned() };
-        self.tell_renewal(named, key.token, key.expires_at_ms);
+        let token = key.token;
+        let named = || RenewedKey::Named { namespace: namespace.to_owned(), name: name.to_owned(), token };
+        self.tell_renewal(named, key.expires_at_ms);
         self.put_key(namespace, name, &key);
     }
 
-    pub(super) fn tell_renewal(&mut self, key: impl FnOnce() -> RenewedKey, token: u64, expires_at_ms: u64) {
+    pub(super) fn tell_renewal(&mut self, key: impl FnOnce() -> RenewedKey, expires_at_ms: u64) {
         if self.txn.tells_renewals() {
-            self.wake(Wakeup::Renewed(Renewal { key: key(), token, at_ms: self.now_ms, expires_at_ms }));
+            self.wake(Wakeup::Renewed(Renewal { key: key(), at_ms: self.now_ms, expires_at_ms }));
         }
     }
 

@@ -6,7 +6,7 @@ use crate::codec::FORMAT_LEVEL_PLACEMENT;
 use crate::command::{Sweep, SweepKey};
 use crate::kv::{ReadState, StateError, Table, drone_of, keys, name_of};
 use crate::limits::{DRAINED_DRONE_KEEP_MS, DRONE_KEEP_MS, SWEEP_KEYS_MAX, SWEEP_RECORDS_MAX};
-use crate::outcome::{Outcome, Wakeup};
+use crate::outcome::Outcome;
 use holdfast_types::planted::{Bug, planted};
 
 impl<R: ReadState + ?Sized> Step<'_, '_, R> {
@@ -14,6 +14,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         for seen in sweep.keys.iter().take(SWEEP_KEYS_MAX) {
             self.sweep_key(seen)?;
         }
+        self.sweep_rounds()?;
         self.sweep_pages()?;
         if sweep.records {
             self.sweep_terminated()?;
@@ -125,8 +126,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
 
     fn sweep_access_tokens(&mut self) -> Result<(), StateError> {
         for digest in self.take_due(Table::AccessTokenEnds, self.now_ms, SWEEP_RECORDS_MAX)? {
-            self.txn.delete(Table::AccessTokens, digest.into_bytes());
-            self.wake(Wakeup::AccessTokens);
+            if let Some(token) = self.view().access_token(&digest)? {
+                self.delete_access_token(&digest, &token)?;
+            }
         }
         Ok(())
     }

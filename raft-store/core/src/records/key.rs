@@ -56,10 +56,13 @@ impl KeyRecord {
 
     /// Where the [`super::LeasePage`] is that has this key's expiry, and under which backend id. `None` if the row has it.
     pub fn page(&self) -> Option<(Vec<u8>, &str)> {
+        self.paged_holder().map(|(drone_id, id)| (keys::lease_page(drone_id, id), id))
+    }
+
+    /// Drone and backend of a key that is in a page.
+    pub(crate) fn paged_holder(&self) -> Option<(i32, &str)> {
         match &self.holder {
-            KeyHolder::Backend { id, drone_id } if self.indexed_at_ms == Self::PAGED => {
-                Some((keys::lease_page(*drone_id, id), id))
-            }
+            KeyHolder::Backend { id, drone_id } if self.indexed_at_ms == Self::PAGED => Some((*drone_id, id)),
             _ => None,
         }
     }

@@ -14,7 +14,7 @@ appended_field!(LeasePage, filed_at_ms: Option<u64>);
 ///
 /// A drone renews all its keys of one ttl at once. With a row for each key that would cost far more than everything else in a large
 /// cluster. So the first renewal of a key moves its expiry here, if the page has room, and there it stays until the key is
-/// freed.
+/// freed. While the key is a member of a [round](super::Round), its renewals do not write the page.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LeasePage {
     /// In the order of backend ids; at most [`crate::limits::LEASES_PER_PAGE_MAX`]. An empty page waits for its sweep.
@@ -30,6 +30,7 @@ pub struct PagedLease {
     /// The holder.
     pub backend_id: PagedId,
     pub token: u64,
+    /// A member of a round may expire later: see [`super::Rounds::expiry_of`].
     pub expires_at_ms: u64,
     pub renewable: Renewable,
 }
@@ -43,9 +44,33 @@ pub enum Renewable {
     Yes,
     /// It is granted, with this ttl of the key's own.
     For(u64),
+    /// It is granted, and the key is a member of its drone's round of this ttl; `None` stands for the cluster's timeline.
+    InRound(Option<u64>),
+}
+
+impl Renewable {
+    /// Of a key that is in no round.
+    pub(crate) fn granted(own_ttl_ms: Option<u64>) -> Self {
+        own_ttl_ms.map_or(Self::Yes, Self::For)
+    }
+}
+
+impl PagedLease {
+    pub fn is_in_round(&self) -> bool {
+        matches!(self.renewable, Renewable::InRound(_))
+    }
 }
 
 impl LeasePage {
+    /// The time under which a page is filed if it has only members of rounds.
+    pub const NEVER: u64 = u64::MAX;
+
+    /// When the first of its keys expires that are in no round.
+    pub fn due_at_ms(&self) -> u64 {
+        let alone = self.leases.iter().filter(|lease| !lease.is_in_round());
+        alone.map(|lease| lease.expires_at_ms).min().unwrap_or(Self::NEVER)
+    }
+
     /// Where a backend's lease is, or where it belongs.
     pub fn find(&self, backend_id: &str) -> Result<usize, usize> {
         self.leases.binary_search_by(|lease| lease.backend_id.as_str().cmp(backend_id))

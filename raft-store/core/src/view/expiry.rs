@@ -1,10 +1,12 @@
 //! When keys expire, and what a sweep would find.
 
 use super::{View, read};
+use crate::codec::decode;
 use crate::command::{Command, Sweep, SweepKey};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
-use crate::limits::{DRONE_KEEP_MS, SWEEP_KEYS_MAX};
-use crate::records::{KeyRecord, LeasePage};
+use crate::limits::{DRONE_KEEP_MS, PAGES_PER_DRONE, SWEEP_KEYS_MAX};
+use crate::outcome::{Renewal, RenewedKey};
+use crate::records::{KeyRecord, LeasePage, PagedLease, Renewable, Rounds};
 
 impl<R: ReadState> View<R> {
     /// `None` if the key is free. It may have expired: compare `expires_at_ms` with the cluster time.
@@ -29,10 +31,12 @@ impl<R: ReadState> View<R> {
 
     /// Gives a stored record its present expiry. Returns `false` if its page no longer has it.
     pub(super) fn update_expiry(&self, key: &mut KeyRecord) -> Result<bool, StateError> {
-        let Some((place, id)) = key.page() else { return Ok(true) };
-        let page = self.lease_page(&place)?.unwrap_or_default();
+        let Some((drone_id, id)) = key.paged_holder() else { return Ok(true) };
+        // In this order the expiry is one that the key has had, even if it joins or leaves its round between the reads.
+        let rounds = self.rounds(drone_id)?;
+        let page = self.lease_page(&keys::lease_page(drone_id, id))?.unwrap_or_default();
         let lease = page.find(id).ok().map(|at| &page.leases[at]).filter(|lease| lease.token == key.token);
-        Ok(lease.map(|lease| key.expires_at_ms = lease.expires_at_ms).is_some())
+        Ok(lease.map(|lease| key.expires_at_ms = rounds.expiry_of(lease)).is_some())
     }
 
     /// The page at [`keys::lease_page`].
@@ -40,11 +44,52 @@ impl<R: ReadState> View<R> {
         read(&self.0, Table::LeasePages, place)
     }
 
+    /// All pages of a drone, with their places.
+    pub(crate) fn lease_pages(&self, drone_id: i32) -> Result<Vec<(Vec<u8>, LeasePage)>, StateError> {
+        let (start, end) = (keys::drone(drone_id), keys::after_drone(drone_id));
+        let rows = self.0.scan(Table::LeasePages, &start, Some(&end), PAGES_PER_DRONE.into())?;
+        rows.into_iter().map(|(place, page)| Ok((place, decode(&page)?))).collect()
+    }
+
+    pub fn rounds(&self, drone_id: i32) -> Result<Rounds, StateError> {
+        Ok(read(&self.0, Table::Rounds, &keys::drone(drone_id))?.unwrap_or_default())
+    }
+
+    /// The members of a drone's round of that ttl.
+    pub fn members(&self, drone_id: i32, own_ttl_ms: Option<u64>) -> Result<Vec<PagedLease>, StateError> {
+        let leases = self.lease_pages(drone_id)?.into_iter().flat_map(|(_, page)| page.leases);
+        Ok(leases.filter(|lease| lease.renewable == Renewable::InRound(own_ttl_ms)).collect())
+    }
+
+    /// Namespace, name and token of each key that a renewal was for. Those of a round that have left it since are missing.
+    pub fn renewed_keys(&self, renewal: &Renewal) -> Result<Vec<(String, String, u64)>, StateError> {
+        let of_backend = |id: &str, token| {
+            Ok(self.backend(id)?.map(|backend| (backend.key.namespace, backend.key.name, token)))
+        };
+        match &renewal.key {
+            RenewedKey::Named { namespace, name, token } => {
+                Ok(vec![(namespace.clone(), name.clone(), *token)])
+            }
+            RenewedKey::OfBackend { id, token } => Ok(Vec::from_iter(of_backend(id, *token)?)),
+            RenewedKey::OfRound { drone_id, own_ttl_ms } => {
+                let members = self.members(*drone_id, *own_ttl_ms)?.into_iter();
+                // The others were renewed by name at the same time or later, which is told too.
+                let renewed = members.filter(|member| member.expires_at_ms < renewal.expires_at_ms);
+                renewed
+                    .filter_map(|member| of_backend(member.backend_id.as_str(), member.token).transpose())
+                    .collect()
+            }
+        }
+    }
+
     /// The sweep that a leader should propose at `now_ms`, if it would find anything.
     pub fn due_sweep(&self, now_ms: u64) -> Result<Option<Command>, StateError> {
         let (keys, records) =
             (self.expired_candidates(now_ms, SWEEP_KEYS_MAX)?, self.has_old_records(now_ms)?);
-        let is_due = !keys.is_empty() || records || self.is_due(Table::PageExpiry, now_ms)?;
+        let is_due = !keys.is_empty()
+            || records
+            || self.is_due(Table::PageExpiry, now_ms)?
+            || self.is_due(Table::RoundExpiry, now_ms)?;
         Ok(is_due.then_some(Command::Sweep(Sweep { keys, records })))
     }
 

@@ -174,6 +174,25 @@ impl<R: ReadState> View<R> {
         rows.into_iter().map(|(digest, record)| Ok((text(digest)?, decode(&record)?))).collect()
     }
 
+    /// The number of access tokens, once they are indexed by name.
+    pub(crate) fn indexed_access_tokens(&self) -> Result<Option<u64>, StateError> {
+        let Some(row) = self.0.get(Table::Meta, keys::ACCESS_TOKEN_COUNT)? else { return Ok(None) };
+        row.try_into().map(u64::from_be_bytes).map(Some).map_err(|_| damaged("the number of access tokens"))
+    }
+
+    /// The access token of that name, with the hash of its secret.
+    pub(crate) fn access_token_named(
+        &self,
+        name: &str,
+    ) -> Result<Option<(String, AccessTokenRecord)>, StateError> {
+        if self.indexed_access_tokens()?.is_none() {
+            return Ok(self.access_tokens()?.into_iter().find(|(_, token)| token.name == name));
+        }
+        let Some(digest) = self.0.get(Table::AccessTokenNames, name.as_bytes())? else { return Ok(None) };
+        let digest = text(digest)?;
+        Ok(self.access_token(&digest)?.map(|token| (digest, token)))
+    }
+
     /// The proxies of each controller, with its member id.
     pub fn proxies(&self) -> Result<Vec<(u64, ProxiesRecord)>, StateError> {
         let mut found = Vec::new();

@@ -1,0 +1,166 @@
+//! Rounds: one write renews all keys of a drone that have one ttl.
+//!
+//! ```text
+//!   renewable in its page ──RenewAndJoin──▶ member ◀──RenewRound──┐
+//!            ▲                                │ └─────────────────┘
+//!            └────────────────────────────────┘ not named, in doubt, freed, or the round has expired
+//! ```
+//!
+//! A key joins only when it has just been renewed, and leaves with the expiry that it has then, so neither changes its expiry.
+//! Both raise the round's serial. A [`RenewRound`] that is granted has therefore renewed exactly the keys that its proposer saw.
+//!
+//! Each row of `rounds` has one entry in `round_expiry`, no later than its first expiry. The sweep moves that entry on, or
+//! dissolves the round; its keys are then swept with their pages.
+
+use super::renew::renewed;
+use super::step::Step;
+use crate::command::RenewRound;
+use crate::kv::{ReadState, StateError, Table, damaged, drone_of, keys};
+use crate::limits::{ROUNDS_PER_DRONE_MAX, SWEEP_EXPIRED_ROUNDS_MAX, SWEEP_ROUNDS_MAX};
+use crate::outcome::{Outcome, RenewedKey};
+use crate::records::{PagedLease, Renewable, Round, Rounds};
+use holdfast_types::planted::{Bug, planted};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+impl<R: ReadState + ?Sized> Step<'_, '_, R> {
+    pub(super) fn renew_round(&mut self, asked: &RenewRound) -> Result<Outcome, StateError> {
+        let &RenewRound { drone_id, own_ttl_ms, serial, ref leave, members } = asked;
+        let mut rounds = self.view().rounds(drone_id)?;
+        let is_as_seen = rounds.get(own_ttl_ms).is_some_and(|round| round.serial == serial);
+        let mut pages = BTreeMap::new();
+        for id in leave.iter().filter(|_| !planted(Bug::RoundKeepsUnnamedKeys)) {
+            let page = match pages.entry(keys::lease_page(drone_id, id)) {
+                Entry::Occupied(read) => read.into_mut(),
+                Entry::Vacant(unread) => match self.view().lease_page(unread.key())? {
+                    Some(page) => unread.insert(page),
+                    None => continue,
+                },
+            };
+            if let Ok(at) = page.find(id)
+                && page.leases[at].renewable == Renewable::InRound(own_ttl_ms)
+            {
+                self.leave_round(&mut rounds, &mut page.leases[at])?;
+            }
+        }
+        let Some(round) = rounds.get_mut(own_ttl_ms).filter(|round| {
+            let has_named_all = round.members == members || planted(Bug::RoundKeepsUnnamedKeys);
+            ((is_as_seen && has_named_all) || planted(Bug::RoundIgnoresChangedMembers))
+                && (round.expires_at_ms > self.now_ms || planted(Bug::RenewalRevivesKeys))
+        }) else {
+            return Ok(Outcome::Updated(false));
+        };
+        for (place, page) in pages {
+            self.store_page(place, page, false);
+        }
+        let lease = self.cluster()?.lease.or_ttl(own_ttl_ms);
+        if self.is_late(round.expires_at_ms, &lease) {
+            // Members may have been renewed by name since.
+            for member in self.view().members(drone_id, own_ttl_ms)? {
+                self.count_if_late(member.expires_at_ms.max(round.expires_at_ms), &lease);
+            }
+        }
+        round.expires_at_ms = round.expires_at_ms.max(self.now_ms.saturating_add(lease.expiry_ms));
+        self.tell_renewal(|| RenewedKey::OfRound { drone_id, own_ttl_ms }, round.expires_at_ms);
+        self.store_rounds(drone_id, rounds);
+        Ok(Outcome::Renewed(vec![renewed(own_ttl_ms)]))
+    }
+
+    /// Makes a key that was just renewed a member of the round of its ttl, which is begun if there is none. Returns whether it has.
+    pub(super) fn join_round(&self, rounds: &mut Rounds, lease: &mut PagedLease) -> bool {
+        let own_ttl_ms = match lease.renewable {
+            Renewable::Yes => None,
+            Renewable::For(ttl_ms) => Some(ttl_ms),
+            Renewable::InDoubt | Renewable::InRound(_) => return false,
+        };
+        if rounds.get(own_ttl_ms).is_none() && rounds.rounds.len() < ROUNDS_PER_DRONE_MAX {
+            rounds.rounds.push(Round {
+                own_ttl_ms,
+                expires_at_ms: lease.expires_at_ms,
+                members: 0,
+                serial: 0,
+            });
+        }
+        // An expired round waits for its sweep.
+        let Some(round) = rounds.get_mut(own_ttl_ms).filter(|round| round.expires_at_ms > self.now_ms) else {
+            return false;
+        };
+        (round.members, round.serial) = (round.members + 1, self.at.index);
+        lease.renewable = Renewable::InRound(own_ttl_ms);
+        true
+    }
+
+    /// Takes a key out of its round, if it is in one. The caller writes the rounds and the page.
+    pub(super) fn leave_round(&self, rounds: &mut Rounds, lease: &mut PagedLease) -> Result<(), StateError> {
+        let Renewable::InRound(own_ttl_ms) = lease.renewable else { return Ok(()) };
+        let no_round =
+            || damaged(format!("backend {} is in no round of its drone", lease.backend_id.as_str()));
+        let round = rounds.get_mut(own_ttl_ms).filter(|round| round.members > 0).ok_or_else(no_round)?;
+        (round.members, round.serial) = (round.members - 1, self.at.index);
+        if !planted(Bug::LeavingKeyLosesItsRenewals) {
+            lease.expires_at_ms = lease.expires_at_ms.max(round.expires_at_ms);
+        }
+        lease.renewable = Renewable::granted(own_ttl_ms);
+        Ok(())
+    }
+
+    /// Writes the rounds that have members, and keeps their entry in `round_expiry` no later than the first expiry.
+    pub(super) fn store_rounds(&mut self, drone_id: i32, mut rounds: Rounds) {
+        rounds.rounds.retain(|round| round.members > 0);
+        let row = keys::drone(drone_id);
+        let first_ms = rounds.rounds.iter().map(|round| round.expires_at_ms).min();
+        let filed_at_ms =
+            first_ms.map(|first_ms| rounds.filed_at_ms.map_or(first_ms, |at_ms| at_ms.min(first_ms)));
+        if filed_at_ms != rounds.filed_at_ms {
+            if let Some(at_ms) = std::mem::replace(&mut rounds.filed_at_ms, filed_at_ms) {
+                self.txn.delete(Table::RoundExpiry, keys::timed(at_ms, &row));
+            }
+            if let Some(at_ms) = filed_at_ms {
+                self.txn.put(Table::RoundExpiry, keys::timed(at_ms, &row), Vec::new());
+            }
+        }
+        if rounds.rounds.is_empty() {
+            self.txn.delete(Table::Rounds, row);
+        } else {
+            self.txn.put(Table::Rounds, row, self.encode(&rounds));
+        }
+    }
+
+    /// Dissolves the rounds that have expired, and files the others of their drones under their next expiry.
+    pub(super) fn sweep_rounds(&mut self) -> Result<(), StateError> {
+        let (end, mut dissolved) = (keys::after_time(self.now_ms), 0);
+        for (entry, _) in self.txn.scan(Table::RoundExpiry, &[], Some(&end), SWEEP_ROUNDS_MAX)? {
+            let drone_id = drone_of(Table::RoundExpiry, &entry)?;
+            let mut rounds = Rounds { filed_at_ms: None, ..self.view().rounds(drone_id)? };
+            let expired = rounds.rounds.iter().filter(|round| round.expires_at_ms <= self.now_ms);
+            let expired: Vec<_> = expired.map(|round| Renewable::InRound(round.own_ttl_ms)).collect();
+            if !expired.is_empty() {
+                self.dissolve(drone_id, &mut rounds, &expired)?;
+            }
+            self.txn.delete(Table::RoundExpiry, entry);
+            self.store_rounds(drone_id, rounds);
+            dissolved += expired.len();
+            if dissolved >= SWEEP_EXPIRED_ROUNDS_MAX {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    fn dissolve(
+        &mut self,
+        drone_id: i32,
+        rounds: &mut Rounds,
+        expired: &[Renewable],
+    ) -> Result<(), StateError> {
+        for (place, mut page) in self.view().lease_pages(drone_id)? {
+            if page.leases.iter().any(|lease| expired.contains(&lease.renewable)) {
+                for lease in page.leases.iter_mut().filter(|lease| expired.contains(&lease.renewable)) {
+                    self.leave_round(rounds, lease)?;
+                }
+                self.store_page(place, page, false);
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,159 @@
+//! Which commands renew the keys that a drone has named.
+//!
+//! A drone names every key that it wants renewed. Its controller compares the names with the members of the drone's
+//! [rounds](crate::records::Round) and proposes the difference, so a drone whose keys stay the same costs the log a few bytes.
+//!
+//! Nothing is remembered from one request to the next, so a key that the drone stops naming leaves its round, whatever the reason.
+//! The state that is read may be stale or may change meanwhile. `apply` then refuses the round, and its keys are renewed by name.
+
+use crate::codec::FORMAT_LEVEL_ROUNDS;
+use crate::command::{FromDrone, Renew, RenewKey, RenewRound};
+use crate::kv::{ReadState, StateError, keys};
+use crate::limits::PAGES_PER_DRONE;
+use crate::outcome::{Outcome, RenewOutcome};
+use crate::records::{LeasePage, Renewable, Round};
+use crate::view::View;
+
+/// Most keys that one command names. Other drones' commands wait behind it.
+const KEYS_PER_COMMAND_MAX: usize = 1024;
+
+/// A renewal in progress. Keys are known by their positions, so each method must get the same `keys`.
+#[derive(Debug, Clone)]
+pub struct RenewalPlan {
+    drone_id: i32,
+    joins: bool,
+    /// Rounds come first: a key that joins one would void its command.
+    parts: Vec<Part>,
+    outcomes: Vec<RenewOutcome>,
+}
+
+/// One command, and the keys that it renews.
+#[derive(Debug, Clone)]
+struct Part {
+    /// `None` to name the keys.
+    round: Option<RenewRound>,
+    positions: Vec<usize>,
+}
+
+/// A page, and which of its leases the drone has named.
+#[derive(Default)]
+struct NamedPage {
+    page: LeasePage,
+    is_named: Vec<bool>,
+}
+
+impl RenewalPlan {
+    /// Names every key and adds none to a round. For a drone that asks for each key by itself.
+    pub fn by_name(drone_id: i32, keys: &[&RenewKey]) -> Self {
+        let mut plan = Self::empty(drone_id, keys, false);
+        plan.name(keys, (0..keys.len()).collect());
+        plan
+    }
+
+    /// Renews each round of which the drone has named at least half, and names the other keys.
+    pub fn new<R: ReadState>(view: &View<R>, drone_id: i32, keys: &[&RenewKey]) -> Result<Self, StateError> {
+        if view.format_level()? < FORMAT_LEVEL_ROUNDS {
+            return Ok(Self::by_name(drone_id, keys));
+        }
+        // Before the pages: if a round still has this serial when its command is applied, they have shown its members.
+        let rounds = view.rounds(drone_id)?.rounds;
+        let mut pages: [NamedPage; PAGES_PER_DRONE as usize] = Default::default();
+        for (place, page) in view.lease_pages(drone_id)? {
+            if let Some(named) = place.last().and_then(|number| pages.get_mut(usize::from(*number))) {
+                *named = NamedPage { is_named: vec![false; page.leases.len()], page };
+            }
+        }
+        let (mut of_rounds, mut others) = (vec![Vec::new(); rounds.len()], Vec::new());
+        for (position, key) in keys.iter().enumerate() {
+            let page = &mut pages[usize::from(keys::page_number(&key.backend_id))];
+            page.mark(key, &rounds).map_or(&mut others, |round| &mut of_rounds[round]).push(position);
+        }
+        let mut plan = Self::empty(drone_id, keys, true);
+        for (round, positions) in rounds.iter().zip(of_rounds) {
+            match renew_round(drone_id, round, &pages) {
+                Some(round) => plan.parts.push(Part { round: Some(round), positions }),
+                None => others.extend(positions),
+            }
+        }
+        plan.name(keys, others);
+        Ok(plan)
+    }
+
+    fn empty(drone_id: i32, keys: &[&RenewKey], joins: bool) -> Self {
+        Self { drone_id, joins, parts: Vec::new(), outcomes: vec![RenewOutcome::Unknown; keys.len()] }
+    }
+
+    /// Adds commands that name these keys, page by page. Otherwise each of them would read and write all pages of the drone.
+    fn name(&mut self, keys: &[&RenewKey], mut positions: Vec<usize>) {
+        positions.sort_by_cached_key(|at| keys::page_number(&keys[*at].backend_id));
+        let pieces = positions.chunks(KEYS_PER_COMMAND_MAX);
+        self.parts.extend(pieces.map(|piece| Part { round: None, positions: piece.to_vec() }));
+    }
+
+    /// What to propose next, in this order. Each may be applied twice.
+    pub fn commands(&self, keys: &[&RenewKey]) -> Vec<FromDrone> {
+        let command = |Part { round, positions }: &Part| match round {
+            Some(round) => FromDrone::RenewRound(round.clone()),
+            None => {
+                let keys = positions.iter().map(|at| keys[*at].clone()).collect();
+                let renew = Renew { drone_id: self.drone_id, keys };
+                if self.joins { FromDrone::RenewAndJoin(renew) } else { FromDrone::Renew(renew) }
+            }
+        };
+        self.parts.iter().map(command).collect()
+    }
+
+    /// Takes the outcomes of [`Self::commands`]. The error is one that its command cannot have.
+    pub fn record(&mut self, keys: &[&RenewKey], outcomes: Vec<Outcome>) -> Result<(), Box<Outcome>> {
+        if outcomes.len() != self.parts.len() {
+            return Err(Box::new(Outcome::Batch(outcomes)));
+        }
+        let mut refused = Vec::new();
+        for (Part { round, positions }, outcome) in std::mem::take(&mut self.parts).into_iter().zip(outcomes)
+        {
+            match (round, outcome) {
+                (Some(_), Outcome::Updated(false)) => refused.extend(positions),
+                (Some(_), Outcome::Renewed(all)) if all.len() == 1 => {
+                    positions.into_iter().for_each(|at| self.outcomes[at] = all[0]);
+                }
+                (None, Outcome::Renewed(each)) if each.len() == positions.len() => {
+                    positions.into_iter().zip(each).for_each(|(at, outcome)| self.outcomes[at] = outcome);
+                }
+                (_, other) => return Err(Box::new(other)),
+            }
+        }
+        self.name(keys, refused);
+        Ok(())
+    }
+
+    /// The outcome of each key, once nothing is left to propose. That takes two turns at most.
+    pub fn outcomes(&self) -> Option<&[RenewOutcome]> {
+        self.parts.is_empty().then_some(&self.outcomes)
+    }
+}
+
+impl NamedPage {
+    /// Marks a key as named if it is a member under that token, and returns the position of its round.
+    fn mark(&mut self, key: &RenewKey, rounds: &[Round]) -> Option<usize> {
+        let at = self.page.find(&key.backend_id).ok()?;
+        let lease = Some(&self.page.leases[at]).filter(|lease| key.token == Some(lease.token))?;
+        let round =
+            rounds.iter().position(|round| lease.renewable == Renewable::InRound(round.own_ttl_ms))?;
+        self.is_named[at] = true;
+        Some(round)
+    }
+}
+
+/// `None` if most members were not named. Such a request is a repetition or is for new keys, and the others would join again.
+fn renew_round(drone_id: i32, round: &Round, pages: &[NamedPage]) -> Option<RenewRound> {
+    let &Round { own_ttl_ms, serial, .. } = round;
+    let leases = pages.iter().flat_map(|named| named.page.leases.iter().zip(&named.is_named));
+    let all = leases.filter(|(lease, _)| lease.renewable == Renewable::InRound(own_ttl_ms));
+    let members = u32::try_from(all.clone().filter(|(_, is_named)| **is_named).count()).ok()?;
+    if members == 0 || members < round.members.div_ceil(2) {
+        return None;
+    }
+    let leave =
+        all.filter(|(_, is_named)| !**is_named).map(|(lease, _)| lease.backend_id.as_str().to_owned());
+    Some(RenewRound { drone_id, own_ttl_ms, serial, leave: leave.collect(), members })
+}
