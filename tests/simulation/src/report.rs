@@ -49,6 +49,10 @@ pub struct Counts {
     /// Keys that were acquired with a ttl below the formed expiry, and above it.
     pub shorter: u64,
     pub longer: u64,
+    pub rounds_renewed: u64,
+    pub rounds_refused: u64,
+    /// Keys that a renewed round has left out, because their drone did not name them.
+    pub left_out: u64,
     pub started_by_leader: u64,
     pub started_by_url: u64,
     /// Starts that reached the log with a void key URL, and for a suspended key.
@@ -122,6 +126,9 @@ impl Counts {
         self.taken_over = invariants.keys.taken_over;
         self.released = invariants.keys.released;
         (self.shorter, self.longer) = (invariants.keys.shorter, invariants.keys.longer);
+        self.rounds_renewed = invariants.keys.rounds_renewed;
+        self.rounds_refused = invariants.keys.rounds_refused;
+        self.left_out = invariants.keys.left_out;
         let starts = &invariants.starts_are_allowed;
         (self.started_by_leader, self.started_by_url) = (starts.by_leader, starts.by_url);
         (self.void_starts, self.suspended_starts) = (starts.void, starts.suspended);
@@ -163,7 +170,7 @@ impl Counts {
         }
     }
 
-    fn numbers(&mut self) -> [(&'static str, &mut u64); 61] {
+    fn numbers(&mut self) -> [(&'static str, &mut u64); 64] {
         [
             ("runs", &mut self.runs),
             ("simulated seconds", &mut self.simulated_s),
@@ -195,6 +202,9 @@ impl Counts {
             ("keys released", &mut self.released),
             ("keys with a shorter ttl", &mut self.shorter),
             ("keys with a longer ttl", &mut self.longer),
+            ("rounds renewed", &mut self.rounds_renewed),
+            ("rounds refused", &mut self.rounds_refused),
+            ("keys left out of a round", &mut self.left_out),
             ("keys started by the leader", &mut self.started_by_leader),
             ("keys started by a key URL", &mut self.started_by_url),
             ("starts proposed with a void key URL", &mut self.void_starts),

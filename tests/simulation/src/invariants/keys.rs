@@ -1,9 +1,11 @@
 //! Follows the keys through the committed entries: who holds each, since when and until when. It reads what was asked and
 //! what was answered, and not the state, which could be wrong.
+//!
+//! A round's command does not list its keys, so the session says which keys the drone has named for it.
 
 use super::{Committed, KeyTimeline};
 use holdfast_api::{BackendStatus, LeaseConfig};
-use holdfast_core::command::{Command, FromDrone, RenewKey};
+use holdfast_core::command::{Command, FromDrone, RenewKey, RenewRound};
 use holdfast_core::outcome::{Outcome, RenewOutcome, Wakeup};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -55,6 +57,13 @@ pub enum KeyEvent {
     },
 }
 
+/// All fields of a [`RenewRound`]. Requests that lead to equal commands have named the same members.
+type RoundId = (i32, Option<u64>, u64, Vec<String>, u32);
+
+fn round_id(round: &RenewRound) -> RoundId {
+    (round.drone_id, round.own_ttl_ms, round.serial, round.leave.clone(), round.members)
+}
+
 #[derive(Default)]
 pub struct Keys {
     formed: LeaseConfig,
@@ -64,6 +73,8 @@ pub struct Keys {
     /// Of every holder that there was. Of a program's only the expiry is certain.
     timelines: BTreeMap<String, KeyTimeline>,
     held: BTreeMap<String, Held>,
+    /// The keys that each proposed round is meant for. They are kept, since a command may be repeated at any time.
+    named: BTreeMap<RoundId, Vec<RenewKey>>,
     /// Keys that are free because they have expired.
     lapsed: BTreeSet<String>,
     pub expired: u64,
@@ -73,6 +84,10 @@ pub struct Keys {
     /// Keys that were acquired with a ttl below the formed expiry, and above it.
     pub shorter: u64,
     pub longer: u64,
+    pub rounds_renewed: u64,
+    pub rounds_refused: u64,
+    /// Keys that a renewed round has left out.
+    pub left_out: u64,
 }
 
 impl Keys {
@@ -109,6 +124,29 @@ impl Keys {
         self.held.get(key)
     }
 
+    pub fn all_held(&self) -> impl Iterator<Item = &Held> {
+        self.held.values()
+    }
+
+    /// A session proposes these commands for the keys of a request. A round is meant for those of its ttl that no command lists.
+    pub fn renewal_proposed(&mut self, requested: &[&RenewKey], commands: &[FromDrone]) {
+        let is_listed = |key: &RenewKey| {
+            commands.iter().any(|command| match command {
+                FromDrone::Renew(renew) | FromDrone::RenewAndJoin(renew) => renew.keys.contains(key),
+                _ => false,
+            })
+        };
+        for command in commands {
+            let FromDrone::RenewRound(round) = command else { continue };
+            let named = requested.iter().copied().filter(|key| {
+                let KeyTimeline { lease, is_own } = self.timeline(&key.backend_id);
+                is_own.then_some(lease.expiry_ms) == round.own_ttl_ms && !is_listed(key)
+            });
+            let named = named.cloned().collect();
+            self.named.insert(round_id(round), named);
+        }
+    }
+
     pub fn follow(&mut self, committed: &Committed<'_>) -> Vec<KeyEvent> {
         let mut events = Vec::new();
         let (Some(proposal), Some(outcome)) = (committed.proposal, committed.outcome) else { return events };
@@ -137,18 +175,7 @@ impl Keys {
             }
             (Command::Batch(commands), Outcome::Batch(outcomes)) => {
                 for pair in commands.iter().zip(outcomes) {
-                    if let (FromDrone::Renew(renew), Outcome::Renewed(renewed)) = pair {
-                        for (item, outcome) in renew.keys.iter().zip(renewed) {
-                            if outcome.granted(&self.formed).is_some() {
-                                events.push(self.renewed(item, committed));
-                            }
-                            if let Some(held) =
-                                self.held.values_mut().find(|held| held.backend == item.backend_id)
-                            {
-                                held.was_refused = *outcome == RenewOutcome::Prevented;
-                            }
-                        }
-                    }
+                    events.extend(self.follow_drone(pair, committed));
                 }
             }
             _ => {}
@@ -205,6 +232,36 @@ impl Keys {
             _ => None,
         };
         events.extend(answered.map(|(holder, expiry_ms)| KeyEvent::Answered { holder, expiry_ms }));
+        events
+    }
+
+    /// Follows one command of a batch.
+    fn follow_drone(&mut self, pair: (&FromDrone, &Outcome), committed: &Committed<'_>) -> Vec<KeyEvent> {
+        let answered: Vec<(RenewKey, RenewOutcome)> = match pair {
+            (FromDrone::Renew(renew) | FromDrone::RenewAndJoin(renew), Outcome::Renewed(each)) => {
+                renew.keys.iter().cloned().zip(each.iter().copied()).collect()
+            }
+            (FromDrone::RenewRound(round), Outcome::Renewed(all)) => {
+                self.rounds_renewed += 1;
+                self.left_out += round.leave.len() as u64;
+                let named = self.named.get(&round_id(round)).expect("a session has proposed the round");
+                named.iter().cloned().zip(all.iter().copied().cycle()).collect()
+            }
+            (FromDrone::RenewRound(_), _) => {
+                self.rounds_refused += 1;
+                Vec::new()
+            }
+            _ => Vec::new(),
+        };
+        let mut events = Vec::new();
+        for (item, outcome) in answered {
+            if outcome.granted(&self.formed).is_some() {
+                events.push(self.renewed(&item, committed));
+            }
+            if let Some(held) = self.held.values_mut().find(|held| held.backend == item.backend_id) {
+                held.was_refused = outcome == RenewOutcome::Prevented;
+            }
+        }
         events
     }
 

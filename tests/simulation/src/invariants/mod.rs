@@ -9,6 +9,7 @@ mod acknowledged_is_durable;
 mod alarms_are_done;
 mod answers_are_current;
 mod exclusion;
+mod expires_as_granted;
 mod files_follow_their_key;
 mod held_for_something;
 mod intentions_survive;
@@ -300,5 +301,6 @@ impl Invariants {
                 }
             }
         }
+        self.check("expires_as_granted", expires_as_granted::committed(committed, &self.keys));
     }
 }

@@ -23,6 +23,7 @@ mod plan;
 mod programs;
 mod proposals;
 mod registration;
+mod renewals;
 #[cfg(test)]
 mod restarts_test;
 mod restores;

@@ -7,11 +7,10 @@ use crate::raft::Owner;
 use crate::runtime::enter;
 use holdfast_api::drone::{Action, BackendEvent, BackendsPage, MessageFromDrone, MessageToDrone};
 use holdfast_controller::simulated::{
-    Answers, Request, Tracker, answer_renewals, answer_reports, end_unheld, give_up_at, is_recorded, keys,
-    message, reports,
+    Answers, Request, Tracker, answer_reports, end_unheld, is_recorded, message, reports,
 };
 use holdfast_core::codec::FORMAT_LEVEL_OWN_LEASES;
-use holdfast_core::command::{FromDrone, HeartbeatItem, Listed, Renew, ReportStates};
+use holdfast_core::command::{FromDrone, HeartbeatItem, Listed, ReportStates};
 use holdfast_core::listing::Listing;
 use holdfast_core::outcome::{Outcome, Wakeup};
 use holdfast_raft_store::ProposeError;
@@ -204,7 +203,8 @@ impl World {
             MessageFromDrone::RenewKey(request) => {
                 self.renew(number, Request::single(request, self.instant(owner.host)));
             }
-            MessageFromDrone::RenewKeys(request) => {
+            MessageFromDrone::RenewKeys(mut request) => {
+                self.leave_out_a_key(&mut request);
                 self.renew(number, Request::batch(request, self.instant(owner.host)));
             }
             MessageFromDrone::BackendEvent(event) => {
@@ -246,24 +246,6 @@ impl World {
         }
     }
 
-    fn renew(&mut self, number: u64, request: Request) {
-        let Some(session) = self.sessions.get(&number) else { return };
-        let (host, drone_id) = (session.owner.host, session.drone_id);
-        let now = self.instant(host);
-        let requests = vec![request];
-        let left =
-            give_up_at(&requests, &self.formation.lease).map_or(0, |until| (until - now).as_nanos() as u64);
-        let command = FromDrone::Renew(Renew { drone_id, keys: keys(&requests).cloned().collect() });
-        let then = move |world: &mut World, answer: Result<Outcome, ProposeError>| {
-            if let Ok(Outcome::Renewed(outcomes)) = answer {
-                let now = world.instant(host);
-                let answers = answer_renewals(&requests, &outcomes, &world.formation.lease, now);
-                world.answer(number, answers);
-            }
-        };
-        self.propose(number, command, self.now_ns() + left, Box::new(then));
-    }
-
     /// Proposes the reports that wait, one entry at a time.
     fn report(&mut self, number: u64) {
         let Some(session) = self.sessions.get_mut(&number) else { return };
@@ -287,7 +269,7 @@ impl World {
         self.propose(number, command, u64::MAX, Box::new(then));
     }
 
-    fn answer(&mut self, number: u64, answers: Answers) {
+    pub(super) fn answer(&mut self, number: u64, answers: Answers) {
         for message in answers.messages {
             self.tell(number, message);
         }
