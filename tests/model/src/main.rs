@@ -86,6 +86,7 @@ fn main() -> ExitCode {
     } else {
         explore(scenarios::all(), &options, &mut table)
             & explore(leases::scenarios::all(), &options, &mut table)
+            & explore(leases::rounds::scenarios::protocol(true), &options, &mut table)
             & explore(files::scenarios::all(), &options, &mut table)
             & explore(levels::scenarios(), &options, &mut table)
     };

@@ -2,10 +2,11 @@
 
 use holdfast_core::codec::{FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MAX};
 use holdfast_core::command::{
-    Acquire, Command, FormCluster, FromDrone, HeartbeatItem, Listed, RegisterDrone, Renew, RenewKey,
-    ReportStates, Spawn, StateReport,
+    Acquire, Command, FormCluster, FromDrone, HeartbeatItem, Listed, RegisterDrone, RenewKey, ReportStates,
+    Spawn, StateReport,
 };
 use holdfast_core::kv::MemState;
+use holdfast_core::renewal::RenewalPlan;
 use holdfast_core::view::View;
 use holdfast_types::{
     BackendState, BackendStatus, BackendsDigest, KeyConfig, Labels, LeaseConfig, ListedBackend, Offer,
@@ -101,7 +102,7 @@ pub(crate) fn heartbeat(drone: Drone, session: Session, local_time_ms: i64) -> C
     }])
 }
 
-pub(crate) fn acquire(drone: Drone, backend: BackendNumber, ttl_ms: Option<u64>) -> Command {
+pub(crate) fn acquire(key: &str, drone: Drone, backend: BackendNumber, ttl_ms: Option<u64>) -> Command {
     let spawn = Spawn {
         backend_id: backend_id(backend),
         id_supplied: false,
@@ -116,13 +117,23 @@ pub(crate) fn acquire(drone: Drone, backend: BackendNumber, ttl_ms: Option<u64>)
         secret_token: String::new(),
         ..Spawn::default()
     };
-    let key = KeyConfig { name: KEY.to_owned(), ..KeyConfig::default() };
+    let key = KeyConfig { name: key.to_owned(), ..KeyConfig::default() };
     Command::Acquire(Box::new(Acquire { key, spawn: Some(spawn), ttl_ms, ..Acquire::default() }))
 }
 
-pub(crate) fn renew(drone: Drone, backend_id: String, token: Option<u64>) -> Command {
-    let keys = vec![RenewKey { backend_id, token }];
-    from_drone(FromDrone::Renew(Renew { drone_id: drone_id(drone), keys }))
+/// What a controller proposes for one key. It reads the state to which the command is applied, so a round is refused only if the
+/// key has expired, and naming it then would change nothing.
+pub(crate) fn renew(view: &View<&MemState>, drone: Drone, backend_id: String, token: Option<u64>) -> Command {
+    let key = RenewKey { backend_id, token };
+    Command::Batch(sound(RenewalPlan::new(view, drone_id(drone), &[&key])).commands(&[&key]))
+}
+
+pub(crate) fn declare_lost(drone: Drone, incarnation: Session) -> Command {
+    Command::DeclareDroneLost {
+        cluster: CLUSTER.to_owned(),
+        drone: format!("d{drone}"),
+        incarnation: format!("i{incarnation}"),
+    }
 }
 
 /// The state that a drone reports or lists.
@@ -159,6 +170,16 @@ pub(crate) fn report(
 
 pub(crate) fn item(backend: BackendNumber, is_over: bool) -> ListedBackend {
     ListedBackend { backend: backend_id(backend), token: None, state: Some(state(is_over)) }
+}
+
+/// A part of a list, and not the last: the drone lacks this backend.
+pub(crate) fn absent(drone: Drone, session: Session, backend: BackendNumber, token: u64) -> Command {
+    from_drone(FromDrone::Listed(Listed {
+        drone_id: drone_id(drone),
+        session: session_name(session),
+        absent: vec![(backend_id(backend), token)],
+        ..Listed::default()
+    }))
 }
 
 /// All that follows from a list, in one entry.

@@ -82,11 +82,14 @@
 //! - Ends that are asked for, limits and drains: they end backends earlier.
 //! - Guards that die. A backend without a guard is ended by the next look of its drone, which is outside of this model.
 //! - Raising the format level: see [`crate::levels`].
-//! - Other keys on the same drone, and locks: the simulation has them.
+//! - Other keys on the same drone, and renewals that are planned on an earlier state: see [`rounds`]. Here the key is the only
+//!   member of its round, in the runs with own timelines.
+//! - Locks: the simulation has them.
 
 mod commands;
 mod config;
 mod drone;
+pub mod rounds;
 pub mod scenarios;
 mod state;
 mod steps;

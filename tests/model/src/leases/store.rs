@@ -6,6 +6,8 @@
 //! - Only the order of log indexes matters. So they are numbered again without gaps.
 //! - Rows that no modelled command reads are left out: checksums, histories, and the indexes of the sweeps.
 //!   Orders to end a backend are left out too: they may be lost, and end a backend earlier than its lease does.
+//! - So is the time under which a page or a round is filed, `LeasePage::NEVER` included: only sweeps depend on it.
+//! - So are the serials of rounds, since a renewal is planned on the state to which it is applied.
 //! - So is what ranks drones, since a modelled acquisition names only one.
 
 use parking_lot::Mutex;
@@ -23,7 +25,7 @@ use holdfast_core::listing::Listing;
 use holdfast_core::outcome::{Outcome, RenewOutcome};
 use holdfast_core::records::{
     ActionRecord, BackendRecord, DroneRecord, HeartbeatRecord, KeyHolder, KeyRecord, LeasePage,
-    PendingAction, ProgressRecord, RestoredRecord,
+    PendingAction, ProgressRecord, RestoredRecord, Rounds,
 };
 use holdfast_core::view::View;
 use holdfast_types::{BackendState, BackendStatus, LeaseConfig, ListedBackend, TerminationReason};
@@ -270,14 +272,14 @@ impl Machine {
         let view = store.view();
         match request {
             Request::Acquire { drone, backend } => {
-                commands::acquire(drone, backend, self.limits.ttl_ms(backend))
+                commands::acquire(commands::KEY, drone, backend, self.limits.ttl_ms(backend))
             }
             Request::Renew { drone, backend, .. } => {
                 let holder =
                     sound(view.key("", commands::KEY)).and_then(|key| key.backend_id().map(str::to_owned));
                 match holder.filter(|_| self.is(Variant::RenewsWithoutToken)) {
-                    Some(holder) => commands::renew(drone, holder, None),
-                    None => commands::renew(drone, backend_id(backend), token(&view, backend)),
+                    Some(holder) => commands::renew(&view, drone, holder, None),
+                    None => commands::renew(&view, drone, backend_id(backend), token(&view, backend)),
                 }
             }
             Request::Report { drone, session, backend, is_over } => {
@@ -362,11 +364,22 @@ impl Machine {
                         continue;
                     }
                     page.filed_at_ms = page.filed_at_ms.map(|_| NOW_MS);
+                    let drone_id = key.first_chunk().map_or(0, |drone| i32::from_be_bytes(*drone));
+                    let rounds = sound(View(rows).rounds(drone_id));
                     for lease in &mut page.leases {
                         lease.token = rank(lease.token);
-                        lease.expires_at_ms = shifted(lease.expires_at_ms).max(NOW_MS);
+                        lease.expires_at_ms = shifted(rounds.expiry_of(lease)).max(NOW_MS);
                     }
                     encode(&page)
+                }
+                Table::Rounds => {
+                    let mut record: Rounds = sound(decode(value));
+                    record.filed_at_ms = Some(NOW_MS);
+                    for round in &mut record.rounds {
+                        round.serial = 0;
+                        round.expires_at_ms = shifted(round.expires_at_ms).max(NOW_MS);
+                    }
+                    encode(&record)
                 }
                 Table::Backends => {
                     let record: BackendRecord = sound(decode(value));

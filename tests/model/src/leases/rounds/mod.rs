@@ -1,0 +1,304 @@
+//! A model of the rounds in which one drone renews several keys.
+//!
+//! The [model of one key](super) shows that a backend is gone when its key expires, provided that a key lasts as long as its
+//! renewal said. This one shows that rounds keep that promise, and renew no other key. The real `RenewalPlan` chooses the
+//! commands and reads their outcomes, and the real state machine applies them.
+//!
+//! The drone names any set of its keys at any time. The commands of a plan are applied at once, or one of them stays in flight.
+//! It is then applied after any other entries, any number of times or never, which also covers a plan that was made on a stale
+//! replica. A refused round is followed by the command that its plan makes next.
+//!
+//! A grant counts from the moment at which its command is applied. A drone counts from its request, which is earlier. Each
+//! property compares the expiries before and after one entry, so a state needs no history.
+//!
+//! Drones' clocks, leader changes and the next holder of a key are left to the model of one key.
+
+mod proposed;
+pub mod scenarios;
+mod store;
+#[cfg(test)]
+mod tests;
+
+use std::collections::VecDeque;
+use std::fmt;
+use std::hash::{DefaultHasher, Hash, Hasher};
+
+use holdfast_core::command::Command;
+use holdfast_core::records::Rounds;
+use holdfast_types::LeaseConfig;
+use stateright::{Model, Property};
+
+use super::commands;
+use super::store::sound;
+use crate::Explored;
+use proposed::Proposed;
+use store::{DRONE, Held, Key, SESSION, Store};
+
+/// The expiry of a key is never earlier than what its drone was granted.
+pub const LASTS: &str = "1: a key lasts as long as was granted";
+/// An expiry moves only for a key that was named and may be renewed, and to no more than its ttl from then.
+pub const EXPIRES: &str = "a key that is unnamed, prevented or leaving is not renewed";
+/// An expired key is neither extended nor granted.
+pub const STAYS_EXPIRED: &str = "4: an expired key is never renewed";
+/// No expired key is held after the sweep that a leader would propose.
+pub const SWEPT: &str = "a sweep frees every expired key";
+const ALWAYS: [&str; 4] = [LASTS, EXPIRES, STAYS_EXPIRED, SWEPT];
+
+const LEFT_BEHIND: &str = "reached: a key expires while a round goes on";
+const BARRED: &str = "reached: a key is prevented or leaving while a round goes on";
+const OUTDATED: &str = "reached: a round changes while its command is in flight";
+
+/// Cluster time between two ticks.
+const TICK_MS: u64 = 10_500;
+
+/// The bounds of a run.
+#[derive(Clone, Debug)]
+pub struct Limits {
+    /// The expiry of the cluster's timeline.
+    pub ticks: u32,
+    /// For each key its own ttl, in ticks.
+    pub ttls: Vec<Option<u64>>,
+    /// Whether the keys are in one page. Otherwise each has its own.
+    pub shares_page: bool,
+    /// How many commands are in flight at a time.
+    pub in_flight: usize,
+    /// The steps that may happen besides ticks, sweeps and renewals, each any number of times.
+    pub faults: Vec<Step>,
+}
+
+/// One step. A key is known by its position, and `named` has a bit for each key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub enum Step {
+    /// Cluster time advances.
+    Tick,
+    /// The leader sweeps, if a sweep is due.
+    Sweep,
+    /// The drone names these keys, and all commands of the plan are applied.
+    Renew { named: u8 },
+    /// The drone names these keys, and this command of the plan stays in flight.
+    Delay { named: u8, command: usize },
+    /// A command in flight is applied. It may be applied again, unless it is a refused round.
+    Arrive(usize),
+    /// A command in flight is lost.
+    Lose(usize),
+    /// An operator allows or prevents the renewal of a key.
+    SetAllowRenew { key: usize, allow: bool },
+    /// The drone's list lacks the backend of this key, which is then leaving.
+    Unlist(usize),
+    /// The drone reports that the backend of this key has terminated.
+    Exit(usize),
+    /// An operator declares the drone lost.
+    DeclareLost,
+}
+
+/// The replicated state and the commands in flight. States that behave alike have the same digest, and count as equal.
+#[derive(Clone)]
+pub struct State {
+    store: Store,
+    /// What `store` says of each key.
+    held: Vec<Option<Held>>,
+    rounds: Rounds,
+    in_flight: Vec<Proposed>,
+    violated: Option<&'static str>,
+    digest: u64,
+}
+
+impl PartialEq for State {
+    fn eq(&self, other: &State) -> bool {
+        self.digest == other.digest
+    }
+}
+
+impl Hash for State {
+    fn hash<H: Hasher>(&self, state: &mut H) {
+        self.digest.hash(state);
+    }
+}
+
+impl fmt::Debug for State {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{:?} {:?} {:?} {:?}", self.held, self.rounds, self.in_flight, self.violated)
+    }
+}
+
+impl State {
+    fn check(&mut self, holds: bool, property: &'static str) {
+        self.violated = self.violated.or((!holds).then_some(property));
+    }
+
+    fn has_expired_key(&self) -> bool {
+        self.held.iter().flatten().any(|held| held.left_ms == 0)
+    }
+
+    fn has_live_round(&self) -> bool {
+        self.rounds.rounds.iter().any(|round| self.store.left_ms(round.expires_at_ms) > 0)
+    }
+
+    fn with_digest(mut self) -> State {
+        self.rounds = self.store.rounds();
+        self.in_flight.sort_by_cached_key(|proposed| proposed.digest(&self.rounds));
+        let in_flight: Vec<_> = self.in_flight.iter().map(|proposed| proposed.digest(&self.rounds)).collect();
+        let mut hasher = DefaultHasher::new();
+        (self.store.digest(), &self.held, in_flight, self.violated).hash(&mut hasher);
+        State { digest: hasher.finish(), ..self }
+    }
+}
+
+/// The model, within bounds.
+#[derive(Clone)]
+pub struct LeaseRounds {
+    limits: Limits,
+    formed: LeaseConfig,
+    keys: Vec<Key>,
+    first: Store,
+}
+
+impl LeaseRounds {
+    /// Begins when the drone has acquired all keys and renewed none.
+    pub fn new(limits: Limits) -> LeaseRounds {
+        let formed = super::scenarios::lease(10_000, limits.ticks);
+        assert_eq!(formed.expiry_ms, u64::from(limits.ticks) * TICK_MS);
+        let (first, keys) = Store::form(&limits, formed);
+        LeaseRounds { limits, formed, keys, first }
+    }
+
+    fn step(&self, state: &State, step: Step) -> Option<State> {
+        let mut next = state.clone();
+        match step {
+            Step::Tick => {
+                next.store.now_ms += TICK_MS;
+                next.held = next.store.held(&self.keys);
+            }
+            Step::Sweep => {
+                if let Some(sweep) = sound(next.store.view().due_sweep(next.store.now_ms)) {
+                    self.enter(&mut next, sweep, 0);
+                }
+                next.check(!next.has_expired_key(), SWEPT);
+            }
+            Step::Renew { named } => {
+                let mut waiting = VecDeque::from(Proposed::plan(&next.store, &self.keys, named));
+                while let Some(proposed) = waiting.pop_front() {
+                    waiting.extend(self.renew(&mut next, &proposed));
+                }
+            }
+            Step::Delay { named, command } => {
+                next.in_flight.push(Proposed::plan(&next.store, &self.keys, named).into_iter().nth(command)?);
+            }
+            Step::Arrive(at) => {
+                if let Some(by_name) = self.renew(&mut next, &state.in_flight[at]) {
+                    next.in_flight[at] = by_name;
+                }
+            }
+            Step::Lose(at) => {
+                next.in_flight.remove(at);
+            }
+            Step::SetAllowRenew { key, allow } => {
+                state.held[key].filter(|held| held.is_prevented == allow)?;
+                let name = self.keys[key].name.clone();
+                self.enter(&mut next, Command::SetAllowRenew { namespace: String::new(), name, allow }, 0);
+            }
+            Step::Unlist(key) => {
+                state.held[key].filter(|held| !held.is_leaving)?;
+                let Key { backend, token, .. } = self.keys[key];
+                self.enter(&mut next, commands::absent(DRONE, SESSION, backend, token), 0);
+            }
+            Step::Exit(key) => {
+                state.held[key]?;
+                let Key { backend, token, .. } = self.keys[key];
+                self.enter(&mut next, commands::report(DRONE, SESSION, backend, true, Some(token)), 1 << key);
+            }
+            Step::DeclareLost => self.enter(&mut next, commands::declare_lost(DRONE, 0), u8::MAX),
+        }
+        Some(next.with_digest())
+    }
+
+    /// Applies a command that renews nothing. It may free the keys of the set `ended`, whose backends are gone.
+    fn enter(&self, next: &mut State, command: Command, ended: u8) {
+        next.store.apply(command);
+        self.judge(next, &vec![0; self.keys.len()], ended);
+    }
+
+    /// Applies a command of a plan, and returns the one that follows if it was a refused round.
+    fn renew(&self, next: &mut State, proposed: &Proposed) -> Option<Proposed> {
+        let outcome = next.store.apply(Command::Batch(vec![proposed.command.clone()]));
+        let (granted_ms, by_name) = proposed.answer(&self.keys, &self.formed, &outcome);
+        self.judge(next, &granted_ms, 0);
+        by_name
+    }
+
+    /// Reads the keys after an entry, and compares them with what they were before and what the entry has granted.
+    fn judge(&self, next: &mut State, granted_ms: &[u64], ended: u8) {
+        let before = std::mem::replace(&mut next.held, next.store.held(&self.keys));
+        for (at, key) in self.keys.iter().enumerate() {
+            let [was_ms, is_ms] = [before[at], next.held[at]].map(|held| held.map_or(0, |held| held.left_ms));
+            let may_renew = before[at].is_some_and(|held| !held.is_barred()) && granted_ms[at] > 0;
+            next.check(was_ms > 0 || is_ms.max(granted_ms[at]) == 0, STAYS_EXPIRED);
+            next.check(is_ms >= was_ms.max(granted_ms[at]) || ended & (1 << at) != 0, LASTS);
+            next.check(is_ms <= was_ms || (may_renew && is_ms <= key.ttl_ms), EXPIRES);
+        }
+    }
+}
+
+impl Explored for LeaseRounds {}
+
+impl Model for LeaseRounds {
+    type State = State;
+    type Action = Step;
+
+    fn init_states(&self) -> Vec<State> {
+        let first = State {
+            store: self.first.clone(),
+            held: self.first.held(&self.keys),
+            rounds: Rounds::default(),
+            in_flight: Vec::new(),
+            violated: None,
+            digest: 0,
+        };
+        vec![first.with_digest()]
+    }
+
+    fn actions(&self, state: &State, steps: &mut Vec<Step>) {
+        if state.violated.is_some() {
+            return;
+        }
+        steps.extend([Step::Tick, Step::Sweep]);
+        for named in 1..1u8 << self.keys.len() {
+            steps.push(Step::Renew { named });
+            if state.in_flight.len() < self.limits.in_flight {
+                // Each command is for at least one key.
+                steps.extend((0..named.count_ones() as usize).map(|command| Step::Delay { named, command }));
+            }
+        }
+        steps.extend((0..state.in_flight.len()).flat_map(|at| [Step::Arrive(at), Step::Lose(at)]));
+        steps.extend(&self.limits.faults);
+    }
+
+    fn next_state(&self, state: &State, step: Step) -> Option<State> {
+        self.step(state, step).filter(|next| next != state)
+    }
+
+    fn properties(&self) -> Vec<Property<LeaseRounds>> {
+        fn holds<const N: usize>(_: &LeaseRounds, state: &State) -> bool {
+            state.violated != Some(ALWAYS[N])
+        }
+        let conditions: [fn(&LeaseRounds, &State) -> bool; 4] =
+            [holds::<0>, holds::<1>, holds::<2>, holds::<3>];
+        let always = ALWAYS.into_iter().zip(conditions);
+        let mut properties: Vec<_> =
+            always.map(|(name, condition)| Property::always(name, condition)).collect();
+        properties.push(Property::sometimes(LEFT_BEHIND, |_, state: &State| {
+            state.has_live_round() && state.has_expired_key()
+        }));
+        properties.push(Property::sometimes(OUTDATED, |_, state: &State| {
+            state.has_live_round()
+                && state.in_flight.iter().any(|proposed| proposed.is_outdated(&state.rounds))
+        }));
+        if self.limits.faults.iter().any(|step| matches!(step, Step::SetAllowRenew { .. } | Step::Unlist(_)))
+        {
+            properties.push(Property::sometimes(BARRED, |_, state: &State| {
+                state.has_live_round() && state.held.iter().flatten().any(|held| held.is_barred())
+            }));
+        }
+        properties
+    }
+}

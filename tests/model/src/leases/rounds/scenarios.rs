@@ -1,0 +1,37 @@
+//! The runs of the rounds, and the bounds of each.
+
+use super::{LeaseRounds, Limits, Step};
+use crate::scenarios::Scenario;
+
+fn holds(name: &'static str, limits: Limits) -> Scenario<LeaseRounds> {
+    Scenario { name, model: LeaseRounds::new(limits), violates: None }
+}
+
+fn prevention(key: usize) -> Vec<Step> {
+    [false, true].map(|allow| Step::SetAllowRenew { key, allow }).to_vec()
+}
+
+fn ends(key: usize) -> Vec<Step> {
+    vec![Step::Unlist(key), Step::Exit(key), Step::DeclareLost]
+}
+
+/// `long` are the bounds of `make model`, the others fit into the tests.
+pub fn protocol(long: bool) -> Vec<Scenario<LeaseRounds>> {
+    let calm = Limits { ticks: 2, ttls: vec![None; 2], shares_page: true, in_flight: 1, faults: Vec::new() };
+    let mut all = vec![
+        holds("rounds: two keys", calm.clone()),
+        holds("rounds: prevented", Limits { faults: prevention(1), ..calm.clone() }),
+        holds("rounds: leaving, ended, lost", Limits { faults: ends(1), ..calm.clone() }),
+    ];
+    if long {
+        let faults = [prevention(0), prevention(1), ends(0), ends(1)].concat();
+        let faulty = Limits { faults, ..calm.clone() };
+        all.extend([
+            holds("rounds: two pages, 3 ticks", Limits { ticks: 3, shares_page: false, ..faulty.clone() }),
+            holds("rounds: 2 late commands", Limits { in_flight: 2, ..faulty.clone() }),
+            holds("rounds: two ttls", Limits { ttls: vec![None, Some(3)], ..faulty }),
+            holds("rounds: three keys", Limits { ttls: vec![None; 3], faults: prevention(2), ..calm }),
+        ]);
+    }
+    all
+}
