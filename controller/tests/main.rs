@@ -26,6 +26,7 @@ mod process;
 mod proxies;
 mod registration;
 mod reuse;
+mod rounds;
 mod single;
 mod sockets;
 mod starts;

@@ -253,6 +253,45 @@ async fn a_restore_brings_back_no_administrator_unasked() {
     }
 }
 
+/// A restore drops the index of names, and the next token that is created rebuilds it.
+#[tokio::test(flavor = "multi_thread")]
+async fn the_name_of_a_restored_access_token_is_still_taken() {
+    let create = |name: &str, digest: &str| Command::CreateAccessToken {
+        digest: digest.into(),
+        name: name.into(),
+        grant: AccessGrant { role: AccessRole::Connect, drone: None, namespace: None },
+        expires_in_ms: None,
+        templates: None,
+    };
+    let mut old = Cluster::plan_members(1, 10_000);
+    old.form().await;
+    drone(old.store(1), "s1").await;
+    old.store(1).raise_format_level(3, DEADLINE).await.unwrap();
+    assert_eq!(propose(old.store(1), create("ci", "first")).await.outcome, Outcome::Done);
+    let file = old.dir.path().join("backup");
+    save(old.store(1), &file).await;
+    old.stop_all().await;
+    assert!(rows(&file).iter().any(|row| row.table == Table::AccessTokenNames));
+
+    let mut new = Cluster::plan_members(1, 10_000);
+    restore(&options(&file, &new)).await.unwrap();
+    new.open(1).await;
+    drone(new.store(1), "s2").await;
+    let taken = Outcome::Refused(Refusal::AccessTokenExists("ci".into()));
+    for (command, expected) in [
+        (create("ci", "second"), taken.clone()),
+        (create("web", "third"), Outcome::Done),
+        (create("ci", "second"), taken),
+        (Command::RevokeAccessToken { name: "ci".into() }, Outcome::Updated(true)),
+        (create("ci", "second"), Outcome::Done),
+    ] {
+        assert_eq!(propose(new.store(1), command).await.outcome, expected);
+    }
+    let names = new.store(1).local().view.0.scan(Table::AccessTokenNames, &[], None, 9).unwrap();
+    assert_eq!(names, [(b"ci".to_vec(), b"second".to_vec()), (b"web".to_vec(), b"third".to_vec())]);
+    new.stop_all().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restore_keeps_templates_rules_and_restrictions_and_starts_nothing_early() {
     let mut old = Cluster::plan_members(1, 10_000);

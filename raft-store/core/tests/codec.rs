@@ -5,8 +5,8 @@ use crate::common::templates::{
     end_trial, placed, put, revocation, revoke_key_tokens, roll_back, start, try_template,
 };
 use crate::common::{
-    LEASE, STATUSES, acquire, confined, files, form, heartbeat, idempotent, plain, proxy, register,
-    register_from, resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
+    LEASE, STATUSES, acquire, confined, files, form, from_drone, heartbeat, idempotent, plain, proxy,
+    register, register_from, resuming, spawn, state_of, with_ceiling, with_leases, with_ttl,
 };
 use bincode::{Decode, Encode};
 use holdfast_core::codec::{
@@ -14,8 +14,8 @@ use holdfast_core::codec::{
 };
 use holdfast_core::command::{
     ActivityReport, AlarmCommand, CertificateRequest, Command, FilesAction, FromDrone, Join, Listed, Lock,
-    LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey, ReportStates, Spawn, Stamp, Starter,
-    StateReport, Sweep, SweepKey, Withdrawal,
+    LockToken, MachineCommand, Proposal, RegisterDrone, Renew, RenewKey, RenewRound, ReportStates, Spawn,
+    Stamp, Starter, StateReport, Sweep, SweepKey, Withdrawal,
 };
 use holdfast_core::kv::StateError;
 use holdfast_core::outcome::{Holder, Outcome, Refusal, RenewOutcome, ReportOutcome};
@@ -26,8 +26,8 @@ use holdfast_core::records::{
     Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange,
     KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LeasePage, LostDroneRecord, MachineRecord,
     MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
-    RestoredRecord, Revocation, SpawnTarget, StartRecord, SubdomainRecord, Template, TemplateCounts,
-    TemplateRecord, TemplateVersion, Trial, VersionState, Workload,
+    RestoredRecord, Revocation, Round, Rounds, SpawnTarget, StartRecord, SubdomainRecord, Template,
+    TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState, Workload,
 };
 use holdfast_types::files::{
     Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
@@ -298,6 +298,7 @@ pub fn proposals_of_level_3() -> Vec<(&'static str, Proposal)> {
             ("revoke_as_issuer", revocation(&key(), None, Some("ab12"), false)),
             ("revoke_and_close", revocation(&key(), None, None, true)),
         ])
+        .chain(round_commands())
         .map(|(name, command)| (name, plain(command)))
         .collect()
 }
@@ -500,6 +501,30 @@ fn machine_records(out: &mut String) {
     ] {
         part(out, "outcome", name, &Outcome::Refused(refusal));
     }
+}
+
+fn round_commands() -> [(&'static str, Command); 2] {
+    let keys = vec![RenewKey { backend_id: "b1".to_owned(), token: Some(1 << 40) }];
+    let leave = vec!["b2".to_owned()];
+    let round = RenewRound { drone_id: 3, own_ttl_ms: Some(6_000), serial: 77, leave, members: 300 };
+    [
+        ("renew_and_join", from_drone(FromDrone::RenewAndJoin(Renew { drone_id: 3, keys }))),
+        ("renew_round", from_drone(FromDrone::RenewRound(round))),
+    ]
+}
+
+fn round_records(out: &mut String) {
+    let ttls = [None, Some(6_000)];
+    let rounds = ttls.map(|own_ttl_ms| Round { own_ttl_ms, expires_at_ms: 91_000, members: 300, serial: 77 });
+    line(out, "record", "rounds", &Rounds { rounds: rounds.into(), filed_at_ms: Some(90_000) });
+    let leases = ttls.map(|own_ttl_ms| PagedLease {
+        backend_id: "b1".into(),
+        token: 77,
+        expires_at_ms: 61_000,
+        renewable: Renewable::InRound(own_ttl_ms),
+    });
+    let page = LeasePage { leases: leases.into(), filed_at_ms: Some(LeasePage::NEVER) };
+    line(out, "record", "lease-page-of-members", &page);
 }
 
 fn all_proposals() -> Vec<(&'static str, Proposal)> {
@@ -976,6 +1001,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     alarm_records(&mut out);
     site_records(&mut out);
     machine_records(&mut out);
+    round_records(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

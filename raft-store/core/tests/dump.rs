@@ -10,7 +10,7 @@ use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
     AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, JoinTokenRecord,
     KeyRevocation, LeasePage, LostDroneRecord, MachineRecord, MemberIdsRecord, ProxiesRecord, Renewable,
-    SubdomainRecord, TemplateRecord, TemplateVersion, Trial,
+    Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial,
 };
 use holdfast_types::machine::roles_text;
 use std::error::Error;
@@ -50,6 +50,9 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             }
             Table::Meta if key == keys::TEMPLATE_COUNTS => format!("{:?}", replica.view().template_counts()?),
             Table::Meta if key == keys::ALARM_COUNTS => format!("{:?}", replica.view().alarm_counts()?),
+            Table::Meta if key == keys::ACCESS_TOKEN_COUNT => {
+                format!("access tokens={}", u64::from_be_bytes(value.as_slice().try_into()?))
+            }
             Table::Meta => {
                 let c = replica.view().cluster()?.ok_or("no cluster")?;
                 format!("cluster={} lease={} keep={}", c.cluster_id, c.lease, seconds(c.terminated_keep_ms))
@@ -60,9 +63,13 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             }
             Table::LeasePages => {
                 let leases = decode::<LeasePage>(&value)?.leases.into_iter().map(|lease| {
-                    let doubt = if lease.renewable == Renewable::InDoubt { " not renewable" } else { "" };
+                    let note = match lease.renewable {
+                        Renewable::InDoubt => " not renewable",
+                        Renewable::InRound(_) => " in a round",
+                        Renewable::Yes | Renewable::For(_) => "",
+                    };
                     format!(
-                        " {} token={} expires={}{doubt};",
+                        " {} token={} expires={}{note};",
                         lease.backend_id.as_str(),
                         lease.token,
                         seconds(lease.expires_at_ms)
@@ -73,6 +80,14 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
             Table::PageExpiry => {
                 let (at, place) = keys::split_timed(&key).ok_or("an entry")?;
                 format!("{} {}", seconds(at), show_page(place)?)
+            }
+            Table::Rounds => {
+                let rounds = decode::<Rounds>(&value)?.rounds.into_iter().map(|round| {
+                    let Round { own_ttl_ms, expires_at_ms, members, serial } = round;
+                    let ttl = own_ttl_ms.map_or_else(String::new, |ms| format!(" ttl={}", seconds(ms)));
+                    format!("{ttl} members={members} serial={serial} expires={};", seconds(expires_at_ms))
+                });
+                format!("drone={}:{}", keys::split_drone(&key).ok_or("a drone")?, rounds.collect::<String>())
             }
             Table::KeyExpiry => {
                 let (at, pair) = keys::split_timed(&key).ok_or("an entry")?;
@@ -95,7 +110,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 let id = keys::split_drone_backend(&key).ok_or("a backend")?;
                 format!("drone={drone} {id} token={token}")
             }
-            Table::DronesHeard => {
+            Table::DronesHeard | Table::RoundExpiry => {
                 let (at, drone) = keys::split_timed(&key).ok_or("an entry")?;
                 format!("{} drone={}", seconds(at), keys::split_drone(drone).ok_or("a drone")?)
             }
@@ -158,6 +173,9 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 let templates = templates.map_or_else(String::new, |names| format!(" for {names:?}"));
                 let drone = grant.drone.map_or_else(String::new, |drone| format!(" {drone}"));
                 format!("{digest} {name}: {}{drone}{only}{until}{templates}", grant.role.as_str())
+            }
+            Table::AccessTokenNames => {
+                format!("{} {}", String::from_utf8_lossy(&key), String::from_utf8_lossy(&value))
             }
             Table::JoinTokens => {
                 let JoinTokenRecord { name, roles, controllers_left, expires_at_ms } = decode(&value)?;

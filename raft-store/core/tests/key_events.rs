@@ -295,8 +295,7 @@ fn renewals_are_told_only_if_asked_for() {
     };
     let ((told, writes), (untold, same_writes)) = (renew(true), renew(false));
     let renewed = Renewal {
-        key: RenewedKey::Named { namespace: String::new(), name: "k".to_owned() },
-        token: 2,
+        key: RenewedKey::Named { namespace: String::new(), name: "k".to_owned(), token: 2 },
         at_ms: 5,
         expires_at_ms: 5 + LEASE.expiry_ms,
     };

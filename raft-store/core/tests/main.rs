@@ -9,6 +9,7 @@
     reason = "a test may panic, and what it prints is read by people"
 )]
 
+mod access_tokens;
 mod alarms;
 mod bounds;
 mod checksum_split;
@@ -28,6 +29,7 @@ mod own_leases;
 mod placement;
 mod replicas;
 mod restored;
+mod rounds;
 mod scripts;
 mod show;
 mod tally;

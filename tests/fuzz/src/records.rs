@@ -28,6 +28,8 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<ChecksumSplit>(input).is_some()
         | binary::<MemberIdsRecord>(input).is_some()
         | binary::<KeyRecord>(input).is_some()
+        | binary::<LeasePage>(input).map(|page| page.due_at_ms()).is_some()
+        | binary::<Rounds>(input).is_some()
         | binary::<ActionRecord>(input).is_some()
         | binary::<IdempotencyRecord>(input).is_some()
         | binary::<RestoredRecord>(input).is_some()

@@ -1,8 +1,10 @@
 //! What several test files need: a state under a log, builders of commands, and the invariants of the tables.
 
+pub mod access_tokens;
 pub mod alarms;
 pub mod files;
 pub mod fleet;
+pub mod rounds;
 pub mod templates;
 
 use holdfast_core::apply::{Applied, Position, apply_blank, apply_encoded, apply_membership};
@@ -290,6 +292,8 @@ pub fn tables_agree(state: &MemState) {
     templates::tables_agree(state);
     alarms::tables_agree(state);
     files::tables_agree(state);
+    rounds::tables_agree(state);
+    access_tokens::tables_agree(state);
     let mut tables: BTreeMap<Table, BTreeMap<&[u8], &[u8]>> = BTreeMap::new();
     for ((table, key), value) in state.rows() {
         tables.entry(*table).or_default().insert(key, value);
@@ -314,8 +318,9 @@ pub fn tables_agree(state: &MemState) {
         let page: LeasePage = decode(bytes).unwrap();
         assert!(page.leases.is_sorted_by(|a, b| a.backend_id < b.backend_id));
         assert!(page.filed_at_ms.is_none_or(|at_ms| at_ms == filed_pages[place]));
+        assert!(filed_pages[place] <= page.due_at_ms());
         for lease in page.leases {
-            assert!(filed_pages[place] <= lease.expires_at_ms);
+            assert!(lease.is_in_round() || filed_pages[place] <= lease.expires_at_ms);
             leases.insert((place.to_vec(), lease.backend_id.as_str().to_owned()), lease);
         }
     }
@@ -326,7 +331,8 @@ pub fn tables_agree(state: &MemState) {
         let key: KeyRecord = decode(bytes).unwrap();
         if let Some((place, id)) = key.page() {
             let lease = leases.remove(&(place, id.to_owned())).unwrap();
-            assert!(lease.token == key.token && lease.expires_at_ms >= key.expires_at_ms);
+            let rounds = View(state).rounds(backends[id].drone.id).unwrap();
+            assert!(lease.token == key.token && rounds.expiry_of(&lease) >= key.expires_at_ms);
             assert!(
                 lease.renewable == Renewable::InDoubt
                     || key.allow_renew && backends[id].drone.presence != Presence::Leaving

@@ -1,0 +1,45 @@
+//! The invariants of the tables of rounds.
+
+use holdfast_core::codec::{FORMAT_LEVEL_ROUNDS, decode};
+use holdfast_core::kv::{MemState, ReadState, Table, keys};
+use holdfast_core::limits::ROUNDS_PER_DRONE_MAX;
+use holdfast_core::records::{LeasePage, Presence, Renewable, Rounds};
+use holdfast_core::view::View;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub fn tables_agree(state: &MemState) {
+    let (view, rows) = (View(state), |table| state.scan(table, &[], None, usize::MAX).unwrap());
+
+    // A round is renewed without reading its members, so each of them must be allowed to renew with that ttl.
+    let mut members: BTreeMap<(i32, Option<u64>), u32> = BTreeMap::new();
+    for (place, bytes) in rows(Table::LeasePages) {
+        let drone_id = keys::split_drone(&place[..4]).unwrap();
+        let page: LeasePage = decode(&bytes).unwrap();
+        for lease in &page.leases {
+            let Renewable::InRound(own_ttl_ms) = lease.renewable else { continue };
+            let backend = view.backend(lease.backend_id.as_str()).unwrap().unwrap();
+            let key = view.key(&backend.key.namespace, &backend.key.name).unwrap().unwrap();
+            assert!(key.allow_renew && backend.drone.presence != Presence::Leaving, "{lease:?}");
+            assert_eq!((backend.drone.id, backend.ttl_ms), (drone_id, own_ttl_ms), "{lease:?}");
+            assert!(page.filed_at_ms.is_some(), "the page could not be filed earlier when {lease:?} leaves");
+            *members.entry((drone_id, own_ttl_ms)).or_default() += 1;
+        }
+    }
+
+    // Each round counts its members, and each row has one entry in the index, which is never late.
+    let mut filed = BTreeSet::new();
+    for (row, bytes) in rows(Table::Rounds) {
+        assert!(view.format_level().unwrap() >= FORMAT_LEVEL_ROUNDS);
+        let drone_id = keys::split_drone(&row).unwrap();
+        let Rounds { rounds, filed_at_ms } = decode(&bytes).unwrap();
+        assert!((1..=ROUNDS_PER_DRONE_MAX).contains(&rounds.len()), "{rounds:?}");
+        let filed_at_ms = filed_at_ms.unwrap();
+        for round in rounds {
+            assert_eq!(members.remove(&(drone_id, round.own_ttl_ms)), Some(round.members), "{round:?}");
+            assert!(filed_at_ms <= round.expires_at_ms, "{round:?} is filed under {filed_at_ms}");
+        }
+        filed.insert(keys::timed(filed_at_ms, &row));
+    }
+    assert_eq!(members, BTreeMap::new(), "members without a round");
+    assert_eq!(BTreeSet::from_iter(rows(Table::RoundExpiry).into_iter().map(|(entry, _)| entry)), filed);
+}
