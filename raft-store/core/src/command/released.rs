@@ -153,7 +153,10 @@ pub(super) fn read(body: &[u8]) -> Result<(Proposal, usize), StateError> {
             issuer: None,
             closes: false,
         }),
-        _ if variant < FORM_WITH_CEILING => read_body(body),
+        _ if variant < FORM_WITH_CEILING => match read_body::<Proposal>(body)? {
+            (proposal, left) if proposal.command.level() < FORMAT_LEVEL_EXTENSIBLE => Ok((proposal, left)),
+            _ => Err(unknown("a variant of FromDrone".to_owned())),
+        },
         _ => Err(unknown(format!("variant {variant} of Command"))),
     }
 }
