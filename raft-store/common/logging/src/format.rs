@@ -64,13 +64,16 @@ pub(crate) fn plain_line(text: &str) -> String {
     json!({ "timestamp": timestamp, "level": "ERROR", "message": text }).to_string()
 }
 
+/// Room for the fields of a usual line, so that they take one allocation.
+const FIELDS_BYTES: usize = 256;
+
 /// Formats the message and the fields of an event or a span as text, escaped so that they cannot begin another line or steer a
 /// terminal.
 pub(crate) struct EscapedFields;
 
 impl<'writer> FormatFields<'writer> for EscapedFields {
     fn format_fields<R: RecordFields>(&self, mut writer: Writer<'writer>, fields: R) -> fmt::Result {
-        let mut text = String::new();
+        let mut text = String::with_capacity(FIELDS_BYTES);
         DefaultFields::new().format_fields(Writer::new(&mut text), fields)?;
         writer.write_str(&clean(&text))
     }

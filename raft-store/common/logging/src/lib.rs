@@ -166,8 +166,15 @@ impl Write for Stderr {
             // SAFETY: the function does not unwind. If it cannot be registered, the last lines may be lost.
             let _ = unsafe { libc::atexit(flush_at_exit) };
         });
-        buffer().push(&format::shown(line));
-        CHANGED.notify_all();
+        let shown = format::shown(line);
+        let mut buffer = buffer();
+        // Only then can the writer be waiting. A notification is a system call even if no one waits.
+        let was_written = buffer.is_written();
+        buffer.push(&shown);
+        drop(buffer);
+        if was_written {
+            CHANGED.notify_all();
+        }
         Ok(line.len())
     }
 

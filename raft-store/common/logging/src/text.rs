@@ -43,7 +43,9 @@ pub fn clean_json(json: &str) -> Cow<'_, str> {
 }
 
 fn escape(text: &str, is_unsafe: impl Fn(char) -> bool, add: impl Fn(&mut String, char)) -> Cow<'_, str> {
-    if !text.contains(&is_unsafe) {
+    // Nearly every log line is printable ASCII. Without an early exit the compiler checks many bytes at once.
+    let is_printable = text.bytes().fold(true, |all, byte| all & matches!(byte, b' '..=b'~'));
+    if is_printable || !text.contains(&is_unsafe) {
         return Cow::Borrowed(text);
     }
     let mut out = String::with_capacity(text.len() + 16);
