@@ -285,7 +285,7 @@ Example:
     /// Stop renewing a key: its backend is terminated when the lease runs out. Until allow-renewal, neither keep nor a key URL
     /// starts it again
     PreventRenewal(KeyArgs),
-    /// Undo prevent-renewal: renew the key if it has not expired, and let keep and key URLs start it
+    /// Undo prevent-renewal: let keep and key URLs start the key, and renew it unless a renewal that was due has been refused
     AllowRenewal(KeyArgs),
     /// Terminate the backend of a template's key, start the next one, and wait until that is ready
     Restart(crate::restart::RestartArgs),

@@ -59,12 +59,17 @@ pub(crate) async fn run(client: &Client, command: KeysCommand, out: &Out) -> Res
                 out,
                 &name,
                 &namespace,
-                "will no longer be renewed; its backend is terminated when the lease runs out",
+                "is suspended until allow-renewal; a backend that holds it is terminated when the lease runs out",
             )
         }
         KeysCommand::AllowRenewal(KeyArgs { name, namespace }) => {
             client.allow_renewal(&name, &namespace).await?;
-            done(out, &name, &namespace, "may be renewed")
+            done(
+                out,
+                &name,
+                &namespace,
+                "may be started and renewed; a backend whose renewal was already refused still ends",
+            )
         }
         KeysCommand::Restart(args) => crate::restart::run(client, args, out).await,
         KeysCommand::Revoke(KeyArgs { name, namespace }) => {
