@@ -8,8 +8,8 @@ HOLDFAST_COMMIT := $(shell git describe --always --dirty --exclude='*' --abbrev=
 endif
 export HOLDFAST_COMMIT
 
-# LTO=1 optimises across crates, for programs that are shipped. Everything is compiled again, and linking takes minutes.
-ifdef LTO
+# LTO=1 optimises across crates, as `make release` always does. Everything is compiled again, and linking takes minutes.
+ifneq ($(LTO)$(filter release,$(MAKECMDGOALS)),)
 export CARGO_PROFILE_RELEASE_LTO := fat
 export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
 endif
@@ -168,6 +168,11 @@ bench-saves: build prerequisites-bench ## writes that wait for a save, compared 
 .PHONY: bench-alarms
 bench-alarms: build ## what a million waiting alarms cost, and how late 10,000 start that are due in one minute
 	python3 tests/bench/alarms.py $(BENCH_FLAGS)
+
+# Needs an idle machine.
+.PHONY: bench-wake
+bench-wake: build ## the first byte from a sleeping key's URL, compared with starting its program by hand
+	python3 tests/bench/wake.py $(BENCH_FLAGS)
 
 soak: released ## the long tests: a million keys, minutes of writes, thousands of power losses, abuse, three hours of fuzzing
 	$(CARGO) nextest run --release --workspace --profile soak --run-ignored only

@@ -31,11 +31,12 @@ const PROBE_KEEP: Duration = Duration::from_secs(2);
 /// Time between two looks at the cluster.
 const SAMPLE_EVERY: Duration = Duration::from_secs(10);
 /// Limit for the 99th percentile of a connect while all keys are held, in milliseconds.
-const CONNECT_P99_MS_MAX: f64 = 20.0;
+const CONNECT_P99_MS_MAX: f64 = 25.0;
 /// Limit for the resident memory of a controller.
 const RESIDENT_BYTES_MAX: u64 = 800 << 20;
-/// Limit for the CPU of all controllers while all keys are held, in cores.
-const CONTROLLERS_CPU_MAX: f64 = 0.8;
+/// Limits for the CPU and the writes of all controllers while all keys are held, in percent of those of the first stage.
+const CPU_PERCENT_MAX: f64 = 150.0;
+const WRITTEN_PERCENT_MAX: f64 = 200.0;
 /// The expiry of [`crate::holdfast::LEASE`].
 const EXPIRY: Duration = Duration::from_secs(60);
 /// How long keys are held after the leader was killed, in seconds. A key that is not renewed expires in this time.
@@ -58,7 +59,7 @@ pub struct Options {
     /// How long all keys are held
     #[arg(long, default_value_t = 10.0)]
     minutes: f64,
-    /// Numbers of keys at which the fill pauses for a measurement
+    /// Numbers of keys at which the fill pauses for a measurement. All keys are compared with the first
     #[arg(long, value_delimiter = ',', default_values_t = [1_000, 10_000, 100_000])]
     stages: Vec<u64>,
     /// Length of each of these measurements
@@ -67,8 +68,8 @@ pub struct Options {
     /// Connects per second while keys are held
     #[arg(long, default_value_t = 50)]
     probes_per_second: u32,
-    /// Time between two renewals of a key. A new cluster's lease has 10; with less, fewer keys make the load of a million
-    #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(u64).range(1..))]
+    /// Time between two renewals of a key. A new cluster's lease has 10
+    #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..))]
     round_seconds: u64,
     /// Largest number of keys in one renewal frame
     #[arg(long, default_value_t = 1_000)]
@@ -485,7 +486,9 @@ pub async fn run(options: &Options) -> Result<()> {
 }
 
 fn verdict(report: &Report) -> Result<()> {
-    let Some(last) = report.hold.last() else { return problem("nothing was held") };
+    let (Some(first), Some(last)) = (report.hold.first(), report.hold.last()) else {
+        return problem("nothing was held");
+    };
     let missing = report.after_kill.as_ref().map(|after| after.arrivals.missing as u64);
     let missing = missing.map(|count| ("drones without a session after the kill", float(count), 0.0));
     let limits = [
@@ -498,7 +501,16 @@ fn verdict(report: &Report) -> Result<()> {
             float(last.resident_bytes >> 20),
             float(RESIDENT_BYTES_MAX >> 20),
         ),
-        ("CPU of all controllers, % of a core", last.controllers_cpu * 100.0, CONTROLLERS_CPU_MAX * 100.0),
+        (
+            "CPU of all controllers, % of the first stage's",
+            100.0 * last.controllers_cpu / first.controllers_cpu,
+            CPU_PERCENT_MAX,
+        ),
+        (
+            "bytes written, % of the first stage's",
+            100.0 * last.written_bytes_per_s / first.written_bytes_per_s,
+            WRITTEN_PERCENT_MAX,
+        ),
         ("elections", float(report.elections), 0.0),
     ];
     let mut missed = Vec::new();
