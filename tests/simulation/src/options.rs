@@ -24,6 +24,8 @@ pub struct Options {
     pub has_alarms: bool,
     /// Machines join and are removed, unless the run has a lasting fault or a broken drone.
     pub has_joins: bool,
+    /// Keys join rounds at the format levels that have them, and requests sometimes leave one out.
+    pub has_rounds: bool,
     /// The response to a write waits for a save.
     pub responses_wait: bool,
     /// A save also releases the responses that began to wait after its capture.
@@ -68,6 +70,7 @@ impl Options {
             has_files: seed % 5 == 1,
             has_alarms: false,
             has_joins: false,
+            has_rounds: true,
             responses_wait: !planted(Bug::ResponseDoesNotWait),
             saves_begin_too_early: planted(Bug::SaveBeginsTooEarly),
             starts_kept_keys: true,

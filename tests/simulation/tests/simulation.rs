@@ -161,6 +161,7 @@ fn without_the_identity_check_seeds_break(invariant: &str, first: u64) {
         checks_identity: false,
         has_templates: false,
         has_files: false,
+        has_rounds: false,
         faults: vec![Fault::LostDisk, Fault::MovingCut],
         only_exclusion: invariant == "exclusion",
         ..Options::new(seed)

@@ -32,7 +32,11 @@ impl World {
     /// that rounds are often renewed without one of their members. The drone asks for that key again.
     pub(super) fn leave_out_a_key(&self, request: &mut RenewKeysRequest) {
         let has_faults = self.options.lasting.is_none() && self.has_faults && self.heals_since.is_none();
-        if has_faults && request.keys.len() > 1 && request.local_time % LEAVE_OUT_EVERY == 0 {
+        if has_faults
+            && self.options.has_rounds
+            && request.keys.len() > 1
+            && request.local_time % LEAVE_OUT_EVERY == 0
+        {
             request.keys.pop();
         }
     }
@@ -45,7 +49,11 @@ impl World {
         let requests = vec![request];
         let left_ns =
             give_up_at(&requests, &self.formation.lease).map_or(0, |until| (until - now).as_nanos() as u64);
-        let plan = controller.state.read(|view| plan_renewal(view, drone_id, &requests));
+        let plan = if self.options.has_rounds {
+            controller.state.read(|view| plan_renewal(view, drone_id, &requests))
+        } else {
+            Ok(RenewalPlan::by_name(drone_id, &Vec::from_iter(keys(&requests))))
+        };
         let (plan, until_ns) = (plan.expect("the state can be read"), self.now_ns() + left_ns);
         let renewal = Renewal { session: number, host, requests, plan, until_ns, arrived: BTreeMap::new() };
         self.continue_renewal(&Rc::new(RefCell::new(renewal)));
