@@ -15,7 +15,7 @@ const BUSY_ENTRIES: usize = 2;
 /// Longest wait for one of those entries. So more are in flight where commits are slow.
 const COLLECT_MAX: Duration = Duration::from_millis(50);
 /// Items of one entry, unless a single value has more. A larger entry would delay everything behind it on every
-/// replica. A smaller one would take two rounds of Raft for the renewals of a drone with a thousand backends.
+/// replica. A smaller one would take two rounds of Raft to renew a thousand backends by name.
 pub const ITEMS_PER_ENTRY: usize = 1024;
 /// Values that wait for a collector.
 const QUEUE_MAX: usize = 16 * 1024;

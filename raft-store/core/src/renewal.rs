@@ -14,7 +14,7 @@ use crate::outcome::{Outcome, RenewOutcome};
 use crate::records::{LeasePage, Renewable, Round};
 use crate::view::View;
 
-/// Most keys that one command names. Other drones' commands wait behind it.
+/// Most keys that one command names. It fills one of the controller's entries, and other drones' commands wait behind it.
 const KEYS_PER_COMMAND_MAX: usize = 1024;
 
 /// A renewal in progress. Keys are known by their positions, so each method must get the same `keys`.

@@ -7,8 +7,8 @@
 //! ```
 //!
 //! Each page has one entry in `page_expiry`, no later than the first expiry of its keys that are in no round. Renewals leave that
-//! entry behind, and the sweep moves it on. A lease that expires sooner moves it back. The sweep deletes empty pages, unless they
-//! are never due.
+//! entry behind, and the sweep moves it on. A lease that expires sooner moves it back. The sweep deletes empty pages. One
+//! that had only members of rounds is never due, so it is deleted with its last lease.
 
 use super::step::Step;
 use crate::codec::FORMAT_LEVEL_OWN_LEASES;
