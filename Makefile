@@ -12,6 +12,10 @@ export HOLDFAST_COMMIT
 ifneq ($(LTO)$(filter release,$(MAKECMDGOALS)),)
 export CARGO_PROFILE_RELEASE_LTO := fat
 export CARGO_PROFILE_RELEASE_CODEGEN_UNITS := 1
+else
+# With `--workspace`, this gives every dependency the features that it has in `make test`, which would otherwise compile most of
+# them a second time. A build with LTO shares nothing with the tests, so it does without those features.
+TEST_FEATURES := --examples
 endif
 
 .DEFAULT_GOAL := help
@@ -38,12 +42,10 @@ test: prerequisites-test lint ## formatting, clippy, build, all tests
 		set -x; tests/report-skips.sh $(CARGO) test --release --workspace --tests --no-fail-fast; \
 	fi
 
-# `--workspace` and `--examples` give every dependency the features that it has in `make test`, which would otherwise compile
-# most of them a second time.
 build: prerequisites ## the programs, in target/release
 	@ls target/release/build/librocksdb-sys-*/out/librocksdb.a >/dev/null 2>&1 \
 		|| echo "The first build compiles RocksDB, which takes about ten minutes on two cores: the step 'librocksdb-sys(build)'."
-	$(CARGO) build --release --workspace --examples --bin holdfast --bin holdfast-controller --bin holdfast-drone \
+	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin holdfast --bin holdfast-controller --bin holdfast-drone \
 		--bin holdfast-guard --bin holdfast-proxy
 
 release: build ## programs, manual pages, image and checksums of this version, into target/release-files
@@ -219,7 +221,7 @@ sensitivity: sensitivity-tests sensitivity-torture ## plant bugs one after the o
 
 # The benchmarks are a workspace of their own, which only these targets build. They start the programs of this one.
 build-bench: build
-	$(CARGO) build --release --workspace --examples --bin test-backend
+	$(CARGO) build --release --workspace $(TEST_FEATURES) --bin test-backend
 	cd tests/bench && $(CARGO) build --release
 
 check-bench: prerequisites ## rustfmt and clippy on the benchmarks, which `make test` leaves out
