@@ -43,11 +43,22 @@ pub enum Fault {
     GuardStalls,
     DroneDiskHangs,
     DroneVersionChanges,
+    DronePauseInStart,
+    DroneDataLostUnheard,
 }
 
 impl Fault {
     pub(super) fn hits_a_machine(self) -> bool {
         self >= Self::DroneCrash
+    }
+
+    /// The moment that this kind always waits for, if it has one.
+    pub(super) fn own_moment(self) -> Option<Moment> {
+        match self {
+            Self::DronePauseInStart => Some(Moment::BackendStarts),
+            Self::DroneDataLostUnheard => Some(Moment::ActionArrives),
+            _ => None,
+        }
     }
 }
 
@@ -86,6 +97,8 @@ pub(super) const WEIGHTS: &[(Fault, usize)] = &[
     (Fault::GuardStalls, 6),
     (Fault::DroneDiskHangs, 3),
     (Fault::DroneVersionChanges, 5),
+    (Fault::DronePauseInStart, 2),
+    (Fault::DroneDataLostUnheard, 3),
 ];
 
 impl World {
@@ -204,12 +217,22 @@ impl World {
             }
             Fault::DronePause => {
                 let lasts_ns = self.lasts(60_000);
-                self.pause_drone(machine);
-                self.after(lasts_ns, move |world| world.resume_drone(machine));
+                self.pause_drone_for(machine, lasts_ns);
             }
-            Fault::DroneUnheard => {
-                let from = self.hosts.len() + machine;
-                self.cut_pairs((0..self.hosts.len()).map(|host| (from, host)).collect(), false);
+            Fault::DronePauseInStart => {
+                // Often past the first deadlines of the backend.
+                let lasts_ns = self.dice.within(5..=60) * SECOND;
+                self.pause_drone_for(machine, lasts_ns);
+            }
+            Fault::DroneUnheard => self.cut_pairs(self.uplinks(machine), false),
+            Fault::DroneDataLostUnheard => {
+                // The controllers never learn what the drone did with its last actions, and it is back while those are still due.
+                let unheard_ns = self.dice.within(100..=2_000) * MS;
+                self.cut_for(self.uplinks(machine), false, unheard_ns);
+                self.after_in_phase(unheard_ns - MS, move |world| {
+                    world.lose_data(machine);
+                    world.after(SECOND, move |world| world.start_drone(machine));
+                });
             }
             Fault::DroneStop => {
                 let Some(start) = self.machines[machine].process.as_ref().map(|drone| drone.start) else {
@@ -264,6 +287,16 @@ impl World {
             }
         }
         true
+    }
+
+    fn pause_drone_for(&mut self, machine: usize, lasts_ns: u64) {
+        self.pause_drone(machine);
+        self.after(lasts_ns, move |world| world.resume_drone(machine));
+    }
+
+    /// The links from a machine to every controller.
+    fn uplinks(&self, machine: usize) -> Vec<(usize, usize)> {
+        (0..self.hosts.len()).map(|host| (self.hosts.len() + machine, host)).collect()
     }
 
     /// Nothing passes between one side and the others; or only in one direction.

@@ -96,7 +96,9 @@ impl World {
         } else {
             (OF_HOSTS, self.hosts.len())
         };
-        if self.dice.chance(400) {
+        if let Some(moment) = fault.own_moment() {
+            self.plan.waiting.push((moment, fault));
+        } else if self.dice.chance(400) {
             self.plan.waiting.push((moments[self.dice.index(moments.len())], fault));
         } else {
             let place = self.dice.index(places);
