@@ -9,3 +9,4 @@ mod deploy;
 mod machines;
 mod power_off;
 mod roll;
+mod stale_replica;

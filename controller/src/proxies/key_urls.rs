@@ -66,7 +66,7 @@ pub struct Search {
     starts: Vec<String>,
     reason: Option<NoRoute>,
     no_drone_since: Option<Instant>,
-    /// When its patience ends. While this is set, this replica has caught up with the leader since the question came.
+    /// When its patience ends. While this is set, the state has been read linearizably.
     ends_at: Option<Instant>,
 }
 
@@ -115,12 +115,6 @@ async fn follow(
     let Some(token) = KeyToken::read(super::routes::token_secret(app).await?, question.token) else {
         return Ok(Found::Route(Err(NoRoute::Unknown)));
     };
-    let is_new = search.ends_at.is_none() && search.reason.is_none();
-    if is_new && let Some(id) = start_without_read(app, question, &token, proxy).await? {
-        search.starts.push(id);
-        search.reason = Some(NoRoute::Starting);
-        return Ok(Found::Waits(NoRoute::Starting));
-    }
     let (namespace, name) = (token.key.namespace.clone(), token.key.name.clone());
     let mut freed = app.wakeups.subscribe(Topic::Key { namespace, name });
     let mut awaited: Option<(String, Subscription)> = None;
@@ -177,29 +171,6 @@ async fn follow(
         }
         point = app.store.local();
     }
-}
-
-/// Starts a key that is free in this replica's state, and returns the backend that then holds it. `apply` checks the token and the
-/// key again, and the entry brings this replica up to date as a linearizable read would. Every other result is left to such a
-/// read, so stale state causes no response.
-async fn start_without_read(
-    app: &App,
-    question: Question<'_>,
-    token: &KeyToken,
-    proxy: &AskingProxy,
-) -> Result<Option<String>, StateError> {
-    let local = app.store.local();
-    if question.verb != Verb::Start || local.view.key(&token.key.namespace, &token.key.name)?.is_some() {
-        return Ok(None);
-    }
-    let Next::Start { current, .. } = decide(&local.view, local.now_ms, question, token, &[], proxy)? else {
-        return Ok(None);
-    };
-    let placed = place(app, token, &current).await?;
-    if placed.candidates.is_empty() {
-        return Ok(None);
-    }
-    Ok(start(app, token, placed).await)
 }
 
 async fn place(app: &App, token: &KeyToken, current: &TemplateRecord) -> Result<PlacedStart, StateError> {
