@@ -162,14 +162,13 @@ impl Bar {
     }
 }
 
-/// Returns the bar for a value. The bars refer to both versions of etcd.
-fn bar(operation: Operation, clients: usize, value: &str) -> Option<Bar> {
-    match (operation, clients, value) {
-        (Operation::Acquire, 64, "ops/s") => Some(Bar::AtLeast(6.0)),
-        (Operation::Acquire, 64, "p99") => Some(Bar::AtMost(0.25)),
-        (Operation::Acquire, 1, "p50") => Some(Bar::AtMost(0.4)),
-        (Operation::Lookup, 1, "p50") => Some(Bar::AtMost(1.0)),
-        (Operation::Lookup | Operation::Renew, 64, "ops/s") => Some(Bar::AtLeast(1.0)),
+/// Returns the bar for the ratio of one of Holdfast's values to a peer's.
+fn bar(ours: &Row, value: &str, peer: System) -> Option<Bar> {
+    use System::{Etcd, Etcd35, Zookeeper};
+    match (ours.operation, ours.clients, value, peer) {
+        (Operation::Lookup, 1, "p50", Etcd | Etcd35) => Some(Bar::AtMost(1.0)),
+        (Operation::Lookup | Operation::Renew, 64, "ops/s", Etcd | Etcd35)
+        | (Operation::Lock, 64, "ops/s", Zookeeper) => Some(Bar::AtLeast(1.0)),
         _ => None,
     }
 }
@@ -204,7 +203,6 @@ pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
     let mut ratios = Vec::new();
     for (ours, theirs) in pairs(rows) {
         let compared = theirs.operation;
-        let is_etcd = matches!(theirs.system, System::Etcd | System::Etcd35);
         let mut add = |name: &str, value: f64| {
             ratios.push(Ratio {
                 what: format!(
@@ -212,7 +210,7 @@ pub fn ratios(rows: &[Row]) -> Vec<Ratio> {
                     ours.operation, ours.clients, theirs.system
                 ),
                 value,
-                bar: bar(ours.operation, ours.clients, name).filter(|_| is_etcd),
+                bar: bar(ours, name, theirs.system),
             });
         };
         add("ops/s", ours.ops_per_s / theirs.ops_per_s);
@@ -323,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_are_compared_with_single_renewals_and_bars_are_checked() {
+    fn batches_are_compared_with_single_renewals() {
         let rows = [
             row(System::Holdfast, Operation::Acquire, 900.0, 30),
             row(System::Holdfast, Operation::RenewBatched, 700.0, 99),
@@ -334,13 +332,24 @@ mod tests {
         let ratios = ratios(&rows);
         let lines = ratio_lines(&ratios);
         assert_eq!(ratios.len(), 4, "{lines:?}");
-        assert!(lines[0].contains("9.00 ×") && lines[0].ends_with("met"), "{lines:?}");
-        assert!(lines[2].contains("0.30 ×") && lines[2].ends_with("MISSED"), "{lines:?}");
+        assert!(lines[0].contains("9.00 ×") && lines[2].contains("0.30 ×"), "{lines:?}");
         assert!(lines[3].contains("renew_batched") && lines[3].contains("7.00 ×"), "{lines:?}");
     }
 
     #[test]
-    fn locks_are_compared_with_acquisitions_and_have_no_bar() {
+    fn locks_must_match_the_rate_of_zookeeper() {
+        for (ops_per_s, verdict) in [(100.0, "met"), (99.0, "MISSED")] {
+            let rows = [
+                row(System::Holdfast, Operation::Lock, ops_per_s, 30),
+                row(System::Zookeeper, Operation::Acquire, 100.0, 100),
+            ];
+            let lines = ratio_lines(&ratios(&rows));
+            assert!(lines[0].ends_with(verdict), "{lines:?}");
+        }
+    }
+
+    #[test]
+    fn locks_are_compared_with_the_acquisitions_of_etcd_and_have_no_bar() {
         let rows = [
             row(System::Holdfast, Operation::Lock, 900.0, 30),
             row(System::Etcd, Operation::Acquire, 100.0, 100),

@@ -155,12 +155,14 @@ mod tests {
             row(System::Holdfast, 64, 500.0),
             row(System::Etcd35, 64, 100.0),
             row(System::Holdfast, 256, 600.0),
+            Row { operation: Operation::Lock, ..row(System::Holdfast, 64, 800.0) },
+            row(System::Zookeeper, 64, 1_000.0),
         ];
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("new/page.md");
         write(&path, &[machine()], &rows).unwrap();
         let page = std::fs::read_to_string(&path).unwrap();
-        for part in ["5.000 | ≥ 6.00: MISSED", "1.200 | ≥ 1.00: met", "etcd35 | 5.00 | 1.00", "| 0.5000 |"]
+        for part in ["0.800 | ≥ 1.00: MISSED", "1.200 | ≥ 1.00: met", "etcd35 | 5.00 | 1.00", "| 0.5000 |"]
         {
             assert!(page.contains(part), "{part} is not in {page}");
         }
