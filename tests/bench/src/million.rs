@@ -560,7 +560,7 @@ mod tests {
             renewals_per_s: 1.0,
             connects_per_s: 1.0,
             p50_ms: 1.0,
-            p99_ms: 21.0,
+            p99_ms: 26.0,
             max_ms: 60.0,
             controllers_cpu: 0.5,
             driver_cpu: 1.0,
@@ -585,7 +585,7 @@ mod tests {
             looks: Vec::new(),
         };
         assert!(verdict(&report).unwrap_err().to_string().contains("p99"));
-        report.hold[0].p99_ms = 19.0;
+        report.hold[0].p99_ms = 24.0;
         assert!(verdict(&report).is_ok());
     }
 }
