@@ -284,6 +284,10 @@ soak-elections: build-bench ## count elections and pauses during an hour at full
 soak-locks: build-bench ## 2,000 short locks a second for an hour; none may be refused
 	target/release/bench locks $(BENCH_FLAGS)
 
+.PHONY: bench-held-locks
+bench-held-locks: build-bench ## how many locks can be held before their renewals fall behind; three minutes
+	target/release/bench held-locks $(BENCH_FLAGS)
+
 figures-drone: build-bench ## time until a backend is ready; memory and CPU of a drone with 1,000 backends
 	target/release/bench drone $(BENCH_FLAGS)
 

@@ -17,6 +17,7 @@ mod elections;
 mod etcd;
 mod failover;
 mod flood;
+mod held_locks;
 mod holdfast;
 mod load;
 mod locks;
@@ -57,6 +58,8 @@ enum Command {
     Elections(elections::Options),
     /// Acquire and release locks at a steady rate for an hour.
     Locks(locks::Options),
+    /// Hold more and more locks, until their renewals fall behind.
+    HeldLocks(held_locks::Options),
     /// Measure what many watches cost the controllers.
     Watches(watches::Options),
     /// Kill the leader and time the next connect of two clients.
@@ -95,6 +98,7 @@ fn run(command: Command) -> Result<()> {
             Command::Overload(options) => overload::run(&options).await,
             Command::Elections(options) => elections::run(&options).await,
             Command::Locks(options) => locks::run(&options).await,
+            Command::HeldLocks(options) => held_locks::run(&options).await,
             Command::Watches(options) => watches::run(&options).await,
             Command::ClientFailover(options) => client_failover::run(&options).await,
             Command::Failover(options) => failover::run(&options).await,
