@@ -285,7 +285,7 @@ soak-locks: build-bench ## 2,000 short locks a second for an hour; none may be r
 	target/release/bench locks $(BENCH_FLAGS)
 
 .PHONY: bench-held-locks
-bench-held-locks: build-bench ## how many locks can be held before their renewals fall behind; three minutes
+bench-held-locks: build-bench ## how many locks can be held before their renewals fall behind; 30 s for each 25,000
 	target/release/bench held-locks $(BENCH_FLAGS)
 
 figures-drone: build-bench ## time until a backend is ready; memory and CPU of a drone with 1,000 backends

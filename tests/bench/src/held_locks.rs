@@ -6,6 +6,7 @@ use crate::load::{Times, float};
 use crate::locks::post;
 use crate::place::Place;
 use crate::problem::{During, Result, problem};
+use holdfast_api::LeaseConfig;
 use holdfast_api::lock::LockLease;
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
@@ -13,8 +14,6 @@ use std::time::{Duration, Instant};
 
 /// Connections, each with one request in flight.
 const CLIENTS: u32 = 250;
-/// The lease of a new cluster.
-const LEASE: &str = "renew=10s,soft=40s,hard=50s,expiry=60s";
 /// A stage's new locks are acquired evenly over one renewal interval, which also spreads their renewals.
 const FILL: Duration = Duration::from_secs(10);
 /// A stage keeps up if no renewal is acknowledged later than this after it was due, in milliseconds.
@@ -90,7 +89,7 @@ async fn hold(holders: &mut [Holder], duration: Duration) -> Result<Times> {
 
 /// Prints a line for each stage, up to the first that does not keep up. Any refusal is an error.
 pub async fn run(options: &Options) -> Result<()> {
-    let cluster = Cluster::start_with_lease(LEASE, None, &[]).await?;
+    let cluster = Cluster::start_with_lease(&LeaseConfig::default().to_string(), None, &[]).await?;
     let mut holders = Vec::new();
     for number in 0..CLIENTS {
         let http = HttpClient::open(cluster.addr(0, Place::Leader)).await?;
