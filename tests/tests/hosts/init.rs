@@ -68,6 +68,10 @@ impl Init {
                     coordinator.wait_log(0, "all members have answered the init", LONG).await;
                 }
             }
+            if moment != Moment::Identifying {
+                // The members are named concurrently, so what has reached the door says nothing about the second.
+                self.hosts.members[1].process.wait_log(0, "this process has a name", LONG).await;
+            }
             self.hosts.members[victim].process.signal(Signal::SIGKILL);
         };
         tokio::join!(self.init_at(0, &self.members), kill);
