@@ -1,5 +1,6 @@
 //! `cluster init` on real processes: what it forms, what it refuses, and what is left when it is cut short.
 
+use futures::future::join_all;
 use holdfast_api::http::{ClusterInfo, InitResult};
 use holdfast_api::{ApiErrorKind, LeaseConfig};
 use holdfast_tests::harness::{Answer, Cluster, LONG, wait_until};
@@ -116,6 +117,31 @@ async fn waiting_controllers_say_so_and_one_init_makes_them_a_cluster() {
     }
     let after: ClusterInfo = cluster.info().await;
     assert_eq!((after.cluster_id, after.lease), (info.cluster_id, info.lease));
+}
+
+/// The time between the first election and the entry that forms the cluster is short, so one attempt could miss it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_request_during_the_init_is_not_told_to_raise_the_format_level() {
+    for _ in 0..3 {
+        let cluster = Cluster::builder().waiting().start().await;
+        let body = json!({"executable": {"image": "app"}, "cluster": cluster.name}).to_string().into_bytes();
+        let put = async |index: usize| {
+            let url = format!("{}/ctrl/templates/app", cluster.url(index));
+            loop {
+                match cluster.http.send(Method::PUT, &url, &[], Some(body.clone())).await {
+                    Ok(answer) if answer.status.as_u16() != 503 => break answer,
+                    _ => tokio::task::yield_now().await,
+                }
+            }
+        };
+        let puts = tokio::time::timeout(LONG, join_all((0..6).map(|client| put(client % 3))));
+        let members = peers(&cluster);
+        let (formed, answers) = tokio::join!(init_patiently(&cluster, 0, &members, SHORT_LEASE), puts);
+        formed.ok::<InitResult>();
+        for answer in answers.unwrap() {
+            assert!(answer.status.is_success(), "{answer:?}");
+        }
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
