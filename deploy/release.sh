@@ -35,7 +35,7 @@ target/release/holdfast completions zsh >"$dir/completions/_holdfast"
 target/release/holdfast man-pages "$dir/man/man1"
 cp deploy/systemd/* "$dir/systemd/"
 cp -r deploy/apparmor "$dir/"
-cp LICENSE README.md CHANGELOG.md "$dir/"
+cp -r LICENSE README.md CHANGELOG.md SECURITY.md docs "$dir/"
 (cd "$dir" && find . -type f ! -name SHA256SUMS -printf '%P\n' | sort | xargs sha256sum >SHA256SUMS)
 
 # The same files give the same archive: its times are that of the commit.
