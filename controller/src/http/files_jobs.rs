@@ -68,7 +68,7 @@ pub fn routes() -> Vec<Route> {
             .about("The caller then writes a save to the store, and commits it.")
             .body::<FilesRequest>()
             .answers::<FilesImport>("The key is locked.")
-            .refuses(404, "`NotFound`: the store is not known.")
+            .refuses(404, "`NotFound`: no store is known.")
             .serve(Users::Admins, import),
         post("/ctrl/key/files/import/commit", "commitFilesImport", "Make an imported save a key's files")
             .body::<FilesCommit>()
