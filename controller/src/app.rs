@@ -21,7 +21,6 @@ use crate::settings::config::{Access, Settings};
 use crate::wakeups::Wakeups;
 use holdfast_api::ApiErrorKind;
 use holdfast_core::command::{Command, Idempotency};
-use holdfast_core::outcome::Refusal;
 use holdfast_core::records::ClusterRecord;
 use holdfast_raft_store::{Answer, ReadError, ReadPoint, Store};
 use holdfast_resolver::http::look_ahead;
@@ -264,17 +263,13 @@ impl App {
     /// Refuses what needs a later format level. A released leader could not read the command, and would leave its outcome
     /// unknown.
     pub async fn require_level(&self, level: u32) -> Result<(), Failure> {
-        if self.store.local().view.format_level()? >= level {
-            return Ok(());
-        }
-        // This replica may not have applied the entry that forms the cluster, or the one that raises the level.
-        let view = self.read(Consistency::Linearizable).await?.view;
         // The first leader serves reads before it has formed the cluster, which sets the level.
-        if view.cluster()?.is_none() {
-            return Err(Refusal::NotFormed.into());
-        }
-        if view.format_level()? < level {
-            return Err(Refusal::LevelTooLow.into());
+        self.cluster().await?;
+        // This replica may not have applied the entry that raises the level.
+        if self.store.local().view.format_level()? < level
+            && self.read(Consistency::Linearizable).await?.view.format_level()? < level
+        {
+            return Err(holdfast_core::outcome::Refusal::LevelTooLow.into());
         }
         Ok(())
     }
