@@ -75,7 +75,7 @@ pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
 /// From this level on, access tokens are indexed by name.
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
 /// The newest format level that this program knows.
-pub const FORMAT_LEVEL_MAX: u32 = FORMAT_LEVEL_EXTENSIBLE;
+pub const FORMAT_LEVEL_MAX: u32 = 4;
 
 /// The version byte of types that have had one layout only.
 const VERSION: u8 = 1;
