@@ -13,6 +13,11 @@ mod names_of_0_3 {
     include!("../../../tests/fixtures/934b95c1/names.rs");
 }
 
+#[allow(dead_code, clippy::all, reason = "that it compiles is the test")]
+mod names_of_0_4 {
+    include!("../../../tests/fixtures/d4d9bae2/names.rs");
+}
+
 use holdfast_client::wire::http::AddMember;
 use holdfast_client::{Client, normal_url, random_idempotency_key};
 use holdfast_program::fake_controller::{Fake, json};

@@ -1,9 +1,11 @@
-//! No flag, route, parameter, field or value of a released commit disappears. `surface.json` lists them.
+//! No flag, route, parameter, field or value of a released commit disappears. `surface.json` lists them, and `python.txt` and
+//! `js.txt` what those clients exported.
 
 use super::fixture;
 use holdfast_tests::harness::{Cluster, binary, command};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::process::Command;
 
 /// Adds the names of all fields and values of enums in a part of the OpenAPI document.
 fn add_fields(part: &Value, found: &mut BTreeSet<String>) {
@@ -62,11 +64,30 @@ async fn nothing_that_was_released_has_disappeared() {
     for absent in ["holdfast keys list --none", "holdfast none --help", "get /ctrl/none", "field none"] {
         assert!(!exists(absent), "{absent}");
     }
-    for commit in ["8c4fa31", "1f9606c", "934b95c1"] {
+    for commit in ["8c4fa31", "1f9606c", "934b95c1", "d4d9bae2"] {
         let surface = std::fs::read(fixture(commit, "surface.json")).unwrap();
         let mut missing: Vec<String> = serde_json::from_slice(&surface).unwrap();
         assert!(missing.len() > 100);
         missing.retain(|item| !exists(item));
         assert!(missing.is_empty(), "{commit} had {missing:#?}");
+    }
+}
+
+#[test]
+fn the_python_and_javascript_clients_export_all_that_they_did() {
+    let root = env!("CARGO_MANIFEST_DIR");
+    for (program, script, list) in
+        [("python3", "exports.py", "python.txt"), ("node", "exports.mjs", "js.txt")]
+    {
+        let mut command = Command::new(program);
+        command.arg(format!("{root}/tests/clients/{script}")).env("PYTHONDONTWRITEBYTECODE", "1");
+        let output =
+            command.env("PYTHONPATH", format!("{root}/../controller/client/python/src")).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        let exported = String::from_utf8(output.stdout).unwrap();
+        let exported: BTreeSet<_> = exported.lines().collect();
+        let released = std::fs::read_to_string(fixture("d4d9bae2", list)).unwrap();
+        let missing: Vec<_> = released.lines().filter(|line| !exported.contains(line)).collect();
+        assert!(missing.is_empty(), "d4d9bae2 had {missing:#?}");
     }
 }
