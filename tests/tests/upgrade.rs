@@ -5,6 +5,7 @@ mod fixtures;
 mod old_programs;
 mod rolling;
 mod stored;
+mod stored_files;
 mod surface;
 
 use holdfast_api::http::StatusResponse;

@@ -1,10 +1,11 @@
 //! What the programs of the released commits have stored opens, whole. `tests/fixtures/README.md` describes the files.
 
 use super::fixture;
+use super::stored_files::{ReleasedStore, assert_keys_wake};
 use crate::backup::{holdfast, json, said};
 use holdfast_api::BackendStatus;
 use holdfast_api::http::KeyInfo;
-use holdfast_tests::harness::{Cluster, LONG, files_below, wait_until};
+use holdfast_tests::harness::{Cluster, ClusterBuilder, LONG, files_below, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::fs;
@@ -12,8 +13,8 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 /// Unpacks the data directories and the backup into `stored`. Returns it, and what they hold.
-fn unpack(commit: &str, cluster: &Cluster) -> (PathBuf, Value) {
-    let dir = cluster.dir().join("stored");
+pub(super) fn unpack(commit: &str, parent: &Path) -> (PathBuf, Value) {
+    let dir = parent.join("stored");
     fs::create_dir(&dir).unwrap();
     let mut tar = Command::new("tar");
     assert!(
@@ -46,9 +47,9 @@ pub(super) async fn refusal(source: &Path, into: &Path) -> String {
     said(&output)
 }
 
-async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) {
+async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) -> (Cluster, Value) {
     let mut cluster = Cluster::builder().controllers(1).drones(0).waiting().start().await;
-    let (stored, holds) = unpack(commit, &cluster);
+    let (stored, holds) = unpack(commit, &cluster.dir());
     let before = contents(&stored);
     let summary = json(&["snapshot", "inspect", stored.join("backup").to_str().unwrap()]).await;
     assert_eq!(
@@ -79,6 +80,7 @@ async fn assert_restores(commit: &str, format_level: u32, sources: &[&str]) {
         assert_eq!(drones.iter().map(|drone| (drone.id, &*drone.name)).collect::<Vec<_>>(), [(1, "dr-a")]);
     }
     assert!(contents(&stored) == before, "the source was changed");
+    (cluster, holds)
 }
 
 #[tokio::test]
@@ -97,9 +99,41 @@ async fn the_backup_of_934b95c1_is_restored() {
 }
 
 #[tokio::test]
+async fn the_backup_of_d4d9bae2_is_restored_with_its_alarm_versions_and_files() {
+    let (cluster, holds) = assert_restores("d4d9bae2", 3, &["backup"]).await;
+    assert_has_records_of_level_3(&cluster, &holds).await;
+}
+
+async fn get(cluster: &Cluster, path: &str) -> Value {
+    cluster.http.get(&format!("{}/ctrl/{path}", cluster.url(0))).await.ok()
+}
+
+async fn assert_has_records_of_level_3(cluster: &Cluster, holds: &Value) {
+    assert_eq!(get(cluster, "templates").await, holds["templates"]);
+    let holds = &holds["files"];
+    let versions = get(cluster, "templates/job/versions").await;
+    let versions: Vec<_> =
+        versions["versions"].as_array().unwrap().iter().map(|it| it["version"].clone()).collect();
+    assert_eq!(Value::from(versions), holds["versions"]);
+    let status = get(cluster, "key/status?name=later").await;
+    for field in ["at", "template"] {
+        assert_eq!(status["alarm"][field], holds["alarm"]["alarm"][field], "{status}");
+    }
+    for (key, state, head) in [
+        ("tree", "saved", "1-37-1798689250969"),
+        ("copy", "saved", "1-53-1798689253078"),
+        ("gone", "deleted", "1-48-1798689251643"),
+    ] {
+        let files = get(cluster, &format!("key/files?name={key}")).await;
+        assert_eq!(files["store"], holds["store"]);
+        assert!(files["state"] == state && files["head"]["id"] == head, "{files}");
+    }
+}
+
+#[tokio::test]
 async fn a_directory_of_format_0_is_left_as_it_is_with_the_step_that_helps() {
     let mut cluster = Cluster::builder().controllers(1).drones(0).waiting().start().await;
-    let (stored, _) = unpack("8c4fa31", &cluster);
+    let (stored, _) = unpack("8c4fa31", &cluster.dir());
     let (dir, into, before) = (stored.join("c1"), cluster.dir().join("new"), contents(&stored));
     let controller = &mut cluster.controllers[0];
     controller.kill9();
@@ -124,15 +158,15 @@ async fn a_directory_of_format_0_is_left_as_it_is_with_the_step_that_helps() {
 }
 
 /// Starts today's controllers on the data directories of that commit. Returns them, and what the directories hold.
-async fn continued(commit: &str) -> (Cluster, Value) {
+async fn continued(commit: &str, plan: ClusterBuilder) -> (Cluster, Value) {
     // Their membership has ports that the kernel also gives to other tests' connections. Root can avoid that, if
     // this test has the process to itself: one thread starts the programs of all tests in it.
     // SAFETY: a system call without pointers. It moves this thread, and what the thread starts.
     if std::env::var_os("NEXTEST").is_some() && unsafe { libc::unshare(libc::CLONE_NEWNET) } == 0 {
         assert!(Command::new("ip").args(["link", "set", "lo", "up"]).status().unwrap().success());
     }
-    let mut cluster = Cluster::builder().drones(0).waiting().start().await;
-    let (stored, holds) = unpack(commit, &cluster);
+    let mut cluster = plan.start().await;
+    let (stored, holds) = unpack(commit, &cluster.dir());
     for (id, controller) in (1..).zip(&mut cluster.controllers) {
         controller.terminate().await;
         controller.set_flag("--data-dir", stored.join(format!("c{id}")).to_str().unwrap());
@@ -149,20 +183,44 @@ fn lasting(keys: Vec<KeyInfo>) -> Vec<KeyInfo> {
 
 #[tokio::test]
 async fn the_data_directories_of_934b95c1_continue_with_their_templates_and_key_urls() {
-    let (mut cluster, holds) = continued("934b95c1").await;
-    assert_eq!(lasting(cluster.keys().await), lasting(held(&holds)));
+    let (mut cluster, holds) = continued("934b95c1", Cluster::builder().waiting()).await;
     assert_eq!(cluster.info().await.format_level, 2);
-    let get = async |path: &str| cluster.http.get(&format!("{}/ctrl/{path}", cluster.url(0))).await.json();
-    assert_eq!(get("templates").await, holds["templates"]);
-    let kept = get("keys/kept").await;
+    assert_has_keys_and_key_urls(&mut cluster, &holds).await;
+    raise_level(&cluster, 3).await;
+}
+
+#[tokio::test]
+async fn the_data_directories_of_d4d9bae2_continue_with_their_alarm_versions_and_files() {
+    let store = ReleasedStore::unpack();
+    let (mut cluster, holds) =
+        continued("d4d9bae2", Cluster::builder().waiting().drones(1).files_store(&store.url, &[])).await;
+    assert_eq!(cluster.info().await.format_level, 3);
+    assert_has_keys_and_key_urls(&mut cluster, &holds).await;
+    assert_has_records_of_level_3(&cluster, &holds).await;
+    raise_level(&cluster, 4).await;
+    assert_has_records_of_level_3(&cluster, &holds).await;
+    assert_keys_wake(cluster).await;
+}
+
+async fn raise_level(cluster: &Cluster, level: u32) {
+    json(&["--controller", &cluster.url(0), "cluster", "format-level", &level.to_string()]).await;
+    crate::members::assert_equal_checksums(cluster).await;
+    assert_eq!(cluster.info().await.format_level, level);
+}
+
+async fn assert_has_keys_and_key_urls(cluster: &mut Cluster, holds: &Value) {
+    assert_eq!(lasting(cluster.keys().await), lasting(held(holds)));
+    assert_eq!(get(cluster, "templates").await, holds["templates"]);
+    let kept = get(cluster, "keys/kept").await;
     for field in ["name", "namespace", "template", "suspended"] {
         assert_eq!(kept["keys"][0][field], holds["keys/kept"]["keys"][0][field], "{kept}");
     }
     cluster.wait_status(holds["ended"].as_str().unwrap(), BackendStatus::Terminated).await;
 
     // A browser's first visit exchanges a valid token for a cookie, which needs no backend.
-    cluster.name = "localhost:9090".to_owned();
+    let own_name = std::mem::replace(&mut cluster.name, "localhost:9090".to_owned());
     let (_proxy, address) = cluster.start_proxy();
+    cluster.name = own_name;
     let browser = reqwest::Client::builder().no_proxy().redirect(reqwest::redirect::Policy::none());
     let browser = browser.build().unwrap();
     for (url, is_valid) in [("valid_key_url", true), ("revoked_key_url", false)] {
@@ -179,15 +237,11 @@ async fn the_data_directories_of_934b95c1_continue_with_their_templates_and_key_
         assert_eq!(response.headers().contains_key("set-cookie"), is_valid, "{response:?}");
         assert_eq!(response.status().is_client_error(), !is_valid, "{response:?}");
     }
-
-    json(&["--controller", &cluster.url(0), "cluster", "format-level", "3"]).await;
-    crate::members::assert_equal_checksums(&cluster).await;
-    assert_eq!(cluster.info().await.format_level, 3);
 }
 
 #[tokio::test]
 async fn the_data_directories_of_1f9606c_continue_as_a_cluster() {
-    let (cluster, holds) = continued("1f9606c").await;
+    let (cluster, holds) = continued("1f9606c", Cluster::builder().waiting()).await;
     // That commit did not show the ttl of a backend's key.
     let stored = held(&holds).into_iter().map(|key| KeyInfo { ttl_ms: key.ttl_ms.or(Some(60_000)), ..key });
     assert_eq!(lasting(cluster.keys().await), lasting(stored.collect()));

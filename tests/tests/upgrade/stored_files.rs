@@ -1,0 +1,111 @@
+//! The saved files of d4d9bae2, in format 1. The key `tree` has two saves, `copy` is an import of the second, and `gone` had one
+//! before it was deleted.
+
+use super::stored::unpack;
+use crate::files::key::Key;
+use crate::files::site::{Site, holdfast};
+use holdfast_tests::harness::{Cluster, copy_dir};
+use std::ffi::OsStr;
+use std::fs::{self, File};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileTypeExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+/// The store, at the URL that the controllers' records name. Its lock keeps out the tests of another checkout.
+pub(super) struct ReleasedStore {
+    pub(super) url: String,
+    dir: PathBuf,
+    _lock: File,
+}
+
+impl ReleasedStore {
+    pub(super) fn unpack() -> Self {
+        let parent = tempfile::tempdir().unwrap();
+        let (stored, holds) = unpack("d4d9bae2", parent.path());
+        let url = holds["files"]["store"].as_str().unwrap().to_owned();
+        let dir = PathBuf::from(url.strip_prefix("file://").unwrap());
+        let lock = File::create(dir.with_extension("lock")).unwrap();
+        lock.lock().unwrap();
+        // A test that was killed has left it.
+        let _ = fs::remove_dir_all(&dir);
+        copy_dir(&stored.join("store"), &dir);
+        Self { url, dir, _lock: lock }
+    }
+}
+
+impl Drop for ReleasedStore {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.dir);
+    }
+}
+
+/// Before its second save, the backend of `tree` appended a line to `big` and removed `d/soft`.
+fn assert_is_tree(dir: &Path, is_second: bool) {
+    let read = |name: &str| fs::read(dir.join(name)).unwrap();
+    let about = |name: &str| fs::symlink_metadata(dir.join(name)).unwrap();
+    let entries = |name: &str| fs::read_dir(dir.join(name)).unwrap().count();
+    assert_eq!(["", "d", "d/empty"].map(entries), [5, if is_second { 3 } else { 4 }, 0]);
+    let numbers: String = (1..=1_200_000).map(|number| format!("{number}\n")).collect();
+    assert!(read("big") == (numbers + if is_second { "more\n" } else { "" }).as_bytes());
+    assert!(read("sparse") == [&vec![0; 50 << 20][..], b"end\n"].concat());
+    assert!(about("sparse").blocks() < 1_000, "the hole was filled");
+    assert_eq!(fs::read(dir.join(OsStr::from_bytes(b"caf\xe9"))).unwrap(), b"x\n");
+    assert_eq!(read("d/a"), b"a\n");
+    assert_eq!([about("d/hard").ino(), about("d/a").mode().into()], [about("d/a").ino(), 0o100_640]);
+    assert!(about("fifo").file_type().is_fifo());
+    assert_eq!(fs::read_link(dir.join("d/soft")).ok(), (!is_second).then(|| "a".into()));
+}
+
+/// Starts each key on the cluster's only drone, and lets it save on top of what the release has stored.
+pub(super) async fn assert_keys_wake(cluster: Cluster) {
+    let site = Site { cluster };
+    for name in ["tree", "copy", "gone"] {
+        let mut key = Key::plain(&site.cluster, name);
+        let (backend, _) = site.read(&key).await;
+        let dir = site.copies(0, "copies", &key).pop().expect("a copy");
+        match name {
+            "gone" => assert_eq!(fs::read_dir(&dir).unwrap().count(), 0),
+            _ => assert_is_tree(&dir, true),
+        }
+        site.wake(&mut key).await;
+        site.end(&backend.id).await;
+        site.saved(&key).await;
+        let files = site.files(&key).await;
+        let exported = export(name, &files.head.unwrap().id.to_string(), &files.store).await;
+        fs::remove_file(exported.path().join("row-1")).unwrap();
+        if name != "gone" {
+            assert_is_tree(exported.path(), true);
+        }
+    }
+}
+
+/// Exports a save without a cluster, and unpacks it.
+async fn export(key: &str, save: &str, store: &str) -> tempfile::TempDir {
+    let archive = tempfile::NamedTempFile::new().unwrap();
+    let path = archive.path().to_str().unwrap();
+    holdfast(&["files", "export", key, "--save", save, "--files-store", store, "-o", path], &[], 0).await;
+    let dir = tempfile::tempdir().unwrap();
+    assert!(Command::new("tar").args(["-xpf", path]).current_dir(&dir).status().unwrap().success());
+    dir
+}
+
+#[tokio::test]
+async fn every_save_of_d4d9bae2_is_exported_whole() {
+    let parent = tempfile::tempdir().unwrap();
+    let (stored, _) = unpack("d4d9bae2", parent.path());
+    let store = format!("file://{}/store", stored.display());
+    for (key, save, is_second) in [
+        ("tree", "1-32-1798689250800", false),
+        ("tree", "1-37-1798689250969", true),
+        ("copy", "1-53-1798689253078", true),
+    ] {
+        assert_is_tree(export(key, save, &store).await.path(), is_second);
+        let history = holdfast(&["files", "history", key, "--files-store", &store], &[], 0).await;
+        assert!(history.contains(save), "{history}");
+    }
+    let before = export("gone", "1-42-1798689251277", &store).await;
+    assert_eq!(fs::read(before.path().join("x")).unwrap(), b"x\n");
+    let refusal = holdfast(&["files", "export", "gone", "--files-store", &store], &[], 1).await;
+    assert!(refusal.contains("were deleted"), "{refusal}");
+}
