@@ -62,7 +62,7 @@ image: build ## the container image holdfast:dev
 # Needs root, Docker, and the ports of `holdfast dev`.
 test-deploy: prerequisites-test deb image ## run the commands of the operators' documents on the package, the image and the manifests
 	@.ci/prerequisites.sh deploy
-	tests/build-released.sh 934b95c1
+	tests/build-released.sh d4d9bae2
 	tests/deploy/join.sh
 	tests/deploy/acme.sh
 	tests/deploy/machines.sh
@@ -150,7 +150,7 @@ deny: ## licences, sources and known vulnerabilities of all dependencies (deny.t
 	else echo "NOT CHECKED: known vulnerabilities, because the advisory database cannot be reached." >&2; fi
 
 released: build ## the programs of the released commits, into target/released; needs the repository's history
-	tests/build-released.sh 8c4fa31 1f9606c 934b95c1
+	tests/build-released.sh 8c4fa31 1f9606c 934b95c1 d4d9bae2
 
 test-upgrade: prerequisites-test released ## mix the released programs with today's under load, go back and forward, raise the level
 	$(CARGO) build --release --workspace --all-targets

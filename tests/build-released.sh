@@ -24,7 +24,7 @@ for commit in "$@"; do
     fi
     packages=(-p holdfast-cli -p holdfast-controller -p holdfast-drone)
     [[ -d $sources/controller/proxy ]] && packages+=(-p holdfast-proxy)
-    rm -f "$root"/build/release/holdfast{,-controller,-drone,-proxy}
+    rm -f "$root"/build/release/holdfast{,-controller,-drone,-guard,-proxy}
     env "${settings[@]}" cargo build --release --locked --manifest-path "$sources/Cargo.toml" --target-dir "$root/build" \
         "${packages[@]}"
     find "$root/build/release" -maxdepth 1 -name 'holdfast*' -type f -executable -exec cp -t "$root/$commit.new" {} +

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Installs version 0.3 as its own manual says, upgrades it to target/holdfast.deb as today's says, and turns TLS on, under
-# requests to one backend, which must not end. Needs `tests/build-released.sh 934b95c1`.
+# Installs version 0.4 as its own manual says, upgrades it to target/holdfast.deb as today's says, and turns TLS on, under
+# requests to one backend, which must not end. Needs `tests/build-released.sh d4d9bae2`.
 # See nspawn.sh for the machines.
 # shellcheck disable=SC2016 # the machines' shells expand these
 set -euo pipefail
@@ -9,22 +9,22 @@ cd "$(dirname "${BASH_SOURCE[0]}")/../.."
 . tests/deploy/documents.sh
 . tests/deploy/nspawn.sh
 
-readonly RELEASED=934b95c1
-[ -d "target/released/$RELEASED" ] || fail "the programs of 0.3 are missing. Run: tests/build-released.sh $RELEASED"
+readonly RELEASED=d4d9bae2
+[ -d "target/released/$RELEASED" ] || fail "the programs of 0.4 are missing. Run: tests/build-released.sh $RELEASED"
 isolate debian-root "" "$@"
 
 # package_released FILE: the released programs, with the units and scripts of their commit.
 package_released() {
     local from=$work/released/deploy to=$work/package
     mkdir "$work/released"
-    git archive "$RELEASED" deploy docs/start/install.md | tar -x -C "$work/released"
+    git archive "$RELEASED" deploy docs/operating/by-hand.md | tar -x -C "$work/released"
     install -D -t "$to/usr/bin" "target/released/$RELEASED"/holdfast*
     install -D -t "$to/usr/share/holdfast" "$from/demo-backend.pl"
     install -D -m 0644 -t "$to/usr/lib/systemd/system" "$from"/systemd/*.{service,timer}
     install -D -m 0644 "$from/systemd/holdfast.sysusers.conf" "$to/usr/lib/sysusers.d/holdfast.conf"
     install -D -t "$to/DEBIAN" "$from"/debian/{postinst,prerm,postrm}
-    printf '%s\n' "Package: holdfast" "Version: 0.1.0-1" "Architecture: $(dpkg --print-architecture)" \
-        "Maintainer: The Holdfast authors" "Description: version 0.3" >"$to/DEBIAN/control"
+    printf '%s\n' "Package: holdfast" "Version: 0.4.0-1" "Architecture: $(dpkg --print-architecture)" \
+        "Maintainer: The Holdfast authors" "Description: version 0.4" >"$to/DEBIAN/control"
     dpkg-deb -Znone --build "$to" "$1" >/dev/null
 }
 
@@ -82,7 +82,7 @@ package_released "$work/released.deb"
 for m in 1 2 3 5; do HOLDFAST_DEB=$work/released.deb boot "$m"; done
 SECONDS=0
 
-manual=../${work#"$PWD"/}/released/docs/start/install
+manual=../${work#"$PWD"/}/released/docs/operating/by-hand
 for m in 1 2 3 5; do follow "$m" "$manual" "1. Install the package" >/dev/null; done
 follow 1 "$manual" "2. Start the controllers"
 for m in 1 2 3; do follow "$m" "$manual" "2. Start the controllers" 2; done
@@ -93,7 +93,7 @@ mv "$work"/1/root/{drone,proxy}.env "$work/5/etc/holdfast/"
 follow 5 "$manual" "4. Start a drone and a proxy" 2
 follow 1 "$manual" "6. Back up every hour"
 for m in 2 3; do cp -p "$work"/1/root/{.profile,holdfast-token} "$work/$m/root/"; done
-on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version 0.3"
+on 1 'holdfast --version' | grep -q "$RELEASED" || fail "the cluster does not run version 0.4"
 
 on 1 'echo "{\"executable\": {\"command\": [\"sh\", \"-c\", \"echo started; exec /usr/share/holdfast/demo-backend.pl\"]}}" |
     holdfast templates put demo -

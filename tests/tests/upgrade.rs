@@ -2,6 +2,7 @@
 
 mod command_lines;
 mod fixtures;
+mod mixed_files;
 mod old_programs;
 mod rolling;
 mod stored;

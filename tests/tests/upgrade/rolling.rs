@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-const LEASE: &str = "renew=2s,soft=40s,hard=50s,expiry=60s";
+pub(super) const LEASE: &str = "renew=2s,soft=40s,hard=50s,expiry=60s";
 const EXPIRY_MS: u64 = 60_000;
 
 /// Replaces the program of every controller, the leader's last, as docs/operating/upgrade.md says.
@@ -23,14 +23,22 @@ async fn replace_all(cluster: &mut Cluster, program: &Path) {
     }
 }
 
-async fn replace(cluster: &mut Cluster, index: usize, program: &Path) {
+pub(super) async fn replace(cluster: &mut Cluster, index: usize, program: &Path) {
     cluster.controllers[index].terminate().await;
     cluster.controllers[index].set_program(program);
     cluster.restart_controller(index);
     cluster.wait_controller(index).await;
 }
 
-async fn raise_level(cluster: &Cluster, level: u32) -> Answer {
+/// Replaces the program of a drone, whose backends keep running.
+pub(super) async fn reload_drone(cluster: &mut Cluster, index: usize, program: &Path) {
+    cluster.drones[index].signal(Signal::SIGHUP);
+    cluster.drones[index].wait(LONG).await;
+    cluster.drones[index].set_program(program);
+    cluster.restart_drone(index);
+}
+
+pub(super) async fn raise_level(cluster: &Cluster, level: u32) -> Answer {
     let url = format!("{}/ctrl/cluster/format-level", cluster.url(cluster.leader().await));
     cluster.http.post(&url, &json!({"level": level})).await
 }
@@ -49,10 +57,7 @@ struct Served {
 impl Served {
     /// Replaces drone and proxy, starts one more backend, and opens the URLs of all.
     async fn replace(&mut self, cluster: &mut Cluster, program: impl Fn(&str) -> PathBuf) {
-        cluster.drones[0].signal(Signal::SIGHUP);
-        cluster.drones[0].wait(LONG).await;
-        cluster.drones[0].set_program(&program("holdfast-drone"));
-        cluster.restart_drone(0);
+        reload_drone(cluster, 0, &program("holdfast-drone")).await;
         self.proxy.0.kill9();
         self.proxy.0.set_program(&program("holdfast-proxy"));
         self.proxy.0.start();
@@ -111,10 +116,22 @@ async fn released_cluster(commit: &str) -> (Cluster, Served) {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs the released programs: make test-upgrade"]
 async fn the_programs_of_934b95c1_mix_with_todays_in_every_role() {
-    let old = |program: &str| released("934b95c1", program);
+    assert_mixes("934b95c1", 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn the_programs_of_d4d9bae2_mix_with_todays_in_every_role() {
+    assert_mixes("d4d9bae2", 3).await;
+}
+
+/// Upgrades a cluster of that commit, goes back, upgrades it again, and raises it above the commit's highest level.
+async fn assert_mixes(commit: &str, its_level: u32) {
+    let old = |program: &str| released(commit, program);
+    let next_level = its_level + 1;
     let (earlier, todays) = (old("holdfast-controller"), binary("holdfast-controller"));
-    let (mut cluster, mut served) = released_cluster("934b95c1").await;
-    assert_eq!(level(&cluster, 0).await, 2);
+    let (mut cluster, mut served) = released_cluster(commit).await;
+    assert_eq!(level(&cluster, 0).await, u64::from(its_level));
     let urls = cluster.urls();
     let simulated = drones(&cluster.name, 4, &urls);
     wait_drones(&cluster.client(), 5).await;
@@ -128,7 +145,7 @@ async fn the_programs_of_934b95c1_mix_with_todays_in_every_role() {
         cluster.make_leader(index).await;
         served.check(&cluster).await;
         assert_equal_checksums(&cluster).await;
-        raise_level(&cluster, 3).await.refused(ApiErrorKind::ChangeUnsafe);
+        raise_level(&cluster, next_level).await.refused(ApiErrorKind::ChangeUnsafe);
     }
     replace_all(&mut cluster, &todays).await;
     served.check(&cluster).await;
@@ -139,8 +156,8 @@ async fn the_programs_of_934b95c1_mix_with_todays_in_every_role() {
     assert_equal_checksums(&cluster).await;
 
     replace_all(&mut cluster, &todays).await;
-    assert!(raise_level(&cluster, 3).await.status.is_success());
-    assert_eq!(level(&cluster, 0).await, 3);
+    assert!(raise_level(&cluster, next_level).await.status.is_success());
+    assert_eq!(level(&cluster, 0).await, u64::from(next_level));
     // Drones of both versions register and get backends at the new level.
     served.replace(&mut cluster, old).await;
     served.replace(&mut cluster, binary).await;

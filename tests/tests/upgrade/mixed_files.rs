@@ -1,0 +1,124 @@
+//! A key with files keeps its acknowledged writes while it moves between the programs of version 0.4 and today's.
+
+use super::released;
+use super::rolling::{LEASE, raise_level, reload_drone, replace};
+use crate::files::key::Key;
+use crate::files::site::{Site, export};
+use crate::files::visitor::{Visitor, assert_none_lost};
+use holdfast_tests::harness::{Cluster, KEY_DOMAIN, KeyUrl, LONG, Process, binary, wait_until};
+use holdfast_tests::hosts::HostClient;
+use serde_json::{Value, json};
+use std::fs;
+use std::path::PathBuf;
+
+/// Finds a program of one version by its name.
+type Version = fn(&str) -> PathBuf;
+
+const OLD: Version = |program| released("d4d9bae2", program);
+const NEW: Version = binary;
+
+struct Service {
+    proxy: Process,
+    site: Site,
+    key: Key,
+    visitor: Visitor,
+}
+
+impl Service {
+    /// A controller, two drones and a proxy, all of version 0.4.
+    async fn start() -> Self {
+        let mut cluster = Cluster::builder().controllers(1).waiting().drones(2).files().start().await;
+        let dir = cluster.dir();
+        let controllers = cluster.controllers.iter_mut().map(|process| (process, "holdfast-controller"));
+        let drones = cluster.drones.iter_mut().map(|process| (process, "holdfast-drone"));
+        for (process, program) in controllers.chain(drones) {
+            process.kill9();
+            // A drone may not have created its directory yet.
+            let _ = fs::remove_dir_all(dir.join(&process.label));
+            process.set_program(&OLD(program));
+            process.start();
+        }
+        cluster.form_again(LEASE).await;
+        for index in 0..2 {
+            cluster.wait_drone(index).await;
+        }
+        let (mut proxy, address) = cluster.prepare_proxy();
+        proxy.set_program(&OLD("holdfast-proxy"));
+        proxy.start();
+
+        let mut key = Key::plain(&cluster, "ledger");
+        key.config["executable"]["env"]["ROW_BYTES"] = json!("100");
+        key.config["files"] = json!(true);
+        key.config["key_domain"] = json!(KEY_DOMAIN);
+        cluster.client().put_template("app", &key.spawn_config()).await.unwrap();
+        let connect = format!("{}/ctrl/connect", cluster.url(0));
+        let url = wait_until("the key gets a URL", LONG, async || {
+            let answer = cluster.http.post(&connect, &KeyUrl::connect_body(&key.name, "app")).await;
+            answer.success::<Value>().map(|_| KeyUrl::of(&answer))
+        })
+        .await;
+        let visitor = Visitor::new(HostClient::local(cluster.http.clone()), address, url);
+        Self { proxy, site: Site { cluster }, key, visitor }
+    }
+
+    /// Waits for more writes, and looks for all that were acknowledged in the backend and in the store.
+    async fn check(&self) {
+        self.visitor.wait_acks(5).await;
+        self.visitor.read_all().await;
+        let acks = self.visitor.acks();
+        let files = self.site.files(&self.key).await;
+        let saved = export(&self.key, &files.store, &[], &self.site.cluster.dir().join("save.tar")).await;
+        assert_none_lost(&acks, &saved, "the last save");
+        assert_eq!(files.loss, None);
+    }
+
+    async fn move_to(&self, drone: usize) {
+        self.site.steer(drone).await;
+        self.site.end(&self.site.cluster.key(&self.key.name).await.expect("held").backend).await;
+        self.check().await;
+        let home = self.site.files(&self.key).await.drone;
+        assert_eq!(home.as_ref(), Some(&self.site.cluster.drones[drone].label));
+    }
+
+    async fn replace_drone(&mut self, drone: usize, version: Version) {
+        reload_drone(&mut self.site.cluster, drone, &version("holdfast-drone")).await;
+        self.check().await;
+    }
+
+    async fn replace_proxy(&mut self, version: Version) {
+        self.proxy.kill9();
+        self.proxy.set_program(&version("holdfast-proxy"));
+        self.proxy.start();
+        self.check().await;
+    }
+
+    /// Begins and ends with the key on `dr-0`, and with all drones and the proxy of version 0.4. Each version of the drone adopts
+    /// the other's backend and downloads the other's save, and serves the key behind each version of the proxy.
+    async fn mix(&mut self) {
+        self.replace_drone(0, NEW).await;
+        self.replace_proxy(NEW).await;
+        self.move_to(1).await;
+        self.move_to(0).await;
+        self.replace_drone(0, OLD).await;
+        self.replace_proxy(OLD).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs the released programs: make test-upgrade"]
+async fn no_acknowledged_write_is_lost_between_the_programs_of_d4d9bae2_and_todays() {
+    let mut service = Service::start().await;
+    service.visitor.write().await;
+    let writers = service.visitor.writers(2);
+    service.move_to(0).await;
+    for controller in [NEW, OLD, NEW] {
+        service.mix().await;
+        replace(&mut service.site.cluster, 0, &controller("holdfast-controller")).await;
+        service.check().await;
+    }
+    assert!(raise_level(&service.site.cluster, 4).await.status.is_success());
+    service.mix().await;
+    writers.finish().await;
+    service.visitor.read_all().await;
+    service.site.cluster.journal.assert_no_overlap();
+}
