@@ -149,7 +149,10 @@ impl World {
         observe(|it| it.only_exclusion = options.only_exclusion);
         JOBS.with(|it| it.borrow_mut().clear());
         let mut dice = Dice::new(options.seed ^ 0x686f_6c64_6661_7374);
-        let later_level = FORMAT_LEVEL_MAX - u32::from(options.seed % 4 == 3);
+        // Every fourth seed takes the next of the levels between the first and the newest.
+        let between = 1 + options.seed / 4 % u64::from(FORMAT_LEVEL_MAX - FORMAT_LEVEL_FIRST - 1);
+        let later_level =
+            if options.seed % 4 == 3 { FORMAT_LEVEL_FIRST + between as u32 } else { FORMAT_LEVEL_MAX };
         let format_level = if dice.chance(250) { FORMAT_LEVEL_FIRST } else { later_level };
         let format_level = if options.needs_newest_version() { FORMAT_LEVEL_MAX } else { format_level };
         let mut world = Self {
