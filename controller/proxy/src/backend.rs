@@ -52,6 +52,8 @@ pub(crate) struct Backend {
     was_used: AtomicBool,
     /// When the last keep-alive was taken, or [`NEVER`].
     kept_alive_ms: AtomicU64,
+    /// What the gates of its responses hold.
+    pub(crate) held_bytes: AtomicUsize,
     /// Cancelled when a controller says that it has ended.
     pub(crate) ended: CancellationToken,
     ending: Mutex<CancellationToken>,
@@ -67,6 +69,7 @@ impl Backend {
             uses: AtomicUsize::new(0),
             was_used: AtomicBool::new(false),
             kept_alive_ms: AtomicU64::new(NEVER),
+            held_bytes: AtomicUsize::new(0),
             ended: CancellationToken::new(),
             ending: Mutex::default(),
             idle: Mutex::default(),

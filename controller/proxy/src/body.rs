@@ -106,6 +106,11 @@ impl<C> ResponseBody<C> {
     pub(crate) fn new(content: Content, record: Record, counted: C) -> Self {
         Self { content, record, _counted: counted }
     }
+
+    /// Whether it waits for saves, and its length is not known.
+    pub(crate) fn is_held_stream(&self) -> bool {
+        matches!(&self.content, Content::Held(body) if body.size_hint().exact().is_none())
+    }
 }
 
 impl<C: Unpin> Body for ResponseBody<C> {

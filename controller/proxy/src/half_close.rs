@@ -9,6 +9,7 @@ use holdfast_tls::Stream;
 use std::io::{self, IoSlice};
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -27,6 +28,9 @@ pub(crate) struct Requests {
     pub(crate) unanswered: Arc<()>,
     /// Held until the end of the response's body.
     pub(crate) unfinished: Arc<()>,
+    /// Set for a response whose client would take a FIN for a confirmation. Unless that response is completed, the connection
+    /// then ends with a reset, even if the proxy is killed.
+    pub(crate) must_reset: Arc<AtomicBool>,
 }
 
 impl Requests {
@@ -41,6 +45,8 @@ pub(crate) struct HalfClose {
     stream: Stream<Socket>,
     requests: Requests,
     is_flushed: bool,
+    /// Whether closing the socket resets the connection.
+    resets: bool,
     /// Set when the client has closed its side.
     closed: Option<Closed>,
 }
@@ -59,7 +65,7 @@ impl HalfClose {
     /// Also returns the counts, which the connection's service must keep.
     pub(crate) fn new(stream: Stream<Socket>) -> (Self, Requests) {
         let requests = Requests::default();
-        (Self { stream, requests: requests.clone(), is_flushed: true, closed: None }, requests)
+        (Self { stream, requests: requests.clone(), is_flushed: true, resets: false, closed: None }, requests)
     }
 
     fn owes_nothing(&self) -> bool {
@@ -69,6 +75,10 @@ impl HalfClose {
     /// Notes a write, and returns whether its first byte was already sent.
     fn begin_write(&mut self) -> bool {
         self.is_flushed = false;
+        if !self.resets && self.requests.must_reset.load(Ordering::Relaxed) {
+            self.resets = true;
+            self.stream.socket().set_resets(true);
+        }
         self.closed.as_mut().is_some_and(|closed| {
             closed.quiet_since = Instant::now();
             std::mem::take(&mut closed.is_ahead)
@@ -160,6 +170,9 @@ impl AsyncWrite for HalfClose {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        if self.resets {
+            self.stream.socket().set_resets(false);
+        }
         Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }

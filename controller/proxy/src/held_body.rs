@@ -1,107 +1,134 @@
-//! The body of a response that waits for saves. The head waits for one, and an end that comes later waits for another.
-//!
-//! A client that knows the length takes the last byte for the end, so the last part of such a body is held with it.
+//! The body of a response to a write. Its head, each piece, the trailers and the end all pass through a [`Gate`], since any of
+//! them may tell the client that the write has succeeded.
 
+use crate::gate::{ASSURED_BYTES, Gate};
 use crate::response::Own;
-use crate::saves::{Saves, Writer};
+use crate::saves::NotSaved;
 use bytes::Bytes;
-use futures::future::BoxFuture;
 use hyper::body::{Body, Frame, SizeHint};
-use std::collections::VecDeque;
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
-use tokio::time::timeout;
+use tokio::time::{Sleep, sleep, timeout};
 
-/// A body of up to this many bytes is read before the head begins to wait, so that one save covers both.
-const AHEAD_BYTES_MAX: u64 = 64 * 1024;
-/// Most parts in which it may arrive.
-const AHEAD_FRAMES_MAX: usize = 256;
-/// How long it may take. The head of a stream is delayed by this much.
-const AHEAD_WITHIN: Duration = Duration::from_millis(5);
+/// How long the head waits for a small body, so that one save covers both. The head of a stream is delayed by this much.
+const SMALL_BODY_WITHIN: Duration = Duration::from_millis(5);
+/// Shortest time between two saves that a stream of small pieces asks for. Even a save that finds no change takes a round trip to
+/// the drone and a scan of the files, which is too much for every token of a language model.
+const TRICKLE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Why a body is aborted.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Aborted {
     #[error(transparent)]
     Backend(#[from] hyper::Error),
-    #[error("the write may not be saved")]
-    NotSaved,
+    #[error(transparent)]
+    NotSaved(#[from] NotSaved),
 }
+
+/// What one poll of the backend's body has returned.
+pub(crate) type Piece = Option<Result<Frame<Bytes>, hyper::Error>>;
 
 /// See the module.
 pub(crate) struct HeldBody<B> {
     body: B,
+    /// Whether the backend's body has nothing more to read.
     has_ended: bool,
-    /// Read from the backend, and not passed on yet.
-    ahead: VecDeque<Frame<Bytes>>,
-    ahead_bytes: u64,
-    /// While this is set, nothing is passed on.
-    last_save: Option<BoxFuture<'static, bool>>,
-    saves: Arc<Saves>,
-    writer: Arc<Writer>,
+    gate: Gate<Piece>,
+    /// Bytes of the body that are in the gate.
+    held_bytes: u64,
+    /// Runs for [`TRICKLE_PAUSE`] after pieces of the body have asked for a save.
+    pause: Option<Pin<Box<Sleep>>>,
+    /// Reported one poll late: at an error the HTTP library drops what it has not sent yet, even the head.
+    aborted: Option<Aborted>,
 }
 
 impl<B: Body<Data = Bytes, Error = hyper::Error> + Unpin> HeldBody<B> {
     /// Returns when the head may be sent.
-    pub(crate) async fn hold_head(body: B, saves: Arc<Saves>, writer: Arc<Writer>) -> Result<Self, Own> {
+    pub(crate) async fn hold_head(body: B, gate: Gate<Piece>) -> Result<Self, Own> {
         let has_ended = body.is_end_stream();
-        let mut held =
-            Self { body, has_ended, ahead: VecDeque::new(), ahead_bytes: 0, last_save: None, saves, writer };
-        if let Ok(Err(_)) = timeout(AHEAD_WITHIN, poll_fn(|cx| held.poll_small_body(cx))).await {
+        let mut held = Self { body, has_ended, gate, held_bytes: 0, pause: None, aborted: None };
+        if let Ok(Err(_)) = timeout(SMALL_BODY_WITHIN, poll_fn(|cx| held.poll_small_body(cx))).await {
             return Err(Own::Interrupted);
         }
-        let save = held.saves.clone().wait(held.writer.clone());
-        if save.await { Ok(held) } else { Err(Own::NotSaved) }
+        held.gate.cover();
+        poll_fn(|cx| {
+            held.read_ahead(cx);
+            held.gate.poll_save(cx)
+        })
+        .await?;
+        Ok(held)
     }
 
     fn poll_small_body(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
-        while !self.has_ended && self.ahead_bytes <= AHEAD_BYTES_MAX && self.ahead.len() < AHEAD_FRAMES_MAX {
-            ready!(self.poll_ahead(cx))?;
+        while !self.has_ended && self.held_bytes <= ASSURED_BYTES as u64 && self.gate.has_room() {
+            let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()?;
+            self.hold(frame.map(Ok));
         }
         Poll::Ready(Ok(()))
     }
 
-    fn poll_ahead(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), hyper::Error>> {
-        let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose()?;
-        self.has_ended = frame.as_ref().is_none_or(Frame::is_trailers) || self.body.is_end_stream();
-        self.ahead_bytes += frame.as_ref().map_or(0, data_bytes);
-        self.ahead.extend(frame);
-        Poll::Ready(Ok(()))
+    /// Reads what has arrived and fits into the gate, and asks for its save.
+    fn read_ahead(&mut self, cx: &mut Context<'_>) {
+        while !self.has_ended
+            && self.gate.has_room()
+            && let Poll::Ready(piece) = Pin::new(&mut self.body).poll_frame(cx)
+        {
+            self.hold(piece);
+        }
+        if self.gate.uncovered_bytes() == 0 {
+            return;
+        }
+        let is_trickle = !self.has_ended && self.gate.uncovered_bytes() < ASSURED_BYTES;
+        if !is_trickle || self.pause.as_mut().is_none_or(|pause| pause.as_mut().poll(cx).is_ready()) {
+            self.gate.cover();
+            self.pause = Some(Box::pin(sleep(TRICKLE_PAUSE)));
+        }
+    }
+
+    fn hold(&mut self, piece: Piece) {
+        let bytes = data_bytes(&piece);
+        self.has_ended = !matches!(&piece, Some(Ok(frame)) if frame.is_data()) || self.body.is_end_stream();
+        self.held_bytes += bytes as u64;
+        // Without a copy, each small piece would keep a whole read buffer alive.
+        let copy = |frame: Frame<Bytes>| frame.map_data(|data| Bytes::copy_from_slice(&data));
+        self.gate.push(piece.map(|frame| frame.map(copy)), bytes);
     }
 
     /// As [`Body::poll_frame`].
     pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Aborted>>> {
-        if self.ahead.is_empty() && !self.has_ended {
-            ready!(self.poll_ahead(cx))?;
-            if self.has_ended {
-                self.last_save = Some(Box::pin(self.saves.clone().wait(self.writer.clone())));
-            }
+        if let Some(aborted) = &mut self.aborted {
+            return Poll::Ready(Some(Err(std::mem::replace(aborted, NotSaved.into()))));
         }
-        if let Some(save) = &mut self.last_save {
-            if !ready!(save.as_mut().poll(cx)) {
-                self.last_save = Some(Box::pin(std::future::ready(false)));
-                return Poll::Ready(Some(Err(Aborted::NotSaved)));
-            }
-            self.last_save = None;
+        if self.is_end_stream() {
+            return Poll::Ready(None);
         }
-        let frame = self.ahead.pop_front();
-        self.ahead_bytes -= frame.as_ref().map_or(0, data_bytes);
-        Poll::Ready(frame.map(Ok))
+        self.read_ahead(cx);
+        self.aborted = Some(match ready!(self.gate.poll_next(cx)) {
+            Ok(piece) => {
+                self.held_bytes -= data_bytes(&piece) as u64;
+                match piece.transpose() {
+                    Ok(frame) => return Poll::Ready(frame.map(Ok)),
+                    Err(error) => error.into(),
+                }
+            }
+            Err(not_saved) => not_saved.into(),
+        });
+        cx.waker().wake_by_ref();
+        Poll::Pending
     }
 
     pub(crate) fn is_end_stream(&self) -> bool {
-        self.has_ended && self.ahead.is_empty() && self.last_save.is_none()
+        self.has_ended && self.gate.is_empty() && self.aborted.is_none()
     }
 
     pub(crate) fn size_hint(&self) -> SizeHint {
-        let length = self.body.size_hint().exact().map(|left| left + self.ahead_bytes);
+        let length = self.body.size_hint().exact().map(|left| left + self.held_bytes);
         length.map_or_else(SizeHint::default, SizeHint::with_exact)
     }
 }
 
-fn data_bytes(frame: &Frame<Bytes>) -> u64 {
-    frame.data_ref().map_or(0, |data| data.len() as u64)
+fn data_bytes(piece: &Piece) -> usize {
+    piece.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()).map_or(0, Bytes::len)
 }

@@ -6,6 +6,7 @@ use crate::backend::Connection;
 use crate::body::{BackendBody, Content};
 use crate::closing;
 use crate::early_hints::EarlyHints;
+use crate::gate::Gate;
 use crate::held_body::HeldBody;
 use crate::places::InUse;
 use crate::proxy::Proxy;
@@ -19,6 +20,7 @@ use hyper::header::{self, HeaderMap, HeaderValue};
 use hyper::http::{request::Parts, uri::PathAndQuery};
 use hyper::upgrade::OnUpgrade;
 use hyper::{Method, Request, Response, StatusCode, Uri};
+use std::future::poll_fn;
 use std::sync::Arc;
 
 /// What is kept of a request until its response comes.
@@ -64,34 +66,45 @@ impl Relay {
         let protocol = parts.headers.get(header::UPGRADE).cloned();
         self.hints.add_to(&mut parts.headers);
         response::prepare(&mut parts, &self.method, token, &in_use.backend.id);
+        let is_read = matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS);
+        let writer = route.writer.as_ref().filter(|_| !is_read && !planted(Bug::ResponseDoesNotWait));
+        let gate = writer
+            .map(|writer| Box::new(Gate::new(proxy.saves.clone(), writer.clone(), route.backend.clone())));
         let mut response = if parts.status == StatusCode::SWITCHING_PROTOCOLS {
             let backend = parts.extensions.remove::<OnUpgrade>();
             let (Some(client), Some(backend), Some(protocol)) = (self.client, backend, protocol) else {
                 tracing::info!(id = ?record.id, backend = in_use.backend.id, "changed the protocol unasked");
                 return Err(Own::Invalid);
             };
+            if let Some(mut gate) = gate {
+                gate.cover();
+                unless_closed(poll_fn(|cx| gate.poll_save(cx).map_err(Own::from))).await?;
+            }
             let is_websocket = protocol.as_bytes().eq_ignore_ascii_case(b"websocket");
             add_upgrade(&mut parts.headers, protocol);
             proxy.spawn_tunnel(client, backend, is_websocket, in_use);
             Response::new(Content::own(""))
         } else {
             let body = BackendBody::new(body, connection, in_use);
-            let is_read = matches!(self.method, Method::GET | Method::HEAD | Method::OPTIONS);
-            Response::new(match &route.writer {
-                Some(writer) if !is_read && !planted(Bug::ResponseDoesNotWait) => {
-                    // Boxed, or the future of every other request would be as large.
-                    let held = Box::pin(HeldBody::hold_head(body, proxy.saves.clone(), writer.clone()));
-                    tokio::select! {
-                        held = held => Content::Held(Box::new(held?)),
-                        () = closing::closed() => return Err(Own::NotSaved),
-                    }
+            Response::new(match gate {
+                // Boxed, or the future of every other request would be as large.
+                Some(gate) => {
+                    Content::Held(Box::new(unless_closed(Box::pin(HeldBody::hold_head(body, *gate))).await?))
                 }
-                _ => Content::Backend(body),
+                None => Content::Backend(body),
             })
         };
         *response.status_mut() = parts.status;
         *response.headers_mut() = parts.headers;
         Ok(response)
+    }
+}
+
+/// Gives up the wait of a head if its token is revoked.
+async fn unless_closed<T>(held: impl Future<Output = Result<T, Own>>) -> Result<T, Own> {
+    tokio::select! {
+        held = held => held,
+        () = closing::closed() => Err(Own::NotSaved),
     }
 }
 

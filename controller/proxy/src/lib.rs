@@ -17,8 +17,8 @@
 //! 3. What one client or backend does wrong ends that request alone. Bodies are passed on in parts and never held as a whole;
 //!    connections, held requests and known routes have bounds, and one key cannot exhaust them (see `places`).
 //! 4. Open connections do not depend on the controllers: they outlast the loss of any of them, and of all.
-//! 5. If a route asks for it, no client learns the result of a write before the backend's files are saved (see `held_body`). Such
-//!    responses are the exception to 4.
+//! 5. If a route asks for it, each byte of the response to a write waits for a save of the backend's files that began after the byte
+//!    arrived (see `held_body` and `gate`). Such responses are the exception to 4.
 
 mod access_log;
 mod backend;
@@ -29,6 +29,7 @@ mod config;
 mod cookie;
 mod dispatch;
 mod early_hints;
+mod gate;
 mod half_close;
 mod headers;
 mod held_body;

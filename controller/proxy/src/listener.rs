@@ -7,10 +7,12 @@ use crate::proxy::Proxy;
 use crate::request::Origin;
 use crate::socket::Socket;
 use holdfast_tls::{ServerTls, Stream};
+use hyper::body::Incoming;
 use hyper::header::{self, HeaderValue};
 use hyper::rt::Executor;
 use hyper::server::conn::{http1, http2};
 use hyper::service::service_fn;
+use hyper::{Request, Version};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use std::convert::Infallible;
 use std::future::poll_fn;
@@ -152,10 +154,13 @@ async fn serve_http1(
     origin: Origin,
 ) -> Result<(), ConnectionError> {
     let (stream, requests) = HalfClose::new(stream);
-    let service = service_fn(|request| {
-        let (proxy, Requests { unanswered, unfinished }) = (proxy.clone(), requests.clone());
+    let service = service_fn(|request: Request<Incoming>| {
+        let proxy = proxy.clone();
+        let Requests { unanswered, unfinished, must_reset } = requests.clone();
         async move {
+            let lacks_chunks = request.version() == Version::HTTP_10;
             let mut response = proxy.clone().answer(request, origin, unfinished).await;
+            must_reset.store(lacks_chunks && response.body().is_held_stream(), Ordering::Relaxed);
             if proxy.places.closes_after(response.status()) {
                 response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
             }

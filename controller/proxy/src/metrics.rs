@@ -26,7 +26,8 @@ pub(crate) struct Metrics {
     /// Requests that wait for a route.
     pub(crate) held: Gauge,
     save_waits: Histogram,
-    save_failures: Counter,
+    /// Responses that were dropped because no save was confirmed.
+    pub(crate) save_failures: Counter,
 }
 
 impl Default for Metrics {
@@ -83,9 +84,8 @@ impl Metrics {
         self.times.observe(after.as_secs_f64());
     }
 
-    pub(crate) fn waited_for_save(&self, time: Duration, is_saved: bool) {
+    pub(crate) fn waited_for_save(&self, time: Duration) {
         self.save_waits.observe(time.as_secs_f64());
-        self.save_failures.inc_by(u64::from(!is_saved));
     }
 
     /// With what is not counted here.
@@ -108,7 +108,7 @@ impl Metrics {
         registry.register("responses", help, self.answers.clone());
         let help = "Time from the head of a request to that of its response";
         registry.register("response_seconds", help, self.times.clone());
-        let help = "Time that the head or the end of a response has waited for a save of the backend's files";
+        let help = "Time that a part of a response has waited for a save of the backend's files";
         registry.register("save_wait_seconds", help, self.save_waits.clone());
         let help = "Responses that were replaced by a 502 or aborted, because no save was confirmed";
         registry.register("save_failures", help, self.save_failures.clone());

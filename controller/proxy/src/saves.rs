@@ -10,17 +10,52 @@ use crate::metrics::Metrics;
 use holdfast_api::proxy::SaveRequest;
 use parking_lot::Mutex;
 use std::collections::HashMap;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{AbortOnDropHandle, TaskTracker};
 
 /// A backend whose responses wait for saves.
 #[derive(Debug, PartialEq, Eq, Hash)]
 pub(crate) struct Writer {
     pub(crate) backend: String,
     pub(crate) save_token: u64,
+}
+
+/// No save was confirmed in time.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("the write may not be saved")]
+pub(crate) struct NotSaved;
+
+/// A wait for one save. Dropping it gives it up.
+pub(crate) struct Wait {
+    request: watch::Receiver<bool>,
+    /// Absent once it has completed.
+    task: Option<AbortOnDropHandle<bool>>,
+    writer: Arc<Writer>,
+    metrics: Arc<Metrics>,
+}
+
+impl Wait {
+    /// Succeeds at most once. The first failure is counted here, since a response can have several waits that fail.
+    pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), NotSaved>> {
+        let Some(task) = &mut self.task else { return Poll::Ready(Err(NotSaved)) };
+        let is_saved = ready!(Pin::new(task).poll(cx)).unwrap_or(false);
+        self.task = None;
+        if is_saved {
+            return Poll::Ready(Ok(()));
+        }
+        self.metrics.save_failures.inc();
+        tracing::info!(
+            backend = self.writer.backend,
+            "a response is dropped, since its write may not be saved"
+        );
+        Poll::Ready(Err(NotSaved))
+    }
 }
 
 /// The waits that share one request. A yes sets it to true; anything else drops it.
@@ -47,6 +82,8 @@ pub(crate) struct Saves {
     queue: Mutex<SaveQueue>,
     /// Notified when [`Self::take_requests`] may have something.
     pub(crate) is_due: Notify,
+    /// What the gates of all backends hold.
+    pub(crate) held_bytes: AtomicUsize,
     /// Counts the waits, for a proxy that stops.
     waiting: TaskTracker,
     timeout_ms: u64,
@@ -58,6 +95,7 @@ impl Saves {
         Self {
             queue: Mutex::default(),
             is_due: Notify::new(),
+            held_bytes: AtomicUsize::new(0),
             waiting: TaskTracker::new(),
             timeout_ms,
             metrics,
@@ -68,19 +106,26 @@ impl Saves {
         Duration::from_millis(self.timeout_ms)
     }
 
-    /// Whether all that the backend has written so far is saved within the timeout.
-    pub(crate) async fn wait(self: Arc<Self>, writer: Arc<Writer>) -> bool {
-        let (_counted, began) = (self.waiting.token(), Instant::now());
-        let mut response = self.join(&writer);
-        let is_saved = matches!(timeout(self.timeout(), response.wait_for(|saved| *saved)).await, Ok(Ok(_)));
-        self.metrics.waited_for_save(began.elapsed(), is_saved);
-        if !is_saved {
-            tracing::info!(
-                backend = writer.backend,
-                "a response is dropped, since its write may not be saved"
-            );
-        }
-        is_saved
+    /// Begins to wait until all that the backend has written so far is saved.
+    pub(crate) fn wait(self: &Arc<Self>, writer: &Arc<Writer>) -> Wait {
+        let began = Instant::now();
+        let request = self.join(writer);
+        let mut response = request.clone();
+        let saves = self.clone();
+        // In a task of its own, since a body is not polled while its client is not reading.
+        let task = AbortOnDropHandle::new(self.waiting.spawn(async move {
+            let is_saved =
+                matches!(timeout(saves.timeout(), response.wait_for(|saved| *saved)).await, Ok(Ok(_)));
+            saves.metrics.waited_for_save(began.elapsed());
+            is_saved
+        }));
+        Wait { request, task: Some(task), writer: writer.clone(), metrics: self.metrics.clone() }
+    }
+
+    /// Whether the request of this wait has yet to be sent, so that it also covers what the backend has written since.
+    pub(crate) fn is_next(&self, wait: &Wait) -> bool {
+        let queue = self.queue.lock();
+        queue.next.get(&wait.writer).is_some_and(|waits| waits.subscribe().same_channel(&wait.request))
     }
 
     fn join(&self, writer: &Arc<Writer>) -> watch::Receiver<bool> {

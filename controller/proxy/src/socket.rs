@@ -79,6 +79,14 @@ impl Socket {
         self.turn_bytes.get_or_init(Arc::default).clone()
     }
 
+    /// Sets whether closing the socket sends a reset in place of a FIN.
+    pub(crate) fn set_resets(&self, resets: bool) {
+        if let Err(error) = socket2::SockRef::from(&self.stream).set_linger(resets.then_some(Duration::ZERO))
+        {
+            tracing::debug!(%error, "a socket option cannot be set");
+        }
+    }
+
     /// Makes reads fail once the backend has ended and nothing more arrives.
     pub(crate) fn until(self, backend_ended: CancellationToken) -> Self {
         Self { backend_ended: Some(Box::pin(backend_ended.cancelled_owned())), ..self }

@@ -13,6 +13,7 @@ mod origins;
 mod peers;
 mod prefix;
 mod requests;
+mod saved_streams;
 mod saves;
 mod shares;
 mod take_over;

@@ -13,9 +13,9 @@ use tokio::time::timeout;
 const EMPTY: &str = "HTTP/1.1 204 No Content\r\n\r\n";
 
 /// A proxy whose token `t` and whose key URL lead to a backend with `save: response`.
-struct Site {
-    controller: Controller,
-    proxy: Server,
+pub struct Site {
+    pub controller: Controller,
+    pub proxy: Server,
 }
 
 fn saving_route(backend: &Backend) -> Option<RouteInfo> {
@@ -23,7 +23,7 @@ fn saving_route(backend: &Backend) -> Option<RouteInfo> {
 }
 
 impl Site {
-    async fn start(backend: &Backend, flags: &[&str]) -> Self {
+    pub async fn start(backend: &Backend, flags: &[&str]) -> Self {
         let controller = Controller::start().await;
         controller.set_route("t", saving_route(backend));
         controller.set_route(&key::question(), saving_route(backend));
@@ -31,7 +31,7 @@ impl Site {
         Self { controller, proxy }
     }
 
-    async fn send(&self, method: &str) -> TcpStream {
+    pub async fn send(&self, method: &str) -> TcpStream {
         let mut client = connect(self.proxy.address()).await;
         let request = get_text("/t/", "te: trailers\r\n").replacen("GET", method, 1);
         client.write_all(request.as_bytes()).await.unwrap();
@@ -39,7 +39,7 @@ impl Site {
     }
 
     /// Reads a response, and confirms each save that is asked for meanwhile.
-    async fn confirm_until_end(&self, client: &mut TcpStream) -> Answer {
+    pub async fn confirm_until_end(&self, client: &mut TcpStream) -> Answer {
         let confirms = until("the response", async || {
             if let Some(request) = self.controller.save_requests().pop() {
                 respond(&self.controller, request.id, true);
@@ -54,23 +54,23 @@ impl Site {
 }
 
 /// Waits for the request with this number, from 1, and returns its id.
-async fn asked(controller: &Controller, number: usize) -> u64 {
+pub async fn asked(controller: &Controller, number: usize) -> u64 {
     until("a request for a save", async || controller.save_requests().len() >= number).await;
     let request = controller.save_requests().remove(number - 1);
     assert_eq!((request.backend.as_str(), request.save_token), ("ba-1", 7));
     request.id
 }
 
-fn respond(controller: &Controller, id: u64, saved: bool) {
+pub fn respond(controller: &Controller, id: u64, saved: bool) {
     controller.push(MessageToProxy::SaveResponse { id, saved });
 }
 
-async fn assert_held(client: &mut TcpStream) {
+pub async fn assert_held(client: &mut TcpStream) {
     let read = timeout(Duration::from_millis(100), client.read_u8()).await;
     assert!(read.is_err(), "{read:?}");
 }
 
-fn assert_not_saved(response: &Answer) {
+pub fn assert_not_saved(response: &Answer) {
     assert!(response.status == 502 && response.body.contains("may not be saved"), "{response:?}");
 }
 
@@ -103,65 +103,6 @@ async fn a_small_body_needs_no_second_save_and_keeps_its_length() {
         site.controller.save_requests().len() == before + 1
     })
     .await;
-}
-
-#[tokio::test]
-async fn a_large_body_arrives_whole_after_two_saves() {
-    let body = "0123456789".repeat(50_000);
-    let response = format!("HTTP/1.1 200 OK\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    let backend = answering(response.leak()).await;
-    let site = Site::start(&backend, &[]).await;
-    assert!(site.confirm_until_end(&mut site.send("POST").await).await.body == body);
-    assert_eq!(site.controller.save_requests().len(), 2);
-}
-
-#[tokio::test]
-async fn a_body_streams_and_its_end_waits_for_another_save() {
-    for (begin, end, arrives) in [
-        ("content-length: 9\r\n\r\nfirst", "last", "last"),
-        ("transfer-encoding: chunked\r\n\r\n5\r\nfirst\r\n", "0\r\n\r\n", "0\r\n\r\n"),
-        (
-            "transfer-encoding: chunked\r\ntrailer: x-sum\r\n\r\n5\r\nfirst\r\n",
-            "0\r\nx-sum: 1\r\n\r\n",
-            "x-sum: 1",
-        ),
-    ] {
-        let may_end = Arc::new(Semaphore::new(0));
-        let gate = may_end.clone();
-        let backend = Backend::start(move |mut stream| {
-            let gate = gate.clone();
-            async move {
-                read_head(&mut stream).await.unwrap();
-                let begin = format!("HTTP/1.1 200 OK\r\nconnection: close\r\n{begin}");
-                stream.write_all(begin.as_bytes()).await.unwrap();
-                gate.acquire().await.unwrap().forget();
-                stream.write_all(end.as_bytes()).await.unwrap();
-            }
-        })
-        .await;
-        let site = Site::start(&backend, &[]).await;
-        for (before, saved) in [(0, true), (2, false)] {
-            let mut client = site.send("POST").await;
-            respond(&site.controller, asked(&site.controller, before + 1).await, true);
-            let mut received = String::new();
-            while !received.ends_with(begin.rsplit_once("\r\n\r\n").unwrap().1) {
-                let more = read_some(&mut client).await;
-                assert!(!more.is_empty(), "{received}");
-                received += &more;
-            }
-            may_end.add_permits(1);
-            let id = asked(&site.controller, before + 2).await;
-            assert_held(&mut client).await;
-            respond(&site.controller, id, saved);
-            let mut rest = String::new();
-            // An aborted body may end with a reset.
-            let _ = timeout(PATIENCE, client.read_to_string(&mut rest)).await.unwrap();
-            assert!(
-                if saved { rest.contains(arrives) } else { rest.is_empty() },
-                "{begin:?} {saved}: {rest:?}"
-            );
-        }
-    }
 }
 
 #[tokio::test]

@@ -1,11 +1,17 @@
 //! A response to a write waits for its save, whatever else fails or changes meanwhile.
 
 use super::database::Engine;
+use super::key::Key;
 use super::service::{Service, Setup, plan};
-use holdfast_test_s3::Fault;
+use super::site::{Site, export};
+use holdfast_api::http::ConnectResponse;
+use holdfast_test_s3::{Fault, S3};
 use holdfast_tests::harness::{ClusterBuilder, LONG, wait_until};
 use nix::sys::signal::Signal;
 use serde_json::json;
+use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
+use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// A write that cannot be saved fails after a second.
 async fn impatient(plan: ClusterBuilder) -> Service {
@@ -113,4 +119,44 @@ async fn no_write_fails_in_a_deploy() {
     service.assert_saved().await;
     assert_eq!(service.site.files(&service.key).await.loss, None);
     service.site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test]
+async fn an_event_in_a_stream_reaches_the_client_only_when_its_write_is_saved() {
+    let s3 = S3::start().await;
+    let mut site = Site::start(plan().files_store(&s3.url(), &s3.variables())).await;
+    let (_proxy, address) = site.cluster.start_proxy();
+    let server = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/files/events_server.py");
+    let mut key = Key::new("events", json!({"command": ["python3", "-I", "-S", server]}));
+    key.config["files"] = json!(true);
+    site.cluster.assert_ready(&site.connect(&key).await).await;
+    let connected: ConnectResponse = site.try_connect(&key).await.ok();
+    let host = &site.cluster.name;
+    let (_, path) = connected.url.split_once(host).unwrap();
+
+    let client = wait_until("the proxy listens", LONG, async || TcpStream::connect(address).await).await;
+    let (events, mut rows) = client.into_split();
+    let mut events = BufReader::new(events).lines();
+    let mut next_event = async || loop {
+        let line = events.next_line().await.unwrap().expect("the stream stays open");
+        if line.starts_with("data:") {
+            return line;
+        }
+    };
+    let archive = site.cluster.dir().join("save.tar");
+    let request = format!("POST {path} HTTP/1.1\r\nhost: {host}\r\ncontent-length: 9\r\n\r\n1");
+    rows.write_all(request.as_bytes()).await.unwrap();
+    assert_eq!(timeout(LONG, next_event()).await.unwrap(), "data: stored 1");
+    assert_eq!(export(&key, &s3.url(), &s3.variables(), &archive).await, [1]);
+
+    s3.set_fault(Some(Fault::Down));
+    rows.write_all(b"2").await.unwrap();
+    let save_fails = wait_until("a save fails", LONG, async || site.files(&key).await.problem.ok_or(()));
+    tokio::select! {
+        event = next_event() => panic!("{event:?} was sent while the store was down"),
+        _ = save_fails => {}
+    }
+    s3.set_fault(None);
+    assert_eq!(timeout(LONG, next_event()).await.unwrap(), "data: stored 2");
+    assert_eq!(export(&key, &s3.url(), &s3.variables(), &archive).await, [1, 2]);
 }

@@ -59,18 +59,34 @@ impl Client {
         self.expect(PING, 0).await;
     }
 
+    /// The kind, the stream and the payload of the next frame.
+    async fn receive(&mut self) -> (u8, u32, String) {
+        let mut head = [0; 9];
+        tokio::time::timeout(PATIENCE, self.0.read_exact(&mut head)).await.expect("a frame").unwrap();
+        let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
+        self.0.read_exact(&mut payload).await.unwrap();
+        let stream = u32::from_be_bytes(head[5..].try_into().unwrap());
+        (head[3], stream, String::from_utf8_lossy(&payload).into_owned())
+    }
+
+    /// The kind of the next frame on this stream.
+    pub async fn next_kind(&mut self, stream: u32) -> u8 {
+        loop {
+            let (kind, on, _) = self.receive().await;
+            if on == stream {
+                return kind;
+            }
+        }
+    }
+
     /// Skips frames up to one of this kind on this stream, and returns its payload.
     pub async fn expect(&mut self, kind: u8, stream: u32) -> String {
         loop {
-            let mut head = [0; 9];
-            tokio::time::timeout(PATIENCE, self.0.read_exact(&mut head)).await.expect("a frame").unwrap();
-            let mut payload = vec![0; u32::from_be_bytes([0, head[0], head[1], head[2]]) as usize];
-            self.0.read_exact(&mut payload).await.unwrap();
-            let payload = String::from_utf8_lossy(&payload).into_owned();
-            if head[3] == kind && head[5..] == stream.to_be_bytes() {
+            let (found, on, payload) = self.receive().await;
+            if found == kind && on == stream {
                 return payload;
             }
-            assert_ne!(head[3], GOAWAY, "{payload:?}");
+            assert_ne!(found, GOAWAY, "{payload:?}");
         }
     }
 }
