@@ -2,11 +2,15 @@
 //!
 //! A request for `/add/NUMBER` writes a row durably, and one for `/crash` exits.
 
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{RngCore, SeedableRng};
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::Path;
+
+/// Each request has a thread of its own, and all rows are written under the same temporary name.
+static WRITING: Mutex<()> = Mutex::new(());
 
 /// It cannot be compressed, and shares no block with another row.
 fn content(row: u64, row_bytes: usize) -> Vec<u8> {
@@ -23,6 +27,7 @@ pub fn serve(path: &str, row_bytes: usize) -> Vec<u64> {
         std::process::exit(1);
     }
     if let Some(row) = path.strip_prefix("/add/").and_then(|row| row.parse().ok()) {
+        let _writing = WRITING.lock();
         let mut file = File::create(dir.join("next")).expect("a file in the key's directory");
         file.write_all(&content(row, row_bytes)).and_then(|()| file.sync_all()).expect("writing a row");
         fs::rename(dir.join("next"), dir.join(format!("row-{row}"))).expect("naming a row");
