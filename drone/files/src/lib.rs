@@ -10,6 +10,7 @@
 mod budget;
 mod capture;
 mod collect;
+mod compare;
 mod disk;
 mod download;
 mod error;

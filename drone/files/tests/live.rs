@@ -251,3 +251,44 @@ async fn a_collection_after_many_saves_reads_few_and_leaves_the_head_whole() {
     live.bench.assert_restores(saves[99]).await;
     live.bench.download(saves[70].id).await.unwrap();
 }
+
+#[tokio::test]
+async fn a_directory_equals_its_save_only_if_nothing_differs() {
+    let bench = Bench::new().await;
+    bench.write("db", noise(1, 3 * BLOCK));
+    bench.write("other", "1");
+    fs::create_dir(bench.dir.join("sub")).unwrap();
+    fs::hard_link(bench.dir.join("other"), bench.dir.join("sub/link")).unwrap();
+    let id = bench.save(None).await.id;
+    let write = |dir: &Path, data: &[u8]| {
+        File::options().write(true).open(dir.join("db")).unwrap().write_all_at(data, BLOCK as u64).unwrap()
+    };
+    let changes: [&dyn Fn(&Path); 8] = [
+        &|_| {},
+        &|dir| write(dir, b"torn"),
+        &|dir| write(dir, &[0; BLOCK]),
+        &|dir| fs::write(dir.join("db"), "").unwrap(),
+        &|dir| fs::write(dir.join("new"), "").unwrap(),
+        &|dir| fs::rename(dir.join("other"), dir.join("renamed")).unwrap(),
+        &|dir| crate::common::set_mode(dir.join("other"), 0o400),
+        &|dir| {
+            fs::remove_file(dir.join("other")).unwrap();
+            fs::copy(dir.join("sub/link"), dir.join("other")).unwrap();
+        },
+    ];
+    for (number, change) in changes.into_iter().enumerate() {
+        let dir = bench.download(id).await.unwrap();
+        let paths = ["db", "other", "."].map(|name| dir.join(name));
+        let times = paths.clone().map(|path| path.metadata().unwrap().modified().unwrap());
+        change(&dir);
+        // A power loss can leave the times as they were.
+        for (path, time) in paths.iter().zip(times).filter(|(path, _)| path.exists()) {
+            File::open(path).unwrap().set_modified(time).unwrap();
+        }
+        assert_eq!(
+            bench.key.equals(id, &dir, &Progress::default()).await,
+            Ok(number == 0),
+            "change {number}"
+        );
+    }
+}

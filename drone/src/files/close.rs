@@ -87,6 +87,10 @@ impl FilesKeeper {
     async fn try_closing(&self, turn: &Turn, is_due: bool) -> Result<()> {
         let slot = &turn.slot;
         turn.on_disk(KeySlot::refresh).await?;
+        if slot.state.lock().is_vacant {
+            // The machine may be shutting down while no controller replies.
+            self.request_sync(turn);
+        }
         let logged = self.read_or_upload(turn, is_due).await?;
         if !logged.log.is_owner {
             return Err(Failure::NotYet(
@@ -103,6 +107,7 @@ impl FilesKeeper {
         let compared = Box::new((logged.log.epoch, record.clone()));
         if is_note_open || !slot.state.lock().is_settled(compared.0, &compared.1) {
             slot.state.lock().is_vacant = true;
+            self.request_sync(turn);
             self.settle(turn, logged, is_due).await?;
         }
         let mut state = slot.state.lock();
@@ -139,6 +144,13 @@ impl FilesKeeper {
         let head = self.head(key, &logged).await?;
         let base = head.map(|head| head.id);
         let mut reopens = !logged.is_current();
+        if let Err(failure) = self.check_after_reboot(turn, &logged, head).await {
+            if failure.is_trouble() && logged.is_current() && logged.record.is_open_at(&self.boot.data_id) {
+                // The next attempt reports it if this one cannot.
+                let _ = self.report(key, &logged, TroubleKind::Failing, failure.to_string()).await;
+            }
+            return Err(failure);
+        }
         if self.fate(&turn.slot, &logged, head) != Some(Fate::Home) {
             if self.health.is_disowned() {
                 self.health.usable()?;

@@ -14,7 +14,7 @@ use crate::session::random_id;
 use crate::small_files::{self, write_synced};
 use holdfast_agent::Content;
 use holdfast_api::KeyConfig;
-use holdfast_api::files_record::{Generation, Note, SaveId};
+use holdfast_api::files_record::Note;
 use nix::sys::statvfs::statvfs;
 use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
@@ -38,6 +38,8 @@ pub(super) const NOTE: &str = "note";
 pub(super) const DATA: &str = "data";
 /// A disk writes so many bytes completely or not at all.
 const NOTE_BYTES: usize = 512;
+/// Notes without a version may say that an open copy is synced although its backend has written to it since.
+const NOTE_VERSION: u32 = 1;
 const KEY_BYTES_MAX: u64 = 64 * 1024;
 /// The disk is short with less than this or a tenth of its size free, whichever is less.
 const FREE_BYTES_MIN: u64 = 1 << 30;
@@ -58,23 +60,41 @@ pub(super) struct CopyNote {
     /// How often that backend is saved, for a drone that adopts it.
     #[serde(default)]
     pub(super) every_seconds: u32,
-    /// A sync that begins after this moment makes the copy's base durable.
+    #[serde(default)]
+    version: u32,
+    /// Nothing has written to the copy since this moment, so a sync that begins later makes all of it durable.
     #[serde(skip)]
     pub(super) unsynced_since: Option<Instant>,
 }
 
 impl CopyNote {
+    pub(super) fn new(facts: Note, backend: &str) -> Self {
+        let backend = backend.to_owned();
+        Self { facts, backend, every_seconds: 0, version: NOTE_VERSION, unsynced_since: None }
+    }
+
+    fn upgraded(mut self) -> Self {
+        self.facts.is_synced &= self.version >= NOTE_VERSION || !self.is_open();
+        Self { version: NOTE_VERSION, ..self }
+    }
+
     pub(super) fn is_open(&self) -> bool {
         self.facts.opened.is_some()
     }
 
-    /// Notes that a usable copy has this base, in this boot.
-    pub(super) fn rebase(&mut self, base: Option<SaveId>, opened: Option<Generation>, boot_id: &str) {
-        // Nothing has written to a copy of an earlier boot since, so all of it is on the disk.
-        if base != self.facts.base && boot_id == self.facts.boot_id {
-            (self.facts.is_synced, self.unsynced_since) = (false, Some(Instant::now()));
+    /// A backend is about to get the copy, which ends all trust in earlier syncs.
+    pub(super) fn lend_to(&mut self, backend: String, every_seconds: u32) {
+        self.backend = backend;
+        self.every_seconds = every_seconds;
+        self.facts.is_synced = false;
+        self.unsynced_since = None;
+    }
+
+    /// Asks for a sync of a copy that no backend has. One from an earlier boot has lost whatever it was going to lose.
+    pub(super) fn await_sync(&mut self, boot_id: &str) {
+        if !self.facts.is_synced && self.facts.boot_id == boot_id {
+            self.unsynced_since.get_or_insert_with(Instant::now);
         }
-        (self.facts.base, self.facts.opened, self.facts.boot_id) = (base, opened, boot_id.to_owned());
     }
 
     fn encode(&self) -> io::Result<Vec<u8>> {
@@ -170,7 +190,7 @@ impl Copies {
         let owner = read_json::<CopyKey>(&dir.join(KEY), KEY_BYTES_MAX)?;
         let is_foreign = owner.as_ref().is_some_and(|it| it.store != self.store);
         let key = owner.map(|it| KeyConfig { namespace: it.namespace, name: it.name, tag: String::new() });
-        let note = read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?;
+        let note = read_json::<CopyNote>(&dir.join(NOTE), NOTE_BYTES as u64)?.map(CopyNote::upgraded);
         match (key.filter(|key| self.dir_of(key) == dir), note) {
             _ if !dir.join(DATA).try_exists()? => self.discard(dir)?,
             (Some(key), Some(note)) if !is_foreign => return Ok(Some((key, note))),
@@ -272,6 +292,7 @@ fn read_json<T: DeserializeOwned>(path: &Path, bytes_max: u64) -> io::Result<Opt
 #[cfg(test)]
 mod tests {
     use super::*;
+    use holdfast_api::files_record::{Generation, SaveId};
     use std::os::unix::fs::MetadataExt;
 
     const LAST: Generation = Generation { epoch: u64::MAX, token: u64::MAX };
@@ -283,7 +304,7 @@ mod tests {
     fn note(opened: Option<Generation>) -> CopyNote {
         let facts =
             Note { data_id: random_id(), boot_id: "b".repeat(36), base: None, opened, is_synced: true };
-        CopyNote { facts, backend: "ba-1".into(), every_seconds: u32::MAX, unsynced_since: None }
+        CopyNote { every_seconds: u32::MAX, ..CopyNote::new(facts, "ba-1") }
     }
 
     fn copies_with(data_dir: &Path, notes: &[(&str, &CopyNote)]) -> Arc<Copies> {
@@ -322,16 +343,29 @@ mod tests {
     }
 
     #[test]
-    fn a_new_base_needs_a_sync_unless_the_copy_has_come_through_a_reboot() {
-        let (first, base) = (note(None), Some(SaveId { generation: LAST, sequence: 1 }));
-        let same_boot = first.facts.boot_id.as_str();
-        for (base, boot_id, is_synced) in
-            [(None, same_boot, true), (base, same_boot, false), (base, "next", true)]
-        {
-            let mut note = first.clone();
-            note.rebase(base, Some(LAST), boot_id);
-            assert_eq!((note.facts.is_synced, note.unsynced_since.is_none()), (is_synced, is_synced));
-            assert_eq!((note.facts.base, note.facts.boot_id.as_str()), (base, boot_id));
+    fn no_sync_covers_a_copy_that_a_backend_has_got_since_or_one_of_an_earlier_boot() {
+        let mut note = note(None);
+        let boot_id = note.facts.boot_id.clone();
+        note.lend_to("ba-2".into(), 1);
+        assert!(!note.facts.is_synced);
+        note.await_sync("next boot");
+        assert_eq!(note.unsynced_since, None);
+        note.await_sync(&boot_id);
+        assert!(note.unsynced_since.is_some());
+        note.lend_to("ba-3".into(), 1);
+        assert_eq!(note.unsynced_since, None);
+    }
+
+    #[test]
+    fn of_the_notes_of_version_0_4_only_closed_ones_prove_a_sync() {
+        for (opened, is_synced) in [(None, true), (Some(LAST), false)] {
+            let data_dir = tempfile::tempdir().unwrap();
+            let copies = copies_with(data_dir.path(), &[("a", &note(None))]);
+            let dir = copies.dir_of(&key("a"));
+            let old = serde_json::json!({"data_id": "d", "boot_id": "b", "base": null, "opened": opened, "is_synced": true,
+                "backend": "ba-1", "every_seconds": 10});
+            fs::write(dir.join(NOTE), old.to_string()).unwrap();
+            assert_eq!(copies.examine(&dir, true).unwrap().unwrap().1.facts.is_synced, is_synced);
         }
     }
 

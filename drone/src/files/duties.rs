@@ -13,9 +13,8 @@ use holdfast_api::backoff::{Backoff, jittered};
 use holdfast_api::files_record::FilesChange;
 use holdfast_api::files_socket::{FilesQuery, KEYS_PER_REPLY_MAX, KeyFiles};
 use holdfast_files::FilesError;
-use std::fs::File;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, warn};
@@ -27,8 +26,6 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 const HEAL_PAUSES: Backoff = Backoff::from_ms(250, 3_000);
 /// How often a closed copy is compared with its record.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(3_600);
-/// Lets the start that has downloaded a copy finish first. Writing the copy back delays every other sync on that disk.
-const SYNC_DELAY: Duration = Duration::from_millis(500);
 const COLLECT_INTERVAL: Duration = Duration::from_secs(60);
 /// Longest collection of one key. The next one continues it.
 const COLLECT_MAX: Duration = Duration::from_secs(600);
@@ -71,10 +68,10 @@ impl FilesKeeper {
         for dir in self.copies.list()? {
             match self.copies.examine(&dir, false) {
                 Ok(Some((key, mut note))) => {
-                    note.unsynced_since =
-                        (!note.facts.is_synced && note.facts.boot_id == self.boot.id).then(Instant::now);
                     if note.is_open() {
                         self.left_open.lock().insert(note.backend.clone(), key.clone());
+                    } else {
+                        note.await_sync(&self.boot.id);
                     }
                     self.slot(&key).state.lock().note = Some(note);
                 }
@@ -165,37 +162,6 @@ impl FilesKeeper {
         }
         self.health.heal(Tenant::of(&log)).await?;
         self.health.check_owner(Tenant::of(&log), Duration::MAX).await
-    }
-
-    /// Syncs the file system when copies have a new base, and then notes that they survive a power loss.
-    async fn keep_syncing(self: Arc<Self>) {
-        loop {
-            let slots =
-                self.slots_where(|state| state.note.as_ref().is_some_and(|it| it.unsynced_since.is_some()));
-            if slots.is_empty() {
-                let _ = timeout(IDLE_INTERVAL, self.needs_sync.notified()).await;
-                continue;
-            }
-            sleep(SYNC_DELAY).await;
-            let root = self.copies.root.clone();
-            let sync = move || {
-                let (root, began) = (File::open(root)?, Instant::now());
-                // After a failure the kernel may have dropped what it could not write, and a second sync would succeed.
-                let synced = nix::unistd::syncfs(&root);
-                for slot in slots {
-                    // A note that cannot be written stays unsynced, and a copy that is gone needs none.
-                    let _ = slot.change_note(|note| {
-                        let is_covered = note.unsynced_since.take_if(|since| *since < began).is_some();
-                        note.facts.is_synced |= is_covered && synced.is_ok();
-                        is_covered
-                    });
-                }
-                Ok(synced?)
-            };
-            if let Err(e) = blocking(sync).await {
-                warn!("cannot sync the keys' files, so they will not be trusted after a reboot: {e}");
-            }
-        }
     }
 
     /// Counts what was set aside, deletes what was discarded, and evicts copies while the disk is short.

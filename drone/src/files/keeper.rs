@@ -10,7 +10,7 @@ use crate::data_dir::{BackendsDir, DataDir};
 use crate::runtime::BackendSpec;
 use holdfast_agent::Boot;
 use holdfast_api::files_record::{
-    Fate, FilesChange, FilesRecord, Generation, Here, Save, SaveId, SaveKind, TroubleKind, Verdict,
+    Fate, FilesChange, FilesRecord, Generation, Here, Note, Save, SaveId, SaveKind, TroubleKind, Verdict,
 };
 use holdfast_api::files_socket::{FilesQuery, FilesReply, KeyFiles};
 use holdfast_api::{DroneCondition, KeyConfig};
@@ -188,7 +188,7 @@ impl FilesKeeper {
         Ok(logged)
     }
 
-    fn is_foreign(&self, record: &FilesRecord) -> bool {
+    pub(super) fn is_foreign(&self, record: &FilesRecord) -> bool {
         !record.store.is_empty() && record.store != self.settings.store.url()
     }
 
@@ -220,13 +220,17 @@ impl FilesKeeper {
         Ok(logged.record.head_by(logged.log.epoch, largest))
     }
 
+    pub(super) fn here(&self) -> Here<'_> {
+        Here { data_id: &self.boot.data_id, boot_id: &self.boot.id }
+    }
+
     /// Returns `None` without a copy.
     pub(super) fn fate(&self, slot: &KeySlot, logged: &Logged, head: Option<Save>) -> Option<Fate> {
-        let (note, here) = (slot.note()?, Here { data_id: &self.boot.data_id, boot_id: &self.boot.id });
+        let note = slot.note()?;
         Some(match self.is_foreign(&logged.record) {
             true if note.is_open() => Fate::Unsaved,
             true => Fate::Outdated,
-            false => note.facts.fate(&logged.record, head, logged.log.epoch, here),
+            false => note.facts.fate(&logged.record, head, logged.log.epoch, self.here()),
         })
     }
 
@@ -266,17 +270,6 @@ impl FilesKeeper {
         Ok(())
     }
 
-    /// Tells the log if the home's usable copy has come through a reboot while it was open.
-    pub(super) async fn report_reboot(&self, turn: &Turn, logged: &Logged) -> Result<()> {
-        let has_rebooted =
-            turn.slot.note().is_some_and(|note| note.is_open() && note.facts.boot_id != self.boot.id);
-        let (generation, head) = (logged.record.generation, logged.record.head_id());
-        if has_rebooted && logged.is_current() && logged.record.abandoned < generation {
-            self.apply(&turn.slot.key, logged.log.epoch, FilesChange::Rebooted { generation, head }).await?;
-        }
-        Ok(())
-    }
-
     /// Names a save so that it comes after its parent, and after every earlier attempt, which may still reach the store.
     pub(super) fn new_save(
         &self,
@@ -306,16 +299,14 @@ impl FilesKeeper {
         let boot_id = self.boot.id.clone();
         let write = move |slot: &KeySlot| {
             slot.change_note(|note| {
-                note.rebase(base, opened, &boot_id);
-                if let Some(backend) = backend {
-                    (note.backend, note.every_seconds) = backend;
+                note.facts = Note { base, opened, boot_id, ..note.facts.clone() };
+                if let Some((backend, every_seconds)) = backend {
+                    note.lend_to(backend, every_seconds);
                 }
                 true
             })
         };
-        turn.on_disk(write).await?;
-        self.needs_sync.notify_one();
-        Ok(())
+        turn.on_disk(write).await
     }
 
     /// Evicts closed copies, the least recently used first, until so many more bytes leave the disk enough room.

@@ -17,7 +17,8 @@
 //! 2. A save closes the record only when nothing of its backend is left, and a backend starts only when no such save reads the copy.
 //! 3. A copy with an open note is deleted only if it is outdated. Any other that cannot be used is set aside.
 //! 4. No failure of the store, the disk or a controller is taken to mean that a key has no files.
-//! 5. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two steps.
+//! 5. After a reboot a copy is used only if nothing was written after its last sync, or if it equals the head.
+//! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two steps.
 
 mod close;
 mod copies;
@@ -27,6 +28,7 @@ mod health;
 mod jobs;
 mod keeper;
 mod link;
+mod reboots;
 mod running;
 mod runtime;
 mod settings;

@@ -204,11 +204,6 @@ impl Saver {
             self.turn.on_disk(move |_| Ok((files.may_have_changed(is_asked), files))).await?;
         if !has_changed {
             self.files = Some(files);
-            // From now on the copy can be trusted after a reboot. While it changes, that would cost a sync for each save.
-            let head = self.logged.as_ref().and_then(|logged| logged.record.head_id());
-            if !is_asked && head.is_some() && slot.note().is_some_and(|note| note.facts.base != head) {
-                keeper.note(&self.turn, head, Some(self.generation), None).await?;
-            }
             return Ok(());
         }
         let mut logged = match self.logged.take() {

@@ -183,7 +183,7 @@ mod tests {
         let key = KeyConfig { name: "a".into(), ..KeyConfig::default() };
         let facts =
             Note { data_id: "d".into(), boot_id: "b".into(), base: None, opened: None, is_synced: true };
-        let note = CopyNote { facts, backend: "ba-1".into(), every_seconds: 10, unsynced_since: None };
+        let note = CopyNote::new(facts, "ba-1");
         copies.begin(&key, &note).unwrap().install(&key, true).unwrap();
         let slot = Arc::new(KeySlot::new(key, copies));
         slot.refresh().unwrap();

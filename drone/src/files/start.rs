@@ -85,6 +85,7 @@ impl FilesKeeper {
         let key = &turn.slot.key;
         let logged = self.read_owned(key).await?;
         let head = self.head(key, &logged).await?;
+        self.check_after_reboot(turn, &logged, head).await?;
         let fate = self.judge(turn, &logged, head).await?;
         if !logged.is_current() && !logged.log.is_settled && fate != Some(Fate::Home) {
             return Err(NEWER_FILES);
@@ -156,8 +157,7 @@ impl FilesKeeper {
         let (data_id, boot_id) = (self.boot.data_id.clone(), self.boot.id.clone());
         let facts =
             Note { data_id, boot_id, base: head.map(|head| head.id), opened: None, is_synced: is_empty };
-        let mut note =
-            CopyNote { facts, backend: backend.to_owned(), every_seconds: 0, unsynced_since: None };
+        let mut note = CopyNote::new(facts, backend);
         let (copies, first) = (Arc::clone(&self.copies), note.clone());
         let incoming = turn.on_disk(move |slot| copies.begin(&slot.key, &first)).await?;
         if let Some(save) = source {

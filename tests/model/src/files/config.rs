@@ -49,6 +49,8 @@ pub enum Fault {
         /// The latest data have reached the disk.
         keeps_data: bool,
     },
+    /// The machine loses power after a write that was not synced, and the copy is left in a state that it never had.
+    Tear,
     /// The machine comes back with an empty disk.
     DiskLost,
     /// The drone gets another data id, and its directory stays.
@@ -125,8 +127,12 @@ pub enum Variant {
     NoMissing,
     /// A copy counts as synced although it is not.
     TrustsUnsynced,
-    /// A note stays synced when its base changes.
+    /// A note stays synced when a backend gets its copy.
     StaysSynced,
+    /// A sync also marks the copy of a running backend.
+    SyncsRunningCopy,
+    /// After a reboot a copy is taken to equal the head without a comparison.
+    NoComparison,
     /// A sync also marks a note of an earlier boot.
     SyncsEarlierBoot,
     /// A record from a backup is not checked against the store.

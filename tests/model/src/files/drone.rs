@@ -59,7 +59,14 @@ impl Worker<'_> {
             Stage::Download => self.download(job),
             Stage::Send(change) => self.send(job, change),
             Stage::OpenNote { generation, needs_marker } => {
-                self.write_note(Some(generation), job.head, !self.model.breaks(Variant::NoteNotDurable))?;
+                self.write_note(Some(generation), job.head, false)?;
+                let stays_synced = job.token.is_none() || self.model.breaks(Variant::StaysSynced);
+                let is_durable = !self.model.breaks(Variant::NoteNotDurable);
+                let copy = self.copy()?;
+                Arc::make_mut(&mut copy.note).is_synced &= stays_synced;
+                if is_durable {
+                    copy.synced_note = Some(copy.note.clone());
+                }
                 Some(match job.token {
                     None => Stage::Save { generation, reuses: false },
                     Some(_) if needs_marker && !self.model.breaks(Variant::NoMarker) => {
@@ -123,7 +130,33 @@ impl Worker<'_> {
         None
     }
 
+    /// Deals with a copy that was in use at a power loss. Returns `None` if there is none, or if it differs from the head.
+    fn check_after_reboot(&mut self, job: &Job, record: &FilesRecord) -> Option<Option<Stage>> {
+        let here = self.state.here(self.drone);
+        let is_trusted = self.model.breaks(Variant::TrustsUnsynced);
+        let copy = self.copy().filter(|copy| !is_trusted && copy.note.needs_comparison(job.head, here))?;
+        let is_equal = !copy.is_torn && copy.writes == writes_of(job.head);
+        let is_home = record.is_current(job.epoch) && record.is_open_at(here.data_id);
+        if self.store().is_none() {
+            let reports = is_home && job.token.is_none();
+            return Some(reports.then(|| trouble(record.generation, TroubleKind::Failing)));
+        }
+        if !is_equal && !self.model.breaks(Variant::NoComparison) {
+            return None;
+        }
+        if is_home && self.must_report_reboot(record) {
+            let rebooted = FilesChange::Rebooted { generation: record.generation, head: record.head_id() };
+            return Some(Some(Stage::Send(rebooted)));
+        }
+        Arc::make_mut(&mut self.copy()?.note).is_synced = true;
+        self.write_note(None, job.head, true)?;
+        Some(Some(Stage::Read))
+    }
+
     fn decide(&mut self, job: &mut Job, record: &FilesRecord) -> Option<Stage> {
+        if let Some(next) = self.check_after_reboot(job, record) {
+            return next;
+        }
         let fate = self.model.fate(self.state, self.drone, record, job.head, job.epoch);
         match fate {
             Some(Fate::Outdated) => self.state.delete_copy(self.drone),
@@ -210,9 +243,8 @@ impl Worker<'_> {
         is_durable: bool,
     ) -> Option<()> {
         let (here, base) = (self.state.here(self.drone), base.map(|save| save.id));
-        let stays_synced = self.model.breaks(Variant::StaysSynced);
         let copy = self.copy()?;
-        let is_synced = copy.note.is_synced && (copy.note.base == base || stays_synced);
+        let is_synced = copy.note.is_synced;
         let (data_id, boot_id) = (here.data_id.to_owned(), here.boot_id.to_owned());
         copy.note = Arc::new(Note { data_id, boot_id, base, opened, is_synced });
         if is_durable {

@@ -2,8 +2,6 @@
 
 use std::sync::Arc;
 
-use holdfast_types::files::{Note, SaveKind};
-
 use super::drone::Worker;
 use super::saver::{Round, Saver};
 use super::state::{Directory, Link, Stage, State};
@@ -33,6 +31,10 @@ impl Files {
                 state.log.holder = None;
             }
             Fault::Reboot { keeps_note, keeps_data } => state.reboot(drone, keeps_note, keeps_data)?,
+            Fault::Tear => {
+                own.copy.as_mut().filter(|copy| copy.synced_writes != Some(copy.writes))?.is_torn = true;
+                state.reboot(drone, true, false)?
+            }
             Fault::DiskLost | Fault::NewDataId => {
                 own.copy.as_ref()?;
                 own.copy.take_if(|_| fault == Fault::DiskLost);
@@ -73,8 +75,13 @@ impl Files {
 
     pub(super) fn sync(&self, state: &mut State, drone: usize) -> Option<()> {
         let boot_id = state.here(drone).boot_id;
-        let copy = state.drones[drone].copy.as_mut()?;
-        if copy.note.boot_id == boot_id || self.breaks(Variant::SyncsEarlierBoot) {
+        let own = &mut state.drones[drone];
+        let token = own.job.as_ref().and_then(|job| job.token);
+        let copy = own.copy.as_mut()?;
+        let is_lent = copy.note.opened.is_some_and(|opened| Some(opened.token) == token);
+        if (copy.note.boot_id == boot_id || self.breaks(Variant::SyncsEarlierBoot))
+            && (!is_lent || self.breaks(Variant::SyncsRunningCopy))
+        {
             Arc::make_mut(&mut copy.note).is_synced = true;
         }
         copy.flush();
@@ -99,15 +106,6 @@ impl State {
         self.truth.is_writer_lost |= self.is_writer(drone);
     }
 
-    /// Such a save may have what the disk lacks. After a take-over it counts even if it was never committed.
-    fn has_running_save_after(&self, note: &Note) -> bool {
-        self.store.manifests.iter().chain(&self.store.in_flight).map(|it| it.save).any(|save| {
-            save.kind == SaveKind::Running
-                && Some(save.id.generation) == note.opened
-                && Some(save.id) > note.base
-        })
-    }
-
     fn reboot(&mut self, drone: usize, keeps_note: bool, keeps_data: bool) -> Option<()> {
         let mut copy = self.drones[drone].copy.take()?;
         (self.drones[drone].boots, self.drones[drone].job) = (self.drones[drone].boots + 1, None);
@@ -127,9 +125,6 @@ impl State {
         }
         // A directory without a note is deleted.
         if let Some(note) = if keeps_note { Some(copy.note.clone()) } else { copy.synced_note.clone() } {
-            if self.has_running_save_after(&note) {
-                self.lose_copy(drone);
-            }
             copy.note = note;
             copy.flush();
             self.drones[drone].copy = Some(copy);

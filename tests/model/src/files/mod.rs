@@ -13,7 +13,7 @@
 //! [`Violation`] lists them, and each [`Variant`] shows that a rule is needed. The content of a directory is a set of writes.
 //! A backend must find exactly what the previous one left, with these exceptions:
 //!
-//! - After a power loss it finds at least what was synced or saved.
+//! - After a power loss it finds at least the last save. A copy that was written since its last sync may be torn, and is never used.
 //! - After a recorded loss it finds at least the last committed save.
 //! - After an operator's restore or delete it finds exactly that save.
 //! - After a restore of the controllers it finds at least the last committed save, if the last home has lost its copy or does not
@@ -92,7 +92,7 @@ impl Files {
     }
 
     fn has_reboots(&self) -> bool {
-        self.limits.faults.iter().any(|fault| matches!(fault, Fault::Reboot { .. }))
+        self.limits.faults.iter().any(|fault| matches!(fault, Fault::Reboot { .. } | Fault::Tear))
     }
 
     fn has_responses(&self) -> bool {

@@ -77,7 +77,6 @@ impl Worker<'_> {
         self.state.begin_round();
         if job.saver.saved == Some(writes) {
             self.model.finish_round(self.state, generation.token, Milestone::Unchanged);
-            self.write_note(Some(generation), job.head, false)?;
             return Some(Round::Scan);
         }
         if self.state.used.captures == self.model.limits.captures {

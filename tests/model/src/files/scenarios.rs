@@ -4,7 +4,7 @@ use holdfast_types::files::OnLoss;
 
 use super::Fault::{
     CopyDeleted, Damage, DeclaredLost, DiskLost, Duplicate, Eviction, Expiry, Late, LostReply, NewDataId,
-    Reload, Restart, Silence, StopEnds, StoreDown,
+    Reload, Restart, Silence, StopEnds, StoreDown, Tear,
 };
 use super::{Fault, Files, Limits, Variant, Violation};
 use crate::scenarios::Scenario;
@@ -14,13 +14,13 @@ const LOSES_DATA: Fault = Fault::Reboot { keeps_note: true, keeps_data: false };
 const LOSES_NOTE: Fault = Fault::Reboot { keeps_note: false, keeps_data: true };
 
 const MESSAGES: &[Fault] = &[Restart, Expiry, LostReply, Late, Duplicate];
-const REBOOTS: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE, Late];
+const REBOOTS: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE, Tear, Late];
 const DISKS: &[Fault] = &[DiskLost, NewDataId, CopyDeleted, Eviction, LostReply, Late];
 const HOMES: &[Fault] = &[Silence, StoreDown, DeclaredLost, Late];
 const TROUBLES: &[Fault] = &[StoreDown, Late, CopyDeleted];
 const DAMAGE: &[Fault] = &[Damage, Eviction, Restart, Duplicate];
 const SAVER: &[Fault] = &[Reload, StopEnds, LostReply, Late, Duplicate];
-const POWER: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE];
+const POWER: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE, Tear];
 const LOSSES: &[Fault] = &[DiskLost, Silence, StoreDown, DeclaredLost];
 const ALL: &[Fault] = &[
     Reload,
@@ -33,6 +33,7 @@ const ALL: &[Fault] = &[
     LOSES_ALL,
     LOSES_DATA,
     LOSES_NOTE,
+    Tear,
     DiskLost,
     NewDataId,
     CopyDeleted,
@@ -171,7 +172,8 @@ pub fn variants() -> Vec<Scenario<Files>> {
             Limits::new(3, 2, &[CopyDeleted, Restart]),
         ),
         ("files: trusts an unsynced copy", TrustsUnsynced, Torn, one(&[LOSES_DATA])),
-        ("files: stays synced", StaysSynced, WrongFiles, one(&[LOSES_DATA])),
+        ("files: stays synced", StaysSynced, Torn, one(&[Tear])),
+        ("files: no comparison after a reboot", NoComparison, Torn, one(&[Tear])),
         ("files: syncs an earlier boot", SyncsEarlierBoot, Torn, one(&[LOSES_DATA])),
         ("files: no check against the store", NoStoreCheck, WrongFiles, calm.restored()),
         ("files: no wait for notes", NoWaitForNotes, WrongFiles, calm.restored()),
@@ -195,6 +197,7 @@ pub fn variants() -> Vec<Scenario<Files>> {
         ("saves: a commit ignores the token", CommitIgnoresToken, LostWrite, one(&[Late]).saving(2, 1)),
         ("saves: no report of a reboot", NoRebooted, LostWrite, saving(&[LOSES_DATA], 1)),
         ("saves: stays synced", StaysSynced, LostWrite, saving(&[LOSES_DATA], 1)),
+        ("saves: syncs a running backend's copy", SyncsRunningCopy, Torn, saving(&[Tear], 1)),
         ("saves: trusts the last capture", TrustsLastCapture, LostWrite, saving(&[Silence], 1)),
         ("saves: trusts an unsaved start", TrustsUnsavedStart, LostWrite, one(&[DiskLost]).saving(1, 0)),
         (

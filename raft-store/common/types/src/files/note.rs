@@ -14,7 +14,8 @@ pub struct Note {
     /// The copy may be ahead of its base, by writes of this generation or earlier ones. It is set after the log has opened the record,
     /// and is durable before a program starts. So a copy never claims a generation that it did not get.
     pub opened: Option<Generation>,
-    /// The file system was synced after the copy became equal to its base. Until then a power loss may leave less.
+    /// The file system was synced after the last write to the copy, so a power loss leaves all of it. It is durably cleared before a
+    /// program gets the copy: one write after the sync can make a file system lose data that the sync had covered.
     pub is_synced: bool,
 }
 
@@ -46,17 +47,14 @@ impl Note {
         let is_home =
             record.is_open_at(here.data_id) && !head.is_some_and(|head| head.outdates(record.generation));
         let has_base = head.map(|head| head.id) == self.base;
-        // After a reboot the copy may lack what a capture has read from the page cache.
-        let is_whole = |is_durable: bool| {
-            self.data_id == here.data_id && (self.boot_id == here.boot_id || (self.is_synced && is_durable))
-        };
+        let is_whole = self.data_id == here.data_id && !self.may_be_torn(here);
         let Some(opened) = self.opened else {
             // A late `Reopen` may have opened the record after the store had shown this copy to be saved.
             let is_ahead = is_home && is_current && self.base > head.map(|head| head.id);
-            if is_ahead && is_whole(true) && !record.has_trouble(TroubleKind::Missing) {
+            if is_ahead && is_whole && !record.has_trouble(TroubleKind::Missing) {
                 return Fate::Home;
             }
-            return match has_base && is_whole(true) {
+            return match has_base && is_whole {
                 // The drone ended between the log's entry and its own note. A copy in place of a missing one is no such case.
                 true if is_home && !record.has_trouble(TroubleKind::Missing) => Fate::Home,
                 true => Fate::Equal,
@@ -64,7 +62,7 @@ impl Note {
             };
         };
         let written = head.map(|head| head.id.generation);
-        let is_usable = written <= Some(opened) && is_whole(has_base || written < Some(opened));
+        let is_usable = written <= Some(opened) && is_whole;
         let is_closed = head.is_some_and(|head| head.closes(opened));
         let was_closed = is_current && written > Some(opened) && opened > record.abandoned;
         match () {
@@ -74,5 +72,17 @@ impl Note {
             () if is_closed || was_closed => Fate::Outdated,
             () => Fate::Unsaved,
         }
+    }
+
+    /// Whether the copy was in use at a power loss, and would be usable otherwise. If its content equals the head, it is whole after
+    /// all, and its note may be closed with the head as its base. An open record must first get [`super::FilesChange::Rebooted`].
+    pub fn needs_comparison(&self, head: Option<Save>, here: Here<'_>) -> bool {
+        self.data_id == here.data_id
+            && self.may_be_torn(here)
+            && self.opened.is_some_and(|opened| !head.is_some_and(|head| head.outdates(opened)))
+    }
+
+    fn may_be_torn(&self, here: Here<'_>) -> bool {
+        self.boot_id != here.boot_id && !self.is_synced
     }
 }

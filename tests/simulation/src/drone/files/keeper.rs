@@ -17,7 +17,7 @@ use tokio::sync::oneshot;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
 /// Longest time that a step on the disk takes.
 const DISK_NS_MAX: u64 = 10 * MS;
-/// The file system is synced so long after a copy has got a new base.
+/// The file system is synced so long after a backend has ended.
 const SYNC_DELAY_NS: u64 = 500 * MS;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,6 +103,7 @@ impl Keeper {
     /// Reads the record, and removes a copy that cannot be used. Returns the head, and the fate of the copy that is left.
     pub async fn judge(self) -> Result<(FilesRecord, Option<Save>, Option<Fate>)> {
         let (_, record) = self.query(None).await?;
+        self.check_after_reboot(&record).await?;
         let judge = move |world: &mut World| {
             let largest = world.files.saves.get(self.key).and_then(|saves| saves.values().next_back());
             let head = record.head_by(STORE_EPOCH, largest.map(|(save, _)| *save));
@@ -128,6 +129,28 @@ impl Keeper {
             self.report(&record, TroubleKind::Missing).await?;
         }
         Ok((record, head, fate))
+    }
+
+    /// Closes the note of a copy that was in use at a power loss, if the copy equals the head.
+    async fn check_after_reboot(self, record: &FilesRecord) -> Result<()> {
+        let head = record.head;
+        let base = record.head_id();
+        let compare = move |world: &mut World| {
+            let it = &world.machines[self.machine];
+            let here = Here { data_id: &it.data_id, boot_id: &it.boot_id };
+            let copy = it.copies.get(self.key).filter(|copy| copy.note.needs_comparison(head, here))?;
+            (copy.writes == self.content(world, base)).then(|| it.data_id.clone())
+        };
+        let Some(data_id) = self.on_disk(compare).await else { return Ok(()) };
+        if record.is_open_at(&data_id) {
+            self.apply(FilesChange::Rebooted { generation: record.generation, head: base }).await?;
+        }
+        let close = move |world: &mut World| {
+            let boot_id = world.machines[self.machine].boot_id.clone();
+            self.copy(world).note = Note { data_id, boot_id, base, opened: None, is_synced: true };
+        };
+        self.on_disk(close).await;
+        Ok(())
     }
 
     /// Makes one request to the store.
@@ -180,21 +203,27 @@ impl Keeper {
         Ok(self.act(put).await)
     }
 
-    /// Rewrites the copy's note, and has the file system synced shortly.
+    /// Rewrites the copy's note. It is open for a backend that is about to get the copy.
     pub async fn note(self, base: Option<SaveId>, opened: Option<Generation>) {
         let write = move |world: &mut World| {
             let boot_id = world.machines[self.machine].boot_id.clone();
             let note = &mut self.copy(world).note;
-            // Nothing has written to a copy of an earlier boot since, so all of it is on the disk.
-            note.is_synced &= base == note.base || boot_id != note.boot_id;
-            (note.base, note.opened, note.boot_id) = (base, opened, boot_id);
-            let sync = move |world: &mut World| {
-                if let Some(copy) = world.machines[self.machine].copies.get_mut(self.key) {
-                    (copy.synced, copy.note.is_synced) = (copy.writes.clone(), true);
-                }
-            };
-            world.after(SYNC_DELAY_NS, move |world| world.as_drone((self.machine, self.start), sync));
+            let is_synced = note.is_synced && opened.is_none();
+            *note = Note { base, opened, boot_id, is_synced, ..note.clone() };
         };
         self.on_disk(write).await;
+    }
+
+    /// Has the file system synced shortly. That covers the usable copy of an ended backend, unless another backend gets it first.
+    pub fn request_sync(self, world: &mut World) {
+        let opened = self.copy(world).note.opened;
+        let sync = move |world: &mut World| {
+            let copy = world.machines[self.machine].copies.get_mut(self.key);
+            if let Some(copy) = copy.filter(|copy| copy.note.opened <= opened) {
+                copy.synced = copy.writes.clone();
+                copy.note.is_synced = true;
+            }
+        };
+        world.after(SYNC_DELAY_NS, move |world| world.as_drone((self.machine, self.start), sync));
     }
 }

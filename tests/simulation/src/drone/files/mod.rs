@@ -26,9 +26,10 @@ pub struct FilesCopy {
 }
 
 impl FilesCopy {
-    /// The kernel may have written any part of what was not synced.
+    /// The kernel may have written any part of what was not synced, and that can destroy what was.
     pub(super) fn lose_power(&mut self, dice: &mut Dice) {
-        self.writes.retain(|write| self.synced.contains(write) || dice.chance(300));
+        let is_torn = self.writes != self.synced && dice.chance(300);
+        self.writes.retain(|write| (self.synced.contains(write) && !is_torn) || dice.chance(300));
         self.synced.clone_from(&self.writes);
     }
 }

@@ -159,15 +159,9 @@ impl Keeper {
         let Saver { generation, head: parent, last_attempt, saved } = *saver;
         let capture = move |world: &mut World| {
             let copy = self.copy(world);
-            ((saved != Some(copy.writes.len())).then(|| copy.writes.clone()), copy.note.base)
+            (saved != Some(copy.writes.len())).then(|| copy.writes.clone())
         };
-        let (changed, base) = self.on_disk(capture).await;
-        let Some(writes) = changed else {
-            if base != parent {
-                self.note(parent, Some(generation)).await;
-            }
-            return Ok(());
-        };
+        let Some(writes) = self.on_disk(capture).await else { return Ok(()) };
         let count = writes.len();
         let Ok(save) = self.upload(generation, SaveKind::Running, parent.max(last_attempt), writes).await
         else {
@@ -192,6 +186,9 @@ impl Keeper {
     async fn close(self) -> Result<()> {
         let (record, _, fate) = self.judge().await?;
         let parent = record.head_id();
+        if fate.is_some() {
+            self.act(move |world| self.request_sync(world)).await;
+        }
         if fate == Some(Fate::Equal) {
             self.note(parent, None).await;
         }
