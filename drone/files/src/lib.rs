@@ -27,6 +27,7 @@ mod packer;
 mod progress;
 mod retention;
 mod save;
+mod settled;
 mod store;
 mod tar_reader;
 mod tree;

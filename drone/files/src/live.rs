@@ -3,11 +3,12 @@
 use crate::budget::{LIVE_SAVES, blocking, cancelled};
 use crate::error::Result;
 use crate::listing::{Inode, Listing, TICK, has_trusted_times, is_distant};
-use crate::live_capture::{KnownFile, LiveCapture, SETTLE, Writers, hash_file};
+use crate::live_capture::{KnownFile, LiveCapture, Writers, hash_file};
 use crate::manifest::{Manifest, NewSave, encode};
 use crate::packer::{Packer, Reusable};
 use crate::progress::Progress;
 use crate::save::SaveWriter;
+use crate::settled::Settled;
 use crate::store::KeyStore;
 use crate::tree::BlockHash;
 use holdfast_types::files::Save;
@@ -63,26 +64,28 @@ impl LiveFiles {
     /// Whether the directory may differ from the last save. It blocks, and stops nothing.
     ///
     /// A mapped file that is changed back and forth during the call can look unchanged. `is_exact` rules that out.
-    pub fn may_have_changed(&mut self, is_exact: bool) -> bool {
+    pub fn may_have_changed(&mut self, is_exact: bool, writers: &dyn Writers) -> bool {
         self.fingerprint.is_none()
             || (is_exact && self.known.values().any(|file| file.was_mapped))
-            || !self.is_unchanged().unwrap_or(false)
+            || !self.is_unchanged(writers).unwrap_or(false)
     }
 
-    fn is_unchanged(&mut self) -> Result<bool> {
+    fn is_unchanged(&mut self, writers: &dyn Writers) -> Result<bool> {
         let listing = Listing::of(&self.dir, || Ok(()))?;
         let mut is_same = Some(listing.fingerprint()?) == self.fingerprint;
         let mut doubtful = listing.files();
         doubtful.retain(|(_, stamp)| {
             is_same && self.known.get(&stamp.inode).is_some_and(|file| !file.is_trusted)
         });
+        let settled = Settled::among(&doubtful, writers);
         listing.revisit(&self.dir, &doubtful, |place, stamp| {
             let Some(file) = self.known.get_mut(&stamp.inode).filter(|_| is_same) else { return Ok(()) };
-            let has_settled = is_distant(stamp.changed, SETTLE);
             let place = place?;
-            let blocks = hash_file(&place, &place.open(stamp.inode)?, stamp, |_, _| Ok(()))?;
+            let opened = place.open(stamp.inode)?;
+            let has_settled = !file.was_mapped && settled.has(&opened, stamp.inode);
+            let blocks = hash_file(&place, &opened, stamp, |_, _| Ok(()))?;
             is_same = blocks.as_ref() == Some(&file.blocks);
-            file.is_trusted = is_same && has_settled && !file.was_mapped;
+            file.is_trusted = is_same && has_settled;
             Ok(())
         })?;
         Ok(is_same)
@@ -115,8 +118,8 @@ impl LiveFiles {
         };
         let capture_turn = Arc::clone(&turn);
         let (mut next, listing, mut spool, reusable, digest) = blocking(move || {
-            let mut capture = LiveCapture::new(&dir, &capture_turn, &reusable, known);
-            let listing = capture.run(&*writers)?;
+            let mut capture = LiveCapture::new(&dir, &*writers, &capture_turn, &reusable, known);
+            let listing = capture.run()?;
             let LiveCapture { known, spool, .. } = capture;
             let next = Self { dir, fingerprint: Some(listing.fingerprint()?), known, last: None };
             let digest = blake3::hash(&encode(&(&listing.tree, next.blocks(&listing)))?);

@@ -15,13 +15,14 @@ use crate::capture::Place;
 use crate::error::{FilesError, Result};
 use crate::listing::{Inode, Listing, Stamp, TICK, has_trusted_times, is_distant};
 use crate::packer::{Packer, Reusable, is_zeros};
+use crate::settled::Settled;
 use crate::tree::{BLOCK_BYTES, BlockHash, block_hash, check_data};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tempfile::SpooledTempFile;
 
 /// So much is read during a stop even if it could be read afterwards, which risks a second stop.
@@ -34,8 +35,6 @@ const OPEN_BYTES: u64 = 16 << 10;
 const STOPS_MAX: u32 = 3;
 /// A larger spool is a file without a name.
 const SPOOL_MEMORY_MAX: usize = 1 << 20;
-/// An asynchronous write sets a file's times when it begins. It is taken to be complete after this.
-pub(crate) const SETTLE: Duration = Duration::from_secs(1);
 
 /// The work during a stop. It gets the time by which it must be done, and the inode numbers of the files that the writers have mapped
 /// shared; `None` if any file may be.
@@ -45,6 +44,9 @@ pub type StoppedWork<'a> = &'a mut dyn FnMut(Instant, Option<&BTreeSet<u64>>);
 pub trait Writers: Send + Sync {
     /// Runs `work` while all of them are stopped, and fails unless the stop has outlasted it. It blocks.
     fn while_stopped(&self, work: StoppedWork<'_>) -> io::Result<()>;
+
+    /// Whether any of them may have a direct write in flight, which goes on during a stop. It blocks.
+    fn may_write_directly(&self) -> bool;
 }
 
 /// What a read of a file has found.
@@ -82,6 +84,7 @@ pub(crate) fn hash_file(
 
 pub(crate) struct LiveCapture<'a> {
     dir: &'a Path,
+    writers: &'a dyn Writers,
     turn: &'a Turn,
     parent: &'a Reusable,
     /// All their blocks are in the parent or in the spool.
@@ -132,17 +135,19 @@ impl<'a> LiveCapture<'a> {
     /// A large spool is created beside `dir`.
     pub fn new(
         dir: &'a Path,
+        writers: &'a dyn Writers,
         turn: &'a Turn,
         parent: &'a Reusable,
         known: HashMap<Inode, KnownFile>,
     ) -> Self {
         let file = tempfile::spooled_tempfile_in(SPOOL_MEMORY_MAX, dir.parent().unwrap_or(dir));
         let spool = Spool { file, places: HashMap::new(), bytes: 0 };
-        Self { dir, turn, parent, known, spool, busy: HashSet::new() }
+        Self { dir, writers, turn, parent, known, spool, busy: HashSet::new() }
     }
 
     /// Blocks. Afterwards `known` has exactly the files of the listing.
-    pub fn run(&mut self, writers: &dyn Writers) -> Result<Listing> {
+    pub fn run(&mut self) -> Result<Listing> {
+        let writers = self.writers;
         let not_stopped = |why| FilesError::Disk(format!("cannot stop the backend for a save: {why}"));
         for stop in 1..=STOPS_MAX {
             let mut captured = None;
@@ -206,8 +211,10 @@ impl<'a> LiveCapture<'a> {
         is_mapped: impl Fn(&Stamp) -> bool,
     ) -> Result<bool> {
         let (mut are_same, mut bytes) = (true, 0);
+        let settled = Settled::among(files, self.writers);
         listing.revisit(self.dir, files, |place, stamp| {
-            let (was_mapped, has_settled) = (is_mapped(&stamp), is_distant(stamp.changed, SETTLE));
+            let was_mapped = is_mapped(&stamp);
+            let mut is_trusted = false;
             let each = |data: &[u8], hash: Option<BlockHash>| {
                 bytes += hash.map_or(0, |_| data.len() as u64);
                 check_data(bytes)?;
@@ -215,7 +222,10 @@ impl<'a> LiveCapture<'a> {
                 hash.filter(|hash| !self.parent.has(hash)).map_or(Ok(()), |hash| self.spool.add(hash, data))
             };
             let blocks = match place.and_then(|place| Ok((place.open(stamp.inode)?, place))) {
-                Ok((file, place)) => hash_file(&place, &file, stamp, each)?,
+                Ok((file, place)) => {
+                    is_trusted = !was_mapped && settled.has(&file, stamp.inode);
+                    hash_file(&place, &file, stamp, each)?
+                }
                 // After the stop it may have been moved.
                 Err(_) if until.is_none() => None,
                 Err(error) => return Err(error),
@@ -225,7 +235,6 @@ impl<'a> LiveCapture<'a> {
                 self.busy.insert(stamp.inode);
                 return Ok(());
             };
-            let is_trusted = has_settled && !was_mapped;
             self.known.insert(stamp.inode, KnownFile { stamp, was_mapped, is_trusted, blocks });
             Ok(())
         })?;

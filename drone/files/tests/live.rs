@@ -19,6 +19,7 @@ type AfterStop = Box<dyn FnMut(usize) -> io::Result<()> + Send>;
 struct Writer {
     stops: Mutex<usize>,
     mapped: Mutex<BTreeSet<u64>>,
+    writes_directly: Mutex<bool>,
     limit: Duration,
     /// Gets the number of the stop.
     after_stop: Mutex<AfterStop>,
@@ -30,11 +31,15 @@ impl Writers for Writer {
         work(Instant::now() + self.limit, Some(&self.mapped.lock()));
         self.after_stop.lock()(*self.stops.lock())
     }
+
+    fn may_write_directly(&self) -> bool {
+        *self.writes_directly.lock()
+    }
 }
 
 fn writer(limit: Duration, after_stop: impl FnMut(usize) -> io::Result<()> + Send + 'static) -> Arc<Writer> {
-    let (stops, mapped) = Default::default();
-    Arc::new(Writer { stops, mapped, limit, after_stop: Mutex::new(Box::new(after_stop)) })
+    let (stops, mapped, writes_directly) = Default::default();
+    Arc::new(Writer { stops, mapped, writes_directly, limit, after_stop: Mutex::new(Box::new(after_stop)) })
 }
 
 const LONG: Duration = Duration::from_secs(600);
@@ -74,7 +79,7 @@ impl Live {
     }
 
     fn may_have_changed(&mut self) -> bool {
-        self.files.as_mut().unwrap().may_have_changed(false)
+        self.files.as_mut().unwrap().may_have_changed(false, &*self.writer)
     }
 }
 
@@ -153,11 +158,34 @@ async fn writes_through_a_mapping_are_saved_even_after_it_is_gone() {
     // A file that has changed more recently is read again anyway.
     tokio::time::sleep(Duration::from_millis(1_100)).await;
     live.save_and_compare().await;
-    assert!(!live.may_have_changed() && live.files.as_mut().unwrap().may_have_changed(true));
+    assert!(!live.may_have_changed() && live.files.as_mut().unwrap().may_have_changed(true, &*live.writer));
     write(2);
     // SAFETY: it is not used again.
     unsafe { libc::munmap(map, BLOCK) };
     live.writer.mapped.lock().clear();
+    assert!(live.may_have_changed());
+    live.save_and_compare().await;
+}
+
+#[tokio::test]
+async fn a_direct_write_is_saved_however_long_after_its_stamp_it_arrives() {
+    let mut live = Live::new().await;
+    *live.writer.writes_directly.lock() = true;
+    live.bench.write("log", noise(1, BLOCK));
+    let file = File::options().read(true).write(true).open(live.bench.dir.join("log")).unwrap();
+    let rights = libc::PROT_READ | libc::PROT_WRITE;
+    // A mapping that the writers do not report stands for the write in flight: it keeps the file open, and moves its times only once.
+    // SAFETY: a new mapping of a file that has this length.
+    let map =
+        unsafe { libc::mmap(std::ptr::null_mut(), BLOCK, rights, libc::MAP_SHARED, file.as_raw_fd(), 0) };
+    // SAFETY: it stays mapped.
+    let write = |byte: u8| unsafe { map.cast::<u8>().write_volatile(byte) };
+    drop(file);
+    write(1);
+    tokio::time::sleep(Duration::from_millis(1_100)).await;
+    live.save_and_compare().await;
+    assert!(!live.may_have_changed());
+    write(2);
     assert!(live.may_have_changed());
     live.save_and_compare().await;
 }
@@ -211,9 +239,10 @@ async fn a_downloaded_directory_is_unchanged_until_its_first_write() {
     File::open(bench.dir.join("db")).unwrap().set_modified(std::time::UNIX_EPOCH).unwrap();
     let dir = bench.download(bench.save(None).await.id).await.unwrap();
     let mut files = LiveFiles::saved(&dir);
-    assert!(!files.may_have_changed(true) || !is_on_ext4_or_xfs(&dir));
+    let writer = writer(LONG, |_| Ok(()));
+    assert!(!files.may_have_changed(true, &*writer) || !is_on_ext4_or_xfs(&dir));
     fs::write(dir.join("db"), "2").unwrap();
-    assert!(files.may_have_changed(false));
+    assert!(files.may_have_changed(false, &*writer));
 }
 
 #[tokio::test]

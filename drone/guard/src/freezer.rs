@@ -5,6 +5,7 @@
 
 use crate::command_cgroup::{MOUNTS, subtree};
 use crate::container_processes;
+use crate::direct_io::may_write_directly;
 use crate::hierarchy::write;
 use crate::processes::{self, if_there};
 use nix::errno::Errno;
@@ -71,6 +72,18 @@ impl Freezer {
             }
             Self::Container(id) => container_processes::members(id),
         }
+    }
+
+    /// Whether any process may have a direct write in flight. It stops none.
+    pub(crate) fn may_write_directly(&self) -> io::Result<bool> {
+        for pid in self.members()? {
+            if let Some((task, maps)) = mappings(pid)?
+                && may_write_directly(pid, &task, &maps)?
+            {
+                return Ok(true);
+            }
+        }
+        Ok(false)
     }
 
     /// Lets everything go on, for a caller who does not know what was stopped.
@@ -145,13 +158,8 @@ impl Frozen<'_> {
     pub(crate) fn mapped(&self) -> io::Result<BTreeSet<u64>> {
         let mut inodes = BTreeSet::new();
         for &pid in &self.members {
-            // A first thread that has exited shows no mappings.
-            for thread in threads(pid)? {
-                let maps = processes::read(pid, &format!("task/{thread}/maps"))?.unwrap_or_default();
-                inodes.extend(String::from_utf8_lossy(&maps).lines().filter_map(shared_inode));
-                if !maps.is_empty() {
-                    break;
-                }
+            if let Some((_, maps)) = mappings(pid)? {
+                inodes.extend(maps.lines().filter_map(shared_inode));
             }
         }
         Ok(inodes)
@@ -169,6 +177,18 @@ impl Drop for Frozen<'_> {
             let _ = kill(Pid::from_raw(*pid), Signal::SIGCONT);
         }
     }
+}
+
+/// The directory of a living thread below `/proc/PID`, and the mappings that it shows. A first thread that has exited shows none.
+fn mappings(pid: i32) -> io::Result<Option<(String, String)>> {
+    for thread in threads(pid)? {
+        let task = format!("task/{thread}");
+        let maps = processes::read(pid, &format!("{task}/maps"))?.unwrap_or_default();
+        if !maps.is_empty() {
+            return Ok(Some((task, String::from_utf8_lossy(&maps).into_owned())));
+        }
+    }
+    Ok(None)
 }
 
 /// All threads of the process to which this one belongs.

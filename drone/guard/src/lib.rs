@@ -42,6 +42,7 @@ mod command_cgroup;
 mod container;
 pub mod container_processes;
 mod deadline;
+mod direct_io;
 mod drone_link;
 mod engine;
 mod forked;
@@ -77,7 +78,7 @@ pub use resource_limits::{
     ResourceLimits, lift_cpu_limit, machine_tasks_max, memory_cgroup_of, own_memory_cgroups, prepare_groups,
     remove_groups,
 };
-pub use stop::{STOP_MAX, while_stopped};
+pub use stop::{STOP_MAX, Stopper};
 pub use timeline::{Step as TimelineStep, Timeline};
 pub use user::Credentials;
 pub use watchdog::WATCHDOG_NAME;

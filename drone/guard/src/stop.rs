@@ -22,6 +22,7 @@ use std::fs::File;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::{UnixListener, UnixStream};
+use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
 /// The longest stop, from the moment at which the guard begins it.
@@ -80,29 +81,45 @@ fn stop_for(mut drone: UnixStream, freezer: &Freezer) -> io::Result<()> {
     drone.write_all(&line(&has_lasted)?)
 }
 
-/// The drone's side: runs `work` while the backend with this directory is stopped, and fails unless the stop has outlasted it. `work`
-/// gets the time by which it must be done, and the inodes of the files that the backend has mapped, if they are known. It blocks.
-pub fn while_stopped(dir: &File, work: impl FnOnce(Instant, Option<&BTreeSet<u64>>)) -> io::Result<()> {
-    let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
-    socket.set_write_timeout(Some(PATIENCE))?;
-    socket.connect(&SockAddr::unix(path_in(dir, SOCKET))?)?;
-    let mut guard = BufReader::new(UnixStream::from(OwnedFd::from(socket)));
-    let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
-    let until = Instant::now() + STOP_MAX;
-    let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + PATIENCE)? {
-        Err(problem) => Ok(Err(problem)),
-        Ok(mapped) => {
-            work(until, mapped.as_ref());
-            // After its timeout the guard has closed the connection, and its last line is still to be read.
-            let _ = guard.get_mut().write_all(&[1]);
-            let has_lasted: bool = receive(&mut guard, PATIENCE)?;
-            Ok(has_lasted
-                .then_some(())
-                .ok_or_else(|| format!("the stop has ended first; it lasts at most {STOP_MAX:?}")))
-        }
-    };
-    let result: io::Result<_> = exchange();
-    result.inspect_err(|_| drop(freezer.thaw_all()))?.map_err(io::Error::other)
+/// The drone's side, for one backend. It learns at the first stop how to find the backend's processes.
+#[derive(Debug, Default)]
+pub struct Stopper(OnceLock<Freezer>);
+
+impl Stopper {
+    /// Whether the backend may have a direct write in flight, which no stop holds up. It is true if that cannot be told. It blocks.
+    pub fn may_write_directly(&self) -> bool {
+        self.0.get().is_none_or(|freezer| freezer.may_write_directly().unwrap_or(true))
+    }
+
+    /// Runs `work` while the backend with this directory is stopped, and fails unless the stop has outlasted it. `work`
+    /// gets the time by which it must be done, and the inodes of the files that the backend has mapped, if they are known. It blocks.
+    pub fn while_stopped(
+        &self,
+        dir: &File,
+        work: impl FnOnce(Instant, Option<&BTreeSet<u64>>),
+    ) -> io::Result<()> {
+        let socket = Socket::new(Domain::UNIX, Type::STREAM, None)?;
+        socket.set_write_timeout(Some(PATIENCE))?;
+        socket.connect(&SockAddr::unix(path_in(dir, SOCKET))?)?;
+        let mut guard = BufReader::new(UnixStream::from(OwnedFd::from(socket)));
+        let freezer: Freezer = receive(&mut guard, STOP_MAX)?;
+        let freezer = self.0.get_or_init(|| freezer);
+        let until = Instant::now() + STOP_MAX;
+        let exchange = || match receive::<Result<Mapped, String>>(&mut guard, STOP_MAX + PATIENCE)? {
+            Err(problem) => Ok(Err(problem)),
+            Ok(mapped) => {
+                work(until, mapped.as_ref());
+                // After its timeout the guard has closed the connection, and its last line is still to be read.
+                let _ = guard.get_mut().write_all(&[1]);
+                let has_lasted: bool = receive(&mut guard, PATIENCE)?;
+                Ok(has_lasted
+                    .then_some(())
+                    .ok_or_else(|| format!("the stop has ended first; it lasts at most {STOP_MAX:?}")))
+            }
+        };
+        let result: io::Result<_> = exchange();
+        result.inspect_err(|_| drop(freezer.thaw_all()))?.map_err(io::Error::other)
+    }
 }
 
 fn receive<T: DeserializeOwned>(guard: &mut BufReader<UnixStream>, within: Duration) -> io::Result<T> {

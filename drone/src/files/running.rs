@@ -20,6 +20,7 @@ use holdfast_api::backoff::Backoff;
 use holdfast_api::files_record::{FilesChange, Generation, Save, SaveKind, TroubleKind};
 use holdfast_api::files_socket::{FilesFailure, JobResult};
 use holdfast_files::{FilesError, LiveFiles, NewSave, Progress, StoppedWork, Writers};
+use holdfast_guard::Stopper;
 use holdfast_types::planted::{Bug, planted};
 use parking_lot::Mutex;
 use prometheus_client::metrics::histogram::Histogram;
@@ -75,6 +76,7 @@ impl FilesKeeper {
 struct Stops {
     dirs: BackendsDir,
     backend: String,
+    stopper: Stopper,
     seconds: Histogram,
     /// The backend runs at least as long as it was stopped.
     next_at: Mutex<Instant>,
@@ -87,10 +89,14 @@ impl Writers for Stops {
             return Ok(());
         }
         let (dir, began) = (self.dirs.open_dir(&self.backend)?, Instant::now());
-        let result = holdfast_guard::while_stopped(&dir, work);
+        let result = self.stopper.while_stopped(&dir, work);
         self.seconds.observe(began.elapsed().as_secs_f64());
         *self.next_at.lock() = Instant::now() + began.elapsed();
         result
+    }
+
+    fn may_write_directly(&self) -> bool {
+        self.stopper.may_write_directly()
     }
 }
 
@@ -117,6 +123,7 @@ impl Saver {
         let stops = Arc::new(Stops {
             dirs: keeper.backends.clone(),
             backend: note.backend,
+            stopper: Stopper::default(),
             seconds: keeper.stop_seconds.clone(),
             next_at: Mutex::new(Instant::now()),
         });
@@ -200,8 +207,9 @@ impl Saver {
     async fn round(&mut self, is_asked: bool) -> Result<()> {
         let (keeper, slot) = (&self.keeper, &self.turn.slot);
         let mut files = self.files.take().unwrap_or_else(|| LiveFiles::unsaved(&slot.dir.join(DATA)));
+        let stops = Arc::clone(&self.stops);
         let (has_changed, files) =
-            self.turn.on_disk(move |_| Ok((files.may_have_changed(is_asked), files))).await?;
+            self.turn.on_disk(move |_| Ok((files.may_have_changed(is_asked, &*stops), files))).await?;
         if !has_changed {
             self.files = Some(files);
             return Ok(());

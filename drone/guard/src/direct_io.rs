@@ -1,0 +1,71 @@
+//! Whether a process may have a direct write in flight. Such a write goes on while the process is stopped, for any length of time, and
+//! changes its file's times only when it begins.
+
+use crate::processes::{self, if_there};
+use std::fs;
+use std::io;
+use std::os::unix::ffi::OsStrExt;
+
+const RING: &str = "anon_inode:[io_uring]";
+
+/// `task` is the directory of a thread below `/proc/PID`, and `maps` its mappings.
+pub(crate) fn may_write_directly(pid: i32, task: &str, maps: &str) -> io::Result<bool> {
+    // AIO is asynchronous only for direct I/O, and its descriptor may have been closed since.
+    if maps.contains(" /[aio]") {
+        return Ok(true);
+    }
+    let mut has_unseen_ring = maps.contains(RING);
+    for entry in if_there(fs::read_dir(format!("/proc/{pid}/{task}/fd")))?.into_iter().flatten() {
+        let Some(entry) = if_there(entry)? else { continue };
+        let Some(target) = if_there(fs::read_link(entry.path()))? else { continue };
+        let is_ring = target.as_os_str().as_bytes() == RING.as_bytes();
+        if !is_ring && !target.is_absolute() {
+            continue;
+        }
+        let Some(info) = processes::read(pid, &format!("{task}/fdinfo/{}", entry.file_name().display()))?
+        else {
+            continue;
+        };
+        let info = String::from_utf8_lossy(&info);
+        if if is_ring { !is_idle_ring(&info) } else { is_direct_writer(&info) } {
+            return Ok(true);
+        }
+        has_unseen_ring &= !is_ring;
+    }
+    Ok(has_unseen_ring)
+}
+
+fn field<'a>(fdinfo: &'a str, name: &str) -> Option<&'a str> {
+    fdinfo.lines().find_map(|line| Some(line.strip_prefix(name)?.strip_prefix(':')?.trim()))
+}
+
+fn is_direct_writer(fdinfo: &str) -> bool {
+    let flags = field(fdinfo, "flags").and_then(|flags| i32::from_str_radix(flags, 8).ok());
+    flags.is_none_or(|flags| flags & libc::O_DIRECT != 0 && flags & libc::O_ACCMODE != libc::O_RDONLY)
+}
+
+/// Whether it has completed all that was submitted, and holds no files. Every program on libuv has such a ring.
+fn is_idle_ring(fdinfo: &str) -> bool {
+    let submitted = field(fdinfo, "SqHead");
+    submitted.is_some() && submitted == field(fdinfo, "CqTail") && field(fdinfo, "UserFiles") == Some("0")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_direct_descriptor_for_writing_counts() {
+        let is_writer = |flags: i32| is_direct_writer(&format!("pos:\t0\nflags:\t0{flags:o}\nmnt_id:\t29\n"));
+        assert!(is_writer(libc::O_DIRECT | libc::O_RDWR) && is_writer(libc::O_DIRECT | libc::O_WRONLY));
+        assert!(!is_writer(libc::O_DIRECT) && !is_writer(libc::O_RDWR));
+    }
+
+    #[test]
+    fn a_ring_is_idle_only_if_the_kernel_says_so() {
+        let ring =
+            |completed, files| format!("SqHead:\t7\nSqTail:\t7\nCqTail:\t{completed}\nUserFiles:\t{files}\n");
+        assert!(is_idle_ring(&ring(7, 0)));
+        assert!(!is_idle_ring(&ring(6, 0)) && !is_idle_ring(&ring(7, 1)) && !is_idle_ring("UserFiles:\t0\n"));
+    }
+}
