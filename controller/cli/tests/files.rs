@@ -67,7 +67,15 @@ impl Site {
 
 fn new_save(id: &str, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
     let now_ms = UNIX_EPOCH.elapsed().unwrap().as_millis() as u64;
-    NewSave { id: id.parse().unwrap(), kind, parent, reuses: true, now_ms, keep_ms: KEEP_MS_DEFAULT }
+    NewSave {
+        id: id.parse().unwrap(),
+        kind,
+        parent,
+        donor: None,
+        reuses: true,
+        now_ms,
+        keep_ms: KEEP_MS_DEFAULT,
+    }
 }
 
 fn info(state: &str) -> Value {

@@ -35,6 +35,8 @@ pub struct NewSave {
     pub kind: SaveKind,
     /// The save that this one follows.
     pub parent: Option<SaveId>,
+    /// A child of the same parent that was uploaded and never committed. Its blocks are reused in place of the parent's.
+    pub donor: Option<SaveId>,
     /// Whether it may refer to the blocks of its parent. If not, it uploads every block.
     pub reuses: bool,
     /// The time of the capture, in milliseconds since 1970.

@@ -90,7 +90,7 @@ mod tests {
                 chain.last().is_none_or(|(last, _)| last.kind != SaveKind::Running || displaces(kind)),
             );
             let id = SaveId { generation: Generation { epoch: 1, token }, sequence: now_ms };
-            let new = NewSave { id, kind, parent: None, reuses: true, now_ms, keep_ms };
+            let new = NewSave { id, kind, parent: None, donor: None, reuses: true, now_ms, keep_ms };
             let list = earlier(chain.last().map(|(save, list)| (save, &list[..])), &new);
             chain.push((Save { id, kind, as_of_ms: now_ms, bytes: 0, files: 0 }, list));
         }

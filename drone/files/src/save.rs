@@ -111,19 +111,20 @@ impl KeyStore {
     }
 
     pub(crate) async fn reusable(&self, new: &NewSave, turn: &Turn) -> Result<(Option<Manifest>, Reusable)> {
-        let read = match new.parent {
+        let read = match new.donor.or(new.parent) {
             Some(id) if new.reuses => unless_damaged(self.tree(id, FIRST_READ_BYTES, turn).await)?,
             _ => None,
         };
         // Without its tree, the parent's summary may still say which earlier saves to keep.
-        let Some((parent, mut blocks)) = read.map(|(parent, tree, _)| (parent, tree.blocks)) else {
+        let Some((source, mut blocks)) = read.map(|(source, tree, _)| (source, tree.blocks)) else {
             return Ok((self.parent(new).await?, Reusable::default()));
         };
-        let objects = parent.sources.clone();
+        let objects = source.sources.clone();
         // The directory may be gone after this save, so it is the last chance to replace an object that the store has lost.
-        let are_present = self.are_present(&parent, new).await?;
+        let are_present = self.are_present(&source, new).await?;
         blocks.retain(|block| are_present[block.object as usize]);
-        Ok((Some(parent), blocking(move || Ok(Reusable::new(objects, blocks))).await?))
+        let parent = if new.donor.is_some() { self.parent(new).await? } else { Some(source) };
+        Ok((parent, blocking(move || Ok(Reusable::new(objects, blocks))).await?))
     }
 }
 

@@ -321,3 +321,19 @@ async fn a_directory_equals_its_save_only_if_nothing_differs() {
         );
     }
 }
+
+#[tokio::test]
+async fn a_save_reuses_the_blocks_of_an_uncommitted_one_which_stays_out_of_the_history() {
+    let bench = Bench::new().await;
+    let parent = bench.save(None).await;
+    bench.write("large", noise(1, 10 * MIB));
+    let donor = bench.save(Some(parent)).await;
+    bench.write("row", "1");
+    let before = bench.store.stats().uploaded_bytes;
+    let new = NewSave { donor: Some(donor.id), ..bench.next(Some(parent)) };
+    let save = bench.key.save(&bench.dir, new, &Progress::default()).await.unwrap();
+    assert!(bench.store.stats().uploaded_bytes - before < BLOCK as u64);
+    assert_eq!(bench.key.history(save.id, new.now_ms, new.keep_ms).await.unwrap(), [save, parent]);
+    bench.key.collect(save.id, "cluster", 1, u64::MAX / 2, 0).await.unwrap();
+    bench.assert_restores(save).await;
+}

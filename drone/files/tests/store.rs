@@ -63,7 +63,7 @@ fn id_at(hour: u64) -> SaveId {
 }
 
 fn new_save(id: SaveId, kind: SaveKind, parent: Option<SaveId>) -> NewSave {
-    NewSave { id, kind, parent, reuses: true, now_ms: id.sequence, keep_ms: KEEP_MS_DEFAULT }
+    NewSave { id, kind, parent, donor: None, reuses: true, now_ms: id.sequence, keep_ms: KEEP_MS_DEFAULT }
 }
 
 /// A block for each number.

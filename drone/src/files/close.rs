@@ -1,5 +1,6 @@
 //! Compares the copy of a key without a backend with its record, and saves it if it is the key's files.
 
+use super::backlog::Backlog;
 use super::copies::DATA;
 use super::failure::{Failure, Result};
 use super::health::Tenant;
@@ -113,6 +114,7 @@ impl FilesKeeper {
         let mut state = slot.state.lock();
         (state.may_be_open, state.uploaded, state.exceeded) = (false, None, None);
         state.settled = Some(compared);
+        state.backlog = Backlog::default();
         Ok(())
     }
 
@@ -251,6 +253,7 @@ impl FilesKeeper {
             return Err(FilesError::TooLarge(limit).into());
         }
         let upload = async {
+            slot.join_earlier_upload().await;
             let tenant = Tenant { cluster_id, epoch: generation.epoch };
             // While the store fails, an attempt costs a probe instead of reading the whole directory.
             self.health.heal(tenant).await?;
@@ -262,13 +265,15 @@ impl FilesKeeper {
             let (store, dir, progress) = (self.store_of(&slot.key), slot.dir.join(DATA), Progress::default());
             self.health.transfer(&progress, store.save(&dir, new, &progress)).await
         };
-        let save = upload.await.inspect_err(|failure| {
+        let save = self.reporting_overdue(slot, upload).await.inspect_err(|failure| {
             self.counters.save_failures.inc();
             if let Failure::Files(FilesError::TooLarge(limit)) = failure {
                 slot.state.lock().exceeded = Some(limit.clone());
             }
         })?;
-        slot.state.lock().uploaded = Some(Uploaded { save, parent, reuses });
+        let mut state = slot.state.lock();
+        state.uploaded = Some(Uploaded { save, parent, reuses });
+        state.backlog.note_upload(save.id, parent);
         Ok(())
     }
 }

@@ -62,7 +62,7 @@ impl FilesKeeper {
         Ok(vec![repeat(PATIENCE, || self.replace(&slot, token, kind, source)).await?])
     }
 
-    async fn look(self: &Arc<Self>, key: &KeyConfig) -> Result<Vec<Save>> {
+    pub(super) async fn look(self: &Arc<Self>, key: &KeyConfig) -> Result<Vec<Save>> {
         const IN_USE: Failure = Failure::NotYet("a backend has the key's files");
         let (slot, (asker, result)) = (self.slot(key), oneshot::channel());
         slot.state.lock().askers.push(asker);

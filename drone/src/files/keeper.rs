@@ -1,5 +1,6 @@
 //! What all operations on keys' files share, and the steps that several of them take.
 
+use super::backlog::Backlog;
 use super::copies::{Copies, NOTE, wall_ms};
 use super::failure::{Failure, Result};
 use super::health::{StoreHealth, Tenant};
@@ -244,6 +245,8 @@ impl FilesKeeper {
     ) -> Result<Option<Fate>> {
         let mut fate = self.fate(&turn.slot, logged, head);
         if let Some(useless) = fate.take_if(|fate| matches!(fate, Fate::Outdated | Fate::Unsaved)) {
+            *turn.slot.upload.lock().await = None;
+            turn.slot.state.lock().backlog = Backlog::default();
             turn.on_disk(move |slot| slot.give_up(useless == Fate::Unsaved)).await?;
         }
         if fate != Some(Fate::Home)
@@ -283,7 +286,8 @@ impl FilesKeeper {
             [state.last_attempt, parent].into_iter().flatten().filter(|id| id.generation == generation);
         let id = SaveId::next(generation, previous.max(), now_ms);
         state.last_attempt = Some(id);
-        NewSave { id, kind, parent, reuses: true, now_ms, keep_ms: self.settings.keep_ms }
+        let donor = state.backlog.donor(parent);
+        NewSave { id, kind, parent, donor, reuses: true, now_ms, keep_ms: self.settings.keep_ms }
     }
 
     /// Writes the note of a usable copy. `backend` is the one that is about to get it.

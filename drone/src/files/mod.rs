@@ -20,6 +20,7 @@
 //! 5. After a reboot a copy is used only if nothing was written after its last sync, or if it equals the head.
 //! 6. One operation works on a key at a time, and each may be cancelled, or the machine lose power, between any two steps.
 
+mod backlog;
 mod close;
 mod copies;
 mod duties;

@@ -6,12 +6,13 @@
 //! 2. A round succeeds only if a committed save has all that the copy had when the round began.
 //! 3. After any failure the next round commits a save. Until then a commit whose reply was lost may still change the head.
 
+use super::backlog::{Backlog, LiveUpload};
 use super::close::OWNER_AGE_MAX;
 use super::copies::DATA;
 use super::failure::{Failure, Result, repeat};
 use super::health::Tenant;
 use super::keeper::{FilesKeeper, Logged};
-use super::slot::{SaverQueue, Turn};
+use super::slot::{KeySlot, SaverQueue, Turn};
 use crate::backend_socket::SavesFiles;
 use crate::data_dir::BackendsDir;
 use futures::future::BoxFuture;
@@ -205,6 +206,26 @@ impl Saver {
     }
 
     async fn round(&mut self, is_asked: bool) -> Result<()> {
+        let keeper = Arc::clone(&self.keeper);
+        let slot = Arc::clone(&self.turn.slot);
+        match keeper.reporting_overdue(&slot, self.upload(is_asked)).await? {
+            Some(save) => {
+                let parent = self.logged.as_ref().and_then(|logged| logged.record.head_id());
+                let commit = FilesChange::Commit { parent, save };
+                self.logged = Some(keeper.apply(&slot.key, self.generation.epoch, commit).await?);
+                slot.state.lock().last_committed = Some(save.id);
+                keeper.counters.saves.inc();
+            }
+            None if slot.state.lock().backlog.is_reported => return Err(Failure::Changed),
+            None => {}
+        }
+        slot.state.lock().backlog = Backlog::default();
+        self.is_damaged = false;
+        Ok(())
+    }
+
+    /// Returns the save to commit, if anything has changed. Its parent is the head in `self.logged`.
+    async fn upload(&mut self, is_asked: bool) -> Result<Option<Save>> {
         let (keeper, slot) = (&self.keeper, &self.turn.slot);
         let mut files = self.files.take().unwrap_or_else(|| LiveFiles::unsaved(&slot.dir.join(DATA)));
         let stops = Arc::clone(&self.stops);
@@ -212,9 +233,10 @@ impl Saver {
             self.turn.on_disk(move |_| Ok((files.may_have_changed(is_asked, &*stops), files))).await?;
         if !has_changed {
             self.files = Some(files);
-            return Ok(());
+            return Ok(None);
         }
-        let mut logged = match self.logged.take() {
+        slot.join_earlier_upload().await;
+        let logged = match self.logged.take() {
             Some(logged) => logged,
             None => keeper.read_owned(&slot.key).await?,
         };
@@ -230,17 +252,12 @@ impl Saver {
         keeper.health.check_owner(tenant, age_max).await?;
         let reuses = !self.is_damaged && !logged.record.is_damaged;
         let new = NewSave { reuses, ..keeper.new_save(slot, self.generation, SaveKind::Running, parent) };
-        let (store, progress, stops) = (keeper.store_of(&slot.key), Progress::default(), self.stops.clone());
-        let (save, files) =
-            keeper.health.transfer(&progress, files.save(&store, new, stops, &progress)).await?;
-        if let Some(save) = save {
-            logged =
-                keeper.apply(&slot.key, self.generation.epoch, FilesChange::Commit { parent, save }).await?;
-            slot.state.lock().last_committed = Some(save.id);
-            keeper.counters.saves.inc();
-        }
-        (self.files, self.logged, self.is_damaged) = (Some(files), Some(logged), false);
-        Ok(())
+        let save = save_live(Arc::clone(keeper), Arc::clone(slot), files, new, Arc::clone(&self.stops));
+        *slot.upload.lock().await = Some(LiveUpload::new(keeper.tasks.spawn(save)));
+        let (save, files) = slot.join_upload().await.ok_or(Failure::Changed)??;
+        self.files = Some(files);
+        self.logged = Some(logged);
+        Ok(save)
     }
 
     /// The key is held, so no other drone could do better.
@@ -254,4 +271,21 @@ impl Saver {
         }
         Ok(())
     }
+}
+
+/// The task of a [`LiveUpload`].
+async fn save_live(
+    keeper: Arc<FilesKeeper>,
+    slot: Arc<KeySlot>,
+    files: LiveFiles,
+    new: NewSave,
+    stops: Arc<Stops>,
+) -> Result<(Option<Save>, LiveFiles)> {
+    let store = keeper.store_of(&slot.key);
+    let progress = Progress::default();
+    let (save, files) = keeper.health.transfer(&progress, files.save(&store, new, stops, &progress)).await?;
+    if let Some(save) = save {
+        slot.state.lock().backlog.note_upload(save.id, new.parent);
+    }
+    Ok((save, files))
 }

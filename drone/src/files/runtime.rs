@@ -70,8 +70,7 @@ struct SlotUse {
 }
 
 impl SlotUse {
-    fn begin(keeper: Arc<FilesKeeper>, spec: &BackendSpec) -> Self {
-        let slot = keeper.slot(&spec.key);
+    fn begin(keeper: Arc<FilesKeeper>, slot: Arc<KeySlot>) -> Self {
         let mut state = slot.state.lock();
         state.backends += 1;
         state.askers.clear();
@@ -112,13 +111,19 @@ impl WithFiles {
         let Some(keeper) = self.keeper else {
             return fail(&spec.id, "this drone has no --files-store", &observations).await;
         };
-        let SlotUse { keeper, slot } = &SlotUse::begin(keeper, &spec);
         let ttl = Duration::from_millis(desired.borrow().expiry_ms);
+        let slot = keeper.slot(&spec.key);
+        let mut slot_use = None;
+        let prepare = async {
+            keeper.let_save_catch_up(&spec.key).await;
+            slot_use = Some(SlotUse::begin(Arc::clone(&keeper), Arc::clone(&slot)));
+            keeper.prepare(&slot, &spec, ttl).await
+        };
         let prepared = tokio::select! {
             biased;
             () = end_desired(desired.clone()) => None,
             never = acknowledge_renewals(desired.clone(), self.clock, &observations) => match never {},
-            prepared = Box::pin(keeper.prepare(slot, &spec, ttl)) => Some(prepared),
+            prepared = Box::pin(prepare) => Some(prepared),
             () = sleep(PREPARE_MAX) => Some(Err(Failure::Other(format!("it took more than {PREPARE_MAX:?}")))),
         };
         let (files, saver) = match prepared {
@@ -133,6 +138,7 @@ impl WithFiles {
             ends_gone(|sender| self.inner.run(spec, desired, sender), async { saver }, &observations).await;
         slot.state.lock().is_vacant = is_gone;
         drop(files);
+        drop(slot_use);
     }
 }
 

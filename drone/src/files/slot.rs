@@ -1,5 +1,6 @@
 //! What the drone knows of one key's files, and whose turn it is to work on them.
 
+use super::backlog::{Backlog, LiveUpload};
 use super::copies::{Copies, CopyNote};
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesRecord, Save, SaveId};
@@ -53,6 +54,7 @@ pub(super) struct SlotState {
     /// The jobs that wait for the closer's next attempt.
     pub(super) askers: Vec<oneshot::Sender<JobResult>>,
     pub(super) uploaded: Option<Uploaded>,
+    pub(super) backlog: Backlog,
     pub(super) last_attempt: Option<SaveId>,
     /// Of a running backend. The note's base may be older.
     pub(super) last_committed: Option<SaveId>,
@@ -83,6 +85,8 @@ pub(super) struct KeySlot {
     pub(super) state: Mutex<SlotState>,
     /// Ends a pause of the closer.
     pub(super) asked: Notify,
+    /// Only the holder of the turn locks it.
+    pub(super) upload: tokio::sync::Mutex<Option<LiveUpload>>,
     copies: Arc<Copies>,
     turn: Arc<tokio::sync::Mutex<()>>,
     /// Held while the copy is moved or its note is read or written, because a sync is noted without a turn.
@@ -109,8 +113,16 @@ impl Turn {
 
 impl KeySlot {
     pub(super) fn new(key: KeyConfig, copies: Arc<Copies>) -> Self {
-        let (state, turn, writing) = Default::default();
-        Self { dir: copies.dir_of(&key), key, state, asked: Notify::new(), copies, turn, writing }
+        Self {
+            dir: copies.dir_of(&key),
+            key,
+            state: Mutex::default(),
+            asked: Notify::new(),
+            upload: Default::default(),
+            copies,
+            turn: Arc::default(),
+            writing: Mutex::default(),
+        }
     }
 
     pub(super) async fn turn(self: &Arc<Self>) -> Turn {

@@ -51,6 +51,9 @@ impl FilesKeeper {
         let (generation, parent) = (record.generation, record.head_id());
         let is_saved =
             !record.is_damaged && slot.note().is_some_and(|it| !it.is_open() && it.facts.base == parent);
+        if !is_saved {
+            slot.note_unsaved_start().await;
+        }
         self.note(&turn, parent, Some(generation), Some(spec)).await?;
         if record.needs_marker {
             let marker = self.new_save(slot, generation, SaveKind::Resume, parent);

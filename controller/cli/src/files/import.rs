@@ -84,7 +84,8 @@ async fn upload(
     let id = SaveId::next(Generation { epoch: begun.epoch, token: begun.token }, parent, now_ms);
     // An import is also the remedy for a damaged save, so it relies on none of the parent's blocks.
     // Only the drones know `--files-keep`, so nothing expires here.
-    let new = NewSave { id, kind: SaveKind::Import, parent, reuses: false, now_ms, keep_ms: u64::MAX };
+    let new =
+        NewSave { id, kind: SaveKind::Import, parent, donor: None, reuses: false, now_ms, keep_ms: u64::MAX };
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();
     let import = files.import(std::io::BufReader::new(archive), new, &progress);
