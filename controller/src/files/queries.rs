@@ -204,17 +204,23 @@ impl Asker {
         Ok(chosen)
     }
 
-    /// The data ids of all drones on record that offer the store, connected or not.
+    /// The data ids of all drones on record that offer the store, connected or not, unless they were declared lost.
     fn data_ids(&self, point: &ReadPoint) -> Result<Vec<String>, StateError> {
-        // The asker's condition may not be recorded yet.
-        let mut found = BTreeSet::from([self.data_id.clone()]);
+        let mut drones = Vec::new();
         point.view.each_drone_heard(0, |_, drone| {
             if drone.standing().condition.files_store() == Some(&self.store)
-                && found.len() < FILES_AWAITED_MAX
+                && drones.len() < FILES_AWAITED_MAX - 1
             {
-                found.extend(drone.data_id);
+                drones.push(drone);
             }
         })?;
+        // The asker's condition may not be recorded yet.
+        let mut found = BTreeSet::from([self.data_id.clone()]);
+        for drone in drones {
+            if !point.view.is_declared_lost(&drone)? {
+                found.extend(drone.data_id);
+            }
+        }
         Ok(found.into_iter().collect())
     }
 }

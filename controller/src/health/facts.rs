@@ -5,6 +5,7 @@ use super::drone_state::{drone_state, shown_drones};
 use crate::drones::schedule::DroneList;
 use crate::files::status::{each_troubled, info};
 use crate::key_status::why_not_running;
+use holdfast_api::files_record::Handover;
 use holdfast_api::{BackendStatus, KeyConfig, Labels};
 use holdfast_core::kv::{ReadState, StateError, keys};
 use holdfast_core::limits::KEY_RULES_MAX;
@@ -48,6 +49,8 @@ pub struct Fleet {
     pub foreign_stores: BTreeSet<String>,
     /// The URLs of stores in which the last save of some key is not empty.
     pub filled_stores: Vec<String>,
+    /// The names of drones that have not brought their unsaved files in time after a take-over.
+    pub late_drones: Vec<String>,
     /// Keys whose home reports trouble or is lost.
     pub unsaved: KeySample,
 }
@@ -127,6 +130,17 @@ impl Fleet {
     fn read_files<R: ReadState>(&mut self, view: &View<R>) -> Result<(), StateError> {
         let now_ms = self.now_ms;
         let recorded = view.files_stores()?;
+        let level = view.format_level()?;
+        let overdue =
+            recorded.iter().filter(|(_, store)| store.handover(now_ms, level, None) == Handover::Overdue);
+        let awaited: BTreeSet<&String> = overdue.flat_map(|(_, store)| &store.awaited).collect();
+        if !awaited.is_empty() {
+            view.each_drone_heard(0, |_, drone| {
+                if drone.data_id.as_ref().is_some_and(|data_id| awaited.contains(data_id)) {
+                    self.late_drones.push(drone.name);
+                }
+            })?;
+        }
         let filled = recorded.iter().filter(|(_, store)| store.bytes > 0);
         self.filled_stores = filled.map(|(url, _)| url.clone()).collect();
         let recorded = recorded.into_iter().filter(|(_, store)| store.keys > 0);

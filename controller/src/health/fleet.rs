@@ -87,6 +87,14 @@ fn judge_files(fleet: &Fleet, problems: &mut Vec<Finding>, notes: &mut Vec<Findi
         let advice = "if this cluster replaces the one that owns it, run `holdfast files take-over`";
         problems.push(Finding::new("files_store_not_owned", message).with_advice(advice));
     }
+    for name in &fleet.late_drones {
+        let message = format!(
+            "drone {name} has not reported its files since the take-over, so keys that have not run since then wait, or \
+             go on with a possible loss"
+        );
+        let advice = format!("bring it back, or run `holdfast drones lost {name}` if its machine is dead");
+        problems.push(Finding::new("files_home_late", message).with_advice(advice));
+    }
     for store in &fleet.filled_stores {
         let mut heard = fleet.drones.values().filter(|(state, _)| *state != "silent");
         if !heard.any(|(_, drone)| drone.standing().condition.files_store() == Some(store.as_str())) {

@@ -18,7 +18,7 @@ use holdfast_api::health::{Finding, Health};
 const NAMED_MAX: usize = 5;
 
 /// All kinds of problems, the worst first.
-pub const PROBLEM_KINDS: [&str; 17] = [
+pub const PROBLEM_KINDS: [&str; 18] = [
     "no_leader",
     "states_differ",
     "member_problem",
@@ -31,6 +31,7 @@ pub const PROBLEM_KINDS: [&str; 17] = [
     "drone_failing",
     "files_store_not_owned",
     "files_store_failing",
+    "files_home_late",
     "files_unsaved",
     "kept_keys_down",
     "crash_loop",

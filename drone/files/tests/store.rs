@@ -510,7 +510,7 @@ impl Simulation {
             now_ms: self.now_ms,
             index: self.token,
             epoch: 1,
-            is_settled: true,
+            handover: holdfast_types::files::Handover::Complete,
             caller: Some(Home::default()),
             is_held: true,
             holding: Some(Holding { token: self.token, on_loss, claim_ms: 0 }),

@@ -118,6 +118,11 @@ impl FilesKeeper {
             Verdict::Unavailable if after.record.has_trouble(TroubleKind::Pending) => {
                 Err(Failure::NotYet("another drone is still saving them; try again"))
             }
+            Verdict::Unavailable if !after.is_current() => Err(Failure::Other(
+                "they may be on a drone that has not reported since the take-over, and the key waits for it; \
+                 `holdfast files restore` goes on from the last save"
+                    .to_owned(),
+            )),
             Verdict::Unavailable => {
                 let home = after.record.home.unwrap_or_default().drone;
                 Err(Failure::Other(format!("drone {home} has not saved them; see `holdfast files show`")))

@@ -72,6 +72,8 @@ pub const FORMAT_LEVEL_SITES: u32 = 3;
 pub const FORMAT_LEVEL_MACHINES: u32 = 3;
 /// From this level on, a drone's keys of one ttl can be renewed as a round.
 pub const FORMAT_LEVEL_ROUNDS: u32 = 3;
+/// From this level on, a key records a possible loss, or waits, if a drone has not brought its files after a take-over.
+pub const FORMAT_LEVEL_LATE_HOMES: u32 = 4;
 /// From this level on, access tokens are indexed by name.
 pub const FORMAT_LEVEL_TOKEN_NAMES: u32 = 3;
 /// The newest format level that this program knows.

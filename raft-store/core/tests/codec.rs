@@ -361,8 +361,12 @@ fn files_records(out: &mut String) {
         keys: 300,
         bytes: 1 << 30,
         losses: 1,
+        given_up_by: None,
+        late_index: 0,
     };
     line(out, "record", "files-store", &store);
+    let given_up = FilesStoreRecord { given_up_by: Some(text("cluster-1")), late_index: 7, ..store };
+    line(out, "record", "files-store-given-up", &given_up);
     part(out, "outcome", "files", &Outcome::Files(Verdict::Done, Box::default()));
     let unavailable = Refusal::FilesUnavailable { cause: text("lost"), is_brief: true };
     part(out, "outcome", "files_unavailable", &Outcome::Refused(unavailable));

@@ -247,12 +247,23 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{} {} {}", String::from_utf8_lossy(store), seconds(at), show_pair(pair))
             }
             Table::FilesStores => {
-                let FilesStoreRecord { cluster_id, epoch, awaited, awaited_until_ms, keys, bytes, losses } =
-                    decode(&value)?;
+                let FilesStoreRecord {
+                    cluster_id,
+                    epoch,
+                    awaited,
+                    awaited_until_ms,
+                    keys,
+                    bytes,
+                    losses,
+                    given_up_by,
+                    late_index,
+                } = decode(&value)?;
                 format!(
-                    "{} of {cluster_id} epoch={epoch} awaits {awaited:?} until {} keys={keys} bytes={bytes} losses={losses}",
+                    "{} of {cluster_id} epoch={epoch} awaits {awaited:?} until {} keys={keys} bytes={bytes} losses={losses}{}{}",
                     String::from_utf8_lossy(&key),
-                    seconds(awaited_until_ms)
+                    seconds(awaited_until_ms),
+                    given_up_by.map(|cluster_id| format!(" given up by {cluster_id}")).unwrap_or_default(),
+                    if late_index > 0 { format!(" late at #{late_index}") } else { String::new() }
                 )
             }
         };

@@ -38,6 +38,7 @@ fn save(text: &str) -> Result<Save> {
     let (id, kind) = text.split_once('@').unwrap_or((text, "end"));
     let (kind, bytes) = match kind {
         "end" => (SaveKind::End, 100),
+        "running" => (SaveKind::Running, 100),
         "resume" => (SaveKind::Resume, 100),
         "restore" => (SaveKind::Restore, 50),
         "delete" => (SaveKind::Delete, 0),

@@ -46,6 +46,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.put(Table::DroneNames, name, keys::drone(drone_id));
         }
         let old = old.unwrap_or_default();
+        if old.data_id != register.data_id {
+            self.stop_awaiting(&old, false)?;
+        }
         let backends_digest = old
             .backends_digest
             .filter(|_| register.own_leases && !restarted && old.data_id == register.data_id);

@@ -1,11 +1,12 @@
 //! The records of keys' files and of their stores. [`holdfast_types::files`] has the rules.
 
 use super::step::Step;
+use crate::codec::FORMAT_LEVEL_LATE_HOMES;
 use crate::command::{FilesAction, FilesCommand};
 use crate::kv::{ReadState, StateError, Table, keys};
 use crate::limits::{FILES_AWAITED_MAX, FILES_CLAIM_MS_MIN, FILES_KEYS_MAX, FILES_STORES_MAX};
 use crate::outcome::{Outcome, Refusal, Wakeup};
-use crate::records::{FilesStoreRecord, KeyChange, KeyHolder};
+use crate::records::{DroneRecord, FilesStoreRecord, KeyChange, KeyHolder};
 use holdfast_types::KeyConfig;
 use holdfast_types::files::{Circumstances, FilesChange, FilesRecord, Holding, Home, Verdict};
 
@@ -30,10 +31,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let store = self.view().owned_files_store(url)?.filter(|store| store.epoch == *epoch);
         match (action, store) {
             (FilesAction::Own { awaited }, None) => self.own_store(url, *epoch, awaited),
-            (FilesAction::Own { .. }, Some(_)) => Ok(Outcome::Updated(false)),
+            (FilesAction::Own { awaited }, Some(store)) => self.await_more(url, store, awaited),
             (FilesAction::Reserve { key }, _) => self.reserve(key),
             (FilesAction::Listed { .. }, None) => Ok(Outcome::Updated(false)),
             (FilesAction::Listed { data_id }, Some(mut store)) => {
+                if store.awaited.contains(data_id) {
+                    self.note_if_late(&mut store);
+                }
                 store.awaited.retain(|awaited| awaited != data_id);
                 self.put_store(url, &store);
                 Ok(Outcome::Updated(true))
@@ -72,6 +76,52 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         };
         self.put_store(url, &store);
         Ok(Outcome::Updated(true))
+    }
+
+    fn note_if_late(&self, store: &mut FilesStoreRecord) {
+        if self.format_level >= FORMAT_LEVEL_LATE_HOMES && store.is_settled(self.now_ms) {
+            store.late_index = self.at.index;
+        }
+    }
+
+    /// An operator has repeated a take-over, for drones that the first one did not know.
+    fn await_more(
+        &mut self,
+        url: &str,
+        mut store: FilesStoreRecord,
+        more: &[String],
+    ) -> Result<Outcome, StateError> {
+        if self.format_level < FORMAT_LEVEL_LATE_HOMES || more.is_empty() {
+            return Ok(Outcome::Updated(false));
+        }
+        self.note_if_late(&mut store);
+        store.awaited.extend_from_slice(more);
+        store.awaited.sort_unstable();
+        store.awaited.dedup();
+        store.awaited.truncate(FILES_AWAITED_MAX);
+        store.awaited_until_ms = self.now_ms.saturating_add(self.cluster()?.ceiling_ms());
+        self.put_store(url, &store);
+        Ok(Outcome::Updated(true))
+    }
+
+    /// A drone's data directory will bring no files from an earlier epoch: it `is_declared` lost, or another has taken its name.
+    pub(super) fn stop_awaiting(&mut self, drone: &DroneRecord, is_declared: bool) -> Result<(), StateError> {
+        let Some(data_id) = drone.data_id.as_ref().filter(|_| self.format_level >= FORMAT_LEVEL_LATE_HOMES)
+        else {
+            return Ok(());
+        };
+        let cluster_id = self.cluster()?.cluster_id.clone();
+        for (url, mut store) in self.view().files_stores()? {
+            // After a restore, the declaration may come before the take-over.
+            let is_to_be_taken =
+                store.cluster_id != cluster_id && drone.standing().condition.files_store() == Some(&url);
+            if store.awaited.contains(data_id) || (is_declared && is_to_be_taken) {
+                store.awaited.retain(|awaited| awaited != data_id);
+                store.given_up_by = is_declared.then(|| cluster_id.clone()).or(store.given_up_by);
+                self.put_store(&url, &store);
+            }
+        }
+        Ok(())
     }
 
     /// As a lock, which a kept key must be suspended for.
@@ -196,7 +246,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             now_ms,
             index: self.at.index,
             epoch: store.epoch,
-            is_settled: store.is_settled(now_ms),
+            handover: store.handover(now_ms, self.format_level, holding.map(|it| it.token)),
             caller,
             is_held: held.is_some(),
             holding,

@@ -38,6 +38,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 false => Outcome::Refused(Refusal::DroneRestarted(name.to_owned())),
             });
         }
+        self.stop_awaiting(&drone, true)?;
         let updated = !is_known || !lost.refuses_plane;
         if updated {
             lost.incarnations.retain(|known| known != incarnation);

@@ -15,7 +15,8 @@ pub struct FilesCommand {
 
 #[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
 pub enum FilesAction {
-    /// The store names this cluster as its owner in that epoch. Ignored unless the epoch is larger than the recorded one.
+    /// The store names this cluster as its owner in that epoch. An earlier epoch is ignored. From format level 4 on, the
+    /// present one adds to the drones that are awaited.
     Own {
         /// The data ids of the drones that may have unsaved files from an earlier epoch.
         awaited: Vec<String>,

@@ -1,12 +1,14 @@
 //! The records of keys' files and of their stores.
 
 use super::{Demand, FilesNeed, Need, View, is_eligible, read};
-use crate::codec::{FORMAT_LEVEL_FILES, decode};
+use crate::codec::{FORMAT_LEVEL_FILES, FORMAT_LEVEL_LATE_HOMES, decode};
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::FILES_STORES_MAX;
 use crate::outcome::Refusal;
 use crate::records::{BackendRecord, DroneRecord, FilesStoreRecord};
-use holdfast_types::files::{FilesConfig, FilesRecord, Home, HomeState, OnLoss, TroubleKind, Whereabouts};
+use holdfast_types::files::{
+    FilesConfig, FilesRecord, Handover, Home, HomeState, OnLoss, TroubleKind, Whereabouts,
+};
 use holdfast_types::{KeyConfig, Labels};
 
 /// What a start asks for.
@@ -156,6 +158,12 @@ impl<R: ReadState> View<R> {
                 format!("{} belongs to another cluster; see `holdfast files take-over`", record.store);
             return Ok(Some(Refusal::FilesUnavailable { cause, is_brief: false }));
         };
+        let is_overdue = store.handover(now_ms, self.format_level()?, None) == Handover::Overdue;
+        if is_overdue && on_loss == OnLoss::Wait && !record.is_current(store.epoch) {
+            let cause = "they may be on a drone that has not reported since the take-over, and the key waits for it; see \
+                `holdfast cluster status`";
+            return Ok(Some(Refusal::FilesUnavailable { cause: cause.to_owned(), is_brief: false }));
+        }
         let home = record.home.as_ref().map(|home| self.home_drone(home)).transpose()?.flatten();
         let files = FilesNeed {
             store: Some(record.store.clone()),
@@ -194,15 +202,24 @@ impl<R: ReadState> View<R> {
         }
         let lacks_store = drone.standing().condition.files.as_ref().is_some_and(|it| it.problem.is_some());
         let is_elsewhere = record.is_open && !drone.data_id.as_ref().is_some_and(|id| record.is_open_at(id));
-        Ok(lacks_store || is_elsewhere || record.is_damaged || record.needs_marker)
+        let store = drone.standing().condition.files_store().map(|url| self.owned_files_store(url));
+        let awaits_home = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES
+            && store.transpose()?.flatten().is_some_and(|it| it.epoch > 1 && !record.is_current(it.epoch));
+        Ok(lacks_store || is_elsewhere || awaits_home || record.is_damaged || record.needs_marker)
     }
 
     /// Whether a key may be waiting for this drone, so that an operator may still have to declare it lost.
     pub(crate) fn is_awaited_home(&self, drone: &DroneRecord) -> Result<bool, StateError> {
         let Some(data_id) = &drone.data_id else { return Ok(false) };
-        let lost = self.lost_drone(&drone.cluster, &drone.name)?;
-        Ok(!lost.is_some_and(|lost| lost.names(&drone.incarnation))
-            && !self.unsaved_files(Some(data_id), 1)?.is_empty())
+        let is_awaited_by_store = self.format_level()? >= FORMAT_LEVEL_LATE_HOMES
+            && self.files_stores()?.iter().any(|(_, store)| store.awaited.contains(data_id));
+        Ok(is_awaited_by_store
+            || (!self.is_declared_lost(drone)? && !self.unsaved_files(Some(data_id), 1)?.is_empty()))
+    }
+
+    /// Whether an operator has declared the drone lost, and it has not been restarted since.
+    pub fn is_declared_lost(&self, drone: &DroneRecord) -> Result<bool, StateError> {
+        Ok(self.lost_drone(&drone.cluster, &drone.name)?.is_some_and(|lost| lost.names(&drone.incarnation)))
     }
 }
 

@@ -104,7 +104,7 @@ pub enum Step {
     Restore,
     /// The restored cluster takes the store over.
     TakeOver,
-    /// The drones that have not listed their notes, and cannot, count as lost.
+    /// The time runs out for the drones that have not listed their notes, and cannot.
     StopWaiting,
     /// The time for which the present saves are kept as history runs out.
     Age,
@@ -139,6 +139,10 @@ pub enum Variant {
     NoStoreCheck,
     /// Starts after a take-over do not wait for the drones' notes.
     NoWaitForNotes,
+    /// Once the wait after a take-over has ended, a key goes on as if every drone had listed its notes.
+    ForgetsLateHomes,
+    /// A start that has read the store before a late drone listed its notes goes on as if that drone had been in time.
+    ForgetsLateListing,
     /// A start builds on what the store had before the drones had listed their notes.
     ChecksStoreEarly,
     /// A drone says that it has listed its notes while a start from before the take-over is in progress.

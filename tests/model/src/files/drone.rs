@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use holdfast_types::files::{
-    Fate, FilesChange, FilesRecord, Generation, Note, Save, SaveKind, TroubleKind, Verdict,
+    Fate, FilesChange, FilesRecord, Generation, Handover, Note, Save, SaveKind, TroubleKind, Verdict,
 };
 
 use super::state::{Directory, Job, Request, Stage, State};
@@ -112,7 +112,8 @@ impl Worker<'_> {
         if record.is_current(job.epoch) {
             return self.decide(job, &record);
         }
-        let is_settled = self.model.is_settled(self.state) || self.model.breaks(Variant::ChecksStoreEarly);
+        let is_settled = self.model.handover(self.state) != Handover::Pending
+            || self.model.breaks(Variant::ChecksStoreEarly);
         Some(Stage::CheckStore { record, is_settled })
     }
 
@@ -314,7 +315,7 @@ impl Worker<'_> {
         let is_right = truth.at_least & !found == 0 && found & !truth.at_most == 0;
         (truth.at_least, truth.at_most, truth.runs) = (found | write, found | write, truth.runs + 1);
         truth.writer = Some((self.drone, Generation { epoch: job.epoch, token }));
-        truth.is_writer_lost = job.epoch < self.state.log.epoch && truth.is_overdue[self.drone];
+        truth.is_writer_lost = false;
         let acknowledged = truth.acknowledged;
         if acknowledged != 0 {
             let has_resumed = job.head.is_some_and(|head| head.kind == SaveKind::Resume);
@@ -357,6 +358,9 @@ impl Files {
             return None;
         }
         state.log.awaited[drone] = false;
+        if state.log.is_overdue && !self.breaks(Variant::ForgetsLateListing) {
+            state.log.late_token = state.log.index;
+        }
         Some(())
     }
 }

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use holdfast_types::files::{
-    Circumstances, Fate, FilesChange, FilesRecord, Generation, Holding, Home, HomeState, OnLoss, SaveKind,
-    TroubleKind, Verdict, Whereabouts,
+    Circumstances, Fate, FilesChange, FilesRecord, Generation, Handover, Holding, Home, HomeState, OnLoss,
+    SaveKind, TroubleKind, Verdict, Whereabouts,
 };
 
 use super::saver::Saver;
@@ -65,24 +65,29 @@ impl State {
 
     pub(super) fn take_over(&mut self) {
         self.log.epoch += 1;
+        self.log.is_overdue = false;
+        self.log.has_given_up = false;
         self.truth.is_overdue = [false; DRONES];
         (self.log.is_restored, self.log.awaited) = (false, [true; DRONES]);
     }
 
     /// A drone that is heard and reaches the store lists its notes in time.
     pub(super) fn stop_waiting(&mut self) -> Option<()> {
-        for drone in (0..DRONES).filter(|drone| self.log.awaited[*drone]) {
-            if self.drones[drone].link == Link::Heard && !self.drones[drone].lacks_store {
-                return None;
-            }
-            self.truth.is_overdue[drone] = true;
-            self.truth.is_writer_lost |= self.truth.writer.is_some_and(|(writer, _)| writer == drone);
-        }
-        self.log.awaited = [false; DRONES];
-        Some(())
+        let is_healthy =
+            |drone: usize| self.drones[drone].link == Link::Heard && !self.drones[drone].lacks_store;
+        (0..DRONES).all(|drone| !self.log.awaited[drone] || !is_healthy(drone)).then(|| {
+            self.log.is_overdue = true;
+            self.truth.is_overdue =
+                std::array::from_fn(|drone| self.truth.is_overdue[drone] || self.log.awaited[drone]);
+        })
     }
 
     pub(super) fn declare_lost(&mut self, drone: usize) {
+        if std::mem::take(&mut self.log.awaited[drone]) {
+            self.log.has_given_up = true;
+            self.truth.is_writer_lost |= self.is_writer(drone);
+            self.truth.has_lost_copy = true;
+        }
         self.log.is_declared |= self.log.record.is_open && self.home() == Some(drone);
         self.log
             .holder
@@ -209,8 +214,17 @@ impl Files {
         Some(Verdict::Done)
     }
 
-    pub(super) fn is_settled(&self, state: &State) -> bool {
-        state.log.awaited == [false; DRONES] || self.breaks(Variant::NoWaitForNotes)
+    pub(super) fn handover(&self, state: &State) -> Handover {
+        let is_awaited = state.log.awaited != [false; DRONES];
+        let is_early_start = state.log.holder.is_some_and(|holder| holder.token <= state.log.late_token);
+        match () {
+            () if is_awaited && self.breaks(Variant::NoWaitForNotes) => Handover::Unchecked,
+            () if is_awaited && !state.log.is_overdue => Handover::Pending,
+            () if self.breaks(Variant::ForgetsLateHomes) => Handover::Unchecked,
+            () if is_awaited || is_early_start => Handover::Overdue,
+            () if state.log.has_given_up => Handover::GivenUp,
+            () => Handover::Complete,
+        }
     }
 
     fn circumstances(&self, state: &State, request: &Request) -> Circumstances {
@@ -227,7 +241,7 @@ impl Files {
             now_ms: 0,
             index: state.log.index + 1,
             epoch: state.log.epoch,
-            is_settled: self.is_settled(state),
+            handover: self.handover(state),
             caller: caller.map(|(_, data_id)| Home { data_id: data_id.to_owned(), ..Home::default() }),
             is_held: holder.is_some(),
             holding,
@@ -239,10 +253,12 @@ impl Files {
         let (record, epoch) = (state.log.record.clone(), state.log.epoch);
         state.forbid(
             Violation::LossWithoutOperator,
-            self.limits.on_loss == OnLoss::Wait && !state.log.is_declared,
+            self.limits.on_loss == OnLoss::Wait && !state.log.is_declared && !state.log.has_given_up,
         );
-        // A record from a backup may name another drone than the one that has the files, so its loss excuses nothing.
+        // A record from a backup may name another drone than the one that has the files, so only a late writer is excused.
         if !record.is_current(epoch) {
+            state.truth.is_writer_lost |=
+                state.truth.writer.is_some_and(|(writer, _)| state.truth.is_overdue[writer]);
             return;
         }
         let has_copy = state.home().is_some_and(|home| {

@@ -16,8 +16,9 @@
 //! - After a power loss it finds at least the last save. A copy that was written since its last sync may be torn, and is never used.
 //! - After a recorded loss it finds at least the last committed save.
 //! - After an operator's restore or delete it finds exactly that save.
-//! - After a restore of the controllers it finds at least the last committed save, if the last home has lost its copy or does not
-//!   list it in time. That loss is not recorded, even for a key that waits, unless the backup names that home.
+//! - After a restore of the controllers it finds at least the last committed save, if the last home has lost its copy or was declared
+//!   lost. That loss is recorded only if the backup names that home, or the backend was saved while it ran. A home that merely lists
+//!   its copy late is waited for, or its loss is recorded.
 //! - After a restore of the controllers an operator's manifest counts although it was never committed, unless a later backend's
 //!   files are in the store or on a present drone.
 //!

@@ -54,7 +54,13 @@ impl Files {
 
     /// An operator is needed only where the documentation says so.
     fn call_operator(&self, state: &mut State) {
-        if state.head().is_some_and(|head| !state.store.can_download(head.id)) && state.truth.has_damage {
+        let is_damaged =
+            state.head().is_some_and(|head| !state.store.can_download(head.id)) && state.truth.has_damage;
+        let awaits_unknown_home = self.limits.on_loss == OnLoss::Wait
+            && self.may_be_missing(state)
+            && !state.log.record.is_current(state.log.epoch)
+            && state.head().is_some_and(|head| head.is_intermediate());
+        if is_damaged || awaits_unknown_home {
             for step in [Step::Replace(SaveKind::Delete), Step::Deliver(0), Step::Free] {
                 self.take(state, step);
             }

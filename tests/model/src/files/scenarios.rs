@@ -17,6 +17,7 @@ const MESSAGES: &[Fault] = &[Restart, Expiry, LostReply, Late, Duplicate];
 const REBOOTS: &[Fault] = &[LOSES_ALL, LOSES_DATA, LOSES_NOTE, Tear, Late];
 const DISKS: &[Fault] = &[DiskLost, NewDataId, CopyDeleted, Eviction, LostReply, Late];
 const HOMES: &[Fault] = &[Silence, StoreDown, DeclaredLost, Late];
+const LATE_HOMES: &[Fault] = &[Silence, StoreDown, DeclaredLost];
 const TROUBLES: &[Fault] = &[StoreDown, Late, CopyDeleted];
 const DAMAGE: &[Fault] = &[Damage, Eviction, Restart, Duplicate];
 const SAVER: &[Fault] = &[Reload, StopEnds, LostReply, Late, Duplicate];
@@ -110,6 +111,8 @@ pub fn quick() -> Vec<Scenario<Files>> {
         ("files: take-over", Limits::new(3, 0, &[]).restored()),
         ("files: take-over, wait", Limits::new(2, 1, &[Restart, Eviction, DiskLost]).restored().waiting()),
         ("files: take-over, lost copy", Limits::new(3, 1, &[CopyDeleted]).restored()),
+        ("files: take-over, late home", Limits::new(2, 1, LATE_HOMES).restored()),
+        ("files: take-over, late home, wait", Limits::new(2, 1, LATE_HOMES).restored().waiting()),
         ("files: take-over, replace", Limits::new(2, 0, &[]).restored().replaced()),
         ("saves: no fault", Limits::new(3, 0, &[]).saving(2, 2)),
         ("saves: the saver fails", Limits::new(2, 1, SAVER).saving(2, 2)),
@@ -132,7 +135,7 @@ fn long() -> Vec<Scenario<Files>> {
         ("files: long, collect", Limits::new(2, 1, ALL).replaced().collected()),
         ("files: long, take-over, any fault", Limits::new(2, 1, ALL).restored()),
         ("files: long, take-over, wait", Limits::new(2, 1, ALL).restored().waiting()),
-        ("files: long, take-over, homes", Limits::new(3, 1, &[Silence, StoreDown, DeclaredLost]).restored()),
+        ("files: long, take-over, homes", Limits::new(3, 1, LATE_HOMES).restored()),
         ("files: long, take-over, messages", Limits::new(3, 1, MESSAGES).restored()),
         ("files: long, take-over, 2 faults", Limits::new(2, 2, ALL).restored()),
         ("files: long, take-over, replace", Limits::new(3, 0, &[]).restored().replaced()),
@@ -177,6 +180,13 @@ pub fn variants() -> Vec<Scenario<Files>> {
         ("files: syncs an earlier boot", SyncsEarlierBoot, Torn, one(&[LOSES_DATA])),
         ("files: no check against the store", NoStoreCheck, WrongFiles, calm.restored()),
         ("files: no wait for notes", NoWaitForNotes, WrongFiles, calm.restored()),
+        ("files: forgets late homes", ForgetsLateHomes, WrongFiles, one(&[Silence]).restored().waiting()),
+        (
+            "files: forgets a late listing",
+            ForgetsLateListing,
+            WrongFiles,
+            Limits::new(2, 1, LATE_HOMES).restored(),
+        ),
         ("files: checks the store early", ChecksStoreEarly, WrongFiles, calm.restored()),
         ("files: lists during a start", ListsDuringStart, WrongFiles, calm.restored()),
         ("files: heals an old record", HealsOldRecord, WrongFiles, Limits::new(4, 1, &[Damage]).restored()),

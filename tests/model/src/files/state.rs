@@ -45,6 +45,12 @@ pub(super) struct Log {
     /// The cluster is restored, and has not taken the store over.
     pub is_restored: bool,
     pub awaited: [bool; DRONES],
+    /// The time for those drones is over.
+    pub is_overdue: bool,
+    /// One of them was declared lost.
+    pub has_given_up: bool,
+    /// The last token that was given out before one of them listed its notes late.
+    pub late_token: u64,
     /// The record's home was declared lost after it opened the record.
     pub is_declared: bool,
 }
@@ -163,7 +169,7 @@ pub(super) struct Truth {
     pub runs: u8,
     /// The drone and the generation of the last backend.
     pub writer: Option<(usize, Generation)>,
-    /// That drone has lost its copy, or has not listed it in time after a take-over.
+    /// That drone has lost its copy, or was given up after a take-over: by an operator, or with a recorded loss.
     pub is_writer_lost: bool,
     /// The drones that have not listed their notes in time after the last take-over.
     pub is_overdue: [bool; DRONES],

@@ -12,6 +12,9 @@ use serde::{Deserialize, Serialize};
 /// How long an object outlives the last kept save that needs it, so that a download or export in progress can finish.
 const COLLECTION_DELAY_MS: u64 = 60 * 60 * 1000;
 
+/// The drone of a [`Loss`] after a take-over, when the record does not say where the key ran last.
+const UNKNOWN_DRONE: &str = "an unknown drone";
+
 /// Wherever a `head` or `parent` is given, it is the result of [`FilesRecord::head_by`].
 #[derive(Debug, Clone, PartialEq, Eq, Hash, Serialize, Deserialize, Encode, Decode)]
 pub enum FilesChange {
@@ -64,6 +67,21 @@ pub struct Holding {
     pub claim_ms: u64,
 }
 
+/// How far the drones of a store are with bringing their unsaved files into its present epoch.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Handover {
+    /// Some still have time.
+    Pending,
+    /// The time is over, and some have not done it. Any key may have unsaved changes there.
+    Overdue,
+    /// All that the cluster knows have done it. A key whose last save is intermediate has had its home elsewhere.
+    Complete,
+    /// The same, except for drones that an operator has declared lost.
+    GivenUp,
+    /// The time is over, and the format level is too low to tell the other cases apart.
+    Unchecked,
+}
+
 /// What the rest of the state says when a change is applied.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Circumstances {
@@ -72,8 +90,7 @@ pub struct Circumstances {
     pub index: u64,
     /// Of the store.
     pub epoch: u64,
-    /// Every drone of the store has brought its unsaved files into this epoch, or is lost.
-    pub is_settled: bool,
+    pub handover: Handover,
     /// The drone that asks, since now; `None` for an operator.
     pub caller: Option<Home>,
     /// Anyone holds the key.
@@ -198,27 +215,39 @@ impl FilesRecord {
             // The request may be older than the report. A copy that has reappeared is saved first, which ends the trouble.
             return Verdict::Unavailable;
         }
-        if !is_current && !continues && !now.is_settled {
-            return Verdict::Wait;
-        }
-        if self.is_open && !continues && !head.is_some_and(|head| head.outdates(self.generation)) {
-            if !self.may_resume(on_loss, now.home) {
-                if now.home == HomeState::Present && self.trouble.is_none() && is_current && !is_home {
-                    // It has reopened the record since this start was placed, and is about to close it.
-                    return Verdict::Wait;
-                }
-                let may_be_claimed = self.may_be_claimed(on_loss);
-                let Some(trouble) = self.trouble.as_mut().filter(|_| may_be_claimed) else {
-                    return Verdict::Unavailable;
-                };
-                let (_, since_ms) =
-                    trouble.claim.filter(|(by, _)| *by == token).unwrap_or((token, now.now_ms));
-                trouble.claim = Some((token, since_ms));
-                if now.now_ms < since_ms.saturating_add(claim_ms) {
-                    return Verdict::Wait;
-                }
+        let leaves_home =
+            self.is_open && !continues && !head.is_some_and(|head| head.outdates(self.generation));
+        let mut has_unknown_home = false;
+        if !is_current && !continues {
+            let is_unfinished = !leaves_home && head.is_some_and(|head| head.is_intermediate());
+            has_unknown_home = match now.handover {
+                Handover::Pending => return Verdict::Wait,
+                Handover::Overdue => true,
+                Handover::Complete | Handover::GivenUp => is_unfinished,
+                Handover::Unchecked => false,
+            };
+            if has_unknown_home && on_loss == OnLoss::Wait && now.handover != Handover::GivenUp {
+                return Verdict::Unavailable;
             }
-            let drone = self.home.take().unwrap_or_default().drone;
+        }
+        if leaves_home && !self.may_resume(on_loss, now.home) {
+            if now.home == HomeState::Present && self.trouble.is_none() && is_current && !is_home {
+                // It has reopened the record since this start was placed, and is about to close it.
+                return Verdict::Wait;
+            }
+            let may_be_claimed = self.may_be_claimed(on_loss);
+            let Some(trouble) = self.trouble.as_mut().filter(|_| may_be_claimed) else {
+                return Verdict::Unavailable;
+            };
+            let (_, since_ms) = trouble.claim.filter(|(by, _)| *by == token).unwrap_or((token, now.now_ms));
+            trouble.claim = Some((token, since_ms));
+            if now.now_ms < since_ms.saturating_add(claim_ms) {
+                return Verdict::Wait;
+            }
+        }
+        if leaves_home || has_unknown_home {
+            let home = self.home.take().filter(|_| leaves_home);
+            let drone = home.map_or_else(|| UNKNOWN_DRONE.to_owned(), |home| home.drone);
             self.loss = Some(Loss { at_ms: now.now_ms, drone, resumed_from: head });
             (self.abandoned, self.needs_marker) = (self.generation, true);
         }
@@ -295,7 +324,7 @@ mod tests {
             now_ms: 0,
             index: token,
             epoch,
-            is_settled: true,
+            handover: Handover::Complete,
             caller: Some(Home { data_id: data_id.to_owned(), ..Home::default() }),
             is_held: true,
             holding: Some(Holding { token, on_loss: Some(OnLoss::Resume), claim_ms: 0 }),
@@ -439,6 +468,31 @@ mod tests {
         assert!(!record.is_open && !record.is_current(2));
         let reopen = FilesChange::Reopen { head: record.head };
         assert_eq!(record.change(&reopen, &asks("b", 2, 9)), Verdict::Done);
+    }
+
+    #[test]
+    fn after_a_take_over_a_key_whose_home_may_be_missing_records_a_loss_or_waits() {
+        let start = |handover, kind, on_loss| {
+            let holding = Some(Holding { token: 7, on_loss: Some(on_loss), claim_ms: 0 });
+            let open = FilesChange::Open { token: 7, head: Some(save(5, kind)), continues: false };
+            let mut record = FilesRecord::default();
+            let verdict = record.change(&open, &Circumstances { handover, holding, ..asks("b", 2, 7) });
+            assert_eq!(record.needs_marker, record.loss.is_some());
+            (verdict, record.loss.is_some())
+        };
+        let (clean, loss, waits) =
+            ((Verdict::Done, false), (Verdict::Done, true), (Verdict::Unavailable, false));
+        for (handover, kind, resuming, waiting) in [
+            (Handover::Overdue, SaveKind::End, loss, waits),
+            (Handover::Complete, SaveKind::End, clean, clean),
+            (Handover::Complete, SaveKind::Running, loss, waits),
+            (Handover::GivenUp, SaveKind::End, clean, clean),
+            (Handover::GivenUp, SaveKind::Running, loss, loss),
+            (Handover::Unchecked, SaveKind::Running, clean, clean),
+        ] {
+            let found = [OnLoss::Resume, OnLoss::Wait].map(|on_loss| start(handover, kind, on_loss));
+            assert_eq!(found, [resuming, waiting], "{handover:?} {kind:?}");
+        }
     }
 
     #[test]

@@ -10,7 +10,7 @@ mod record;
 mod save;
 mod writes;
 
-pub use change::{Circumstances, FilesChange, Holding, Verdict};
+pub use change::{Circumstances, FilesChange, Handover, Holding, Verdict};
 pub use config::{EVERY_SECONDS_MAX, FilesConfig, OnLoss, SaveMode};
 pub use note::{Fate, Here, Note};
 pub use record::{Collection, FilesRecord, Home, HomeState, Loss, Trouble, TroubleKind, Whereabouts};

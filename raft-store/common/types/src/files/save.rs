@@ -114,6 +114,11 @@ impl Save {
         self.id.generation == generation && self.kind == SaveKind::End
     }
 
+    /// Whether the backend of its generation may have written more afterwards.
+    pub fn is_intermediate(&self) -> bool {
+        matches!(self.kind, SaveKind::Running | SaveKind::Resume)
+    }
+
     /// Whether it closes that generation, or belongs to a later one.
     pub fn outdates(&self, generation: Generation) -> bool {
         self.id.generation > generation || self.closes(generation)
