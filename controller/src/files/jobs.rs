@@ -44,6 +44,10 @@ impl Crew {
         self.0.first().map(|drone| drone.session.controller)
     }
 
+    pub fn data_ids(&self) -> Vec<String> {
+        self.0.iter().filter_map(|drone| drone.data_id.clone()).collect()
+    }
+
     /// Gives the job to one drone of this controller after another, until one has a result. If the job writes and any drone has
     /// failed at it or not responded, the error is `OutcomeUnknown`.
     pub async fn run(&self, app: &App, job: &FilesJob) -> Result<Vec<Save>, Failure> {

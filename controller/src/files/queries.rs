@@ -1,4 +1,5 @@
-//! Replies to a drone's queries. The drone names neither itself nor its store, so it can act only as itself and in its own store.
+//! Replies to a drone's queries. A query names neither the drone nor its store, and no reply shows another drone's data id, so a
+//! drone can act only as itself and in its own store.
 
 use super::status::held_by;
 use crate::app::{App, Consistency};
@@ -6,13 +7,16 @@ use crate::error::Failure;
 use crate::wall_clock::wall_ms;
 use holdfast_api::KeyConfig;
 use holdfast_api::backend::message;
-use holdfast_api::files_record::{FilesChange, FilesRecord, Verdict};
-use holdfast_api::files_socket::{FilesFailure, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles};
+use holdfast_api::files_record::{FilesChange, FilesRecord, SaveKind, Sender, Verdict};
+use holdfast_api::files_socket::{
+    FilesFailure, FilesJob, FilesQuery, FilesReply, KEYS_PER_REPLY_MAX, KeyFiles,
+};
 use holdfast_core::codec::FORMAT_LEVEL_FILES;
 use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::kv::StateError;
 use holdfast_core::limits::FILES_AWAITED_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
+use holdfast_core::records::KeyHolder;
 use holdfast_raft_store::{Answer, ReadPoint};
 use rand::seq::SliceRandom;
 use std::collections::BTreeSet;
@@ -34,6 +38,22 @@ pub struct Asker {
     pub data_id: String,
     /// The URL of its store.
     pub store: String,
+    /// Its session has an administrator's rights.
+    pub is_admin: bool,
+    /// It has a job in progress that [calls for](calls_for) the query.
+    pub has_job: bool,
+}
+
+/// Whether a query is part of an administrator's job.
+pub fn calls_for(job: &FilesJob, query: &FilesQuery) -> bool {
+    let (asked, token, kind) = match job {
+        FilesJob::TakeOver {} => return matches!(query, FilesQuery::Own { .. }),
+        FilesJob::Restore { key, token, .. } => (key, *token, SaveKind::Restore),
+        FilesJob::Delete { key, token } => (key, *token, SaveKind::Delete),
+        FilesJob::Look { .. } | FilesJob::Save { .. } | FilesJob::History { .. } => return false,
+    };
+    matches!(query, FilesQuery::Change { key, change: FilesChange::Replace { save, .. }, .. }
+        if key == asked && save.id.generation.token == token && save.kind == kind)
 }
 
 fn failed(error: impl Into<Failure>) -> FilesFailure {
@@ -56,15 +76,15 @@ impl Asker {
             FilesQuery::Change { key, epoch, change } => {
                 let key = KeyConfig { tag: String::new(), ..key };
                 let record;
-                (verdict, record) = self.change(&key, epoch, change).await?;
+                (verdict, record) = match self.refusal(&key, epoch, &change).await? {
+                    Some(refusal) => refusal,
+                    None => self.change(&key, epoch, change).await?,
+                };
                 keys.push(self.key_files(&self.app.store.local(), key, record)?);
             }
             FilesQuery::Unsaved {} => keys = self.scan(Self::unsaved).await?,
             FilesQuery::Collections {} => keys = self.scan(Self::collections).await?,
-            FilesQuery::Own { epoch } => {
-                let awaited = if epoch > 1 { self.scan(Self::data_ids).await? } else { Vec::new() };
-                self.apply(&self.propose(epoch, FilesAction::Own { awaited }).await?).await?;
-            }
+            FilesQuery::Own { epoch } => self.own(epoch).await?,
             FilesQuery::Listed { epoch } => {
                 let listed = FilesAction::Listed { data_id: self.data_id.clone() };
                 self.apply(&self.propose(epoch, listed).await?).await?;
@@ -73,7 +93,57 @@ impl Asker {
         self.with_store(verdict, keys).await.map_err(failed)
     }
 
-    async fn with_store(&self, verdict: Verdict, keys: Vec<KeyFiles>) -> Result<FilesReply, Failure> {
+    /// Any drone may claim a store that no cluster has had. A later epoch is a take-over.
+    async fn own(&self, epoch: u64) -> Result<(), FilesFailure> {
+        let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
+        if point.view.owned_files_store(&self.store).map_err(failed)?.is_some_and(|it| it.epoch == epoch) {
+            return Ok(());
+        }
+        if epoch > 1 && !self.has_job {
+            let why = "only an administrator can take a store over; see `holdfast files take-over`";
+            return Err(FilesFailure::Refused(why.to_owned()));
+        }
+        let awaited = if epoch > 1 { self.scan(Self::data_ids).await? } else { Vec::new() };
+        self.apply(&self.propose(epoch, FilesAction::Own { awaited }).await?).await
+    }
+
+    /// The result of a change that is not to be proposed.
+    async fn refusal(
+        &self,
+        key: &KeyConfig,
+        epoch: u64,
+        change: &FilesChange,
+    ) -> Result<Option<(Verdict, FilesRecord)>, FilesFailure> {
+        if change.is_always_permitted() {
+            return Ok(None);
+        }
+        let ReadPoint { view, .. } = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
+        let record = view.files(key).map_err(failed)?.filter(|it| it.store == self.store).unwrap_or_default();
+        let store = view.owned_files_store(&self.store).map_err(failed)?;
+        let Some(store) = store.filter(|store| store.epoch == epoch) else {
+            return Ok(Some((Verdict::Changed, record)));
+        };
+        let holder = view.key(&key.namespace, &key.name).map_err(failed)?.map(|held| held.holder);
+        let sender = Sender {
+            data_id: &self.data_id,
+            holds_key: matches!(holder, Some(KeyHolder::Backend { drone_id, .. }) if drone_id == self.drone_id),
+            may_bring_files: self.is_admin || store.awaited.contains(&self.data_id),
+            has_job: self.has_job,
+        };
+        if change.is_permitted(&record, epoch, sender) {
+            Ok(None)
+        } else if change.is_permitted(&record, epoch, Sender { may_bring_files: true, ..sender }) {
+            let why = "the take-over did not know this drone; run `holdfast files take-over` again to accept its files";
+            Err(FilesFailure::Refused(why.to_owned()))
+        } else {
+            Ok(Some((Verdict::Fenced, record)))
+        }
+    }
+
+    async fn with_store(&self, verdict: Verdict, mut keys: Vec<KeyFiles>) -> Result<FilesReply, Failure> {
+        // A drone could give another's data id in its handshake, and so pass for the home.
+        let homes = keys.iter_mut().filter_map(|it| it.record.home.as_mut());
+        homes.filter(|home| home.data_id != self.data_id).for_each(|home| home.data_id.clear());
         let cluster_id = self.app.cluster().await?.cluster_id.clone();
         let ReadPoint { view, now_ms, .. } = self.app.store.local();
         let store = view.files_store(&self.store)?.unwrap_or_default();

@@ -8,6 +8,7 @@ use holdfast_api::files_record::{FilesChange, Home, Verdict};
 use holdfast_api::files_socket::FilesJob;
 use holdfast_api::{ApiErrorKind, KeyConfig, LeaseConfig};
 use holdfast_core::command::{Command, FilesAction, FilesCommand, LockToken};
+use holdfast_core::limits::FILES_AWAITED_MAX;
 use holdfast_core::outcome::{Outcome, Refusal};
 use holdfast_core::records::KeyHolder;
 use std::time::Duration;
@@ -145,6 +146,20 @@ pub async fn commit(
             ApiErrorKind::ChangeUnsafe,
             "the key's last save is not this save's parent, or this cluster does not own the store in its epoch; import again",
         )),
+        other => Err(Failure::unexpected(&other)),
+    }
+}
+
+/// Lets these drones bring unsaved files from before a take-over that did not know them.
+pub async fn await_files(
+    app: &App,
+    store: &str,
+    epoch: u64,
+    mut awaited: Vec<String>,
+) -> Result<(), Failure> {
+    awaited.truncate(FILES_AWAITED_MAX);
+    match app.propose(command(store, epoch, FilesAction::Own { awaited }), None).await?.outcome {
+        Outcome::Updated(_) => Ok(()),
         other => Err(Failure::unexpected(&other)),
     }
 }

@@ -305,5 +305,10 @@ async fn take_over(State(app): State<App>, request: Parts, write: Write) -> Resu
     }
     crew.run(&app, &FilesJob::TakeOver {}).await?;
     let owned = read_back(&app).await?.view.owned_files_store(&store.url)?;
+    if let Some(epoch) =
+        store.epoch.filter(|epoch| *epoch > 1 && owned.as_ref().is_some_and(|it| it.epoch == *epoch))
+    {
+        replace::await_files(&app, &store.url, epoch, crew.data_ids()).await?;
+    }
     Ok(Json(FilesStoreInfo { epoch: owned.map(|store| store.epoch), ..store }).into_response())
 }

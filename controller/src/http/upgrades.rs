@@ -139,7 +139,9 @@ async fn drone(
     let only_name = caller.drone().map(str::to_owned);
     let asks_ports_at = query.text("ip")?.map(str::parse).transpose();
     let asks_ports_at = asks_ports_at.map_err(|_| Failure::invalid("ip", "must be an IP address"))?;
-    let origin = Origin { cluster, pool, only_name, address: address.unwrap_or_default(), asks_ports_at };
+    let is_admin = !caller.hides_secrets;
+    let origin =
+        Origin { cluster, pool, only_name, is_admin, address: address.unwrap_or_default(), asks_ports_at };
     let served = app.clone();
     upgrade.serve(&app, caller, &app.open.drone_sockets, |early, socket| {
         session::serve(served, origin, early, socket)

@@ -20,6 +20,8 @@ pub struct Drone {
     pub incarnation: String,
     /// Random name of its data directory. Plane's drones have none.
     pub data_id: Option<String>,
+    /// See [`super::registration::Origin::is_admin`].
+    pub is_admin: bool,
     /// The timeline that the cluster was formed with, which never changes. A key may have another.
     pub lease: LeaseConfig,
     /// The drone takes keys with timelines of their own, which the format level did not allow to record.

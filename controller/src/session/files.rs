@@ -1,9 +1,10 @@
 //! The messages about keys' files: the drone's queries, which are served side by side, and the jobs that it gets.
 
 use super::drone::Drone;
-use crate::files::queries::Asker;
+use crate::files::queries::{Asker, calls_for};
 use crate::websocket::End;
 use holdfast_api::drone::MessageToDrone;
+use holdfast_api::files_record::FilesChange;
 use holdfast_api::files_socket::{
     FilesFailure, FilesJob, FilesQuery, FilesReply, JobResult, Numbered, QUERIES_MAX,
 };
@@ -24,7 +25,7 @@ pub struct Files {
     waiting: VecDeque<Numbered<FilesQuery>>,
     in_flight: usize,
     last_job: u64,
-    jobs: BTreeMap<u64, oneshot::Sender<JobResult>>,
+    jobs: BTreeMap<u64, (FilesJob, oneshot::Sender<JobResult>)>,
 }
 
 impl Files {
@@ -43,11 +44,19 @@ impl Files {
     ) -> Option<impl Future<Output = Replied> + Send + use<>> {
         let Numbered { id, body } = self.waiting.pop_front_if(|_| !drone.outbox.is_busy())?;
         self.in_flight += 1;
+        // There may be thousands of jobs, and most queries need none.
+        let needs_job = matches!(
+            body,
+            FilesQuery::Own { .. } | FilesQuery::Change { change: FilesChange::Replace { .. }, .. }
+        );
+        let has_job = needs_job && self.jobs.values().any(|(job, _)| calls_for(job, &body));
         let asker = store.zip(drone.data_id.clone()).map(|(store, data_id)| Asker {
             app: drone.app.clone(),
             drone_id: drone.id,
             data_id,
             store: store.to_owned(),
+            is_admin: drone.is_admin,
+            has_job,
         });
         Some(async move {
             let body = match asker {
@@ -75,7 +84,7 @@ impl Files {
         drone: &mut Drone,
     ) -> Result<(), End> {
         // Every wait for a job is bounded, so one that the drone never finishes comes to the front.
-        while let Some(abandoned) = self.jobs.first_entry().filter(|oldest| oldest.get().is_closed()) {
+        while let Some(abandoned) = self.jobs.first_entry().filter(|oldest| oldest.get().1.is_closed()) {
             abandoned.remove();
         }
         if self.jobs.len() >= JOBS_MAX {
@@ -84,12 +93,12 @@ impl Files {
             return Ok(());
         }
         self.last_job += 1;
-        self.jobs.insert(self.last_job, to);
+        self.jobs.insert(self.last_job, (job.clone(), to));
         drone.send(&MessageToDrone::FilesJob(Numbered { id: self.last_job, body: job }))
     }
 
     pub fn job_done(&mut self, done: Numbered<JobResult>) {
-        if let Some(to) = self.jobs.remove(&done.id) {
+        if let Some((_, to)) = self.jobs.remove(&done.id) {
             let _ = to.send(done.body);
         }
     }

@@ -40,6 +40,8 @@ pub struct Origin {
     pub pool: String,
     /// The only name that the drone may have, if its access token is for one.
     pub only_name: Option<String>,
+    /// It has an administrator's token, or the controller asks for none.
+    pub is_admin: bool,
     /// IP address of the connection.
     pub address: String,
     /// The address of its backends, if it asks which ports there are still routed to.
@@ -131,7 +133,7 @@ pub async fn register(
     };
     let mut handshake: DroneHandshake = handshake::receive(app, stream, allowed).await?;
     let (own_leases, parts) = (handshake.own_leases, handshake.parts);
-    let asks_ports_at = origin.asks_ports_at;
+    let Origin { asks_ports_at, is_admin, .. } = origin;
     // A resumed session would get actions before the ports.
     handshake.backends_digest = handshake.backends_digest.filter(|_| asks_ports_at.is_none());
     let level = app.store.local().view.format_level()?;
@@ -184,6 +186,7 @@ pub async fn register(
         session,
         incarnation,
         data_id,
+        is_admin,
         lease,
         awaits_level,
         takes_parts: own_leases,

@@ -75,10 +75,14 @@ struct FilesDrone {
 
 impl FilesDrone {
     async fn connect(server: &Server, name: &'static str, store: Option<&str>) -> Self {
+        Self::connect_as(server, ADMIN, name, store).await
+    }
+
+    async fn connect_as(server: &Server, token: &str, name: &'static str, store: Option<&str>) -> Self {
         let handshake = json!({"version": {"version": "1", "git_hash": "x"}, "name": name, "incarnation": "one",
             "data_id": format!("disk-{name}"), "condition": {"files": store.map(|store| json!({"store": store}))}});
         let path = format!("/ctrl/c/{CLUSTER}/drone-socket");
-        let mut client = Client::open_with_token(server, &path, ADMIN, Some(handshake)).await.unwrap();
+        let mut client = Client::open_with_token(server, &path, token, Some(handshake)).await.unwrap();
         assert_eq!(client.read().await["files"], true);
         let ((to, mut outgoing), (incoming, from)) = (unbounded_channel(), unbounded_channel());
         tokio::spawn(async move {
@@ -110,6 +114,18 @@ impl FilesDrone {
         let mut drone = Self::connect(server, name, Some(store)).await;
         assert_eq!(drone.query(json!({"Own": {"epoch": 1}})).await["Ok"]["is_owner"], true);
         drone
+    }
+
+    /// Has an administrator take [`STORE`] over, with this drone doing the job. Returns the reply to its claim.
+    async fn take_over(&mut self, epoch: u64) -> Value {
+        let server = self.server.clone();
+        let job = async {
+            let job = self.next("FilesJob").await;
+            let mut reply = self.query(json!({"Own": {"epoch": epoch}})).await;
+            self.finish(&job, json!({"Ok": []}));
+            reply["Ok"].take()
+        };
+        tokio::join!(job, ok(&server, "POST /ctrl/files/take-over", json!({"store": STORE}))).0
     }
 
     fn send(&self, message: Value) {

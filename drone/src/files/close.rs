@@ -61,7 +61,7 @@ impl FilesKeeper {
                     info!(namespace, key, "its files no longer wait to be saved")
                 }
                 Ok(()) => {}
-                Err(failure) if failure.is_trouble() => {
+                Err(failure) if failure.is_trouble() || matches!(failure, Failure::Refused(_)) => {
                     if failed_until.replace(Instant::now() + pauses.next_pause()).is_none() {
                         warn!(
                             namespace,
@@ -171,8 +171,9 @@ impl FilesKeeper {
             if turn.slot.note().is_some_and(|note| note.is_open()) {
                 self.note(turn, base, None, None).await?;
             }
-            // An equal copy heals a damaged head, unless another drone may still bring newer files.
-            if !logged.record.is_damaged || logged.record.is_open || !logged.is_current() {
+            // The equal copy of the last home heals a damaged head, unless another drone may still bring newer files.
+            let was_home = logged.record.home.as_ref().is_some_and(|home| home.data_id == self.boot.data_id);
+            if !logged.record.is_damaged || logged.record.is_open || !logged.is_current() || !was_home {
                 return Ok(());
             }
             if logged.held_by.is_some() {

@@ -8,7 +8,7 @@ use holdfast_types::files::{
 };
 
 use super::saver::Saver;
-use super::state::{DRONES, Holder, Job, Link, Request, Stage, State};
+use super::state::{Caller, DRONES, Holder, Job, Link, Request, Stage, State};
 use super::store::writes_of;
 use super::{Files, Variant, Violation};
 
@@ -159,6 +159,9 @@ impl Files {
         if state.log.is_restored || request.epoch != state.log.epoch {
             return Verdict::Changed;
         }
+        if request.caller.is_some_and(|caller| !is_permitted(state, caller, &request.change)) {
+            return Verdict::Fenced;
+        }
         let mut record = FilesRecord::clone(&state.log.record);
         let verdict = record.change(&request.change, &self.circumstances(state, request));
         let verdict = self.break_rule(&state.log.record, &request.change, &mut record).unwrap_or(verdict);
@@ -272,6 +275,18 @@ impl Files {
         state.forbid(Violation::NeedlessLoss, has_copy && is_healthy);
         state.truth.at_least = state.truth.committed;
     }
+}
+
+/// What a controller checks before it proposes a drone's change. An operator's changes have no caller here.
+fn is_permitted(state: &State, caller: Caller, change: &FilesChange) -> bool {
+    let sender = Sender {
+        data_id: caller.1,
+        holds_key: state.log.holder.is_some_and(|it| !it.is_forgotten && it.drone == Some(caller)),
+        // For a drone that returns after it was declared lost, the operator repeats the take-over.
+        may_bring_files: state.log.awaited[caller.0] || state.log.has_given_up,
+        has_job: false,
+    };
+    change.is_permitted(&state.log.record, state.log.epoch, sender)
 }
 
 /// Updates the truth for a change that turns the state's record into `after`.

@@ -3,6 +3,7 @@
 //! Three places know something of a key's files. The log has the [`FilesRecord`], a drone has a [`Note`] beside each copy, and the
 //! store has saves that are named by [`SaveId`]. `apply`, the drones and the model all decide with the functions of this module.
 
+mod authority;
 mod change;
 mod config;
 mod note;
@@ -10,6 +11,7 @@ mod record;
 mod save;
 mod writes;
 
+pub use authority::Sender;
 pub use change::{Circumstances, FilesChange, Handover, Holding, Verdict};
 pub use config::{EVERY_SECONDS_MAX, FilesConfig, OnLoss, SaveMode};
 pub use note::{Fate, Here, Note};
