@@ -7,6 +7,7 @@
 //! The tests of saves while a backend runs use a [`service::Service`] instead. Its clients write through a proxy, and every row that
 //! they saw acknowledged must be there afterwards.
 
+mod backlog;
 mod commands;
 mod confinement;
 mod database;

@@ -6,7 +6,8 @@ use super::store::Store;
 use crate::backup::restore;
 use holdfast_api::files_record::Note;
 use holdfast_test_s3::Fault;
-use holdfast_tests::harness::{LONG, wait_until};
+use holdfast_tests::harness::{LONG, kill_writers_below, wait_until};
+use serde_json::json;
 use std::time::{Duration, Instant};
 
 /// After a restore no key starts for one expiry, and after a take-over a drone has as long to list its unsaved files.
@@ -62,6 +63,44 @@ async fn controllers_from_an_old_backup_serve_the_newest_files_after_a_take_over
         site.visit(1, key).await;
     }
     site.cluster.journal.assert_no_overlap();
+}
+
+#[tokio::test]
+async fn after_a_take_over_the_keys_of_a_late_drone_wait_or_are_told_of_a_possible_loss() {
+    let store = Store::start().await;
+    let mut site = Site::start(store.plan().lease(LEASE)).await;
+    let [mut waits, mut resumes] = ["waits", "resumes"].map(|name| Key::plain(&site.cluster, name));
+    waits.config["files"]["on_loss"] = json!("wait");
+    for key in [&mut waits, &mut resumes] {
+        site.visit(1, key).await;
+    }
+    let backup = site.cluster.dir().join("backup");
+    site.holdfast(&["snapshot", "save", backup.to_str().unwrap()], 0).await;
+    let saved_rows = resumes.rows.clone();
+    for key in [&mut waits, &mut resumes] {
+        site.wake_at(0, key).await;
+    }
+    site.cluster.drones[0].kill9();
+    kill_writers_below(&site.data_dir(0));
+
+    restore(&mut site.cluster, &backup).await;
+    site.cluster.wait_controller(0).await;
+    site.wait_reported("files take-over").await;
+    site.steer(1).await;
+    site.holdfast(&["files", "take-over", "--yes"], 0).await;
+    site.wait_reported("drone dr-0 has not reported its files since the take-over").await;
+    site.wait_unavailable(&waits, "has not reported since the take-over").await;
+    let (_, found) = site.read(&resumes).await;
+    assert!(found.is_resumed() && found.rows == saved_rows, "{found:?}");
+    assert!(site.files(&resumes).await.loss.is_some());
+
+    site.restart(0).await;
+    wait_until("the late drone has saved its files", LONG, async || {
+        site.files(&waits).await.head.filter(|head| head.id.generation.epoch == 2).ok_or(())
+    })
+    .await;
+    site.visit(1, &mut waits).await;
+    assert_eq!(site.files(&waits).await.loss, None);
 }
 
 #[tokio::test]

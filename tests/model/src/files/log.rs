@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use holdfast_types::files::{
     Circumstances, Fate, FilesChange, FilesRecord, Generation, Handover, Holding, Home, HomeState, OnLoss,
-    SaveKind, TroubleKind, Verdict, Whereabouts,
+    SaveKind, Sender, TroubleKind, Verdict, Whereabouts,
 };
 
 use super::saver::Saver;
