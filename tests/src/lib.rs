@@ -6,7 +6,7 @@
 //!   a test ── Cluster ──┬── holdfast-controller × n ◀──peers──▶ …
 //!     │                 ├── holdfast-drone × m ──[Proxy]──▶ controllers      (a proxy can be cut)
 //!     │                 │        └── guards ── test-backend … ──▶ journal, lock of its key
-//!     │                 └── kill -9, SIGSTOP, restart, libfaketime
+//!     │                 └── kill -9, SIGSTOP, restart, libfaketime, power cuts of a Machine
 //!     └── Client, raw HTTP ──▶ controllers
 //! ```
 //!

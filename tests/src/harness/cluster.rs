@@ -3,6 +3,7 @@
 use super::backend::{Journal, TestBackend};
 use super::certificates::Certificates;
 use super::http::Http;
+use super::machine::Machine;
 use super::plan::{Clock, ClusterBuilder, FilesStore, Who};
 use super::ports::PortBlock;
 use super::process::{Process, binary, kill_writers_below, libfaketime, target_tmp};
@@ -31,6 +32,8 @@ const ADDRESS_IN_USE: &str = "Address already in use";
 const INFO_WITHIN: Duration = Duration::from_secs(2);
 /// Longest wait for one attempt to form the cluster, in milliseconds.
 const FORM_ATTEMPT_MS: u64 = 10_000;
+/// The disk of a machine.
+const DISK_MIB: u32 = 1_024;
 
 /// Controllers and drones, their data and their logs. Everything ends when this is dropped; logs are shown if the test
 /// failed.
@@ -197,6 +200,14 @@ impl Cluster {
         for (index, data_dir, env) in &plan.disks {
             controllers[*index].set_flag("--data-dir", &data_dir.display().to_string());
             env.iter().for_each(|(name, value)| controllers[*index].set_env(name, value));
+        }
+        for (processes, file_system) in
+            [(&mut controllers, plan.controller_machines), (&mut drones, plan.drone_machines)]
+        {
+            let Some(file_system) = file_system else { continue };
+            for process in processes {
+                process.set_machine(Machine::new(&path(process.label.clone()), file_system, DISK_MIB));
+            }
         }
         let journal = Journal::new(dir.path().join("journal"));
         let http = Http::new(certificates.as_ref(), token.as_deref());
@@ -502,7 +513,7 @@ impl Cluster {
     /// What a backend has written to its standard output and error, whichever drone runs it.
     pub fn output(&self, backend: &str) -> String {
         let of = |drone: &Process| {
-            let log = self.dir().join(&drone.label).join("backends").join(backend).join("output.log");
+            let log = drone.data_dir().join("backends").join(backend).join("output.log");
             std::fs::read_to_string(log).ok()
         };
         self.drones.iter().find_map(of).unwrap_or_else(|| "nothing that is left".to_owned())

@@ -1,6 +1,7 @@
 //! What a test's cluster is to be like.
 
 use super::cluster::Cluster;
+use super::machine::FileSystem;
 use std::path::{Path, PathBuf};
 
 /// The lease of a test that names none: nothing is renewed or expires in it, and a drone can be chosen for new backends
@@ -58,6 +59,8 @@ pub struct ClusterBuilder {
     pub(super) tls: bool,
     pub(super) tokens: bool,
     pub(super) disks: Vec<ControllerDisk>,
+    pub(super) controller_machines: Option<FileSystem>,
+    pub(super) drone_machines: Option<FileSystem>,
     pub(super) formed: bool,
 }
 
@@ -80,6 +83,8 @@ impl Default for ClusterBuilder {
             tls: false,
             tokens: false,
             disks: Vec::new(),
+            controller_machines: None,
+            drone_machines: None,
             formed: true,
         }
     }
@@ -196,6 +201,20 @@ impl ClusterBuilder {
     #[must_use]
     pub fn controller_disk(mut self, index: usize, dir: &Path, env: Vec<(String, String)>) -> Self {
         self.disks.push((index, dir.to_owned(), env));
+        self
+    }
+
+    /// Each controller has a machine whose power can be cut. The test must ask [`lacks_machines`](super::lacks_machines) first.
+    #[must_use]
+    pub fn controller_machines(mut self, file_system: FileSystem) -> Self {
+        self.controller_machines = Some(file_system);
+        self
+    }
+
+    /// As [`Self::controller_machines`], for the drones.
+    #[must_use]
+    pub fn drone_machines(mut self, file_system: FileSystem) -> Self {
+        self.drone_machines = Some(file_system);
         self
     }
 

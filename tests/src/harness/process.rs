@@ -1,7 +1,9 @@
 //! One child process: started so that it can't outlive the test, with its log kept.
 
+use super::machine::{Machine, PowerCut};
 use super::namespace::Namespace;
 use super::wait::{LONG, wait_until};
+use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl::set_pdeathsig;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, User};
@@ -9,7 +11,7 @@ use std::fs::OpenOptions;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
-use std::sync::{OnceLock, mpsc};
+use std::sync::{Arc, OnceLock, mpsc};
 use std::time::Duration;
 
 /// How much of a log is shown, in lines.
@@ -99,6 +101,7 @@ pub struct Process {
     flags: Vec<(String, String)>,
     env: Vec<(String, String)>,
     namespace: Option<Namespace>,
+    machine: Option<Arc<Machine>>,
     user: Option<User>,
     log: PathBuf,
     child: Option<Child>,
@@ -106,7 +109,17 @@ pub struct Process {
 
 impl Process {
     pub(super) fn new(label: String, program: PathBuf, flags: Vec<(String, String)>, log: PathBuf) -> Self {
-        Self { label, program, flags, env: Vec::new(), namespace: None, user: None, log, child: None }
+        Self {
+            label,
+            program,
+            flags,
+            env: Vec::new(),
+            namespace: None,
+            machine: None,
+            user: None,
+            log,
+            child: None,
+        }
     }
 
     /// A process in a network namespace, without flags.
@@ -154,6 +167,18 @@ impl Process {
         self.user = Some(user.clone());
     }
 
+    /// Runs it on a machine from the next start on, with its data on that machine's disk.
+    pub fn set_machine(&mut self, machine: Arc<Machine>) {
+        self.set_flag("--data-dir", &machine.data_dir().display().to_string());
+        self.machine = Some(machine);
+    }
+
+    /// Its data directory, as the test reaches it. On a machine the path is valid until the next power cut.
+    pub fn data_dir(&self) -> PathBuf {
+        let dir = Path::new(self.flag("--data-dir").expect("a data directory"));
+        self.machine.as_ref().and_then(|machine| machine.reach(dir)).unwrap_or_else(|| dir.to_owned())
+    }
+
     /// Sets an environment variable for the next start.
     pub fn set_env(&mut self, name: &str, value: &str) {
         self.env.retain(|(n, _)| n != name);
@@ -189,7 +214,7 @@ impl Process {
         self.set_env("FAKETIME_DONT_RESET", "1");
     }
 
-    /// Starts it.
+    /// Starts it, after booting its machine if that is off.
     pub fn start(&mut self) {
         assert!(self.child.is_none(), "{} runs already", self.label);
         let log = OpenOptions::new().create(true).append(true).open(&self.log).expect("a log file");
@@ -202,6 +227,10 @@ impl Process {
             .process_group(0);
         if let Some(user) = &self.user {
             command.uid(user.uid.as_raw()).gid(user.gid.as_raw());
+        }
+        if let Some(mounts) = self.machine.as_ref().map(|machine| machine.power_on()) {
+            // SAFETY: this only makes a system call, and nothing is allocated.
+            unsafe { command.pre_exec(move || Ok(setns(&*mounts, CloneFlags::CLONE_NEWNS)?)) };
         }
         let child =
             spawn(command).unwrap_or_else(|e| panic!("{} can't be started: {e}", self.program.display()));
@@ -227,6 +256,12 @@ impl Process {
             let _ = child.kill();
             let _ = child.wait();
         }
+    }
+
+    /// Cuts the power of its machine, which it must have. That also kills a drone's guards and backends.
+    pub fn power_off(&mut self, cut: PowerCut) {
+        self.machine.as_ref().unwrap_or_else(|| panic!("{} has no machine", self.label)).power_off(cut);
+        self.kill9();
     }
 
     /// Whether it ended by itself, and how.
