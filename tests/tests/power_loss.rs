@@ -2,12 +2,17 @@
 //!
 //! One run is journaled (see `holdfast_tests::power`); then the journal is cut at random places, each node's disk is rebuilt
 //! as a power loss there leaves it, and opened with the checks of a start. From some of the cuts the real cluster is started.
+//!
+//! Other tests cut the power of real ext4 and XFS disks, which checks the rules by which those disks are rebuilt.
 
 use crate::members::wait_drones;
 use futures::future::join_all;
 use holdfast_api::http::{ConnectResponse, KeyPage};
 use holdfast_raft_store::inspect::{self, Inspected};
-use holdfast_tests::harness::{Cluster, LONG, copy_dir, files_below, seed, target_tmp, wait_until};
+use holdfast_tests::harness::{
+    Cluster, FileSystem, LONG, PowerCut, Process, copy_dir, files_below, lacks_machines, seed, target_tmp,
+    wait_until,
+};
 use holdfast_tests::power::{Disk, Journal, Loss, Op, Shim, clean_tmpfs_dir};
 use holdfast_tests::sim_drone::{AutoDrone, Identity};
 use nix::sys::signal::Signal;
@@ -19,6 +24,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, mpsc};
+use std::time::Duration;
+use tokio::task::JoinSet;
 
 const NODES: usize = 3;
 /// Renewed often, expired never within a test.
@@ -210,6 +217,20 @@ fn check(dir: &Path, acknowledged: &[Acknowledged], what: &str) {
     }
 }
 
+/// All held keys.
+async fn tokens_by_key(cluster: &Cluster) -> BTreeMap<String, u64> {
+    let mut held = BTreeMap::new();
+    let mut cursor = String::new();
+    loop {
+        let url = format!("{}/ctrl/keys?limit=1000{cursor}", cluster.url(0));
+        let page: KeyPage = cluster.http.get(&url).await.ok();
+        held.extend(page.keys.into_iter().map(|key| (key.name.clone(), key.token)));
+        let Some(next) = page.next_cursor else { break };
+        cursor = format!("&cursor={next}");
+    }
+    held
+}
+
 /// Starts the real controllers from the directories below `dir`.
 async fn start_and_check(cluster: &mut Cluster, dir: &Path, acknowledged: &[Acknowledged], what: &str) {
     for index in 0..NODES {
@@ -222,15 +243,7 @@ async fn start_and_check(cluster: &mut Cluster, dir: &Path, acknowledged: &[Ackn
     for index in 0..NODES {
         cluster.wait_controller(index).await;
     }
-    let mut held = BTreeMap::new();
-    let mut cursor = String::new();
-    loop {
-        let url = format!("{}/ctrl/keys?limit=1000{cursor}", cluster.url(0));
-        let page: KeyPage = cluster.http.get(&url).await.ok();
-        held.extend(page.keys.into_iter().map(|key| (key.name.clone(), key.token)));
-        let Some(next) = page.next_cursor else { break };
-        cursor = format!("&cursor={next}");
-    }
+    let held = tokens_by_key(cluster).await;
     for wanted in acknowledged {
         assert_eq!(held.get(&wanted.key), Some(&wanted.token), "{what}: {wanted:?}");
     }
@@ -375,4 +388,62 @@ async fn a_start_syncs_the_names_that_it_finds_before_it_deletes_any() {
         let is_sync = |op: &Op| matches!(op, Op::DirSyncEnd { path, .. } if path == root);
         assert!(ops[..deleted].iter().any(is_sync), "{root} was not synced");
     }
+}
+
+/// Cuts the power of all controllers at once, several times, while clients acquire keys and snapshots are taken.
+async fn cut_all_controllers(file_system: FileSystem) {
+    const KEYS_PER_BOOT: usize = 60;
+    if lacks_machines() {
+        return;
+    }
+    let plan = Cluster::builder().drones(0).lease(LEASE).controller_flag("--snapshot-every", "150");
+    let mut cluster = plan.controller_machines(file_system).start().await;
+    let _drone = AutoDrone::start(cluster.urls(), Identity::new(&cluster.name, "dr-0", "one"));
+    let acknowledged = Arc::new(parking_lot::Mutex::new(BTreeMap::new()));
+    let mut clients = JoinSet::new();
+    for client in 0..CLIENTS {
+        let http = cluster.http.clone();
+        let url = format!("{}/ctrl/connect", cluster.url(client % NODES));
+        let backend = cluster.backend();
+        let acknowledged = Arc::clone(&acknowledged);
+        clients.spawn(async move {
+            for number in 0_u64.. {
+                let key = format!("key-{client}-{number}");
+                let body = serde_json::to_vec(&backend.request(&key)).unwrap();
+                match http.send(Method::POST, &url, &[], Some(body)).await {
+                    Ok(response) if response.status.is_success() => {
+                        acknowledged.lock().insert(key, response.read::<ConnectResponse>().fencing_token);
+                    }
+                    _ => tokio::time::sleep(Duration::from_millis(20)).await,
+                }
+            }
+        });
+    }
+    for cut in [PowerCut::Sudden, PowerCut::AfterCommit].repeat(2) {
+        let goal = acknowledged.lock().len() + KEYS_PER_BOOT;
+        wait_until("keys are acquired", LONG, async || {
+            let count = acknowledged.lock().len();
+            if count >= goal { Ok(()) } else { Err(count) }
+        })
+        .await;
+        cluster.controllers.iter().for_each(|controller| controller.signal(Signal::SIGSTOP));
+        cluster.controllers.iter_mut().for_each(|controller| controller.power_off(cut));
+        let before = acknowledged.lock().clone();
+        cluster.controllers.iter_mut().for_each(Process::start);
+        cluster.wait_controllers().await;
+        let held = tokens_by_key(&cluster).await;
+        for (key, token) in &before {
+            assert_eq!(held.get(key), Some(token), "{key} after {cut:?}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_acquisition_is_lost_in_a_power_cut_of_all_controllers_on_ext4() {
+    cut_all_controllers(FileSystem::Ext4).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn no_acquisition_is_lost_in_a_power_cut_of_all_controllers_on_xfs() {
+    cut_all_controllers(FileSystem::Xfs).await;
 }

@@ -99,6 +99,29 @@ class Plain:
             assert int(Path("first").read_text()) >= int(Path("second").read_text())
 
 
+class Generations:
+    """Each write makes the next `rows.NUMBER` and deletes the last one. Nothing is synced, so it survives a kill but no power cut."""
+
+    def newest(self) -> int:
+        return max((int(path.suffix[1:]) for path in Path().glob("rows.*")), default=0)
+
+    def add(self, row: int) -> None:
+        number = self.newest()
+        Path("next").write_text(" ".join(map(str, [*self.rows(), row])))
+        os.rename("next", f"rows.{number + 1}")
+        Path(f"rows.{number}").unlink(missing_ok=True)
+
+    def rows(self) -> list[int]:
+        number = self.newest()
+        return [int(row) for row in Path(f"rows.{number}").read_text().split()] if number else []
+
+    def change(self) -> None:
+        """Only writes change its files."""
+
+    def check(self) -> None:
+        assert len(self.rows()) == self.newest()
+
+
 class Mapping:
     """It writes only to memory, so the file's size and times show nothing. Word 0 counts the rows, which follow it."""
 
@@ -267,11 +290,12 @@ class Postgres(Server):
             self.process.wait()
 
 
-Engine = Sqlite | Plain | Mapping | Redis | Postgres
+Engine = Sqlite | Plain | Generations | Mapping | Redis | Postgres
 ENGINES = {
     "SqliteWal": lambda: Sqlite("wal"),
     "SqliteJournal": lambda: Sqlite("delete"),
     "Plain": Plain,
+    "Generations": Generations,
     "Mapping": Mapping,
     "Redis": Redis,
     "Postgres": Postgres,

@@ -19,6 +19,7 @@ pub enum Engine {
     SqliteWal,
     SqliteJournal,
     Plain,
+    Generations,
     Mapping,
     Redis,
     Postgres,

@@ -149,19 +149,14 @@ impl Service {
         head
     }
 
-    /// Kills a drone with its guards and backends.
-    pub fn power_off(&mut self, index: usize) {
+    /// Kills a drone with its guards and backends, and deletes its disk.
+    pub async fn destroy(&mut self, index: usize) {
         // A machine without power closes no connection.
         if let Some(link) = self.site.cluster.links.get(index) {
             link.silence();
         }
         self.site.cluster.drones[index].kill9();
         kill_writers_below(&self.site.data_dir(index));
-    }
-
-    /// As [`Self::power_off`], and deletes its disk.
-    pub async fn destroy(&mut self, index: usize) {
-        self.power_off(index);
         // A process that is being killed may still finish a system call that adds a file.
         wait_until("the disk is deleted", LONG, async || {
             tokio::fs::remove_dir_all(self.site.data_dir(index)).await

@@ -6,7 +6,7 @@ use holdfast_api::files::{FilesInfo, FilesState, FilesStores, Save};
 use holdfast_api::http::{BackendInfo, ConnectResponse, DrainRequest, DroneInfo, DronePage};
 use holdfast_api::{BackendStatus, TerminationKind, TerminationReason};
 use holdfast_tests::harness::{
-    Answer, Cluster, ClusterBuilder, LONG, binary, command, wait_slowly, wait_until,
+    Answer, Cluster, ClusterBuilder, LONG, PowerCut, binary, command, wait_slowly, wait_until,
 };
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -125,8 +125,19 @@ impl Site {
         .await;
     }
 
+    /// Cuts the power of a drone's machine, and boots it again.
+    pub async fn reboot(&mut self, index: usize, cut: PowerCut) {
+        self.cluster.drones[index].power_off(cut);
+        self.restart(index).await;
+    }
+
+    /// Writes back all of a drone's disk, as its kernel does within about 30 s.
+    pub fn sync_disk(&self, index: usize) {
+        nix::unistd::syncfs(fs::File::open(self.data_dir(index)).unwrap()).unwrap();
+    }
+
     pub fn data_dir(&self, index: usize) -> PathBuf {
-        self.cluster.dir().join(&self.cluster.drones[index].label)
+        self.cluster.drones[index].data_dir()
     }
 
     /// The files of a key on a drone. `place` is `copies` or `unsaved`.

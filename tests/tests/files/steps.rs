@@ -5,11 +5,8 @@ use super::site::Site;
 use super::store::Store;
 use holdfast_api::BackendStatus;
 use holdfast_api::files::FilesState;
-use holdfast_tests::harness::{LONG, files_below, kill_writers_below, wait_until};
+use holdfast_tests::harness::{FileSystem, LONG, PowerCut, lacks_machines, wait_until};
 use nix::sys::signal::Signal;
-use serde_json::{Value, json};
-use std::fs::{self, File};
-use std::path::Path;
 use std::time::Duration;
 
 /// A download or a save of a few rows has fewer steps.
@@ -19,12 +16,10 @@ const STEPS_MAX: u64 = 40;
 const TO_PROPOSE: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outage {
+enum Outage {
     Kill,
-    /// The machine returns with what its notes say was synced.
-    PowerOff,
-    /// The power fails before any copy was synced.
-    PowerOffBeforeSync,
+    /// The power fails just after a commit of the journal, which keeps the names of files and loses their data.
+    PowerOff(FileSystem),
 }
 
 /// Where the drone is stopped.
@@ -36,27 +31,15 @@ struct Step {
     is_in_log: bool,
 }
 
-pub fn truncate_all(dir: &Path) {
-    for file in if dir.is_dir() { files_below(dir) } else { Vec::new() } {
-        File::options().write(true).open(dir.join(file)).unwrap().set_len(0).unwrap();
+/// A cluster whose drones can have this outage, unless the test is skipped.
+async fn site_for(outage: Outage) -> Option<(Store, Site)> {
+    let Outage::PowerOff(file_system) = outage else { return Some(Store::with_site().await) };
+    if lacks_machines() {
+        return None;
     }
-}
-
-/// Leaves a killed drone's files as another boot finds them. A test cannot change its machine's boot id, so it changes the notes'.
-pub fn lose_page_cache(data_dir: &Path, outage: Outage) {
-    truncate_all(&data_dir.join("files/incoming"));
-    for copy in fs::read_dir(data_dir.join("files/copies")).into_iter().flatten() {
-        let copy = copy.unwrap().path();
-        let Ok(text) = fs::read_to_string(copy.join("note")) else { continue };
-        let mut note: Value = serde_json::from_str(&text).unwrap();
-        note["boot_id"] = json!("an earlier boot");
-        if outage == Outage::PowerOffBeforeSync || note["is_synced"] != true {
-            note["is_synced"] = json!(false);
-            truncate_all(&copy.join("data"));
-        }
-        let (note, width) = (note.to_string(), text.len());
-        fs::write(copy.join("note"), format!("{note:width$}")).unwrap();
-    }
+    let store = Store::start().await;
+    let site = Site::start(store.plan().drone_machines(file_system)).await;
+    Some((store, site))
 }
 
 /// Strikes `dr-0`, and starts it again.
@@ -66,10 +49,9 @@ async fn strike(store: &Store, site: &mut Site, outage: Outage, step: Step) {
         store.gate.release();
         tokio::time::sleep(TO_PROPOSE).await;
     }
-    site.cluster.drones[0].kill9();
-    if outage != Outage::Kill {
-        kill_writers_below(&site.data_dir(0));
-        lose_page_cache(&site.data_dir(0), outage);
+    match outage {
+        Outage::Kill => site.cluster.drones[0].kill9(),
+        Outage::PowerOff(_) => site.cluster.drones[0].power_off(PowerCut::AfterCommit),
     }
     site.cluster.controllers[0].signal(Signal::SIGCONT);
     store.gate.release();
@@ -88,7 +70,7 @@ async fn at_every_step(mut attempt: impl AsyncFnMut(Step) -> bool) {
 }
 
 async fn strike_downloads(outage: Outage) {
-    let (store, mut site) = Store::with_site().await;
+    let Some((store, mut site)) = site_for(outage).await else { return };
     let mut key = Key::large(&site.cluster, "k");
     // From now on dr-0 always has an outdated copy.
     site.visit(0, &mut key).await;
@@ -125,7 +107,7 @@ async fn strike_downloads(outage: Outage) {
 }
 
 async fn strike_saves(outage: Outage) {
-    let (store, mut site) = Store::with_site().await;
+    let Some((store, mut site)) = site_for(outage).await else { return };
     let mut key = Key::plain(&site.cluster, "k");
     site.visit(1, &mut key).await;
     at_every_step(async |step| {
@@ -169,7 +151,7 @@ async fn a_kill_at_any_step_of_a_download_leaves_no_torn_or_stale_copy() {
 
 #[tokio::test]
 async fn a_power_off_at_any_step_of_a_download_leaves_no_torn_or_stale_copy() {
-    strike_downloads(Outage::PowerOffBeforeSync).await;
+    strike_downloads(Outage::PowerOff(FileSystem::Ext4)).await;
 }
 
 #[tokio::test]
@@ -178,11 +160,11 @@ async fn a_kill_at_any_step_of_a_save_loses_nothing() {
 }
 
 #[tokio::test]
-async fn after_a_power_off_at_any_step_of_a_save_a_start_finds_everything_or_is_told() {
-    strike_saves(Outage::PowerOff).await;
+async fn after_a_power_off_at_any_step_of_a_save_on_ext4_a_start_finds_everything_or_is_told() {
+    strike_saves(Outage::PowerOff(FileSystem::Ext4)).await;
 }
 
 #[tokio::test]
-async fn a_copy_that_was_not_synced_is_never_used_after_a_power_off() {
-    strike_saves(Outage::PowerOffBeforeSync).await;
+async fn after_a_power_off_at_any_step_of_a_save_on_xfs_a_start_finds_everything_or_is_told() {
+    strike_saves(Outage::PowerOff(FileSystem::Xfs)).await;
 }

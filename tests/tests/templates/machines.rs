@@ -4,16 +4,20 @@
 //! locks and journal show an overlap.
 
 use super::admin::Admin;
-use holdfast_tests::harness::{Journal, LONG, target_tmp, wait_until};
+use holdfast_tests::harness::{FileSystem, Journal, LONG, Machine, PowerCut, target_tmp, wait_until};
 use holdfast_tests::hosts::{Host, HostThreads, LOCAL_PROXY, Network};
+use parking_lot::{Mutex, MutexGuard};
 use tempfile::TempDir;
+
+/// The disk of a drone.
+const DISK_MIB: u32 = 1_024;
 
 /// Controllers, drones, and a host for the proxy and the clients. Fields are dropped in this order.
 pub struct Machines {
     pub admin: Admin,
     pub journal: Journal,
     controllers: Vec<Host>,
-    drones: Vec<Host>,
+    drones: Vec<Mutex<Host>>,
     _front: HostThreads,
     net: Network,
     pub dir: TempDir,
@@ -34,7 +38,10 @@ impl Machines {
         let drone =
             |number| Host::drone(&net, controller_count + number, &format!("dr-{number}"), &urls, dir.path());
         let mut drones: Vec<_> = (0..drone_count).map(drone).collect();
-        drones.iter_mut().for_each(|host| host.process.start());
+        for (host, file_system) in drones.iter_mut().zip(FileSystem::ALL.into_iter().cycle()) {
+            host.process.set_machine(Machine::new(&host.data_dir, file_system, DISK_MIB));
+            host.process.start();
+        }
         let proxy = front.start_proxy("proxy", &urls, dir.path());
         for drone in &drones {
             wait_until("a drone is ready", LONG, async || {
@@ -44,11 +51,30 @@ impl Machines {
         }
         let admin = Admin::new(http, urls, vec![(proxy, LOCAL_PROXY)]).await;
         let journal = Journal::new(dir.path().join("journal"));
+        let drones = drones.into_iter().map(Mutex::new).collect();
         Self { admin, journal, controllers, drones, _front: front, net, dir }
     }
 
+    fn drone(&self, name: &str) -> MutexGuard<'_, Host> {
+        self.drones.iter().map(Mutex::lock).find(|host| host.process.label == name).unwrap()
+    }
+
     pub fn power_off(&self, drone: &str) {
-        self.net.power_off(self.drones.iter().find(|host| host.process.label == drone).unwrap().at);
+        // A machine without power closes no connection.
+        let mut host = self.drone(drone);
+        self.net.cut_off(host.at);
+        host.process.power_off(PowerCut::AfterCommit);
+    }
+
+    /// Boots a drone's machine again, and waits until it can be scheduled to.
+    pub async fn power_on(&self, drone: &str) {
+        self.net.heal();
+        self.drone(drone).process.start();
+        let controller = self.controllers.iter().find(|host| host.process.pid().is_some()).unwrap();
+        wait_until("the drone is back", LONG, async || {
+            controller.client().is_drone_ready(&controller.url(), drone).await
+        })
+        .await;
     }
 
     pub async fn kill_leader(&mut self) {
@@ -66,7 +92,7 @@ impl Drop for Machines {
         if std::thread::panicking() {
             self.controllers
                 .iter()
-                .chain(&self.drones)
+                .chain(self.drones.iter_mut().map(|host| &*host.get_mut()))
                 .for_each(|host| eprint!("{}", host.process.log_tail()));
         }
     }

@@ -2,7 +2,9 @@
 
 use super::machines::Machines;
 use holdfast_tests::checker::kept::RESTART_MS_MAX;
-use holdfast_tests::harness::{EventKind, Journal, LONG, TestBackend, boot_ms, deliveries, wait_until};
+use holdfast_tests::harness::{
+    EventKind, Journal, LONG, TestBackend, boot_ms, deliveries, lacks_machines, wait_until,
+};
 use reqwest::Method;
 use serde_json::json;
 use std::collections::BTreeSet;
@@ -72,6 +74,7 @@ async fn lose_drone_and_leader(keys: usize, drones: usize, ttl_ms: u64, leader_d
             assert_eq!(new.token, old.token, "{} has lapsed", old.name);
         }
     }
+    machines.power_on(drone).await;
     let mut events = machines.journal.events();
     events.retain(|event| event.boot_ms > off_ms && !lost.contains(&event.key));
     assert_eq!(events, [], "backends on other drones were disturbed");
@@ -81,6 +84,9 @@ async fn lose_drone_and_leader(keys: usize, drones: usize, ttl_ms: u64, leader_d
 
 #[tokio::test]
 async fn kept_keys_return_after_a_power_off_and_the_leaders_death_and_no_other_lapses() {
+    if lacks_machines() {
+        return;
+    }
     // With this ttl the other keys outlast an election on a busy machine.
     lose_drone_and_leader(6, 2, 9_000, LeaderDies::AtOnce).await;
 }
@@ -89,6 +95,9 @@ async fn kept_keys_return_after_a_power_off_and_the_leaders_death_and_no_other_l
 #[ignore = "timed: make bench-templates"]
 async fn a_thousand_kept_keys_run_again_within_their_lease_and_five_seconds() {
     const TTL_MS: u64 = 6_000;
+    if lacks_machines() {
+        return;
+    }
     for leader_dies in [LeaderDies::AtOnce, LeaderDies::AmidRestarts] {
         let ready_ms = lose_drone_and_leader(1_000, 5, TTL_MS, leader_dies).await;
         assert!(ready_ms <= TTL_MS + RESTART_MS_MAX, "{leader_dies:?}: {ready_ms} ms");
@@ -97,6 +106,9 @@ async fn a_thousand_kept_keys_run_again_within_their_lease_and_five_seconds() {
 
 #[tokio::test]
 async fn a_key_url_outlives_idling_a_power_off_and_a_crash_and_no_post_is_delivered_twice() {
+    if lacks_machines() {
+        return;
+    }
     let machines = Machines::start(1, 2).await;
     let (admin, requests) = (&machines.admin, machines.dir.path().join("requests"));
     let backend = TestBackend::new(machines.dir.path()).env("REQUESTS", requests.to_str().unwrap());
