@@ -15,7 +15,7 @@
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "a command for people")]
 
 use holdfast_tests::checker::history::History;
-use holdfast_tests::harness::target_tmp;
+use holdfast_tests::harness::{Machine, target_tmp};
 use holdfast_tests::hosts::{LastingFault, remove_networks_of};
 use holdfast_tests::torture::{Focus, LastingPlan, Options, Planned, judge, run};
 use nix::mount::{MsFlags, mount};
@@ -135,6 +135,10 @@ fn start() -> Result<ExitCode, Box<dyn Error>> {
         });
         if let Err(error) = made {
             println!("SKIPPED: hosts of their own need root and the right to make namespaces: {error}");
+            return Ok(ExitCode::from(EXIT_SKIPPED));
+        }
+        if let Err(error) = Machine::check_support() {
+            println!("SKIPPED: machines need loop devices, ext4 and XFS: {error}");
             return Ok(ExitCode::from(EXIT_SKIPPED));
         }
         return watch_worker(programs);

@@ -4,7 +4,9 @@
 //! `round-1`, … in that order, with the number of the round and of all writes. So at any instant no such file is ahead of an earlier
 //! one, and none is more than a round or a write behind. A copy that is taken while the backend runs breaks this order.
 //!
-//! Every other one is written through a shared mapping, which changes neither its size nor its times. A capture that only compared
+//! With [`WriteStyle::Replace`], each write makes a new `writes-TOKEN.NUMBER` and deletes the old one. Nothing is ever synced.
+//!
+//! Every other round file is written through a shared mapping, which changes neither its size nor its times. A capture that only compared
 //! those before and after reading would otherwise notice each write by itself.
 
 use serde::{Deserialize, Serialize};
@@ -28,10 +30,21 @@ pub struct Contents {
     pub torn: Option<String>,
 }
 
+/// How a backend adds a write to its file.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WriteStyle {
+    /// A power cut loses the last writes.
+    Append,
+    /// A power cut may keep the new file's name without its data, and so lose all writes.
+    Replace,
+}
+
 /// The open files of a running backend.
 #[derive(Debug)]
 pub struct Ledger {
-    writes: File,
+    /// The file that holds its writes now.
+    writes: PathBuf,
+    style: WriteStyle,
     rounds: Vec<RoundFile>,
     round: u64,
     own_writes: u64,
@@ -72,6 +85,10 @@ impl RoundFile {
     }
 }
 
+fn numbers_up_to(count: u64) -> String {
+    (1..=count).map(|number| number.to_string() + "\n").collect()
+}
+
 fn round_paths(dir: &Path) -> impl Iterator<Item = PathBuf> {
     (0..ROUND_FILES).map(|number| dir.join(format!("round-{number}")))
 }
@@ -89,14 +106,16 @@ impl Contents {
         for entry in fs::read_dir(dir)? {
             let entry = entry?;
             let name = entry.file_name().to_string_lossy().into_owned();
-            let Some(Ok(token)) = name.strip_prefix("writes-").map(str::parse) else { continue };
+            let stem = name.split('.').next().unwrap_or_default();
+            let Some(Ok(token)) = stem.strip_prefix("writes-").map(str::parse) else { continue };
             let found = fs::read(entry.path())?;
             let count = found.iter().filter(|byte| **byte == b'\n').count() as u64;
-            if found != (1..=count).flat_map(|number| format!("{number}\n").into_bytes()).collect::<Vec<_>>()
-            {
+            if found != numbers_up_to(count).as_bytes() {
                 contents.torn = Some(format!("{name} does not count from 1 to {count}"));
             }
-            contents.writes.insert(token, count);
+            // A backend may have ended before it deleted the old file.
+            let most = contents.writes.entry(token).or_default();
+            *most = count.max(*most);
         }
         let rounds: Vec<_> = round_paths(dir).map(|path| read_round(&path)).collect();
         let (first, last, writes) =
@@ -111,10 +130,13 @@ impl Contents {
 
 impl Ledger {
     /// Continues on what was `found` in the directory.
-    pub fn open(dir: &Path, token: u64, found: &Contents) -> io::Result<Self> {
+    pub fn open(dir: &Path, token: u64, found: &Contents, style: WriteStyle) -> io::Result<Self> {
+        let writes = dir.join(format!("writes-{token}"));
+        File::create_new(&writes)?;
         let open = |(number, path): (usize, PathBuf)| RoundFile::open(&path, number % 2 == 1);
         let ledger = Self {
-            writes: File::create_new(dir.join(format!("writes-{token}")))?,
+            writes,
+            style,
             rounds: round_paths(dir).enumerate().map(open).collect::<io::Result<_>>()?,
             round: round_paths(dir).next().map_or(0, |first| read_round(&first).0),
             own_writes: 0,
@@ -128,7 +150,19 @@ impl Ledger {
     /// Adds a write, and returns its number.
     pub fn write(&mut self) -> io::Result<u64> {
         self.own_writes += 1;
-        self.writes.write_all(format!("{}\n", self.own_writes).as_bytes())?;
+        match self.style {
+            WriteStyle::Append => {
+                let mut file = OpenOptions::new().append(true).open(&self.writes)?;
+                file.write_all(format!("{}\n", self.own_writes).as_bytes())?;
+            }
+            WriteStyle::Replace => {
+                let aside = self.writes.with_file_name("next");
+                let new = self.writes.with_extension(self.own_writes.to_string());
+                fs::write(&aside, numbers_up_to(self.own_writes))?;
+                fs::rename(aside, &new)?;
+                fs::remove_file(std::mem::replace(&mut self.writes, new))?;
+            }
+        }
         self.next_round()?;
         Ok(self.own_writes)
     }
@@ -153,7 +187,7 @@ mod tests {
     fn files_of_two_instants_are_torn_unless_a_backend_can_have_ended_there() {
         let dir = tempfile::tempdir().unwrap();
         let (dir, rounds) = (dir.path(), round_paths(dir.path()).collect::<Vec<_>>());
-        let mut ledger = Ledger::open(dir, 5, &Contents::of(dir).unwrap()).unwrap();
+        let mut ledger = Ledger::open(dir, 5, &Contents::of(dir).unwrap(), WriteStyle::Append).unwrap();
         ledger.write().unwrap();
         let earlier = fs::read(&rounds[0]).unwrap();
         ledger.write().unwrap();
@@ -172,7 +206,8 @@ mod tests {
         fs::write(&rounds[ROUND_FILES - 1], earlier).unwrap();
         let found = Contents::of(dir).unwrap();
         assert_eq!(found, Contents { writes: [(5, 2)].into(), torn: None });
-        assert_eq!(Ledger::open(dir, 7, &found).unwrap().write().unwrap(), 1);
+        assert_eq!(Ledger::open(dir, 7, &found, WriteStyle::Replace).unwrap().write().unwrap(), 1);
         assert_eq!(Contents::of(dir).unwrap(), Contents { writes: [(5, 2), (7, 1)].into(), torn: None });
+        assert!(is_torn_with(&dir.join("writes-7.1"), b""));
     }
 }

@@ -9,6 +9,8 @@ use std::path::{Path, PathBuf};
 
 /// Bytes that stay free on a full disk.
 const LEFT_BYTES: u64 = 64 << 10;
+/// The file that fills a disk.
+const BALLAST: &str = "ballast";
 
 /// A mounted tmpfs. Unmounted when dropped; it also disappears with the last process of this mount namespace.
 #[derive(Debug)]
@@ -25,41 +27,44 @@ impl Disk {
         Ok(Self { path: path.to_owned() })
     }
 
-    /// Where a process keeps its data on it.
-    pub fn data_dir(&self) -> PathBuf {
-        self.path.join("data")
-    }
-
-    fn ballast(&self) -> PathBuf {
-        self.path.join("ballast")
-    }
-
     /// Takes nearly all free space.
     pub fn fill(&self) -> io::Result<()> {
-        let file = File::create(self.ballast())?;
-        loop {
-            let free = statvfs(&self.path)?;
-            let bytes = (free.blocks_available() * free.fragment_size()).saturating_sub(LEFT_BYTES);
-            if bytes == 0 {
-                return Ok(());
-            }
-            let length = i64::try_from(bytes).map_err(io::Error::other)?;
-            // SAFETY: the descriptor is open.
-            match unsafe { libc::posix_fallocate(file.as_raw_fd(), 0, length) } {
-                0 => return Ok(()),
-                // Another process took space meanwhile, and tmpfs has taken nothing.
-                libc::ENOSPC | libc::EINTR => {}
-                code => return Err(io::Error::from_raw_os_error(code)),
-            }
-        }
+        fill_disk(&self.path)
     }
 
     /// Gives the space back.
     pub fn free(&self) -> io::Result<()> {
-        match remove_file(self.ballast()) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
-            _ => Ok(()),
+        free_disk(&self.path)
+    }
+}
+
+/// Takes nearly all free space of the file system with this root.
+pub(crate) fn fill_disk(root: &Path) -> io::Result<()> {
+    let file = File::options().create(true).append(true).open(root.join(BALLAST))?;
+    let mut step_bytes = u64::MAX;
+    loop {
+        let free = statvfs(root)?;
+        step_bytes =
+            step_bytes.min((free.blocks_available() * free.fragment_size()).saturating_sub(LEFT_BYTES));
+        if step_bytes < free.fragment_size() {
+            return Ok(());
         }
+        let end = file.metadata()?.len().cast_signed();
+        // SAFETY: the descriptor is open.
+        match unsafe { libc::posix_fallocate(file.as_raw_fd(), end, step_bytes.cast_signed()) } {
+            0 | libc::EINTR => {}
+            // Another process took space meanwhile, or the file system needs some for itself.
+            libc::ENOSPC => step_bytes /= 2,
+            code => return Err(io::Error::from_raw_os_error(code)),
+        }
+    }
+}
+
+/// Undoes [`fill_disk`].
+pub(crate) fn free_disk(root: &Path) -> io::Result<()> {
+    match remove_file(root.join(BALLAST)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(()),
     }
 }
 

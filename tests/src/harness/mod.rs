@@ -22,6 +22,7 @@ pub use backend::{Event, EventKind, Journal, OVERLAP, TestBackend};
 pub use certificates::Certificates;
 pub use cluster::Cluster;
 pub use disk::Disk;
+pub(crate) use disk::{fill_disk, free_disk};
 pub use files::{copy_dir, files_below};
 pub use holdfast_test_support::{lacks_root, public_program, skip};
 pub use http::{Answer, Http};

@@ -212,11 +212,6 @@ impl Network {
     /// Cuts a host off and then kills every process on it, so that no peer sees a connection close.
     pub fn power_off(&self, at: usize) {
         self.cut_off(at);
-        self.kill_processes(at);
-    }
-
-    /// Kills every process on a host.
-    pub fn kill_processes(&self, at: usize) {
         kill_all_in(&self.namespaces.0[at].name);
     }
 

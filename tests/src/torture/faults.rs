@@ -99,6 +99,10 @@ impl Site {
             }
             Fault::DestroyedMachine => self.destroy_home(planned.choice, lasts, &mut target).await,
             Fault::LateCommit => self.commit_late(planned.choice, lasts, &mut target).await,
+            Fault::PowerCutController | Fault::PowerCutAllControllers | Fault::PowerCutDrone => {
+                self.hit_power(planned, lasts, &mut target).await
+            }
+            Fault::TornCopy => self.tear_copy(planned.choice, lasts, &mut target).await,
         };
         let recovered_us = boot_us();
         let (healed_us, problem) = match done {
@@ -110,7 +114,7 @@ impl Site {
 
     /// Waits until a controller serves or a drone can be scheduled to.
     async fn works(&self, node: &Node) -> Result<(), String> {
-        if node.storage.is_none() {
+        if node.shim.is_none() {
             return self.wait_drone(node).await;
         }
         // It may be replaced at any moment, and a spare never serves.
@@ -196,11 +200,11 @@ impl Site {
     async fn hit_disk(&self, planned: Planned, lasts: Duration, target: &mut String) -> Result<u64, String> {
         let node = pick(&self.members(), planned.choice);
         target.clone_from(&node.name);
-        let (disk, shim) = node.storage.as_ref().ok_or("a controller without a disk")?;
+        let shim = node.shim.as_ref().ok_or("a controller without a shim")?;
         if planned.fault == Fault::DiskFull {
-            disk.fill().map_err(|error| format!("filling a disk: {error}"))?;
+            node.fill_disk().map_err(|error| format!("filling a disk: {error}"))?;
             sleep(lasts).await;
-            disk.free().map_err(|error| format!("emptying a disk: {error}"))?;
+            node.free_disk().map_err(|error| format!("emptying a disk: {error}"))?;
         } else {
             let (least_ms, most_ms) = SLOW_SYNC_MS;
             shim.delay_syncs_ms(least_ms + planned.choice / 7 % (most_ms - least_ms));
@@ -224,8 +228,7 @@ impl Site {
         let _membership = self.membership.lock().await;
         let (node, mut host) = take(&self.members(), choice).await;
         target.clone_from(&node.name);
-        host.process.kill9();
-        host.wipe();
+        node.replace_machine(&mut host);
         sleep(lasts).await;
         host.process.start();
         drop(host);
@@ -257,8 +260,7 @@ impl Site {
         self.remove_member(&old.peer_addr).await?;
         self.set_spare(old);
         let mut host = old.host.lock().await;
-        host.process.kill9();
-        host.wipe();
+        old.replace_machine(&mut host);
         host.process.start();
         Ok(boot_us())
     }

@@ -25,7 +25,7 @@ const SAVE_BEGINS_WITHIN: Duration = Duration::from_millis(500);
 const STALL_MAX: Duration = Duration::from_secs(13);
 
 impl Site {
-    fn fail_store_for(&self, node: &Node, fault: StoreFault) -> StoreFaultGuard<'_> {
+    pub(super) fn fail_store_for(&self, node: &Node, fault: StoreFault) -> StoreFaultGuard<'_> {
         self.store.fail(Some(self.net.addr(node.at).into()), fault)
     }
 
@@ -57,9 +57,7 @@ impl Site {
     pub(super) async fn destroy_machine(&self, node: &Node, lasts: Duration) {
         let mut host = node.host.lock().await;
         let cut = self.break_lines(self.lines_of(node.at, Line::CUT, true, true));
-        host.process.kill9();
-        self.net.kill_processes(node.at);
-        host.wipe();
+        node.replace_machine(&mut host);
         sleep(lasts).await;
         self.mend_lines(cut);
         host.process.start();
@@ -86,9 +84,13 @@ impl Site {
         home.filter(|_| files.state == FilesState::Running).ok_or_else(|| format!("{files:?}"))
     }
 
-    /// A key that has just acknowledged a write, and its drone.
-    async fn busy_home(&self, choice: u64) -> Result<(&'static str, &Node), String> {
-        let counts = RESUMING.map(|key| (key, self.durability.last_write(key)));
+    /// One of `keys` that has just acknowledged a write, and its drone.
+    pub(super) async fn busy_home(
+        &self,
+        keys: &[&'static str],
+        choice: u64,
+    ) -> Result<(&'static str, &Node), String> {
+        let counts: Vec<_> = keys.iter().map(|key| (*key, self.durability.last_write(key))).collect();
         let mut turn = choice >> 8;
         patiently("a key with files is written", async || {
             turn += 1;
@@ -109,7 +111,7 @@ impl Site {
         target: &mut String,
     ) -> Result<u64, String> {
         let one_at_a_time = self.aimed_at_home.lock().await;
-        let (_, home) = self.busy_home(choice).await?;
+        let (_, home) = self.busy_home(&RESUMING, choice).await?;
         target.clone_from(&home.name);
         let slow = self.fail_store_for(home, SLOW_BEFORE_LOSS);
         sleep(SLOW_BEFORE_LOSS_FOR).await;
@@ -127,7 +129,7 @@ impl Site {
         target: &mut String,
     ) -> Result<u64, String> {
         let one_at_a_time = self.aimed_at_home.lock().await;
-        let (key, old) = self.busy_home(choice).await?;
+        let (key, old) = self.busy_home(&RESUMING, choice).await?;
         target.clone_from(&old.name);
         // The drain also keeps the key from starting there again, which would cancel the save.
         let stalled = self.fail_store_for(old, StoreFault::Stalled);

@@ -15,13 +15,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
-/// The keys with `on_loss: resume`. Their files change all the time.
+/// The keys whose files change all the time. They have `on_loss: resume`.
 pub(super) const RESUMING: [&str; 3] = [KEPT, "files-url-0", "files-url-1"];
 const KEPT: &str = "files-kept";
 /// The key with `on_loss: wait`. Only writes change its files, so its drone must notice each single change.
 const WAITING: &str = "files-wait";
+/// As [`WAITING`], but with `on_loss: resume`.
+const QUIET: &str = "files-quiet";
+/// The keys whose backends replace a file at each write, which a power cut tears.
+pub(super) const TEARING: [&str; 2] = [QUIET, WAITING];
 /// How long the backends live, in milliseconds. A kept key that ended within 10 s would back off.
-const LIVES_MS: [u64; 4] = [15_000, 7_000, 25_000, 20_000];
+const LIVES_MS: [u64; 5] = [15_000, 7_000, 25_000, 40_000, 20_000];
 /// Longest pause between two writes of a client, in milliseconds.
 const PAUSE_MS_MAX: u64 = 600;
 /// Long enough for a response that waits while its key moves.
@@ -53,16 +57,21 @@ impl<'a> FileKeys<'a> {
     /// Stores the templates, gets the URLs, and waits until each key has acknowledged a write. The proxies must be running.
     pub(super) async fn start(&mut self) -> Result<(), String> {
         let site = self.site;
-        for (key, lives_ms) in RESUMING.into_iter().chain([WAITING]).zip(LIVES_MS) {
+        for (key, lives_ms) in RESUMING.into_iter().chain(TEARING).zip(LIVES_MS) {
             let mut env = site.backend_env("", lives_ms, false);
             env["LEDGER"] = json!(site.durability.starts_file);
             // A process that outlives SIGTERM would delay the last save by the whole grace period.
             env["SITTERS"] = json!("0");
-            if key != WAITING {
+            let tears = TEARING.contains(&key);
+            if tears {
+                env["LEDGER_REPLACES"] = json!("1");
+            } else {
                 env["LEDGER_ROUND_MS"] = json!("1");
             }
             let (mut template, on_loss) = (site.process(env), if key == WAITING { "wait" } else { "resume" });
-            template["files"] = json!({"save": "response", "every_seconds": 3, "on_loss": on_loss});
+            let every_seconds = if tears { 1 } else { 3 };
+            template["files"] =
+                json!({"save": "response", "every_seconds": every_seconds, "on_loss": on_loss});
             template["key_domain"] = json!(KEY_DOMAIN);
             site.command(Method::PUT, &format!("/ctrl/templates/{key}"), Some(template)).await?;
             if key == KEPT {
@@ -98,7 +107,11 @@ impl<'a> FileKeys<'a> {
             // A client that waited for each response would not start the key again while one is held.
             let mut pending = FuturesUnordered::new();
             while !stop.load(Ordering::Relaxed) {
-                pending.push(self.send(url, proxy, Method::POST));
+                let is_quiet =
+                    TEARING.contains(&url.key.as_str()) && Instant::now() < *self.site.quiet_until.lock();
+                if !is_quiet {
+                    pending.push(self.send(url, proxy, Method::POST));
+                }
                 let next_at = Instant::now() + Duration::from_millis(rand::random_range(0..PAUSE_MS_MAX));
                 while let Ok(Some(_)) = timeout_at(next_at, pending.next()).await {}
                 sleep_until(next_at).await;

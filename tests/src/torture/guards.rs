@@ -1,7 +1,7 @@
 //! Guards that stall and never continue, or whose backend uses up a resource. Their keys must be free again all the same.
 
 use super::schedule::{Fault, Planned};
-use super::site::{Site, patiently};
+use super::site::{Node, Site, patiently};
 use crate::checker::history::boot_us;
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::stat::Mode;
@@ -51,7 +51,9 @@ impl Site {
         target.clone_from(&backend);
         if planned.fault == Fault::HangingDisk {
             // Opening it for writing waits for a reader. The backend may have ended meanwhile.
-            let _ = mkfifo(&dir.join("outcome.new"), Mode::S_IRWXU);
+            let mut machines = self.store_drones().iter().map(Node::machine);
+            let reached = machines.find_map(|machine| machine.reach(&dir)).unwrap_or_else(|| dir.clone());
+            let _ = mkfifo(&reached.join("outcome.new"), Mode::S_IRWXU);
         }
         if planned.fault == Fault::HangingDisk || planned.choice & 1 == 0 {
             self.command(Method::POST, &format!("/ctrl/b/{backend}/soft-terminate"), None).await?;
@@ -66,7 +68,7 @@ impl Site {
     }
 
     /// This run's guards, and the directories of their backends.
-    pub(super) fn guards(&self) -> Vec<(i32, PathBuf)> {
+    fn guards(&self) -> Vec<(i32, PathBuf)> {
         let pids = fs::read_dir("/proc").expect("/proc").flatten();
         let pids = pids.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
         pids.filter_map(|pid| Some((pid, guarded_by(pid)?)))

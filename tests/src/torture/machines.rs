@@ -5,8 +5,9 @@ use super::schedule::{Fault, Planned};
 use super::site::{ENGINE_DRONE, Node, Site, install_backend};
 use crate::checker::history::boot_us;
 use crate::hosts::Host;
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::sys::signal::Signal;
+use nix::unistd::syncfs;
+use std::fs::File;
 use std::process::Command;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -25,9 +26,7 @@ impl Site {
         let label = format!("{}-at-{}", node.name, planned.at_ms);
         let mut clone = None;
         if planned.fault == Fault::ReplacedMachine {
-            host.process.kill9();
-            self.kill_guards_of(node);
-            host.set_data_dir(&self.dir.join(&label));
+            node.replace_machine(&mut host);
         } else {
             if planned.fault == Fault::ClonedDrone {
                 clone = Some(self.start_clone(node, &label));
@@ -37,10 +36,13 @@ impl Site {
             host.process.wait(EXIT_WITHIN).await;
         }
         if planned.fault == Fault::CopiedDataDir {
-            let copy = self.dir.join(&label);
+            let copy = node.machine().mount_point().join(&label);
+            let reached = node.machine().reach(&copy).ok_or("the machine is off")?;
             // It fails for the files that guards delete meanwhile, and an operator's copy would lack those too.
-            let copied = Command::new("cp").arg("-a").arg(&host.data_dir).arg(&copy).output();
+            let copied = Command::new("cp").arg("-a").arg(host.process.data_dir()).arg(&reached).output();
             copied.map_err(|error| format!("cp: {error}"))?;
+            let synced = File::open(reached).and_then(|copy| Ok(syncfs(copy)?));
+            synced.map_err(|error| format!("syncing the copy: {error}"))?;
             host.set_data_dir(&copy);
         }
         sleep(lasts).await;
@@ -66,15 +68,5 @@ impl Site {
         self.store.offer_to(&mut clone);
         clone.process.start();
         clone
-    }
-
-    /// The backends die with their guards.
-    fn kill_guards_of(&self, node: &Node) {
-        let data_dirs = self.dir.join(&node.name).display().to_string();
-        for (guard, dir) in self.guards() {
-            if dir.display().to_string().starts_with(&data_dirs) {
-                let _ = kill(Pid::from_raw(guard), Signal::SIGKILL);
-            }
-        }
     }
 }

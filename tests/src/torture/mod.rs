@@ -17,6 +17,7 @@
 //!   the resource judge them too, and a kept key must run again in time, at the end also past a drone that lacks its program.
 //! - Keys `files-…` have files in a store, and are written through the proxies (`file_keys`). Every backend must find all writes
 //!   that were acknowledged, at the end also after every copy on a drone is destroyed.
+//! - Controllers, and drones that run processes, have machines with ext4 or XFS, whose power is cut (`power_cuts`).
 //! - A run that saw too little has failed, like one that saw something wrong: [`Bars`].
 //! - Before the random faults, `progress` holds one lasting fault at a time and checks that the cluster serves during it.
 
@@ -29,6 +30,7 @@ mod guards;
 mod holders;
 mod machines;
 mod members;
+mod power_cuts;
 mod progress;
 mod report;
 mod run;

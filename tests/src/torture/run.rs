@@ -174,11 +174,18 @@ async fn faults_around_files(options: &Options, minutes: f64, dir: &Path) -> io:
     }
     let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);
     problems.extend(site.checker.problems().into_iter().chain(site.ended_proxies()));
+    let of_power = site.power_cuts.line();
+    if !problems.is_empty() {
+        site.keep_disks();
+    }
     drop(site);
     problems.extend(panics(dir)?);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     let (faults, seconds) = (made.len(), began.elapsed().as_secs());
-    let report = format!("{faults} faults healed in {seconds} s\n{of_files}\n{}", list_problems(&problems));
+    let report = format!(
+        "{faults} faults healed in {seconds} s\n{of_files}\n{of_power}\n{}",
+        list_problems(&problems)
+    );
     Ok((report, problems.is_empty()))
 }
 
@@ -239,6 +246,10 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let seen = Seen { operations: &operations, made: &made, began_us, ended_us, looks };
     let of_templates = template_keys.judge(&seen, &visits, &mut problems);
     let of_files = file_keys.judge(&made, Bars::of_minutes(minutes).file_writes, &mut problems);
+    let of_power = site.power_cuts.line();
+    if !problems.is_empty() {
+        site.keep_disks();
+    }
     drop(site);
     problems.extend(panics(dir)?);
 
@@ -246,7 +257,7 @@ async fn random_faults(options: &Options, minutes: f64, dir: &Path) -> io::Resul
     let judged = judge(&operations);
     problems.extend(judged.problems.iter().cloned());
     problems.extend(seen.missing(&judged, Bars::of_minutes(minutes), &options.without));
-    let report = seen.report(&judged, &format!("{of_templates}\n{of_files}"), &problems);
+    let report = seen.report(&judged, &format!("{of_templates}\n{of_files}\n{of_power}"), &problems);
     fs::write(dir.join("faults.json"), serde_json::to_string_pretty(&made)?)?;
     fs::write(dir.join("timeline.svg"), timeline::draw(&seen))?;
     Ok((report, problems.is_empty()))

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 const EACH_PER_HOUR: f64 = 26.0;
 const HOUR_MS: f64 = 3_600_000.0;
 /// With [`Focus::Files`], each kind is made once in this time, in milliseconds. Keys then run for about half of it.
-const FILES_ROUND_MS: f64 = 40_000.0;
+const FILES_ROUND_MS: f64 = 54_000.0;
 
 /// A kind of fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -73,6 +73,14 @@ pub enum Fault {
     DestroyedMachine,
     /// A drone commits a save after its key has been written on another machine, which is then destroyed.
     LateCommit,
+    /// The machine of a controller loses its power, and boots again.
+    PowerCutController,
+    /// The machines of all controllers lose their power at once, and boot again.
+    PowerCutAllControllers,
+    /// The machine of a drone loses its power, and boots again.
+    PowerCutDrone,
+    /// A drone loses its power just after writes to a key that had been quiet, and whose files tear.
+    TornCopy,
 }
 
 /// What a run concentrates on.
@@ -97,7 +105,7 @@ impl Focus {
 
 impl Fault {
     /// All of them.
-    pub const ALL: [Self; 29] = [
+    pub const ALL: [Self; 33] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopController,
@@ -127,9 +135,13 @@ impl Fault {
         Self::StoreResponsesLost,
         Self::DestroyedMachine,
         Self::LateCommit,
+        Self::PowerCutController,
+        Self::PowerCutAllControllers,
+        Self::PowerCutDrone,
+        Self::TornCopy,
     ];
 
-    const AROUND_FILES: [Self; 9] = [
+    const AROUND_FILES: [Self; 12] = [
         Self::KillController,
         Self::KillDrone,
         Self::StopDrone,
@@ -139,6 +151,9 @@ impl Fault {
         Self::StoreResponsesLost,
         Self::DestroyedMachine,
         Self::LateCommit,
+        Self::PowerCutAllControllers,
+        Self::PowerCutDrone,
+        Self::TornCopy,
     ];
 
     /// For people.
@@ -173,6 +188,10 @@ impl Fault {
             Self::StoreResponsesLost => "store loses responses",
             Self::DestroyedMachine => "destroyed machine",
             Self::LateCommit => "late commit",
+            Self::PowerCutController => "power cut controller",
+            Self::PowerCutAllControllers => "power cut all members",
+            Self::PowerCutDrone => "power cut drone",
+            Self::TornCopy => "torn copy",
         }
     }
 
@@ -185,6 +204,8 @@ impl Fault {
             Self::StopGuard | Self::HangingDisk | Self::CopiedDataDir | Self::GreedyBackend => 0..1_000,
             Self::ClonedDrone | Self::ReplacedMachine => 200..2_000,
             Self::DestroyedMachine | Self::LateCommit => 200..2_000,
+            Self::PowerCutController | Self::PowerCutDrone => 50..5_000,
+            Self::PowerCutAllControllers | Self::TornCopy => 50..1_000,
             Self::StoreDown | Self::StoreSlow | Self::StoreResponsesLost => 200..5_000,
             Self::Partition | Self::OneWayPartition | Self::PartialPartition => 500..9_000,
             Self::Loss | Self::Delay | Self::SlowLink | Self::DiskFull | Self::SlowSync | Self::ClockStep => {

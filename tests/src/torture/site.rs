@@ -1,11 +1,14 @@
 //! The hosts of a run, with everything on them that can be broken.
 
 use super::engine::{Engine, IMAGE};
+use super::power_cuts::PowerCutCounts;
 use super::store::FaultyStore;
 use crate::checker::durability::DurabilityCheck;
 use crate::checker::history::{History, boot_us};
 use crate::checker::{Checker, Resource};
-use crate::harness::{Answer, Disk, Process, binary, libfaketime};
+use crate::harness::{
+    Answer, FileSystem, Machine, PowerCut, Process, binary, fill_disk, free_disk, libfaketime,
+};
 use crate::hosts::{CLUSTER, Host, HostClient, HostThreads, Line, Lines, Network};
 use crate::power::Shim;
 use holdfast_api::LeaseConfig;
@@ -16,10 +19,11 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
-use tokio::time::{sleep, timeout};
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout};
 
 /// The lease of all keys: it ends within seconds, and a busy machine still renews and kills in time.
 const LEASE: LeaseConfig =
@@ -30,6 +34,8 @@ pub(super) const EXPIRY_MS: u64 = 6_500;
 const MEMBERS: usize = 3;
 /// The disk of a controller: several times what it keeps in an hour.
 const DISK_MIB: u32 = 768;
+/// The disk of a drone, which also holds copies of its data directory.
+const DRONE_DISK_MIB: u32 = 4_096;
 /// Hosts of real drones.
 const DRONES: usize = 3;
 /// The drone that runs containers, in a run that has an engine.
@@ -74,18 +80,22 @@ pub(super) struct Node {
     pub(super) host: tokio::sync::Mutex<Host>,
     /// Says by how much its wall clock is off.
     clock: PathBuf,
+    /// The drone with the engine and the broken one have none.
+    machine: Option<Arc<Machine>>,
     /// Of a controller.
-    pub(super) storage: Option<(Disk, Shim)>,
+    pub(super) shim: Option<Shim>,
 }
 
 impl Node {
-    fn new(mut host: Host, dir: &Path, storage: Option<(Disk, Shim)>) -> Self {
+    fn new(mut host: Host, dir: &Path, machine: Option<Arc<Machine>>, shim: Option<Shim>) -> Self {
         let name = host.process.label.clone();
         let clock = dir.join(format!("{name}.clock"));
         std::fs::write(&clock, "+0").expect("the file of a clock");
         let mut preloaded = Vec::new();
-        if let Some((disk, shim)) = &storage {
-            host.set_data_dir(&disk.data_dir());
+        if let Some(machine) = &machine {
+            host.process.set_machine(Arc::clone(machine));
+        }
+        if let Some(shim) = &shim {
             for (variable, value) in shim.env() {
                 host.process.set_env(&variable, &value);
                 if variable == "LD_PRELOAD" {
@@ -110,8 +120,33 @@ impl Node {
             client,
             host: tokio::sync::Mutex::new(host),
             clock,
-            storage,
+            machine,
+            shim,
         }
+    }
+
+    /// The machine of a controller, or of a drone that has the store.
+    pub(super) fn machine(&self) -> &Machine {
+        self.machine.as_ref().expect("a node with a machine")
+    }
+
+    /// Powers its machine off permanently. The next start is on a new one, with an empty disk.
+    pub(super) fn replace_machine(&self, host: &mut Host) {
+        host.process.power_off(PowerCut::Sudden);
+        self.machine().replace();
+    }
+
+    /// The root of its machine's disk, unless the power is off.
+    fn disk(&self) -> Option<PathBuf> {
+        self.machine.as_ref().and_then(|machine| machine.reach(machine.mount_point()))
+    }
+
+    pub(super) fn fill_disk(&self) -> std::io::Result<()> {
+        self.disk().map_or(Ok(()), |root| fill_disk(&root))
+    }
+
+    pub(super) fn free_disk(&self) -> std::io::Result<()> {
+        self.disk().map_or(Ok(()), |root| free_disk(&root))
     }
 
     /// Sets its wall clock, as an offset that libfaketime understands.
@@ -198,6 +233,9 @@ pub(super) struct Site {
     pub(super) membership: tokio::sync::Mutex<()>,
     /// Held by a fault that aims at the home of a key's files: a second one would leave the key no drone to go on at.
     pub(super) aimed_at_home: tokio::sync::Mutex<()>,
+    /// Until then no client writes to the keys whose files tear.
+    pub(super) quiet_until: Mutex<Instant>,
+    pub(super) power_cuts: PowerCutCounts,
     pub(super) dir: PathBuf,
 }
 
@@ -207,17 +245,22 @@ impl Site {
         binary("test-backend");
         std::fs::copy(binary("holdfast-drone"), dir.join(UPGRADED_DRONE))?;
         let net = Network::make(MEMBERS + 1 + DRONES + CLIENTS + 1);
+        let file_system = |number: usize| FileSystem::ALL[number % FileSystem::ALL.len()];
         let mut controllers = Vec::new();
         for at in 0..=MEMBERS {
-            let disk = Disk::mount(&dir.join(format!("disk-{}", at + 1)), DISK_MIB)?;
-            let shim = Shim::new(&disk.data_dir(), &dir.join(format!("disk-{}-faults", at + 1)));
-            controllers.push(Node::new(Host::controller(&net, at, dir), dir, Some((disk, shim))));
+            let machine = Machine::new(&dir.join(format!("disk-{}", at + 1)), file_system(at), DISK_MIB);
+            let shim = Shim::new(&machine.data_dir(), &dir.join(format!("disk-{}-faults", at + 1)));
+            controllers.push(Node::new(Host::controller(&net, at, dir), dir, Some(machine), Some(shim)));
         }
         let urls: Vec<String> = controllers.iter().map(|node| node.url.clone()).collect();
         let drone = |number: usize| {
             let mut host = Host::drone(&net, MEMBERS + 1 + number, &format!("dr-{number}"), &urls, dir);
             install_backend(&mut host);
-            Node::new(host, dir, None)
+            // The engine would not see the disk of a machine.
+            let has_machine = !has_engine || number != ENGINE_DRONE;
+            let machine =
+                has_machine.then(|| Machine::new(&host.data_dir, file_system(number), DRONE_DISK_MIB));
+            Node::new(host, dir, machine, None)
         };
         let mut drones: Vec<Node> = (0..DRONES).map(drone).collect();
         std::fs::create_dir_all(dir.join(SHARED))?;
@@ -243,7 +286,7 @@ impl Site {
         Ok(Self {
             controllers,
             drones,
-            broken_drone: Node::new(broken, dir, None),
+            broken_drone: Node::new(broken, dir, None, None),
             engine,
             clients,
             operator,
@@ -257,6 +300,8 @@ impl Site {
             spare: AtomicUsize::new(MEMBERS),
             membership: tokio::sync::Mutex::default(),
             aimed_at_home: tokio::sync::Mutex::default(),
+            quiet_until: Mutex::new(Instant::now()),
+            power_cuts: PowerCutCounts::default(),
             dir: dir.to_owned(),
         })
     }
@@ -375,16 +420,23 @@ impl Site {
         }
         for node in self.controllers.iter().chain(&self.drones) {
             node.set_clock("+0");
-            if let Some((disk, shim)) = &node.storage {
-                shim.heal();
-                // A disk that stays full is noticed.
-                let _ = disk.free();
-            }
+            node.shim.iter().for_each(Shim::heal);
             let mut host = node.host.lock().await;
             match host.process.pid() {
                 Some(_) => host.process.signal(Signal::SIGCONT),
                 None => host.process.start(),
             }
+            // A disk that stays full is noticed.
+            let _ = node.free_disk();
+        }
+    }
+
+    /// Copies the drones' disks, which end with the run, into its directory.
+    pub(super) fn keep_disks(&self) {
+        for node in &self.drones {
+            let Some(root) = node.disk() else { continue };
+            // It fails for the files that are deleted meanwhile.
+            let _ = Command::new("cp").arg("-a").arg(root.join(".")).arg(self.dir.join(&node.name)).output();
         }
     }
 

@@ -36,6 +36,8 @@ fn colour(fault: Fault) -> &'static str {
         Fault::CopiedDataDir | Fault::ClonedDrone | Fault::ReplacedMachine => "#5b2c6f",
         Fault::StoreDown | Fault::StoreSlow | Fault::StoreResponsesLost => "#0e6251",
         Fault::DestroyedMachine | Fault::LateCommit => "#e91e8c",
+        Fault::PowerCutController | Fault::PowerCutAllControllers => "#000000",
+        Fault::PowerCutDrone | Fault::TornCopy => "#566573",
     }
 }
 

@@ -1,7 +1,7 @@
 //! Keeps a [`Ledger`] in `HOLDFAST_FILES_DIR`, after reporting what it has found there.
 
 use holdfast_tests::checker::durability::LedgerStart;
-use holdfast_tests::checker::ledger::{Contents, Ledger};
+use holdfast_tests::checker::ledger::{Contents, Ledger, WriteStyle};
 use parking_lot::Mutex;
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -25,7 +25,9 @@ pub fn open(starts_file: &str, round_every: Option<Duration>) {
     let line = serde_json::to_string(&start).expect("JSON") + "\n";
     let mut starts = OpenOptions::new().create(true).append(true).open(starts_file).expect("LEDGER");
     starts.write_all(line.as_bytes()).expect("reporting the start");
-    let ledger = Ledger::open(&dir, start.token, &start.found).expect("opening the ledger");
+    let replaces = std::env::var_os("LEDGER_REPLACES").is_some();
+    let style = if replaces { WriteStyle::Replace } else { WriteStyle::Append };
+    let ledger = Ledger::open(&dir, start.token, &start.found, style).expect("opening the ledger");
     let ledger = LEDGER.get_or_init(|| Mutex::new(ledger));
     if let Some(every) = round_every {
         spawn(move || {

@@ -17,6 +17,7 @@
 //! | `SITTERS` | number of grandchildren that only SIGKILL ends, each in its own session |
 //! | `ROW_BYTES` | size of the files that it keeps (see [`rows`]). Its responses then have `rows` too |
 //! | `LEDGER`, `LEDGER_ROUND_MS` | file in which it reports the files that it starts on (see [`ledger`]), and the interval at which it rewrites some. A POST is then a write, whose number the response has as `write` |
+//! | `LEDGER_REPLACES` | each write replaces the file of writes, and does not append to it |
 //! | `HOG`, `HOG_AFTER_MS` | a resource that it uses up (see [`hog`]), and the time between listening and that |
 #![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test that panics has found something")]
 
