@@ -33,6 +33,23 @@ impl Answer {
         Ok(Self { status, headers, text: response.text().await? })
     }
 
+    /// Sends the request, and leaves after the first event of the response. That event's data is then the body.
+    pub(crate) async fn first_event(request: RequestBuilder) -> Result<Self, String> {
+        let mut response = request.send().await.map_err(|error| format!("{error:?}"))?;
+        let mut text = String::new();
+        while let Some(chunk) = response.chunk().await.map_err(|error| format!("{error:?}"))? {
+            text += &String::from_utf8_lossy(&chunk);
+            if let Some(data) = text.strip_prefix("data: ").and_then(|rest| rest.strip_suffix("\n\n")) {
+                return Ok(Self {
+                    status: response.status(),
+                    headers: response.headers().clone(),
+                    text: data.to_owned(),
+                });
+            }
+        }
+        Err(format!("{} without an event: {text}", response.status()))
+    }
+
     /// The body as JSON.
     pub fn json(&self) -> Value {
         self.read()

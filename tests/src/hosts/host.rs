@@ -69,6 +69,18 @@ impl HostClient {
         sending.await.map_err(|error| error.to_string())?.map_err(|error| format!("{error:?}"))
     }
 
+    /// As [`Self::open`], for a POST whose response is a stream of events. Returns the first.
+    pub(crate) async fn open_events(
+        &self,
+        url: &KeyUrl,
+        proxy: SocketAddr,
+        path: &str,
+    ) -> Result<Answer, String> {
+        let request = url.request(&self.http, proxy, Method::POST, path);
+        let sending = AbortOnDropHandle::new(self.handle.spawn(Answer::first_event(request)));
+        sending.await.map_err(|error| error.to_string())?
+    }
+
     /// Sends a request; `Err` if no answer came.
     pub async fn send(&self, method: Method, url: &str, body: Option<Value>) -> Result<Answer, String> {
         self.try_send(method, url, body).await.map_err(|error| error.to_string())

@@ -30,6 +30,8 @@ const LIVES_MS: [u64; 5] = [15_000, 7_000, 25_000, 40_000, 20_000];
 const PAUSE_MS_MAX: u64 = 600;
 /// Long enough for a response that waits while its key moves.
 const RESPONSE_WITHIN: Duration = Duration::from_secs(12);
+/// The share of writes that are acknowledged by an event in a streamed response.
+const STREAMED_SHARE: f64 = 0.25;
 /// Least pause between two exports of a save.
 const SAMPLE_PAUSE: Duration = Duration::from_millis(500);
 /// How often the operator checks whether [`WAITING`] waits.
@@ -91,7 +93,13 @@ impl<'a> FileKeys<'a> {
     /// A POST is a write. Returns the token of the backend that has responded.
     async fn send(&self, url: &KeyUrl, proxy: usize, method: Method) -> Result<u64, String> {
         let client = self.site.clients[proxy].client();
-        let sent = timeout(RESPONSE_WITHIN, client.open(url, LOCAL_PROXY, method, "/ledger"));
+        let sent = timeout(RESPONSE_WITHIN, async {
+            if method == Method::POST && rand::random_bool(STREAMED_SHARE) {
+                client.open_events(url, LOCAL_PROXY, "/events").await
+            } else {
+                client.open(url, LOCAL_PROXY, method, "/ledger").await
+            }
+        });
         let response = sent.await.map_err(|late| late.to_string())??;
         let token = Responder::of(Ok(response.clone()))?.token;
         if let Some(number) = response.json()["write"].as_u64() {

@@ -1,5 +1,6 @@
 //! The backend that tests run. It serves HTTP, records its start and end in a journal, and detects a second running backend of
-//! its key. Every HTTP answer is its environment as JSON, with a random `instance` and the `pid`.
+//! its key. Every HTTP answer is its environment as JSON, with a random `instance` and the `pid`. `POST /events` gets that as the one
+//! event of a stream that stays open.
 //!
 //! | variable | meaning |
 //! | --- | --- |
@@ -43,6 +44,8 @@ use std::time::Duration;
 const EXIT_OVERLAP: i32 = 99;
 /// Time between two writes to the resource.
 const WRITE_EVERY: Duration = Duration::from_millis(25);
+/// Time between the head of a streamed response and the work, so that the save for the head lacks that work.
+const EVENT_DELAY: Duration = Duration::from_millis(300);
 /// Argument of a grandchild, which sleeps until it is killed.
 const SITTER: &str = "sit";
 /// Argument of the child that starts it.
@@ -110,6 +113,12 @@ fn read_request(stream: &TcpStream) -> std::io::Result<String> {
 
 fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
     let head = read_request(stream)?;
+    let is_streamed = head.starts_with("POST /events ");
+    if is_streamed {
+        (&*stream)
+            .write_all(b"HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\nconnection: close\r\n\r\n")?;
+        sleep(EVENT_DELAY);
+    }
     if let (Ok(file), Some(path)) = (std::env::var("REQUESTS"), head.split(' ').nth(1)) {
         OpenOptions::new().create(true).append(true).open(file)?.write_all(format!("{path}\n").as_bytes())?;
         match path {
@@ -127,6 +136,11 @@ fn answer(stream: &TcpStream, instance: &str) -> std::io::Result<()> {
     all.extend(ledger::serve(&head).map(|number| ("write".to_owned(), number.into())));
     all.insert("pid".to_owned(), std::process::id().into());
     let body = serde_json::Value::from(all).to_string();
+    if is_streamed {
+        (&*stream).write_all(format!("data: {body}\n\n").as_bytes())?;
+        // The response ends only when its client has left.
+        return (&*stream).read(&mut [0]).map(drop);
+    }
     let sent = if head.starts_with("HEAD") { "" } else { body.as_str() };
     let length = body.len();
     let head = "HTTP/1.1 200 OK\r\ncontent-type: application/json\r\nconnection: close";
