@@ -22,6 +22,7 @@ mod reboots;
 mod responses;
 mod service;
 pub(crate) mod site;
+mod slow_disks;
 mod steps;
 mod stops;
 mod store;

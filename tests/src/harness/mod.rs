@@ -27,7 +27,7 @@ pub use files::{copy_dir, files_below};
 pub use holdfast_test_support::{lacks_root, public_program, skip};
 pub use http::{Answer, Http};
 pub use key_url::{KEY_DOMAIN, KeyUrl, Responder, deliveries};
-pub use machine::{FileSystem, Machine, PowerCut, lacks_machines};
+pub use machine::{DiskStall, FileSystem, Machine, PowerCut, lacks_machines};
 pub(crate) use namespace::NAMESPACES;
 pub use namespace::Namespace;
 pub use plan::{ClusterBuilder, NO_EXPIRY};

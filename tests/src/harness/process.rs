@@ -173,6 +173,11 @@ impl Process {
         self.machine = Some(machine);
     }
 
+    /// Its machine, which it must have.
+    pub fn machine(&self) -> &Machine {
+        self.machine.as_ref().unwrap_or_else(|| panic!("{} has no machine", self.label))
+    }
+
     /// Its data directory, as the test reaches it. On a machine the path is valid until the next power cut.
     pub fn data_dir(&self) -> PathBuf {
         let dir = Path::new(self.flag("--data-dir").expect("a data directory"));
@@ -260,7 +265,7 @@ impl Process {
 
     /// Cuts the power of its machine, which it must have. That also kills a drone's guards and backends.
     pub fn power_off(&mut self, cut: PowerCut) {
-        self.machine.as_ref().unwrap_or_else(|| panic!("{} has no machine", self.label)).power_off(cut);
+        self.machine().power_off(cut);
         self.kill9();
     }
 

@@ -7,6 +7,8 @@ With `BUSY`, the backend also keeps changing data that is consistent only in a c
 database or the mapped file larger.
 """
 
+import ctypes
+import errno
 import fcntl
 import json
 import mmap
@@ -120,6 +122,48 @@ class Generations:
 
     def check(self) -> None:
         assert len(self.rows()) == self.newest()
+
+
+class Direct:
+    """A preallocated file with a block for each row, which is written by Linux AIO with O_DIRECT."""
+
+    BLOCK = 4096
+
+    def __init__(self) -> None:
+        if not Path("blocks").exists():
+            with open("blocks", "wb") as blocks:
+                os.posix_fallocate(blocks.fileno(), 0, 256 * self.BLOCK)
+
+    def call(self, name: str, *arguments: int) -> None:
+        numbers = {"x86_64": {"setup": 206, "getevents": 208, "submit": 209}, "aarch64": {"setup": 0, "getevents": 4, "submit": 2}}
+        syscall = ctypes.CDLL(None, use_errno=True).syscall
+        while syscall(*map(ctypes.c_long, (numbers[os.uname().machine][name], *arguments))) < 0:
+            # A save stops the backend, which interrupts the wait.
+            assert ctypes.get_errno() == errno.EINTR, os.strerror(ctypes.get_errno())
+
+    def add(self, row: int) -> None:
+        write_command = 1
+        file = os.open("blocks", os.O_WRONLY | os.O_DIRECT)
+        block = (ctypes.c_uint64 * (self.BLOCK // 8)).from_buffer(mmap.mmap(-1, self.BLOCK))
+        block[0] = row
+        request = (ctypes.c_uint64 * 8)(0, 0, file << 32 | write_command, ctypes.addressof(block), self.BLOCK, row * self.BLOCK)
+        requests = ctypes.pointer(request)
+        context = ctypes.c_ulong()
+        event = (ctypes.c_int64 * 4)()
+        self.call("setup", 1, ctypes.addressof(context))
+        self.call("submit", context.value, 1, ctypes.addressof(requests))
+        self.call("getevents", context.value, 1, 1, ctypes.addressof(event), 0)
+        assert event[2] == self.BLOCK, list(event)
+        os.close(file)
+
+    def rows(self) -> list[int]:
+        return [row for row in memoryview(Path("blocks").read_bytes()).cast("Q")[:: self.BLOCK // 8] if row]
+
+    def change(self) -> None:
+        """Only writes change its files."""
+
+    def check(self) -> None:
+        assert Path("blocks").stat().st_size == 256 * self.BLOCK
 
 
 class Mapping:
@@ -290,12 +334,13 @@ class Postgres(Server):
             self.process.wait()
 
 
-Engine = Sqlite | Plain | Generations | Mapping | Redis | Postgres
+Engine = Sqlite | Plain | Generations | Direct | Mapping | Redis | Postgres
 ENGINES = {
     "SqliteWal": lambda: Sqlite("wal"),
     "SqliteJournal": lambda: Sqlite("delete"),
     "Plain": Plain,
     "Generations": Generations,
+    "Direct": Direct,
     "Mapping": Mapping,
     "Redis": Redis,
     "Postgres": Postgres,

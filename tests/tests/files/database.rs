@@ -20,6 +20,7 @@ pub enum Engine {
     SqliteJournal,
     Plain,
     Generations,
+    Direct,
     Mapping,
     Redis,
     Postgres,

@@ -73,7 +73,7 @@ pub(super) fn check_support() -> io::Result<()> {
 #[derive(Debug)]
 pub(super) struct Drive {
     pub(super) file_system: FileSystem,
-    image: File,
+    pub(super) image: File,
 }
 
 impl Drive {

@@ -9,9 +9,11 @@
 //! [`Machine::reach`]. The kernel's own file system decides what survives a cut, but the device loses no write that it has received.
 
 mod drive;
+mod stall;
 mod view;
 
 pub use drive::FileSystem;
+pub use stall::DiskStall;
 
 use super::wait::LONG;
 use drive::{Drive, LoopDevice};
@@ -171,6 +173,11 @@ impl Machine {
         let root = self.state.lock().boot.as_ref()?.root.as_raw_fd();
         let root = PathBuf::from(format!("/proc/{}/fd/{root}", std::process::id()));
         Some(root.join(path.strip_prefix(&self.mount_point).ok()?))
+    }
+
+    /// Lets no write to its disk complete while the result exists.
+    pub fn stall_disk(&self) -> io::Result<DiskStall> {
+        DiskStall::begin(self.state.lock().drive.image.try_clone()?)
     }
 
     /// Boots it unless it is on, and returns its mount namespace.
