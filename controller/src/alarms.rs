@@ -6,7 +6,9 @@ use crate::wall_clock::wall_ms;
 use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmInfo, AlarmTime, rfc3339};
 use holdfast_core::command::{AlarmCommand, Command};
+use holdfast_core::kv::{ReadState, StateError};
 use holdfast_core::records::AlarmRecord;
+use holdfast_core::view::View;
 use holdfast_raft_store::ReadPoint;
 use std::time::Duration;
 
@@ -16,7 +18,25 @@ const SKEW_MS_MAX: u64 = 2_000;
 pub const APPLY_DEADLINE: Duration = Duration::from_secs(2);
 
 pub fn describe(alarm: AlarmRecord) -> AlarmInfo {
-    AlarmInfo { at: rfc3339(alarm.at_ms), due: alarm.rung_index.is_some(), template: alarm.template }
+    let due = alarm.rung_index.is_some();
+    AlarmInfo { at: rfc3339(alarm.at_ms), due, template: alarm.template, awaits_save: false }
+}
+
+/// The alarm that operators see: the key's own, or else one that has ended and waits for a save.
+pub fn shown_alarm<R: ReadState>(
+    view: &View<R>,
+    namespace: &str,
+    name: &str,
+) -> Result<Option<AlarmInfo>, StateError> {
+    if let Some(alarm) = view.alarm(namespace, name)? {
+        return Ok(Some(describe(alarm)));
+    }
+    Ok(view.unsaved_alarm(namespace, name)?.map(|alarm| AlarmInfo {
+        at: rfc3339(alarm.at_ms),
+        due: false,
+        template: alarm.template,
+        awaits_save: true,
+    }))
 }
 
 /// An alarm's time in milliseconds since 1970. The leader rings by its own clock, so a follower whose clock disagrees with that does

@@ -95,6 +95,14 @@ fn why_free<R: ReadState>(
             Prospect::Settled(_) => None,
         },
     };
+    if let Some(alarm) = view.unsaved_alarm(&key.namespace, &key.name)?.filter(|_| !is_kept) {
+        let waited_s = now_ms.saturating_sub(alarm.since_ms) / 1000;
+        return Ok(format!(
+            "free, and has waited for {waited_s} s for a save of its files; if they are lost, its alarm of {} rings again; \
+             see `holdfast files show`",
+            rfc3339(alarm.at_ms)
+        ));
+    }
     Ok(match refusal {
         Some(Refusal::BacksOff { wait_ms, failed_starts, cause }) => {
             format!(

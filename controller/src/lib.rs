@@ -53,6 +53,7 @@ mod settings;
 mod starts;
 #[cfg(test)]
 mod test_records;
+mod unsaved_alarms;
 mod wall_clock;
 mod websocket;
 /// What a controller decides without IO, for the simulation in `tests/simulation`. No interface for others.
@@ -63,6 +64,7 @@ pub mod simulated {
     pub use crate::drones::schedule::{DroneList, DronePresence};
     pub use crate::session::decisions::*;
     pub use crate::starts::{PlacedStart, Placer, ROUND, Rounds, are_frozen, due_starts, passed_trials};
+    pub use crate::unsaved_alarms::{SETTLE_PAUSE, settlements};
 }
 /// The endpoints below `/ctrl`, each with the roles whose access tokens may use it, for the test of the documentation.
 #[doc(hidden)]

@@ -12,6 +12,7 @@ use crate::drones::shortage::Shortage;
 use crate::error::Failure;
 use crate::reporting::metrics::HolderKind;
 use crate::secrets::ids;
+use crate::unsaved_alarms::keep_settling;
 use futures::future::join_all;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::codec::FORMAT_LEVEL_PLACEMENT;
@@ -237,8 +238,12 @@ pub fn passed_trials<R: ReadState>(view: &View<R>) -> Result<Vec<Command>, State
     Ok(passed)
 }
 
-/// Rings alarms, starts kept keys, and ends trials, while this controller leads.
+/// Rings and settles alarms, starts kept keys, and ends trials, while this controller leads.
 pub async fn keep_keys(app: App) {
+    tokio::join!(keep_starting(app.clone()), keep_settling(app));
+}
+
+async fn keep_starting(app: App) {
     let mut rounds = tokio::time::interval(ROUND);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut leader, mut carried) = (app.store.leader(), Rounds::default());

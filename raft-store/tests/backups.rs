@@ -421,7 +421,7 @@ async fn a_restore_keeps_waiting_and_due_alarms() {
     assert_eq!(alarms(new.store(1)), stored);
     assert_eq!(
         view().alarm_counts().unwrap(),
-        AlarmCounts { alarms: 3, rung: 2, next_at_ms: Some(AT_MS + 1) }
+        AlarmCounts { alarms: 3, rung: 2, next_at_ms: Some(AT_MS + 1), unsaved: 0 }
     );
     assert_eq!(view().namespace_alarms("").unwrap(), 3);
     assert_eq!(

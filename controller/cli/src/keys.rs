@@ -151,10 +151,14 @@ async fn show(client: &Client, KeyArgs { name, namespace }: &KeyArgs, out: &Out)
 }
 
 fn status_fields(status: &KeyStatus) -> [(&'static str, String); 4] {
-    let alarm = status
-        .alarm
-        .as_ref()
-        .map(|alarm| format!("{} with {}{}", alarm.at, alarm.template, if alarm.due { ", due" } else { "" }));
+    let alarm = status.alarm.as_ref().map(|alarm| {
+        let state = match (alarm.due, alarm.awaits_save) {
+            (true, _) => ", due",
+            (_, true) => ", waiting for a save",
+            _ => "",
+        };
+        format!("{} with {}{state}", alarm.at, alarm.template)
+    });
     [
         ("state", status.reason.as_deref().unwrap_or("running").to_owned()),
         ("kept with", status.kept.clone().unwrap_or_default()),

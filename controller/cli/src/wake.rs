@@ -68,6 +68,11 @@ pub(crate) async fn show(
 ) -> Result<(), CliError> {
     let alarm = client.key_status(name, namespace).await?.alarm;
     let text = match &alarm {
+        Some(alarm) if alarm.awaits_save => format!(
+            "has ended its alarm of {} for {}, which comes back if its files are lost before they are saved",
+            clean(&alarm.at),
+            clean(&alarm.template)
+        ),
         Some(alarm) => {
             let verb = if alarm.due { "has been due since" } else { "is due at" };
             format!("has an alarm for {} that {verb} {}", clean(&alarm.template), clean(&alarm.at))

@@ -12,14 +12,14 @@ use crate::error::Failure;
 use axum::Json;
 use axum::extract::State;
 use holdfast_api::ApiErrorKind;
-use holdfast_api::alarms::{AlarmInfo, WakeKey, rfc3339};
+use holdfast_api::alarms::{AlarmInfo, WakeKey};
 use holdfast_api::http::{DrainResult, KeyName, Permission, RunOptions};
 use holdfast_api::limits::KEY_TAG_BYTES_MAX;
 use holdfast_api::names::{check_name, check_text};
 use holdfast_core::codec::FORMAT_LEVEL_ALARMS;
 use holdfast_core::command::{AlarmCommand, Command};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_core::records::Template;
+use holdfast_core::records::{AlarmRecord, Template};
 use serde_json::Value;
 
 pub fn routes() -> Vec<Route> {
@@ -27,7 +27,8 @@ pub fn routes() -> Vec<Route> {
         Operation::post("/ctrl/key/wake", "wakeKey", "Set a key's alarm")
             .about(
                 "It replaces any other alarm of the key. From its time on the key counts as kept, until its backend moves \
-                 or deletes the alarm, or was started after that time and exits with 0. Unknown fields are rejected.",
+                 or deletes the alarm, or was started after that time and exits with 0. From format level 4 on, a backend that is \
+                 already running must read the alarm before it can move or delete it. Unknown fields are rejected.",
             )
             .body::<WakeKey>()
             .answers::<AlarmInfo>("The alarm is stored.")
@@ -97,16 +98,19 @@ async fn wake(
             return Err(belongs_to_another());
         }
     }
+    let is_same =
+        earlier.as_ref().is_some_and(|it| (it.at_ms, &it.template, &it.tag) == (at_ms, &template, &key.tag));
     let command = Command::Alarm(AlarmCommand::Wake { key, template: template.clone(), at_ms });
     let answer = app.propose(command, write.idempotency).await?;
     // A retry has resolved `in_seconds` anew, but the alarm is that of the first attempt.
     let unchanged = match answer.outcome {
         Outcome::Updated(_) if answer.replayed => earlier,
-        Outcome::Updated(updated) => earlier.filter(|alarm| !updated && alarm.at_ms == at_ms),
+        Outcome::Updated(_) => earlier.filter(|_| is_same),
         Outcome::Refused(Refusal::Kept) => return Err(belongs_to_another()),
         other => return Err(Failure::unexpected(&other)),
     };
-    let info = unchanged.map_or_else(|| AlarmInfo { at: rfc3339(at_ms), due: false, template }, describe);
+    let info =
+        describe(unchanged.unwrap_or_else(|| AlarmRecord { template, at_ms, ..AlarmRecord::default() }));
     Ok(Replayable { body: Json(info), replayed: answer.replayed })
 }
 

@@ -7,7 +7,7 @@ use super::caller::Caller;
 use super::endpoints::Users;
 use super::operation::{Operation, Route, UPDATED};
 use super::prefix_search::{Position, keys_after, keys_page};
-use crate::alarms::describe;
+use crate::alarms::shown_alarm;
 use crate::app::App;
 use crate::drones::schedule::TimedView;
 use crate::error::Failure;
@@ -244,13 +244,14 @@ async fn show(State(app): State<App>, caller: Caller, query: QueryArgs) -> Resul
     caller.check_namespace(&namespace)?;
     let point = app.read(query.consistency()?).await?;
     let record = point.view.key(&namespace, &name)?.ok_or(Refusal::NoSuchKey)?;
-    let alarm = point.view.alarm(&namespace, &name)?.filter(|alarm| caller.may_use(Some(&alarm.template)));
+    let alarm =
+        shown_alarm(&point.view, &namespace, &name)?.filter(|alarm| caller.may_use(Some(&alarm.template)));
     let key = NamedKey { namespace, name, record };
     let row = info(&point.view, point.now_ms, &mut HashMap::new(), key)?;
     if !caller.may_use(row.template.as_deref()) {
         return Err(Refusal::NoSuchKey.into());
     }
-    Ok(Json(KeyInfo { alarm: alarm.map(describe), ..row }))
+    Ok(Json(KeyInfo { alarm, ..row }))
 }
 
 async fn status(
@@ -266,7 +267,7 @@ async fn status(
         let (view, key) = (&point.view, KeyConfig { name, namespace, tag: String::new() });
         let held = view.key(&key.namespace, &key.name)?;
         let kept = view.key_rules(&key.namespace, &key.name)?.keep.map(|keep| keep.template);
-        let alarm = view.alarm(&key.namespace, &key.name)?;
+        let alarm = shown_alarm(view, &key.namespace, &key.name)?;
         let mut rows = view.backends_of_key(&key, STATUS_BACKENDS_MAX)?;
         // The reason may describe the holder, the last backend, the alarm, or the template that is kept.
         let of_program = held.as_ref().filter(|held| held.backend_id().is_none()).map(|_| None);
@@ -283,7 +284,7 @@ async fn status(
             held: is_shown && held.is_some(),
             reason: why_not_running(view, &drones, point.now_ms, &described)?,
             kept: kept.filter(|template| caller.may_use(Some(template))),
-            alarm: alarm.filter(|alarm| caller.may_use(Some(&alarm.template))).map(describe),
+            alarm: alarm.filter(|alarm| caller.may_use(Some(&alarm.template))),
             crashes: crashes(view, point.now_ms, &described)?,
             backends: rows.into_iter().map(|(id, backend)| backends::info(id, backend, None)).collect(),
             name: key.name,

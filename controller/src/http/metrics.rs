@@ -291,6 +291,11 @@ impl StateCounts {
             "Alarms whose time has come, and whose work is not done",
             self.alarms.rung,
         );
+        scrape.gauge(
+            "alarms_unsaved",
+            "Alarms that a backend has ended, and that come back unless its files are saved",
+            self.alarms.unsaved,
+        );
         scrape.gauge("backends", "Backends that have not terminated", self.backends);
         let sum =
             |of: fn(&FilesStoreRecord) -> u64| self.files_stores.iter().map(of).fold(0, u64::saturating_add);

@@ -8,15 +8,16 @@ use crate::wakeups::Topic;
 use crate::websocket::End;
 use futures::FutureExt;
 use futures::future::{AbortHandle, abortable};
-use holdfast_api::ApiErrorKind;
 use holdfast_api::alarms::{AlarmAction, AlarmFailure, AlarmQuery, AlarmReply, AlarmTime, QUERIES_MAX};
 use holdfast_api::drone::MessageToDrone;
 use holdfast_api::files_socket::Numbered;
 use holdfast_api::limits::BACKENDS_LISTED_MAX;
+use holdfast_api::{ApiErrorKind, KeyConfig};
 use holdfast_core::codec::FORMAT_LEVEL_ALARMS;
 use holdfast_core::command::{AlarmCommand, Command};
 use holdfast_core::outcome::{Outcome, Refusal};
-use holdfast_raft_store::ReadPoint;
+use holdfast_core::records::AlarmRecord;
+use holdfast_raft_store::{Answer, ReadPoint};
 use std::collections::{HashMap, VecDeque};
 use std::time::Duration;
 
@@ -111,28 +112,57 @@ impl Claimant {
         }
     }
 
-    fn alarm_at(&self, ReadPoint { view, now_ms, .. }: &ReadPoint) -> AlarmReply {
+    /// The backend's key, and its alarm unless that is of another template.
+    fn stored_at(
+        &self,
+        ReadPoint { view, now_ms, .. }: &ReadPoint,
+    ) -> Result<(KeyConfig, Option<AlarmRecord>), AlarmFailure> {
         let holder = view.holding_backend(self.drone_id, &self.backend, self.token, *now_ms);
         let holder = holder.map_err(failed)?.ok_or(AlarmFailure::NotHolder)?;
         let alarm = view.alarm(&holder.key.namespace, &holder.key.name).map_err(failed)?;
-        Ok(alarm.filter(|alarm| holder.template_name() == Some(&alarm.template)).map(describe))
+        let alarm = alarm.filter(|alarm| holder.template_name() == Some(&alarm.template));
+        Ok((holder.key, alarm))
+    }
+
+    async fn stored_now(&self) -> Result<(KeyConfig, Option<AlarmRecord>), AlarmFailure> {
+        let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
+        self.stored_at(&point)
+    }
+
+    /// The reply to a read or a wait, which lets the backend change an alarm that was set during its run. The reply to a change does not,
+    /// or a repeated change would end the alarm that the first one had left.
+    async fn reveal(&self, key: KeyConfig, alarm: Option<AlarmRecord>) -> AlarmReply {
+        let unread = alarm.as_ref().filter(|alarm| alarm.is_unread_by(self.token));
+        if let Some(index) = unread.and_then(|alarm| alarm.unread_since) {
+            let KeyConfig { namespace, name, .. } = key;
+            Box::pin(self.propose(AlarmCommand::MarkRead { namespace, name, index })).await?;
+        }
+        Ok(alarm.map(describe))
     }
 
     async fn read(&self) -> AlarmReply {
-        let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
-        self.alarm_at(&point)
+        let (key, alarm) = self.stored_now().await?;
+        self.reveal(key, alarm).await
+    }
+
+    async fn propose(&self, command: AlarmCommand) -> Result<Answer, AlarmFailure> {
+        let Ok(_turn) = tokio::time::timeout(TURN_DEADLINE, self.app.alarm_changes.acquire()).await else {
+            return Err(AlarmFailure::Failed("too many alarms are being changed at once".to_owned()));
+        };
+        self.app.propose(Command::Alarm(command), None).await.map_err(failed)
     }
 
     async fn wait(&self) -> AlarmReply {
         let mut changes = self.app.wakeups.subscribe(Topic::Backend(self.backend.clone()));
         loop {
-            let mut reply = self.alarm_at(&self.app.store.local());
-            if reply == Err(AlarmFailure::NotHolder) {
+            let mut stored = self.stored_at(&self.app.store.local());
+            if stored == Err(AlarmFailure::NotHolder) {
                 // This replica may only lack the last renewal.
-                reply = self.read().await;
+                stored = self.stored_now().await;
             }
-            if let Some(due) = reply?.filter(|alarm| alarm.due) {
-                return Ok(Some(due));
+            let (key, alarm) = stored?;
+            if alarm.as_ref().is_some_and(|alarm| alarm.rung_index.is_some()) {
+                return self.reveal(key, alarm).await;
             }
             changes.changed().await;
         }
@@ -142,12 +172,8 @@ impl Claimant {
         let point = self.app.read(Consistency::Linearizable).await.map_err(failed)?;
         let at_ms = time.map(|time| resolve(&self.app, &time, &point)).transpose().map_err(failed)?;
         let (drone_id, backend_id, token) = (self.drone_id, self.backend.clone(), self.token);
-        let command = Command::Alarm(AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms });
-        let Ok(turn) = tokio::time::timeout(TURN_DEADLINE, self.app.alarm_changes.acquire()).await else {
-            return Err(AlarmFailure::Failed("too many alarms are being changed at once".to_owned()));
-        };
-        let answer = self.app.propose(command, None).await.map_err(failed)?;
-        drop(turn);
+        let answer =
+            self.propose(AlarmCommand::ByHolder { drone_id, backend_id, token, sequence, at_ms }).await?;
         match answer.outcome {
             Outcome::Refused(Refusal::NotHolder) => return Err(AlarmFailure::NotHolder),
             Outcome::Refused(refusal) => return Err(AlarmFailure::Refused(refusal.to_string())),
@@ -155,7 +181,8 @@ impl Claimant {
         }
         // This also keeps the backend's next wait from finding the alarm that it had before.
         self.app.store.wait_applied(answer.index, APPLY_DEADLINE).await.map_err(failed)?;
-        self.alarm_at(&self.app.store.local()).map_err(|failure| match failure {
+        let stored = self.stored_at(&self.app.store.local());
+        stored.map(|(_, alarm)| alarm.map(describe)).map_err(|failure| match failure {
             // `NotHolder` would promise that nothing was changed.
             AlarmFailure::NotHolder => AlarmFailure::Failed(format!("{failure}, but the change was made")),
             other => other,

@@ -14,9 +14,9 @@ pub use machines::{Join, MachineCommand};
 
 use crate::codec::{
     FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_CLAIMS, FORMAT_LEVEL_EXTENSIBLE, FORMAT_LEVEL_FILES,
-    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PLACEMENT, FORMAT_LEVEL_ROUNDS,
-    FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS, FORMAT_LEVEL_WALL_CLOCK, Format,
-    decode, newer, read_body, write_version,
+    FORMAT_LEVEL_FIRST, FORMAT_LEVEL_LASTING_ALARMS, FORMAT_LEVEL_MACHINES, FORMAT_LEVEL_PLACEMENT,
+    FORMAT_LEVEL_ROUNDS, FORMAT_LEVEL_SITES, FORMAT_LEVEL_TEMPLATES, FORMAT_LEVEL_VERSIONS,
+    FORMAT_LEVEL_WALL_CLOCK, Format, decode, newer, read_body, write_version,
 };
 use crate::records::{ConnectedProxy, Template};
 use crate::state_error::StateError;
@@ -338,6 +338,9 @@ impl Command {
             Self::TryTemplate { template, .. } => template.level().max(FORMAT_LEVEL_VERSIONS),
             Self::EndTrial { .. } | Self::RollBack { .. } => FORMAT_LEVEL_VERSIONS,
             Self::Files(_) => FORMAT_LEVEL_FILES,
+            Self::Alarm(AlarmCommand::MarkRead { .. } | AlarmCommand::Settle { .. }) => {
+                FORMAT_LEVEL_LASTING_ALARMS
+            }
             Self::Alarm(_) => FORMAT_LEVEL_ALARMS,
             Self::Machine(_) => FORMAT_LEVEL_MACHINES,
             Self::WallClock { .. } => FORMAT_LEVEL_WALL_CLOCK,

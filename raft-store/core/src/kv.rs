@@ -53,6 +53,7 @@
 //! | `rounds` | `{drone id: u32 BE}` | `Rounds` |
 //! | `round_expiry` | `{expires_at_ms: u64 BE}{drone id: u32 BE}` | empty; one for each row of `rounds` |
 //! | `access_token_names` | `{name}` | key in `access_tokens`; one for each, once `meta` has `access_token_count` |
+//! | `unsaved_alarms` | `{namespace}\0{name}` | `UnsavedAlarm` |
 //!
 //! `meta` also has `format` (the format level, u32 BE, forever), and `applied` and `membership` of `raft-store` alone.
 //! Names hold no control characters, so `\0` separates them and keeps the order of (namespace, name). Records are encoded by
@@ -118,11 +119,12 @@ pub enum Table {
     Rounds = 45,
     RoundExpiry = 46,
     AccessTokenNames = 47,
+    UnsavedAlarms = 48,
 }
 
 impl Table {
     /// All of them, in the order of their numbers.
-    pub const ALL: [Table; 48] = [
+    pub const ALL: [Table; 49] = [
         Table::Meta,
         Table::Keys,
         Table::KeyExpiry,
@@ -171,6 +173,7 @@ impl Table {
         Table::Rounds,
         Table::RoundExpiry,
         Table::AccessTokenNames,
+        Table::UnsavedAlarms,
     ];
 
     /// Name of the column family.
@@ -224,6 +227,7 @@ impl Table {
             Table::Rounds => "rounds",
             Table::RoundExpiry => "round_expiry",
             Table::AccessTokenNames => "access_token_names",
+            Table::UnsavedAlarms => "unsaved_alarms",
         }
     }
 }

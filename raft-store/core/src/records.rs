@@ -14,7 +14,7 @@ mod rounds;
 mod template;
 mod version;
 
-pub use alarm::{AlarmCounts, AlarmRecord};
+pub use alarm::{AlarmCounts, AlarmRecord, LaterAlarm, UnsavedAlarm};
 pub use files::FilesStoreRecord;
 pub use key::{Claim, KeyHolder, KeyRecord};
 pub use key_event::{KeyChange, KeyEventRecord};
@@ -45,7 +45,8 @@ appended_field!(
     ttl_ms: Option<u64>,
     template: Option<BackendTemplate>,
     start: Option<StartRecord>,
-    alarm_sequence: Option<u64>
+    alarm_sequence: Option<u64>,
+    ended_alarm_ms: Option<u64>
 );
 appended_field!(AccessTokenRecord, templates: Option<Vec<String>>);
 appended_field!(DroneRecord, own_leases: bool, backends_digest: Option<BackendsDigest>, standing: Option<DroneStanding>);
@@ -261,6 +262,8 @@ pub struct BackendRecord {
     pub start: Option<StartRecord>,
     /// The number of its last change of its key's alarm.
     pub alarm_sequence: Option<u64>,
+    /// The time of the alarm that started it, once it has moved or deleted that. Recorded only for a backend with files.
+    pub ended_alarm_ms: Option<u64>,
 }
 
 /// The drone that a backend was given to.

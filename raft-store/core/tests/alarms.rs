@@ -1,9 +1,10 @@
 //! Alarms: when they ring, who may change them, and what ends them. `bounds.rs` has their limits.
 
-use crate::common::alarms::{by_holder, cancel, ring, wake};
+use crate::common::alarms::{by_holder, cancel, mark_read, ring, settle, wake};
 use crate::common::fleet::{BOTH, Fleet};
 use crate::common::templates::{keep, put, start, template};
 use crate::common::{LEASE, from_drone, key};
+use holdfast_core::codec::FORMAT_LEVEL_MAX;
 use holdfast_core::command::{ActivityReport, Command, FromDrone, Starter};
 use holdfast_core::limits::{ALARMS_PER_ENTRY_MAX, BACK_OFF_MS_MAX, BACK_OFF_MS_MIN};
 use holdfast_core::outcome::{Outcome, Refusal};
@@ -18,7 +19,11 @@ const UNCHANGED: Outcome = Outcome::Updated(false);
 
 /// It has the templates `t`, with an idle limit of 5 s, and `tt`.
 fn fleet() -> Fleet {
-    let mut fleet = Fleet::at_level(3);
+    fleet_at(FORMAT_LEVEL_MAX)
+}
+
+fn fleet_at(level: u32) -> Fleet {
+    let mut fleet = Fleet::at_level(level);
     fleet.apply(put("t", Template { max_idle_seconds: Some(5), ..template() }));
     fleet.apply(put("tt", template()));
     fleet
@@ -63,7 +68,8 @@ fn change(fleet: &mut Fleet, id: &str, sequence: u64, at_ms: Option<u64>) -> Out
 
 #[test]
 fn an_alarm_rings_once_and_never_early() {
-    let mut fleet = fleet();
+    // From level 4 on, setting the same time counts as a change.
+    let mut fleet = fleet_at(3);
     assert_eq!(fleet.apply(wake("k", "t", AT_MS)), CHANGED);
     assert!(!counts(&fleet).should_ring(AT_MS - 1));
     assert_eq!(fleet.apply(ring(AT_MS - 1)), UNCHANGED);
@@ -75,7 +81,7 @@ fn an_alarm_rings_once_and_never_early() {
     assert_eq!(rung.rung_index, Some(fleet.replica.index));
     assert!(fleet.is_due("k"));
     assert_eq!(fleet.connect("k", BOTH), Err(Refusal::Kept));
-    assert_eq!(counts(&fleet), AlarmCounts { alarms: 1, rung: 1, next_at_ms: None });
+    assert_eq!(counts(&fleet), AlarmCounts { alarms: 1, rung: 1, ..AlarmCounts::default() });
     // The clock of the next leader may be ahead or behind.
     for command in [wake("k", "t", AT_MS), ring(LATER_MS), ring(1)] {
         assert_eq!(fleet.apply(command), UNCHANGED);
@@ -268,25 +274,46 @@ fn a_due_alarm_is_the_cause_of_a_start_whoever_asks() {
     }
 }
 
+/// After this time, a backend's drone says that it has never had a connection.
+fn idle_after(fleet: &mut Fleet, id: &str, ms: u64) -> Outcome {
+    fleet.advance(ms);
+    let items = vec![ActivityReport { backend_id: id.to_owned(), token: None, idle_ms: Some(fleet.now_ms) }];
+    let drone_id = fleet.drone_of(id);
+    let activity_id = i64::try_from(fleet.now_ms).unwrap();
+    let incarnation = "i1".to_owned();
+    fleet.apply(from_drone(FromDrone::Activity { drone_id, incarnation, activity_id, items }))
+}
+
 #[test]
 fn the_idle_limit_counts_from_the_end_of_a_due_alarm() {
     let mut fleet = fleet();
     make_due(&mut fleet);
     let id = lead(&mut fleet);
-    // Its drone says that it has never had a connection.
-    let idle_after = |fleet: &mut Fleet, ms| {
-        fleet.advance(ms);
-        let items = vec![ActivityReport { backend_id: id.clone(), token: None, idle_ms: Some(fleet.now_ms) }];
-        let (drone_id, activity_id) = (fleet.drone_of(&id), i64::try_from(fleet.now_ms).unwrap());
-        let incarnation = "i1".to_owned();
-        fleet.apply(from_drone(FromDrone::Activity { drone_id, incarnation, activity_id, items }))
-    };
-    assert_eq!(idle_after(&mut fleet, 20_000), Outcome::Idle(vec![(id.clone(), 5_000)]));
+    assert_eq!(idle_after(&mut fleet, &id, 20_000), Outcome::Idle(vec![(id.clone(), 5_000)]));
     assert_eq!(change(&mut fleet, &id, 1, Some(LATER_MS)), CHANGED);
-    assert_eq!(idle_after(&mut fleet, 4_999), Outcome::Idle(vec![(id.clone(), 1)]));
+    assert_eq!(idle_after(&mut fleet, &id, 4_999), Outcome::Idle(vec![(id.clone(), 1)]));
     assert!(!fleet.backend(&id).is_ending());
-    idle_after(&mut fleet, 1);
+    idle_after(&mut fleet, &id, 1);
     assert!(fleet.backend(&id).ends_as_idle, "an alarm that is waiting delays nothing");
+}
+
+#[test]
+fn a_server_that_passes_over_an_unread_alarm_idles_out_and_leaves_it_to_a_successor() {
+    let mut fleet = fleet();
+    let id = fleet.start("k", BOTH).unwrap();
+    fleet.ready(&id);
+    make_due(&mut fleet);
+    assert_eq!(idle_after(&mut fleet, &id, 20_000), Outcome::Idle(vec![(id.clone(), 5_000)]));
+    change(&mut fleet, &id, 1, None);
+    assert_eq!(idle_after(&mut fleet, &id, 4_999), Outcome::Idle(vec![(id.clone(), 1)]));
+    idle_after(&mut fleet, &id, 1);
+    assert!(fleet.backend(&id).ends_as_idle);
+    fleet.kill(&id, TerminationReason::Swept);
+
+    let next = lead(&mut fleet);
+    assert_eq!(idle_after(&mut fleet, &next, 20_000), Outcome::Idle(vec![(next.clone(), 5_000)]));
+    assert_eq!(change(&mut fleet, &next, 1, None), CHANGED);
+    assert_eq!(alarm(&fleet, "k"), None);
 }
 
 #[test]
@@ -349,7 +376,7 @@ fn the_alarms_of_a_deleted_template_are_void_at_once_and_deleted_in_batches() {
     assert_eq!(fleet.apply(wake("new", "t", LATER_MS)), CHANGED);
     for (alarms, next_at_ms) in [(2, Some(0)), (1, Some(LATER_MS))] {
         fleet.apply(ring(AT_MS));
-        assert_eq!(counts(&fleet), AlarmCounts { alarms, rung: 0, next_at_ms });
+        assert_eq!(counts(&fleet), AlarmCounts { alarms, rung: 0, next_at_ms, unsaved: 0 });
     }
     assert_eq!((alarm(&fleet, "new"), rules(&fleet)), (Some((LATER_MS, false)), KeyRules::default()));
 }
@@ -365,9 +392,12 @@ fn a_burst_of_alarms_rings_in_bounded_steps_and_delays_no_other_template() {
     fleet.apply(ring(LATER_MS));
     let (alarms, share) = (burst + 1, ALARMS_PER_ENTRY_MAX as u64 / 2);
     assert_eq!(alarm(&fleet, "other"), Some((LATER_MS, true)));
-    assert_eq!(counts(&fleet), AlarmCounts { alarms, rung: share + 1, next_at_ms: Some(AT_MS + share) });
+    assert_eq!(
+        counts(&fleet),
+        AlarmCounts { alarms, rung: share + 1, next_at_ms: Some(AT_MS + share), unsaved: 0 }
+    );
     fleet.apply(ring(LATER_MS));
-    assert_eq!(counts(&fleet), AlarmCounts { alarms, rung: alarms, next_at_ms: None });
+    assert_eq!(counts(&fleet), AlarmCounts { alarms, rung: alarms, ..AlarmCounts::default() });
 }
 
 #[test]
@@ -376,5 +406,13 @@ fn alarms_need_format_level_3() {
     fleet.apply(put("t", template()));
     for command in [wake("k", "t", AT_MS), cancel("k", None), by_holder(1, "b1", 1, 1, None), ring(AT_MS)] {
         assert_eq!(fleet.apply(command), Outcome::Refused(Refusal::LevelTooLow));
+    }
+}
+
+#[test]
+fn reading_and_settling_an_alarm_need_format_level_4() {
+    for command in [mark_read("k", 1), settle("k", None)] {
+        assert_eq!(fleet_at(3).apply(command.clone()), Outcome::Refused(Refusal::LevelTooLow));
+        assert_eq!(fleet_at(4).apply(command), UNCHANGED);
     }
 }

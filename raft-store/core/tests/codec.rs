@@ -1,6 +1,7 @@
 //! The bytes of the log and of the records are fixed at every format level, and these tests pin them. A new variant or field adds
 //! lines (`UPDATE_GOLDENFILES=1` writes them); no other line ever changes.
 
+use crate::common::alarms::{mark_read, settle};
 use crate::common::templates::{
     end_trial, placed, put, revocation, revoke_key_tokens, roll_back, start, try_template,
 };
@@ -24,10 +25,10 @@ use holdfast_core::records::{
     BackendAccess, BackendDrone, BackendLimits, BackendRecord, BackendTemplate, CertificateRecord,
     ChecksumSplit, ChecksumsRecord, Claim, ClusterRecord, Demotion, DroneRecord, DroneSession, DroneStanding,
     Due, FilesStoreRecord, HeartbeatRecord, IdempotencyRecord, JoinTokenRecord, Keep, KeyChange,
-    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LeasePage, LostDroneRecord, MachineRecord,
-    MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord, Renewable,
-    RestoredRecord, Revocation, Round, Rounds, SpawnTarget, StartRecord, SubdomainRecord, Template,
-    TemplateCounts, TemplateRecord, TemplateVersion, Trial, VersionState, Workload,
+    KeyEventRecord, KeyHolder, KeyRecord, KeyRevocation, KeyRules, LaterAlarm, LeasePage, LostDroneRecord,
+    MachineRecord, MemberIdsRecord, PagedLease, PendingAction, Presence, ProgressRecord, ProxiesRecord,
+    Renewable, RestoredRecord, Revocation, Round, Rounds, SpawnTarget, StartRecord, SubdomainRecord,
+    Template, TemplateCounts, TemplateRecord, TemplateVersion, Trial, UnsavedAlarm, VersionState, Workload,
 };
 use holdfast_types::files::{
     Collection, FilesChange, FilesConfig, FilesRecord, Generation, Home, Loss, OnLoss, Save, SaveId,
@@ -409,12 +410,55 @@ fn alarm_commands() -> [(&'static str, Command); 4] {
     .map(|(name, command)| (name, Command::Alarm(command)))
 }
 
+fn alarms_of_level_4(out: &mut String) {
+    let text = str::to_owned;
+    let at_ms = 1_700_000_000_000;
+    let unread = AlarmRecord { template: text("t"), at_ms, unread_since: Some(77), ..AlarmRecord::default() };
+    line(out, "record", "alarm-unread", &unread);
+    let later = vec![LaterAlarm { at_ms: at_ms + 1, is_unread: true }];
+    line(out, "record", "alarm-with-later", &AlarmRecord { is_passed_over: true, later, ..unread });
+    line(out, "record", "alarm-counts-with-unsaved", &AlarmCounts { unsaved: 300, ..AlarmCounts::default() });
+    let unsaved = UnsavedAlarm {
+        template: text("t"),
+        template_id: 70,
+        tag: text("v2"),
+        at_ms,
+        token: 77,
+        on_loss: OnLoss::Wait,
+        ttl_ms: 6_000,
+        index: 80,
+        since_ms: 1_000,
+    };
+    line(out, "record", "unsaved-alarm", &unsaved);
+    line(
+        out,
+        "record",
+        "backend-with-ended-alarm",
+        &BackendRecord { ended_alarm_ms: Some(at_ms), ..backend() },
+    );
+    for (name, command) in [("alarm_mark_read", mark_read("k", 77)), ("alarm_settle", settle("k", Some(80)))]
+    {
+        line_at(out, "proposal", name, &crate::common::plain(command), 4);
+    }
+}
+
 fn alarm_records(out: &mut String) {
     let (text, at_ms) = (str::to_owned, 1_700_000_000_000);
-    let alarm =
-        AlarmRecord { template: text("t"), template_id: 70, tag: text("v2"), at_ms, rung_index: Some(77) };
+    let alarm = AlarmRecord {
+        template: text("t"),
+        template_id: 70,
+        tag: text("v2"),
+        at_ms,
+        rung_index: Some(77),
+        ..AlarmRecord::default()
+    };
     line(out, "record", "alarm", &alarm);
-    line(out, "record", "alarm-counts", &AlarmCounts { alarms: 300, rung: 2, next_at_ms: Some(at_ms) });
+    line(
+        out,
+        "record",
+        "alarm-counts",
+        &AlarmCounts { alarms: 300, rung: 2, next_at_ms: Some(at_ms), unsaved: 0 },
+    );
     let keep = Some(Keep { template: text("t"), ..Keep::default() });
     line(out, "record", "key-rules-by-alarm", &KeyRules { keep, is_suspended: false, is_by_alarm: true });
     line(
@@ -668,6 +712,7 @@ fn backend() -> BackendRecord {
         template: None,
         start: None,
         alarm_sequence: None,
+        ended_alarm_ms: None,
     }
 }
 
@@ -1006,6 +1051,7 @@ fn the_bytes_are_those_of_the_fixture_and_nothing_else_decodes() {
     site_records(&mut out);
     machine_records(&mut out);
     round_records(&mut out);
+    alarms_of_level_4(&mut out);
 
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/fixtures/bytes-v1.txt");
     if std::env::var_os("UPDATE_GOLDENFILES").is_some() {

@@ -10,7 +10,7 @@ use holdfast_core::kv::{ReadState, Table, keys};
 use holdfast_core::records::{
     AccessTokenRecord, AlarmRecord, CertificateRecord, FilesStoreRecord, IdempotencyRecord, JoinTokenRecord,
     KeyRevocation, LeasePage, LostDroneRecord, MachineRecord, MemberIdsRecord, ProxiesRecord, Renewable,
-    Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial,
+    Round, Rounds, SubdomainRecord, TemplateRecord, TemplateVersion, Trial, UnsavedAlarm,
 };
 use holdfast_types::machine::roles_text;
 use std::error::Error;
@@ -219,6 +219,7 @@ pub fn dump(replica: &Replica, table: &str) -> Result<String> {
                 format!("{template} {}", show_pair(&keys::pair(namespace, name)))
             }
             Table::Alarms => format!("{} {:?}", show_pair(&key), decode::<AlarmRecord>(&value)?),
+            Table::UnsavedAlarms => format!("{} {:?}", show_pair(&key), decode::<UnsavedAlarm>(&value)?),
             Table::AlarmCursors => {
                 let (template, (namespace, name)) = keys::split_due_start(&value).ok_or("a cursor")?;
                 format!("{template} {}", show_pair(&keys::pair(namespace, name)))

@@ -2,9 +2,10 @@
 //!
 //! `own [DATA_ID…]` (those are awaited) · `notes_listed DATA_ID` · `reserve KEY` · `replace KEY SAVE [parent=]` ·
 //! `open KEY DRONE TOKEN [head= continues=]` · `commit KEY DRONE SAVE [parent=]` · `reopen KEY DRONE [head=]` ·
-//! `trouble KEY DRONE TOKEN failing|too_large|missing` · `damaged KEY DRONE SAVE` · `collected KEY DRONE SAVE [again=SECONDS]`.
+//! `trouble KEY DRONE TOKEN failing|too_large|missing` · `damaged KEY DRONE SAVE` · `collected KEY DRONE SAVE [again=SECONDS]` ·
+//! `rebooted KEY DRONE TOKEN [head=]`.
 //!
-//! SAVE is `EPOCH-TOKEN-SEQUENCE`, followed by `@resume`, `@restore` or `@delete` unless it was made at an end.
+//! SAVE is `EPOCH-TOKEN-SEQUENCE`, followed by `@running`, `@resume`, `@restore` or `@delete` unless it was made at an end.
 
 use crate::common::{Replica, files, key};
 use goldenscript::ArgumentConsumer;
@@ -17,7 +18,7 @@ use std::error::Error;
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
-pub const NAMES: [&str; 10] = [
+pub const NAMES: [&str; 11] = [
     "own",
     "notes_listed",
     "reserve",
@@ -28,6 +29,7 @@ pub const NAMES: [&str; 10] = [
     "trouble",
     "damaged",
     "collected",
+    "rebooted",
 ];
 
 fn next(args: &mut ArgumentConsumer<'_>) -> Result<String> {
@@ -61,6 +63,10 @@ fn change(name: &str, epoch: u64, args: &mut ArgumentConsumer<'_>) -> Result<Fil
         "commit" => FilesChange::Commit { parent, save: save(&next(args)?)? },
         "replace" => FilesChange::Replace { parent, save: save(&next(args)?)? },
         "reopen" => FilesChange::Reopen { head },
+        "rebooted" => FilesChange::Rebooted {
+            generation: Generation { epoch, token: next(args)?.parse()? },
+            head: head.map(|head| head.id),
+        },
         "damaged" => FilesChange::Damaged { head: save(&next(args)?)?.id },
         "collected" => {
             let again_in_ms = args.lookup_parse::<u64>("again")?.map(|seconds| seconds * 1000);

@@ -10,6 +10,7 @@
 )]
 
 mod access_tokens;
+mod alarm_commands;
 mod alarms;
 mod bounds;
 mod checksum_split;

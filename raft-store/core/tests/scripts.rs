@@ -22,12 +22,13 @@
 //! `revoke_key_tokens KEY [user=]` · `create_restricted_token NAME HASH TEMPLATE…` ·
 //! `tick` · `raise LEVEL MEMBER…` · `blank` · `members ID…` (a membership entry). DRONE is an id.
 //! [`files_commands`] has those for keys' files. For them `drone` takes `store=`, and `acquire` and `put` take `files=resume|wait`.
-//! [`machine_commands`] has those for join tokens and machines.
+//! [`machine_commands`] has those for join tokens and machines, and [`alarm_commands`] those for alarms.
 //!
 //! The rest: `advance TIME` (the leader's clock), `clock TIME`, `leader TERM [own_term_only=]`, `skip ENTRIES`,
 //! `due DRONE [after=ACTION session=]`, `due_keys` (what the leader would start), `published`, `dump TABLE`,
 //! `disown_stores` (as a restore does). TIME is in seconds.
 
+use crate::alarm_commands;
 use crate::common;
 use crate::common::templates;
 use crate::common::{Replica, form, from_drone, idempotent, plain, register, state_of};
@@ -484,6 +485,9 @@ impl World {
             name if files_commands::NAMES.contains(&name) => {
                 files_commands::command(&self.replica, name, args)?
             }
+            name if alarm_commands::NAMES.contains(&name) => {
+                alarm_commands::command(&self.replica, name, args)?
+            }
             name if machine_commands::NAMES.contains(&name) => machine_commands::command(name, args)?,
             other => template_command(other, args)?,
         })
@@ -590,6 +594,7 @@ impl goldenscript::Runner for World {
                     published.last()
                 ));
             }
+            "alarm" => return alarm_commands::show(&self.replica, &next(&mut args, "the key")?),
             "due" => return self.due(&mut args),
             "due_keys" => return self.due_keys(),
             "dump" => return dump(&self.replica, &next(&mut args, "the table")?),

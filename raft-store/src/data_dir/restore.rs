@@ -482,6 +482,7 @@ impl<'a> Carry<'a> {
             | Table::AlarmTimes
             | Table::AlarmCursors
             | Table::NamespaceAlarms
+            | Table::UnsavedAlarms
             | Table::DroneNames
             | Table::Machines
             | Table::LostDrones => kept.push((table, key, value)),

@@ -38,7 +38,10 @@ impl Lane {
             | Command::Keep { .. }
             | Command::RevokeKeyTokens { issuer: Some(_), .. }
             | Command::Alarm(
-                AlarmCommand::Wake { .. } | AlarmCommand::Cancel { .. } | AlarmCommand::ByHolder { .. },
+                AlarmCommand::Wake { .. }
+                | AlarmCommand::Cancel { .. }
+                | AlarmCommand::ByHolder { .. }
+                | AlarmCommand::MarkRead { .. },
             )
             | Command::Lock(_)
             | Command::Claim { .. }
@@ -46,7 +49,7 @@ impl Lane {
             | Command::Unlock(_)
             | Command::Machine(_)
             | Command::Terminate { .. } => Self::Requests,
-            Command::Files(_) => Self::Reports,
+            Command::Files(_) | Command::Alarm(AlarmCommand::Settle { .. }) => Self::Reports,
             Command::RenewLock(_) => Self::LockRenewals,
             Command::Batch(commands) => commands.iter().map(Self::of_drone).min().unwrap_or(Self::Reports),
             _ => Self::Renewals,

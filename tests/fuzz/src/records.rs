@@ -43,6 +43,7 @@ pub fn run(input: &[u8]) -> bool {
         | binary::<KeyRules>(input).is_some()
         | binary::<AlarmRecord>(input).is_some()
         | binary::<AlarmCounts>(input).is_some()
+        | binary::<UnsavedAlarm>(input).is_some()
         | binary::<DiskIdentity>(input).is_some()
         | binary::<Starts>(input).is_some()
         | binary::<Naming>(input).is_some()

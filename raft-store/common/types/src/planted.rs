@@ -110,6 +110,10 @@ bugs! {
     AlarmIgnoresHolder,
     /// An alarm counts as done when its backend has crashed or was terminated.
     AnyExitEndsAnAlarm,
+    /// A backend ends an alarm that was set from outside during its run.
+    RunEndsANewerAlarm,
+    /// An alarm is forgotten before the files of the backend that ended it are saved.
+    AlarmEndsUnsaved,
 
     // Tenants.
     /// A template is started for a key outside its namespaces.

@@ -7,17 +7,22 @@
 //! A waiting alarm is only a row and an index entry. Ringing gives the key a [`Keep`], so its starts, back-off and listing are those
 //! of any kept key (`key_rules.rs`). A key that an operator keeps stays as it is.
 //!
+//! From [`FORMAT_LEVEL_LASTING_ALARMS`] on, a backend ends only an alarm that it can know of: by its exit one that was due before its
+//! start and has not been set since, and by a request also one that it has set or read. `unsaved_alarms.rs` brings an alarm back if the
+//! backend's files are lost.
+//!
 //! Each template has a cursor into `alarm_times`, before which none of its alarms is waiting. A scan from the template's beginning
 //! would read the tombstone of every alarm that has rung since the last compaction.
 
 use super::step::{Step, count_down};
+use crate::codec::FORMAT_LEVEL_LASTING_ALARMS;
 use crate::command::AlarmCommand;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
 use crate::limits::{ALARMS_MAX, ALARMS_PER_ENTRY_MAX, ALARMS_PER_NAMESPACE_MAX, TEMPLATES_MAX};
 use crate::outcome::{Outcome, Refusal};
 use crate::records::{AlarmCounts, AlarmRecord, BackendRecord, Due, Keep, KeyRecord, back_off_ms};
+use holdfast_types::KeyConfig;
 use holdfast_types::planted::{Bug, planted};
-use holdfast_types::{KeyConfig, StartCause};
 
 /// Most cursors that one entry reads. Only deleted templates can make them more, and each entry removes some of those.
 const CURSORS_PER_ENTRY_MAX: usize = 2 * TEMPLATES_MAX as usize;
@@ -53,14 +58,13 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                 {
                     return Ok(Outcome::Refused(Refusal::Kept));
                 }
-                self.set_alarm(key, template, *at_ms, self.at.index)
+                self.wake_key(key, template, *at_ms)
             }
             AlarmCommand::Cancel { namespace, name, templates } => {
-                let alarm = self.view().alarm(namespace, name)?;
-                if alarm
-                    .is_none_or(|alarm| templates.as_ref().is_some_and(|it| !it.contains(&alarm.template)))
-                {
-                    return Ok(Outcome::Updated(false));
+                let may_use = |template: &String| templates.as_ref().is_none_or(|it| it.contains(template));
+                let was_unsaved = self.cancel_unsaved_alarm(namespace, name, may_use)?;
+                if self.view().alarm(namespace, name)?.is_none_or(|alarm| !may_use(&alarm.template)) {
+                    return Ok(Outcome::Updated(was_unsaved));
                 }
                 self.replace_alarm(namespace, name, None)
             }
@@ -69,67 +73,128 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
                     true => self.view().backend(backend_id)?,
                     false => self.view().holding_backend(*drone_id, backend_id, *token, self.now_ms)?,
                 };
-                let Some(mut backend) = holder else { return Ok(Outcome::Refused(Refusal::NotHolder)) };
-                let Some(from) = backend.template.clone() else {
-                    return Ok(Outcome::Refused(Refusal::NoTemplateForAlarm));
-                };
-                if backend.alarm_sequence >= Some(*sequence) {
-                    return Ok(Outcome::Updated(false));
-                }
-                let key = &backend.key;
-                // The backend may be that of a tenant who may not use the other template.
-                let is_foreign = self
-                    .view()
-                    .alarm(&key.namespace, &key.name)?
-                    .is_some_and(|alarm| alarm.template != from.name);
-                let outcome = match at_ms {
-                    Some(_) if is_foreign => Outcome::Refused(Refusal::AlarmOfOtherTemplate),
-                    None if is_foreign => Outcome::Updated(false),
-                    Some(at_ms) => self.set_alarm(key, &from.name, *at_ms, from.version)?,
-                    None => self.replace_alarm(&key.namespace, &key.name, None)?,
-                };
-                if !matches!(outcome, Outcome::Refused(_)) {
-                    backend = self.view().known_backend(backend_id)?;
-                    backend.alarm_sequence = Some(*sequence);
-                    self.put_backend(backend_id, &mut backend);
-                }
-                Ok(outcome)
+                let Some(backend) = holder else { return Ok(Outcome::Refused(Refusal::NotHolder)) };
+                self.change_alarm(backend_id, &backend, *sequence, *at_ms)
             }
             AlarmCommand::Ring { wall_ms } => self.ring_alarms(*wall_ms),
+            AlarmCommand::MarkRead { namespace, name, index } => {
+                let alarm = self.view().alarm(namespace, name)?.filter(|it| it.unread_since == Some(*index));
+                let Some(alarm) = alarm else { return Ok(Outcome::Updated(false)) };
+                let read = AlarmRecord { unread_since: None, is_passed_over: false, ..alarm };
+                self.replace_alarm(namespace, name, Some(read))
+            }
+            AlarmCommand::Settle { namespace, name, saved_index } => {
+                self.settle_unsaved_alarm(namespace, name, *saved_index).map(Outcome::Updated)
+            }
         }
     }
 
-    /// `known_at` is a log index at which the caller knew the template. One that was created later only has the same name.
-    fn set_alarm(
+    pub(super) fn has_lasting_alarms(&self) -> bool {
+        self.format_level >= FORMAT_LEVEL_LASTING_ALARMS
+    }
+
+    fn wake_key(&mut self, key: &KeyConfig, template: &str, at_ms: u64) -> Result<Outcome, StateError> {
+        let index = self.at.index;
+        let mut alarm = match self.new_alarm(key, template, at_ms, index)? {
+            Ok(alarm) => alarm,
+            Err(refusal) => return Ok(Outcome::Refused(refusal)),
+        };
+        // Set to the same time, an alarm that is due stays due.
+        let same = self.view().alarm(&key.namespace, &key.name)?.filter(|old| old.is_same(&alarm));
+        alarm.rung_index = same.and_then(|old| old.rung_index);
+        if self.has_lasting_alarms() && !planted(Bug::RunEndsANewerAlarm) {
+            alarm.rung_index = alarm.rung_index.map(|_| index);
+            alarm.unread_since = Some(index);
+        }
+        self.replace_alarm(&key.namespace, &key.name, Some(alarm))
+    }
+
+    /// Sets or deletes the alarm for the backend that holds the key.
+    fn change_alarm(
         &mut self,
+        id: &str,
+        backend: &BackendRecord,
+        sequence: u64,
+        at_ms: Option<u64>,
+    ) -> Result<Outcome, StateError> {
+        let Some(from) = &backend.template else { return Ok(Outcome::Refused(Refusal::NoTemplateForAlarm)) };
+        if backend.alarm_sequence >= Some(sequence) {
+            return Ok(Outcome::Updated(false));
+        }
+        let key = &backend.key;
+        let old = self.view().alarm(&key.namespace, &key.name)?;
+        // The backend may be that of a tenant who may not use the other template.
+        let is_foreign = old.as_ref().is_some_and(|alarm| alarm.template != from.name);
+        let wanted = match at_ms {
+            Some(_) if is_foreign => return Ok(Outcome::Refused(Refusal::AlarmOfOtherTemplate)),
+            Some(at_ms) => match self.new_alarm(key, &from.name, at_ms, from.version)? {
+                Ok(alarm) => Some(alarm),
+                Err(refusal) => return Ok(Outcome::Refused(refusal)),
+            },
+            None => None,
+        };
+        let is_same = old.as_ref().zip(wanted.as_ref()).is_some_and(|(old, wanted)| old.is_same(wanted));
+        let new = match &old {
+            Some(old) if !is_foreign && self.has_lasting_alarms() => {
+                old.changed_by(backend.token, wanted, self.at.index)
+            }
+            Some(old) if is_foreign || is_same => Some(old.clone()),
+            _ => wanted,
+        };
+        let outcome = self.replace_alarm(&key.namespace, &key.name, new)?;
+
+        let mut backend = self.view().known_backend(id)?;
+        backend.alarm_sequence = Some(sequence);
+        if let Some(old) = old.filter(|_| !is_foreign && self.has_lasting_alarms()) {
+            let is_due = old.rung_index.is_some();
+            if old.is_unread_by(backend.token) {
+                // As after a change that ends a due alarm, the idle limit counts from now.
+                if let Some(activity) = backend.activity.as_mut().filter(|_| is_due && !old.is_passed_over) {
+                    activity.kept_alive_at_ms = Some(self.now_ms);
+                }
+            } else if !is_same && (is_due || at_ms.is_none()) {
+                let awaits_save = self.await_save(&backend, old.at_ms)?;
+                if awaits_save && is_due && backend.was_started_by_alarm() {
+                    backend.ended_alarm_ms.get_or_insert(old.at_ms);
+                }
+            }
+        }
+        self.put_backend(id, &mut backend);
+        Ok(outcome)
+    }
+
+    /// A waiting alarm, if the key may have it. `known_at` is a log index at which the caller knew the template. One that was created
+    /// later only has the same name.
+    fn new_alarm(
+        &self,
         key: &KeyConfig,
         template: &str,
         at_ms: u64,
         known_at: u64,
-    ) -> Result<Outcome, StateError> {
+    ) -> Result<Result<AlarmRecord, Refusal>, StateError> {
         let record = self.view().template_in(&key.namespace, template)?;
         let Some(record) = record.filter(|it| it.first_version <= known_at) else {
-            return Ok(Outcome::Refused(Refusal::NoSuchTemplate(template.to_owned())));
+            return Ok(Err(Refusal::NoSuchTemplate(template.to_owned())));
         };
-        let (template, template_id) = (template.to_owned(), record.first_version);
-        let alarm = AlarmRecord { template, template_id, tag: key.tag.clone(), at_ms, rung_index: None };
-        let full = |what| Ok(Outcome::Refused(Refusal::Full(what)));
+        let full = |what| Ok(Err(Refusal::Full(what)));
         match self.view().stored_alarm(&key.namespace, &key.name)? {
-            // Setting the same time again must not make it ring again.
-            Some(old) if AlarmRecord { rung_index: None, ..old.clone() } == alarm => {
-                Ok(Outcome::Updated(false))
-            }
             None if self.view().alarm_counts()?.alarms >= ALARMS_MAX => {
                 full(format!("the number of alarms ({ALARMS_MAX})"))
             }
             None if self.view().namespace_alarms(&key.namespace)? >= ALARMS_PER_NAMESPACE_MAX => {
                 full(format!("the number of alarms in one namespace ({ALARMS_PER_NAMESPACE_MAX})"))
             }
-            _ => self.replace_alarm(&key.namespace, &key.name, Some(alarm)),
+            _ => Ok(Ok(AlarmRecord {
+                template: template.to_owned(),
+                template_id: record.first_version,
+                tag: key.tag.clone(),
+                at_ms,
+                ..AlarmRecord::default()
+            })),
         }
     }
 
-    /// Writes or deletes an alarm, with its index and counts. The key stops being kept by the alarm that it had.
+    /// Writes or deletes an alarm, with its index and counts. Unless the new one is due too, the key stops being kept by the old one.
     pub(super) fn replace_alarm(
         &mut self,
         namespace: &str,
@@ -148,7 +213,9 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             count_down(&mut of_namespace, "alarms of a namespace")?;
             if old.rung_index.is_some() {
                 count_down(&mut counts.rung, "alarms that have rung")?;
-                self.end_keep_by_alarm(namespace, name)?;
+                if new.as_ref().is_none_or(|new| new.rung_index.is_none()) {
+                    self.end_keep_by_alarm(namespace, name)?;
+                }
             }
         }
         match &new {
@@ -173,7 +240,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(Outcome::Updated(true))
     }
 
-    fn put_alarm_counts(&mut self, counts: &AlarmCounts) {
+    pub(super) fn put_alarm_counts(&mut self, counts: &AlarmCounts) {
         self.txn.put(Table::Meta, keys::ALARM_COUNTS.to_vec(), self.encode(counts));
     }
 
@@ -289,18 +356,32 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(alarm.is_some_and(|alarm| alarm.rung_index.is_some() && alarm.template == template))
     }
 
-    /// Deletes the alarm of a backend that has ended, if it was started after the alarm had rung and has exited with 0 unasked.
+    /// Whether a due alarm keeps this backend from idling out. One that it has passed over needs a successor.
+    pub(super) fn is_awake_for_alarm(&self, backend: &BackendRecord) -> Result<bool, StateError> {
+        let alarm = self.view().alarm(&backend.key.namespace, &backend.key.name)?;
+        Ok(alarm.is_some_and(|alarm| {
+            alarm.rung_index.is_some()
+                && backend.template_name() == Some(&alarm.template)
+                && !(alarm.is_passed_over && alarm.is_unread_by(backend.token))
+        }))
+    }
+
+    /// Ends the alarm of a backend that has ended, if it was started after the alarm had rung and has exited with 0 unasked.
     pub(super) fn finish_alarm(&mut self, ended: &BackendRecord) -> Result<(), StateError> {
         let KeyConfig { namespace, name, .. } = &ended.key;
         let has_finished = ended.exited_cleanly() && ended.termination_asked.is_none();
-        if ended.start.as_ref().is_some_and(|start| start.cause == StartCause::Alarm)
-            && (has_finished || planted(Bug::AnyExitEndsAnAlarm))
-            && let Some(alarm) = self.view().alarm(namespace, name)?
+        if !ended.was_started_by_alarm() || !(has_finished || planted(Bug::AnyExitEndsAnAlarm)) {
+            return Ok(());
+        }
+        // A job may have moved its alarm first, and worked afterwards.
+        let mut ended_ms = ended.ended_alarm_ms;
+        if let Some(alarm) = self.view().alarm(namespace, name)?
             && alarm.rung_index.is_some_and(|index| index < ended.token)
         {
-            self.replace_alarm(namespace, name, None)?;
+            self.replace_alarm(namespace, name, alarm.finished(self.at.index))?;
+            ended_ms = Some(alarm.at_ms);
         }
-        Ok(())
+        ended_ms.map_or(Ok(()), |at_ms| self.await_save(ended, at_ms).map(drop))
     }
 
     /// Has the leader delete the alarms of a template that was deleted.

@@ -199,6 +199,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
             self.txn.put(table, entry, Vec::new());
         }
         self.txn.put(Table::Files, row, self.encode(&record));
+        self.settle_unsaved_alarm(&key.namespace, &key.name, None)?;
         if !now.is_held {
             // For starts that wait for the files.
             self.wake(Wakeup::KeyFreed { namespace: key.namespace.clone(), name: key.name.clone() });

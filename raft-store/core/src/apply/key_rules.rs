@@ -97,13 +97,15 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         Ok(outcome)
     }
 
-    /// Also deletes an alarm that has rung, which would go on restarting the key.
+    /// Also deletes an alarm that has rung or may ring again, which would go on restarting the key.
     pub(super) fn unkeep(
         &mut self,
         KeyConfig { namespace, name, .. }: &KeyConfig,
     ) -> Result<Outcome, StateError> {
+        let was_unsaved = self.cancel_unsaved_alarm(namespace, name, |_| true)?;
         if self.view().stored_alarm(namespace, name)?.is_none_or(|alarm| alarm.rung_index.is_none()) {
-            return self.drop_keep(namespace, name);
+            let dropped = self.drop_keep(namespace, name)?;
+            return Ok(if was_unsaved { Outcome::Updated(true) } else { dropped });
         }
         let deleted = self.replace_alarm(namespace, name, None)?;
         self.drop_keep(namespace, name).map(|_| deleted)

@@ -42,6 +42,7 @@ mod step;
 mod sweep;
 mod templates;
 mod time_limits;
+mod unsaved_alarms;
 mod versions;
 
 use crate::codec::encode_at;

@@ -111,10 +111,7 @@ impl<R: ReadState + ?Sized> Step<'_, '_, R> {
         let limit_ms = u64::from(max_idle_seconds) * 1000;
         let mut due_in_ms =
             idle_since_ms.map(|since_ms| since_ms.saturating_add(limit_ms).saturating_sub(self.now_ms));
-        if due_in_ms == Some(0)
-            && let Some(template) = backend.template_name()
-            && self.has_rung(&backend.key, template)?
-        {
+        if due_in_ms == Some(0) && self.is_awake_for_alarm(&backend)? {
             due_in_ms = Some(limit_ms.max(RUNG_ASK_AGAIN_MS_MIN));
         }
         let ends = due_in_ms == Some(0);

@@ -1,22 +1,40 @@
 //! Alarms. Their times are wall-clock times, in milliseconds since 1970, because cluster time stands still during an outage.
 
-use crate::codec::OneVersion;
+use crate::codec::{OneVersion, appended_field};
 use crate::kv::keys;
+use crate::limits::LATER_ALARMS_MAX;
 use bincode::{Decode, Encode};
+use holdfast_types::files::OnLoss;
 
-impl OneVersion for AlarmRecord {}
-impl OneVersion for AlarmCounts {}
+appended_field!(AlarmRecord, unread_since: Option<u64>, is_passed_over: bool, later: Vec<LaterAlarm>);
+appended_field!(AlarmCounts, unsaved: u64);
+impl OneVersion for UnsavedAlarm {}
 
 /// `alarms/{namespace}\0{name}`.
-#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Encode, Decode)]
 pub struct AlarmRecord {
     pub template: String,
     /// The template's `first_version`. The alarm is void once that template is deleted, even if another takes its name.
     pub template_id: u64,
     pub tag: String,
     pub at_ms: u64,
-    /// The log index at which the leader found it due. A backend with a larger token was started after that.
+    /// The log index at which the leader found it due, or at which it was set again while it was due. A backend with a larger token
+    /// was started after that.
     pub rung_index: Option<u64>,
+    /// The log index at which it was set, unless a backend has set or read it. A backend with a smaller token cannot change it.
+    pub unread_since: Option<u64>,
+    /// Such a backend has tried to change it, and so is not kept from idling out.
+    pub is_passed_over: bool,
+    /// The alarms that take its place in turn when it ends, the earliest first.
+    pub later: Vec<LaterAlarm>,
+}
+
+/// An alarm that waits behind another, because whoever set the second could not know of the first.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct LaterAlarm {
+    pub at_ms: u64,
+    /// No backend has set or read it, so none can change it.
+    pub is_unread: bool,
 }
 
 impl AlarmRecord {
@@ -25,6 +43,83 @@ impl AlarmRecord {
         let at_ms = if self.rung_index.is_some() { 0 } else { self.at_ms.max(1) };
         keys::due_start(&self.template, self.template_id, at_ms, key)
     }
+
+    /// Whether both start the same template with the same tag at the same time.
+    pub fn is_same(&self, other: &Self) -> bool {
+        (self.template_id, &self.tag, self.at_ms) == (other.template_id, &other.tag, other.at_ms)
+    }
+
+    /// Whether it was set during the run of the backend with this token, which has not read it.
+    pub fn is_unread_by(&self, token: u64) -> bool {
+        self.unread_since.is_some_and(|index| index > token)
+    }
+
+    /// What is left when the backend with this token asks for `wanted`, or for no alarm, at the log index `index`. Its request replaces
+    /// only the alarms that it can know of.
+    pub(crate) fn changed_by(&self, token: u64, wanted: Option<Self>, index: u64) -> Option<Self> {
+        let mut later: Vec<_> = self.later.iter().copied().filter(|later| later.is_unread).collect();
+        let is_unread = self.is_unread_by(token);
+        match wanted {
+            Some(wanted) if !is_unread && self.is_same(&wanted) => {
+                return Some(Self { rung_index: self.rung_index.map(|_| index), later, ..wanted });
+            }
+            wanted if !is_unread && later.is_empty() => return wanted,
+            wanted => later.extend(wanted.map(|it| LaterAlarm { at_ms: it.at_ms, is_unread: false })),
+        }
+        let left = if is_unread { self.beside(later, index) } else { self.replaced_by(later, index) };
+        left.map(|left| Self { is_passed_over: left.unread_since.is_some(), ..left })
+    }
+
+    /// What is left when its work is done.
+    pub(crate) fn finished(&self, index: u64) -> Option<Self> {
+        self.replaced_by(self.later.clone(), index)
+    }
+
+    /// Adds an alarm that no backend knows of.
+    pub(crate) fn with_unread(&self, at_ms: u64, index: u64) -> Option<Self> {
+        self.beside([&self.later[..], &[LaterAlarm { at_ms, is_unread: true }]].concat(), index)
+    }
+
+    /// This alarm and the others. It stays the first if it is due already.
+    fn beside(&self, mut others: Vec<LaterAlarm>, index: u64) -> Option<Self> {
+        if self.rung_index.is_none() && others.iter().any(|other| other.at_ms < self.at_ms) {
+            others.push(LaterAlarm { at_ms: self.at_ms, is_unread: self.unread_since.is_some() });
+            return self.replaced_by(others, index);
+        }
+        others.sort_unstable();
+        others.truncate(LATER_ALARMS_MAX);
+        Some(Self { later: others, ..self.clone() })
+    }
+
+    fn replaced_by(&self, mut others: Vec<LaterAlarm>, index: u64) -> Option<Self> {
+        others.sort_unstable();
+        let (first, later) = others.split_first()?;
+        Some(Self {
+            at_ms: first.at_ms,
+            rung_index: None,
+            unread_since: first.is_unread.then_some(index),
+            is_passed_over: false,
+            later: later.iter().copied().take(LATER_ALARMS_MAX).collect(),
+            ..self.clone()
+        })
+    }
+}
+
+/// `unsaved_alarms/{namespace}\0{name}`: an alarm that a backend has ended, until what that backend had written by then is saved.
+#[derive(Debug, Clone, PartialEq, Eq, Encode, Decode)]
+pub struct UnsavedAlarm {
+    /// These four are those of its [`AlarmRecord`].
+    pub template: String,
+    pub template_id: u64,
+    pub tag: String,
+    pub at_ms: u64,
+    /// The backend's token, `on_loss` and ttl. Its own record may be swept first.
+    pub token: u64,
+    pub on_loss: OnLoss,
+    pub ttl_ms: u64,
+    /// The log index and the cluster time at which the alarm ended.
+    pub index: u64,
+    pub since_ms: u64,
 }
 
 /// `meta/alarm_counts`.
@@ -36,6 +131,8 @@ pub struct AlarmCounts {
     pub rung: u64,
     /// Before this time no alarm must ring or be deleted, so the leader does not search. `None` means never.
     pub next_at_ms: Option<u64>,
+    /// The rows of `unsaved_alarms`.
+    pub unsaved: u64,
 }
 
 impl AlarmCounts {

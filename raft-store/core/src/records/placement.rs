@@ -201,8 +201,11 @@ impl BackendRecord {
 
     /// Whether it was started by an alarm or has changed one, and has exited with 0. That is a success, however soon it came.
     pub fn is_finished_job(&self) -> bool {
-        let is_by_alarm = self.start.as_ref().is_some_and(|start| start.cause == StartCause::Alarm);
-        self.exited_cleanly() && (is_by_alarm || self.alarm_sequence.is_some())
+        self.exited_cleanly() && (self.was_started_by_alarm() || self.alarm_sequence.is_some())
+    }
+
+    pub(crate) fn was_started_by_alarm(&self) -> bool {
+        self.start.as_ref().is_some_and(|start| start.cause == StartCause::Alarm)
     }
 
     /// Whether its start has worked: it became ready, or has finished its job before that.

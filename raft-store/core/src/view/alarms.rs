@@ -1,8 +1,24 @@
 //! Reads of alarms.
 
 use super::{View, read};
+use crate::codec::decode;
 use crate::kv::{ReadState, StateError, Table, damaged, keys};
-use crate::records::{AlarmCounts, AlarmRecord, BackendRecord};
+use crate::records::{AlarmCounts, AlarmRecord, BackendRecord, UnsavedAlarm};
+use holdfast_types::KeyConfig;
+use holdfast_types::files::{HomeState, OnLoss, TroubleKind, Writes};
+
+/// What has become of the files that an [`UnsavedAlarm`] waits for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AlarmResults {
+    /// They are saved or were deleted by an operator, or the alarm's template is gone.
+    Settled,
+    /// The backend with this token runs on the copy that has them.
+    InUse { token: u64 },
+    /// The key waits for its home to save them.
+    AtHome,
+    /// The key has gone on without them, or its next start would.
+    Lost,
+}
 
 impl<R: ReadState> View<R> {
     pub fn alarm_counts(&self) -> Result<AlarmCounts, StateError> {
@@ -21,6 +37,62 @@ impl<R: ReadState> View<R> {
         name: &str,
     ) -> Result<Option<AlarmRecord>, StateError> {
         read(&self.0, Table::Alarms, &keys::pair(namespace, name))
+    }
+
+    /// The alarm of a key that has ended and waits for a save. One whose template was deleted does not count.
+    pub fn unsaved_alarm(&self, namespace: &str, name: &str) -> Result<Option<UnsavedAlarm>, StateError> {
+        let Some(alarm) = self.stored_unsaved_alarm(namespace, name)? else { return Ok(None) };
+        Ok(self.has_template(&alarm.template, alarm.template_id)?.then_some(alarm))
+    }
+
+    pub(crate) fn stored_unsaved_alarm(
+        &self,
+        namespace: &str,
+        name: &str,
+    ) -> Result<Option<UnsavedAlarm>, StateError> {
+        read(&self.0, Table::UnsavedAlarms, &keys::pair(namespace, name))
+    }
+
+    /// Up to `limit` rows of `unsaved_alarms`, after the [`keys::pair`] `after`.
+    pub fn unsaved_alarms(
+        &self,
+        after: &[u8],
+        limit: usize,
+    ) -> Result<Vec<(KeyConfig, UnsavedAlarm)>, StateError> {
+        let rows = self.0.scan(Table::UnsavedAlarms, &keys::after(after.to_vec()), None, limit)?;
+        rows.iter().map(|(row, alarm)| Ok((super::files::key_of(row)?, decode(alarm)?))).collect()
+    }
+
+    /// `apply` decides by this, and the leader finds by it what to propose.
+    pub fn alarm_results(
+        &self,
+        namespace: &str,
+        name: &str,
+        alarm: &UnsavedAlarm,
+        now_ms: u64,
+    ) -> Result<AlarmResults, StateError> {
+        let key = KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() };
+        let record = self.files(&key)?.unwrap_or_default();
+        if record.is_deleted() || !self.has_template(&alarm.template, alarm.template_id)? {
+            return Ok(AlarmResults::Settled);
+        }
+        let epoch = self.owned_files_store(&record.store)?.map_or(0, |store| store.epoch);
+        let token = match record.writes_of(alarm.token, epoch) {
+            Writes::Saved => return Ok(AlarmResults::Settled),
+            Writes::Lost | Writes::Unknown => return Ok(AlarmResults::Lost),
+            Writes::AtHome { token } => token,
+        };
+        if self.key(namespace, name)?.is_some_and(|held| held.token == token && held.expires_at_ms > now_ms) {
+            return Ok(AlarmResults::InUse { token });
+        }
+        // A home that lives and cannot save is waited for: the store may be away for every drone.
+        let is_lost = match self.home_state(&record, alarm.ttl_ms, now_ms)? {
+            HomeState::Declared => true,
+            _ if alarm.on_loss != OnLoss::Resume => false,
+            HomeState::Gone => true,
+            HomeState::Present => record.has_trouble(TroubleKind::Missing),
+        };
+        Ok(if is_lost { AlarmResults::Lost } else { AlarmResults::AtHome })
     }
 
     pub(crate) fn has_template(&self, name: &str, template_id: u64) -> Result<bool, StateError> {

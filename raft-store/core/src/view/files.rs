@@ -27,7 +27,7 @@ impl Wanted<'_> {
     }
 }
 
-fn key_of(row: &[u8]) -> Result<KeyConfig, StateError> {
+pub(super) fn key_of(row: &[u8]) -> Result<KeyConfig, StateError> {
     let (namespace, name) = keys::split_pair(row).ok_or_else(|| damaged("a key of the tables of files"))?;
     Ok(KeyConfig { namespace: namespace.to_owned(), name: name.to_owned(), tag: String::new() })
 }

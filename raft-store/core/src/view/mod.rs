@@ -13,6 +13,7 @@ mod revocations;
 mod templates;
 mod versions;
 
+pub use alarms::AlarmResults;
 pub use due_actions::DueAction;
 pub use eligible::{Demand, is_eligible};
 pub use files::Wanted;

@@ -1,7 +1,7 @@
 //! Builders of the commands for alarms, and the invariants of their tables.
 
 use super::key;
-use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, decode};
+use holdfast_core::codec::{FORMAT_LEVEL_ALARMS, FORMAT_LEVEL_LASTING_ALARMS, decode};
 use holdfast_core::command::{AlarmCommand, Command};
 use holdfast_core::kv::{MemState, ReadState, Table, keys};
 use holdfast_core::records::{AlarmRecord, KeyRules};
@@ -25,6 +25,14 @@ pub fn by_holder(drone_id: i32, backend_id: &str, token: u64, sequence: u64, at_
 
 pub fn ring(wall_ms: u64) -> Command {
     Command::Alarm(AlarmCommand::Ring { wall_ms })
+}
+
+pub fn mark_read(name: &str, index: u64) -> Command {
+    Command::Alarm(AlarmCommand::MarkRead { namespace: String::new(), name: name.to_owned(), index })
+}
+
+pub fn settle(name: &str, saved_index: Option<u64>) -> Command {
+    Command::Alarm(AlarmCommand::Settle { namespace: String::new(), name: name.to_owned(), saved_index })
 }
 
 /// Counts and index are those of the rows, the leader overlooks no alarm, and an alarm keeps its key only once it has rung.
@@ -68,6 +76,12 @@ pub(super) fn tables_agree(state: &MemState) {
             let (keep, alarm) = (rules.keep.unwrap(), &rung[&row]);
             assert_eq!((&keep.template, &keep.tag), (&alarm.template, &alarm.tag));
         }
+    }
+    assert_eq!(counts.unsaved, rows(Table::UnsavedAlarms).len() as u64);
+    if view.format_level().unwrap() < FORMAT_LEVEL_LASTING_ALARMS {
+        assert_eq!(counts.unsaved, 0);
+        assert!(rows(Table::Alarms).iter().all(|(_, bytes)| bytes[0] == 1), "version 0.4 reads one layout");
+        assert!(rows(Table::Backends).iter().all(|(_, bytes)| bytes[0] <= 5), "version 0.4 reads five");
     }
     if view.format_level().unwrap() < FORMAT_LEVEL_ALARMS {
         assert_eq!(state.get(Table::Meta, keys::ALARM_COUNTS).unwrap(), None, "a released replica has none");

@@ -39,12 +39,17 @@ type Found = Option<(Failure, u64)>;
 
 /// Runs seeds until one of them fails with the bug, and passes without it.
 fn look_for(bug: Bug, seeds: u64) -> Found {
-    let has_alarms = matches!(bug, Bug::AlarmIgnoresHolder | Bug::AnyExitEndsAnAlarm);
+    let has_alarms = matches!(
+        bug,
+        Bug::AlarmIgnoresHolder | Bug::AnyExitEndsAnAlarm | Bug::RunEndsANewerAlarm | Bug::AlarmEndsUnsaved
+    );
     let has_joins =
         matches!(bug, Bug::JoinIgnoresRoles | Bug::JoinTokenIsNotUsedUp | Bug::RemovalKeepsTokens);
     let run_with = |bug, seed| {
         plant(bug);
-        run(&Options { has_alarms, has_joins, ..Options::new(seed) }).result
+        let usual = Options::new(seed);
+        let has_files = usual.has_files || bug == Bug::AlarmEndsUnsaved;
+        run(&Options { has_alarms, has_files, has_joins, ..usual }).result
     };
     (0..seeds).find_map(|seed| {
         let failure = run_with(Some(bug), seed).err()?;

@@ -6,15 +6,19 @@ use crate::runtime::SimRuntime;
 use crate::world::later;
 use holdfast_api::KeyConfig;
 use holdfast_api::files_record::{FilesRecord, Verdict, Writes};
+use holdfast_controller::simulated::{SETTLE_PAUSE, settlements};
 use holdfast_core::command::{Command, FilesAction, FilesCommand};
 use holdfast_core::outcome::Outcome;
 use openraft::async_runtime::AsyncRuntime;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 
 pub const STORE_URL: &str = "s3://simulated/files";
 /// The store keeps its first owner, because runs with files have no restores.
 pub const STORE_EPOCH: u64 = 1;
+/// The key that has both files and alarms.
+pub const ALARM_FILES_KEY: &str = "alarm-files";
 /// How long a proposal, a read or a drone's job may take.
 const DEADLINE: Duration = Duration::from_secs(5);
 /// Pause before the record is read again for a response that waits.
@@ -80,5 +84,30 @@ pub async fn are_writes_saved(controller: &Controller, key: &'static str, token:
             _ => {}
         }
         SimRuntime::sleep(POLL).await;
+    }
+}
+
+/// Settles alarms that wait for a save while this member leads, as in `controller/src/unsaved_alarms.rs`.
+pub async fn settle_alarms(controller: Arc<Controller>) {
+    let mut cursor = Vec::new();
+    loop {
+        SimRuntime::sleep(SETTLE_PAUSE).await;
+        if !controller.leads() {
+            continue;
+        }
+        let now_ms = controller.now_ms();
+        let found = controller.state.read(|view| settlements(view, now_ms, &mut cursor));
+        for settlement in found.expect("the state can be read") {
+            let is_ready = match settlement.save {
+                Some((token, _)) => {
+                    let saved = are_writes_saved(&controller, ALARM_FILES_KEY, token);
+                    matches!(SimRuntime::timeout(DEADLINE, saved).await, Ok(true))
+                }
+                None => true,
+            };
+            if is_ready {
+                let _ = propose(&controller, settlement.command(), DEADLINE).await;
+            }
+        }
     }
 }

@@ -10,7 +10,10 @@ mod starts;
 
 pub use connect::{Connect, Connected, connect};
 pub use duties::{TERMINATED_KEEP_MS, lead, watch};
-pub use files::{STORE_EPOCH, STORE_URL, are_writes_saved, files_command, files_key, respond_to_query};
+pub use files::{
+    ALARM_FILES_KEY, STORE_EPOCH, STORE_URL, are_writes_saved, files_command, files_key, respond_to_query,
+    settle_alarms,
+};
 pub use leader::{propose, read, submit};
 pub use starts::{keep_keys, start_if_free};
 

@@ -3,6 +3,7 @@
 use super::Machine;
 use super::discovery::ASK_NS;
 use super::files::KeySlot;
+use crate::controller::ALARM_FILES_KEY;
 use crate::invariants::observe;
 use crate::runtime::EXACT_PPM;
 use crate::world::{FILES_KEYS, Handshake, Job, MS, Moment, SECOND, World};
@@ -103,7 +104,11 @@ impl World {
             self.carry_out(machine, start, effect);
         }
         if self.options.has_files {
-            FILES_KEYS.into_iter().for_each(|key| self.keep_files((machine, start), key, None));
+            let with_alarms = self.options.has_alarms.then_some(ALARM_FILES_KEY);
+            FILES_KEYS
+                .into_iter()
+                .chain(with_alarms)
+                .for_each(|key| self.keep_files((machine, start), key, None));
         }
         self.wake_drone(machine, start);
         self.connect_drone(machine, start);

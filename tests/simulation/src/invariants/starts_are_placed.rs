@@ -3,6 +3,7 @@
 //! limit.
 
 use super::{Check, Committed};
+use crate::controller::ALARM_FILES_KEY;
 use crate::world::FILES_KEYS;
 use holdfast_api::{BackendStatus, KeyConfig};
 use holdfast_core::codec::decode;
@@ -41,13 +42,14 @@ impl Choice<'_> {
         // A start that was cut short is less of a sign than the failures for which a drone is demoted.
         let last = View(self.rows).last_backend(self.key).expect("the state can be read");
         let avoids_demoted = last.is_some_and(|(_, last)| last.was_cut_short());
+        let has_files = FILES_KEYS.contains(&self.key.name.as_str()) || self.key.name == ALARM_FILES_KEY;
         let is_sound = |drone: &DroneRecord| {
             let condition = &drone.standing().condition;
             let heartbeat = is_eligible(drone, self.now_ms, &demand, self.own_term);
             heartbeat.is_some_and(|heartbeat| self.now_ms <= heartbeat.at_ms + 2 * demand.heartbeat_ms())
                 && condition.problem.is_none()
                 && !condition.limits_memory
-                && (condition.files.is_some() || !FILES_KEYS.contains(&self.key.name.as_str()))
+                && (condition.files.is_some() || !has_files)
                 && (!avoids_demoted || drone.standing().demotions.is_empty())
         };
         drones(self.rows).into_iter().filter(|(_, drone)| is_sound(drone)).map(|(id, _)| id).collect()

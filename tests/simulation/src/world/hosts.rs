@@ -1,7 +1,7 @@
 //! The machines of the controllers, and their processes.
 
 use super::{Job, SECOND, World};
-use crate::controller::{Controller, keep_keys, lead, watch};
+use crate::controller::{Controller, keep_keys, lead, settle_alarms, watch};
 use crate::dice::Dice;
 use crate::raft::{Disk, Links, LogStore, Owner, Raft, SharedDisk, SharedState, StateMachine, shared};
 use crate::runtime::{self, Clock, boot_ms, spawn_in};
@@ -145,6 +145,7 @@ impl World {
             (self.election_timeout_ms, self.formation, self.options.checks_identity);
         let keeps_keys =
             (self.options.has_templates || self.options.has_alarms) && self.options.starts_kept_keys;
+        let settles_alarms = self.options.has_alarms && self.options.has_files;
         spawn_in(process, async move {
             let stamper = Arc::new(Stamper::with_clock(boot_ms));
             let members = tokio::sync::watch::Sender::default();
@@ -181,6 +182,9 @@ impl World {
             spawn_in(process, async move { elect(&*elector).await });
             spawn_in(process, async move { elect_early(&*follower).await });
             spawn_in(process, watch(controller.clone()));
+            if settles_alarms {
+                spawn_in(process, settle_alarms(controller.clone()));
+            }
             if keeps_keys {
                 spawn_in(process, keep_keys(controller.clone()));
             }

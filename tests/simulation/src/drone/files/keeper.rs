@@ -197,6 +197,7 @@ impl Keeper {
             let id = SaveId::next(generation, previous, as_of_ms);
             let save = Save { id, kind, as_of_ms, bytes: writes.len() as u64, files: 1 };
             observe(|it| it.files_follow_their_key.uploaded(self.key, id, &writes));
+            observe(|it| it.alarms_are_done.uploaded(self.key, id, &writes));
             world.files.saves.entry(self.key).or_default().insert(id, (save, writes));
             save
         };

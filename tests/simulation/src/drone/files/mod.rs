@@ -5,6 +5,7 @@
 mod keeper;
 mod steps;
 
+use crate::controller::ALARM_FILES_KEY;
 use crate::dice::Dice;
 use crate::invariants::{WriteIds, observe};
 use crate::runtime::{self, Clock, EXACT_PPM, Process};
@@ -57,7 +58,7 @@ impl KeySlot {
 impl World {
     /// Begins the task of a key, in place of the one that it has. `spawn` is the backend that is to start.
     pub(super) fn keep_files(&mut self, (machine, start): (usize, u64), key: &str, spawn: Option<&Spawn>) {
-        let Some(key) = FILES_KEYS.into_iter().find(|it| *it == key) else { return };
+        let Some(key) = FILES_KEYS.into_iter().chain([ALARM_FILES_KEY]).find(|it| *it == key) else { return };
         let Some(drone) = self.machines[machine].drone(start) else { return };
         let task = runtime::new_process(Clock { offset_ns: 0, speed_ppm: EXACT_PPM });
         let prepares = spawn.map(|spawn| spawn.backend.clone());

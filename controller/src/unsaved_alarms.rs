@@ -1,0 +1,147 @@
+//! The leader's loop for alarms that have ended and wait for a save of their backend's files.
+//!
+//! It only proposes, and `apply` checks again whether the files count as lost.
+
+use crate::app::App;
+use crate::drones::relayed_jobs::RelayedJob;
+use futures::StreamExt;
+use holdfast_api::KeyConfig;
+use holdfast_api::files_socket::FilesJob;
+use holdfast_core::command::{AlarmCommand, Command};
+use holdfast_core::kv::{ReadState, StateError, keys};
+use holdfast_core::view::{AlarmResults, View};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Pause between two scans.
+pub const SETTLE_PAUSE: Duration = Duration::from_millis(500);
+/// Most unsaved alarms that one scan examines. The next scan continues after them.
+const EXAMINED_MAX: usize = 4096;
+/// Most proposals of one scan that are in flight.
+const PROPOSALS_MAX: usize = 64;
+/// A backend is not asked for a save until this long after it ended its alarm, because a job exits meanwhile and is saved anyway.
+const SAVE_DELAY_MS: u64 = 1_000;
+/// Most saves that are waited for at a time, and for how long each is.
+const SAVES_MAX: usize = 1024;
+const SAVE_TIMEOUT_MS: u64 = 30_000;
+
+/// What to do about one unsaved alarm.
+#[derive(Debug)]
+pub struct Settlement {
+    /// The key, without a tag.
+    pub key: KeyConfig,
+    /// The token of a running backend that must be saved first, and the log index at which the alarm ended.
+    pub save: Option<(u64, u64)>,
+}
+
+impl Settlement {
+    /// The command to propose, after the save if one is needed.
+    pub fn command(&self) -> Command {
+        let KeyConfig { namespace, name, .. } = self.key.clone();
+        Command::Alarm(AlarmCommand::Settle {
+            namespace,
+            name,
+            saved_index: self.save.map(|(_, index)| index),
+        })
+    }
+}
+
+/// Scans the unsaved alarms after `cursor`. Successive calls go round all of them.
+pub fn settlements<R: ReadState>(
+    view: &View<R>,
+    now_ms: u64,
+    cursor: &mut Vec<u8>,
+) -> Result<Vec<Settlement>, StateError> {
+    let after = std::mem::take(cursor);
+    let mut found = Vec::new();
+    if view.alarm_counts()?.unsaved == 0 {
+        return Ok(found);
+    }
+    let alarms = view.unsaved_alarms(&after, EXAMINED_MAX)?;
+    if let Some((last, _)) = alarms.get(EXAMINED_MAX - 1) {
+        *cursor = keys::pair(&last.namespace, &last.name);
+    }
+    for (key, alarm) in alarms {
+        let save = match view.alarm_results(&key.namespace, &key.name, &alarm, now_ms)? {
+            AlarmResults::Settled | AlarmResults::Lost => None,
+            AlarmResults::InUse { token } if now_ms.saturating_sub(alarm.since_ms) >= SAVE_DELAY_MS => {
+                Some((token, alarm.index))
+            }
+            AlarmResults::InUse { .. } | AlarmResults::AtHome => continue,
+        };
+        found.push(Settlement { key, save });
+    }
+    Ok(found)
+}
+
+/// The keys whose saves are being waited for, as namespace and name.
+type Saving = Arc<parking_lot::Mutex<BTreeSet<(String, String)>>>;
+
+/// Settles unsaved alarms while this controller leads. What fails is found again by a later scan.
+pub async fn keep_settling(app: App) {
+    let mut leader = app.store.leader();
+    let mut cursor = Vec::new();
+    let saving = Saving::default();
+    while leader.wait_for(|leader| leader.as_ref().is_some_and(|it| it.id == app.store.id())).await.is_ok() {
+        match scan(&app, &mut cursor).await {
+            Ok(found) => {
+                let (saves, at_once): (Vec<_>, Vec<_>) = found.into_iter().partition(|it| it.save.is_some());
+                saves.into_iter().for_each(|settlement| begin_save(&app, &saving, settlement));
+                let proposals = futures::stream::iter(at_once);
+                proposals.for_each_concurrent(PROPOSALS_MAX, |settlement| propose(&app, settlement)).await;
+            }
+            Err(error) => tracing::warn!(%error, "alarms that wait for a save cannot be read"),
+        }
+        tokio::time::sleep(SETTLE_PAUSE).await;
+    }
+}
+
+async fn scan(app: &App, cursor: &mut Vec<u8>) -> Result<Vec<Settlement>, StateError> {
+    let local = app.store.local();
+    let mut next = std::mem::take(cursor);
+    let scanned = tokio::task::spawn_blocking(move || {
+        settlements(&local.view, local.now_ms, &mut next).map(|found| (found, next))
+    });
+    let (found, next) = scanned.await.map_err(|error| StateError::Read(error.to_string()))??;
+    *cursor = next;
+    Ok(found)
+}
+
+async fn propose(app: &App, settlement: Settlement) {
+    if let Err(error) = app.propose(settlement.command(), None).await {
+        tracing::debug!(key = settlement.key.name, %error, "an unsaved alarm was not settled");
+    }
+}
+
+/// A save can take long, and must not delay the alarms whose files are lost.
+fn begin_save(app: &App, saving: &Saving, settlement: Settlement) {
+    let id = (settlement.key.namespace.clone(), settlement.key.name.clone());
+    let mut keys = saving.lock();
+    if keys.len() >= SAVES_MAX || !keys.insert(id.clone()) {
+        return;
+    }
+    drop(keys);
+    let app = app.clone();
+    let saving = Arc::clone(saving);
+    tokio::spawn(async move {
+        if let Ok(Some(job)) = save_job(&app, &settlement)
+            && job.run(&app.store, &app.sessions).await.is_ok()
+        {
+            propose(&app, settlement).await;
+        }
+        saving.lock().remove(&id);
+    });
+}
+
+fn save_job(app: &App, Settlement { key, save }: &Settlement) -> Result<Option<RelayedJob>, StateError> {
+    let view = app.store.local().view;
+    let home = view.files(key)?.and_then(|record| record.home);
+    let drone = home.map(|home| view.home_drone(&home)).transpose()?.flatten();
+    Ok(drone.zip(*save).map(|((_, drone), (token, _))| RelayedJob {
+        controller: drone.session.controller,
+        session: drone.session.id,
+        job: FilesJob::Save { key: key.clone(), token },
+        timeout_ms: SAVE_TIMEOUT_MS,
+    }))
+}
