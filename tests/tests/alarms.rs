@@ -5,4 +5,5 @@
 mod awake;
 mod failures;
 mod from_outside;
+mod lost_work;
 mod site;

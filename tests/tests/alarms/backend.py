@@ -3,6 +3,7 @@
 AWAKE_SECONDS: it asks to stay awake before it listens.
 JOB_SECONDS: it works for this long, and keeps renewing that request.
 ON_ALARM: it waits for its alarm, works for as long as $TEST_DIR/hold exists, and then does this: `delete` the alarm, or `exit`.
+RESULTS: that work appends a line to the file of this name, and records how many lines it has then.
 
 A request to /socket/PATH goes to its socket. PUT and GET /file write and read a file, and /crash exits with 1.
 """
@@ -98,6 +99,10 @@ while "ON_ALARM" in os.environ:
     record("begins")
     while (TEST_DIR / "hold").exists():
         time.sleep(0.05)
+    if "RESULTS" in os.environ:
+        with open(os.environ["RESULTS"], "a") as results:
+            results.write("done\n")
+        record(f"has results: {len(Path(os.environ['RESULTS']).read_text().splitlines())}")
     record("finishes")
     if os.environ["ON_ALARM"] == "exit":
         os._exit(0)
