@@ -361,6 +361,8 @@ export interface Alarm {
   at: string;
   due: boolean;
   template: string;
+  /** Its backend has ended it, and it comes back only if that backend's files are lost before they are saved. */
+  awaits_save?: boolean;
 }
 
 /** A backend that is running or has terminated recently. */

@@ -72,6 +72,8 @@ class Alarm(_Json):
     at: str
     due: bool
     template: str
+    # Its backend has ended it, and it comes back only if that backend's files are lost before they are saved.
+    awaits_save: bool = False
 
 
 @dataclass(frozen=True)
