@@ -29,6 +29,7 @@ mod reuse;
 mod rounds;
 mod single;
 mod sockets;
+mod spelling;
 mod starts;
 mod templates;
 mod tenants;

@@ -1,6 +1,8 @@
 //! Reads a request: path, query, headers and body. Each refusal names the part that is wrong.
 
 use super::caller::Caller;
+use super::endpoints::query_pairs;
+use super::spelling::Spelling;
 use crate::app::Consistency;
 use crate::error::Failure;
 use crate::limits::client_limits::Client;
@@ -156,7 +158,7 @@ pub fn encode_cursor(position: &str) -> String {
     URL_SAFE_NO_PAD.encode(position)
 }
 
-/// The body of a POST or DELETE, with what makes it safe to repeat.
+/// The body of a POST or DELETE, with what makes it safe to repeat. Reading it refuses a misspelt field or query parameter.
 pub struct Write {
     /// The body, at most [`BODY_BYTES_MAX`].
     pub body: Bytes,
@@ -182,6 +184,9 @@ impl<S: Send + Sync> FromRequest<S> for Write {
         // Only the bodies of administrative requests are kept, for the audit log.
         let is_administrative = parts.extensions.get::<ReadBody>().is_some();
         super::authentication::check_again(&parts, is_administrative).await?;
+        if let Some(spelling) = parts.extensions.get::<Arc<Spelling>>() {
+            spelling.check(&query_pairs(&parts.uri)?, &body)?;
+        }
         let idempotency = key.map(|key| {
             let target = parts.uri.path_and_query().map_or("/", |target| target.as_str());
             // A recorded answer is for the namespace only in which the request was allowed.

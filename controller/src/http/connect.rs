@@ -60,6 +60,7 @@ pub fn routes() -> Vec<Route> {
                  the wait. Nothing was done.",
             )
             .ignores_unknown_parameters()
+            .destroys_nothing()
             .checks_templates()
             .serve(Users::Connectors, connect),
     ]

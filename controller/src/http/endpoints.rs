@@ -1,10 +1,12 @@
 //! The endpoints below `/ctrl`, as the check of access sees them: who may use each, and which parameters its query may have.
 
+use super::spelling::Spelling;
 use crate::error::{Failure, shortened};
 use axum::extract::{MatchedPath, Query};
-use axum::http::Method;
 use axum::http::request::Parts;
+use axum::http::{Method, Uri};
 use holdfast_api::{AccessGrant, AccessRole, ApiErrorKind};
+use std::sync::Arc;
 
 /// The holders of which access tokens may use an endpoint. Administrators may use all.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +64,8 @@ pub struct Endpoint {
     pub users: Users,
     /// The parameters that its query may have; `None` if it ignores unknown ones.
     pub parameters: Option<Vec<&'static str>>,
+    /// Tells what an unknown parameter stands for, unless it only reads.
+    pub spelling: Option<Arc<Spelling>>,
     /// Whether its handler keeps a restricted token to its templates. Such a token is refused at all others but those for
     /// [`Users::All`].
     pub checks_templates: bool,
@@ -76,19 +80,24 @@ pub fn find<'a>(endpoints: &'a [Endpoint], request: &Parts) -> Result<Option<&'a
     found.map(Some).ok_or_else(|| super::no_such_method(request))
 }
 
+/// The parameters of a query in their order, with any repetitions.
+pub fn query_pairs(uri: &Uri) -> Result<Vec<(String, String)>, Failure> {
+    let invalid = |problem| Failure::new(ApiErrorKind::InvalidRequest, format!("query: {problem}"));
+    Query::try_from_uri(uri).map(|Query(pairs)| pairs).map_err(|error| invalid(error.body_text()))
+}
+
 impl Endpoint {
     /// Refuses a parameter that is unknown or given twice. A misspelt filter would otherwise list everything.
     pub fn check_query(&self, request: &Parts) -> Result<(), Failure> {
         let Some(known) = &self.parameters else { return Ok(()) };
-        let Query(given) = Query::<Vec<(String, String)>>::try_from_uri(&request.uri).map_err(|error| {
-            Failure::new(ApiErrorKind::InvalidRequest, format!("query: {}", error.body_text()))
-        })?;
+        let given = query_pairs(&request.uri)?;
         for (at, (name, _)) in given.iter().enumerate() {
             let refused = |problem: &str| {
                 let name = shortened(name);
                 Err(Failure::new(ApiErrorKind::InvalidRequest, format!("query: {name:?} {problem}")))
             };
             if !known.contains(&name.as_str()) {
+                self.spelling.iter().try_for_each(|spelling| spelling.check(&given[at..=at], b""))?;
                 let all = if known.is_empty() { "there is none".to_owned() } else { known.join(", ") };
                 return refused(&format!("is not a parameter of {} {}: {all}", self.method, self.path));
             }

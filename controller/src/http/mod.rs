@@ -34,6 +34,7 @@ mod prefix_search;
 pub mod ready;
 mod request_log;
 mod snapshot;
+mod spelling;
 mod sse;
 mod template_drones;
 mod template_fields;

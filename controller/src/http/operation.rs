@@ -1,12 +1,13 @@
-//! The one description of an endpoint, which each handler has beside it. The router, the checks of access and of query
-//! parameters, and the OpenAPI document are all made from it.
+//! The one description of an endpoint, which each handler has beside it. The router, the checks of access, of query
+//! parameters and of spelling, and the OpenAPI document are all made from it.
 
 use super::endpoints::{Endpoint, Users};
+use super::spelling::Spelling;
 use crate::app::App;
-use axum::Router;
 use axum::handler::Handler;
 use axum::http::Method;
 use axum::routing::{MethodFilter, MethodRouter, on};
+use axum::{Extension, Router};
 use holdfast_api::http::{REPLAYED_HEADER, WAITED_HEADER};
 use holdfast_api::limits::{
     IDEMPOTENCY_KEY_BYTES_MAX, KEY_NAME_BYTES_MAX, LIST_LIMIT_DEFAULT, LIST_LIMIT_MAX,
@@ -15,6 +16,7 @@ use holdfast_api::schemas::{
     BackendId, ClusterName, DroneName, ErrorJson, Name, Namespace, TemplateName, integer, matching, of_type,
     text, words,
 };
+use serde_json::json;
 use std::sync::Arc;
 use utoipa::openapi::path::{self, ParameterBuilder, ParameterIn};
 use utoipa::openapi::request_body::RequestBodyBuilder;
@@ -83,10 +85,12 @@ pub struct Operation {
     method: Method,
     path: &'static str,
     described: path::Operation,
-    /// Called for the document alone, since a router needs no schemas.
+    /// Called for the document alone, since a router needs only the schemas of bodies.
     schemas: Vec<fn() -> NamedSchemas>,
+    body_schemas: fn() -> NamedSchemas,
     query_names: Vec<&'static str>,
     ignores_unknown_parameters: bool,
+    destroys_nothing: bool,
     checks_templates: bool,
 }
 
@@ -95,10 +99,12 @@ impl Operation {
         let described = path::OperationBuilder::new().operation_id(Some(id)).summary(Some(summary)).build();
         let (schemas, query_names) = (Vec::new(), Vec::new());
         Self {
+            destroys_nothing: method == Method::GET,
             method,
             path,
             described,
             schemas,
+            body_schemas: Vec::new,
             query_names,
             ignores_unknown_parameters: false,
             checks_templates: false,
@@ -124,6 +130,17 @@ impl Operation {
     /// For the paths that Plane has too. All others refuse a query parameter that is not described.
     pub fn ignores_unknown_parameters(self) -> Self {
         Self { ignores_unknown_parameters: true, ..self }
+    }
+
+    /// It neither deletes nor replaces anything, so it ignores even a misspelt name. All others refuse one: see [`Spelling`].
+    pub fn destroys_nothing(self) -> Self {
+        Self { destroys_nothing: true, ..self }
+    }
+
+    fn spelling(&self) -> Spelling {
+        let body = json!(self.described.request_body);
+        let schemas = (self.body_schemas)().into_iter().map(|(name, schema)| (name, json!(schema)));
+        Spelling::new(&self.query_names, &body["content"][JSON]["schema"], &schemas.collect())
     }
 
     /// See [`Endpoint::checks_templates`].
@@ -242,15 +259,16 @@ impl Operation {
 
     pub fn body<T: ToSchema>(mut self) -> Self {
         let schema = self.refer_to::<T>();
-        self.with_body(schema, Required::True)
+        self.with_body::<T>(schema, Required::True)
     }
 
     pub fn optional_body<T: ToSchema>(mut self) -> Self {
         let schema = OneOfBuilder::new().item(self.refer_to::<T>()).item(of_type(Type::Null));
-        self.with_body(schema.into(), Required::False)
+        self.with_body::<T>(schema.into(), Required::False)
     }
 
-    fn with_body(mut self, schema: RefOr<Schema>, required: Required) -> Self {
+    fn with_body<T: ToSchema>(mut self, schema: RefOr<Schema>, required: Required) -> Self {
+        self.body_schemas = schemas_of::<T>;
         let body =
             RequestBodyBuilder::new().content(JSON, Content::new(Some(schema))).required(Some(required));
         self.described.request_body = Some(body.build().into());
@@ -318,6 +336,7 @@ impl Operation {
             path: self.path,
             users,
             parameters: (!self.ignores_unknown_parameters).then(|| self.query_names.clone()),
+            spelling: (!self.destroys_nothing).then(|| Arc::new(self.spelling())),
             checks_templates: self.checks_templates,
         };
         let route = self.common(&[400, 401, 403, 415, 500, 502, 503]).serve_openly(handler);
@@ -331,8 +350,13 @@ impl Operation {
         T: 'static,
     {
         let filter = MethodFilter::try_from(self.method.clone()).unwrap_or(MethodFilter::GET);
+        let mut handler = on(filter, handler);
+        if !self.destroys_nothing {
+            // `Write` checks it, once it has read the body.
+            handler = handler.route_layer(Extension(Arc::new(self.spelling())));
+        }
         let operation = if self.method == Method::GET { self } else { self.common(&[413, 504]) };
-        Route { operation, endpoint: None, handler: on(filter, handler) }
+        Route { operation, endpoint: None, handler }
     }
 }
 

@@ -39,6 +39,8 @@ fn introduction() -> String {
     format!(
         "Holdfast keeps at most one running backend per key. Every controller serves every path.\n\n\
          - Bodies are `application/json` of at most {BODY_BYTES_MAX} bytes. Unknown fields are ignored, except where a type or an operation says otherwise.\n\
+         - A request that changes something gets 400 for a field or query parameter that is nearly one of its own, such as `name_space`, \
+         or is in the wrong place. Only `connect`, `acquire` and `renew` ignore these too.\n\
          - String length limits are in UTF-8 bytes. In a request, `300.0` counts as the integer 300.\n\
          - Times are milliseconds of cluster time, unless a field says otherwise.\n\
          - With `--auth tokens`, a request needs `Authorization: Bearer TOKEN` with one of the roles listed for its operation.\n\
