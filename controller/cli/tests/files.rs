@@ -162,6 +162,21 @@ async fn deleted_files_are_exported_only_by_the_id_of_a_save() {
 }
 
 #[tokio::test]
+async fn an_import_commits_only_an_archive_and_says_if_that_empties_the_key() {
+    let site = Site::new().await;
+    fs::write(site.dir.path().join("out/disk.img"), [&[0; 1024][..], b"superblock"].concat()).unwrap();
+    let controller = importing("c", false, Arc::default()).await;
+    assert_fails(&site.run(&controller, "files import k ../data").await, 2, "`tar -C ../data -c .`");
+    assert_fails(&site.run(&controller, "files import k disk.img").await, 1, "disk image");
+    assert_eq!(posts(&controller), ["key/files/import", "key/renew", "key/release"]);
+
+    site.store.key("", "empty").copy(None, new_save("1-1-1", SaveKind::End, None)).await.unwrap();
+    site.alone("files export empty -o empty.tar").await;
+    let imported = site.run(&importing("c", false, Arc::default()).await, "files import k empty.tar").await;
+    assert!(imported.status.success() && stderr(&imported).contains("`--save 1-5-1`"), "{imported:?}");
+}
+
+#[tokio::test]
 async fn an_export_to_a_closed_pipe_ends_silently() {
     let (site, controller) = (Site::new().await, Fake::start(|_, _| refusal(NotFound)).await);
     // A shutdown holds even if another test's child has inherited the socket for a moment.

@@ -1,5 +1,6 @@
 //! Builds a save from the members of a tar archive. Paths are resolved in the tree, so the disk is never touched.
 
+use crate::decompress::open_archive;
 use crate::disk::shown;
 use crate::error::Result;
 use crate::packer::Packer;
@@ -11,7 +12,9 @@ use tar::EntryType;
 
 /// Blocks. Directories that the archive only implies get the time `now_ms`.
 pub(crate) fn import(from: impl Read, now_ms: u64, packer: &mut Packer) -> Result<()> {
-    let (mut reader, mut index, mut is_first) = (TarReader::new(from), Index::default(), true);
+    let mut reader = TarReader::new(open_archive(from)?);
+    let mut index = Index::default();
+    let mut is_first = true;
     while let Some(member) = reader.next_member()? {
         packer.step(0)?;
         let tree = &mut packer.tree;
@@ -73,6 +76,9 @@ pub(crate) fn import(from: impl Read, now_ms: u64, packer: &mut Packer) -> Resul
         if kind == Kind::File && !is_link {
             read_blocks(&mut reader, &member, number, packer)?;
         }
+    }
+    if is_first {
+        return Err(invalid("it has no file, directory or link; `holdfast files delete` empties a key"));
     }
     Ok(())
 }

@@ -44,7 +44,7 @@ impl KeyStore {
         Ok(written?.0.save)
     }
 
-    /// Saves the content of an uncompressed tar archive, without unpacking it to disk.
+    /// Saves the content of a tar archive, which may be compressed with gzip or zstd, without unpacking it to disk.
     ///
     /// It uploads every block whatever `new.reuses` says: an import is the remedy for damaged objects, so it must not depend on them.
     pub async fn import(

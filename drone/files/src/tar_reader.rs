@@ -7,6 +7,10 @@ use crate::error::{FilesError, Result};
 use std::io::{self, BufRead, BufReader, Read};
 use tar::{EntryType, GnuExtSparseHeader, GnuSparseHeader, Header};
 
+pub(crate) const HEADER_BYTES: usize = 512;
+pub(crate) const BUFFER_BYTES: usize = 64 << 10;
+/// The most zeros after the end of an archive, so that an endless input ends too.
+const PADDING_BYTES_MAX: u64 = 1 << 30;
 /// The most bytes of long names and pax records for one member.
 const EXTENSION_BYTES_MAX: u64 = 1 << 20;
 /// The most segments of one sparse file. An export has at most one for each block.
@@ -39,19 +43,43 @@ pub(crate) fn invalid(why: impl std::fmt::Display) -> FilesError {
 }
 
 fn malformed<E>(_: E) -> FilesError {
-    invalid("a header is malformed; it must be an uncompressed tar archive")
+    invalid("a tar header is malformed, so the archive is corrupt")
 }
 
-fn read_error(error: io::Error) -> FilesError {
+pub(crate) fn read_error(error: io::Error) -> FilesError {
     match error.kind() {
-        io::ErrorKind::UnexpectedEof => invalid("it is truncated, or is not a tar archive"),
+        io::ErrorKind::UnexpectedEof => invalid("it is truncated"),
+        io::ErrorKind::InvalidData => invalid(error),
         _ => FilesError::Disk(format!("cannot read the archive: {error}")),
+    }
+}
+
+/// Whether `block` is a header with the right checksum.
+pub(crate) fn is_header(block: &[u8]) -> bool {
+    let Ok(block) = <[u8; HEADER_BYTES]>::try_from(block) else { return false };
+    let mut header = Header::new_old();
+    *header.as_mut_bytes() = block;
+    let stated = header.cksum();
+    header.set_cksum();
+    stated.is_ok_and(|stated| header.cksum().ok() == Some(stated))
+}
+
+/// Reads to the end of the input. Returns false if that is anything but a bounded run of zeros.
+pub(crate) fn read_padding(from: impl BufRead) -> io::Result<bool> {
+    let mut from = from.take(PADDING_BYTES_MAX);
+    loop {
+        let len = match from.fill_buf()? {
+            [] => return Ok(from.limit() > 0),
+            bytes if bytes.iter().any(|&byte| byte != 0) => return Ok(false),
+            zeros => zeros.len(),
+        };
+        from.consume(len);
     }
 }
 
 impl<R: Read> TarReader<R> {
     pub fn new(from: R) -> Self {
-        Self { from: BufReader::with_capacity(64 << 10, from), unread: 0 }
+        Self { from: BufReader::with_capacity(BUFFER_BYTES, from), unread: 0 }
     }
 
     /// Reads data of the current member.
@@ -60,7 +88,7 @@ impl<R: Read> TarReader<R> {
         self.from.read_exact(into).map_err(read_error)
     }
 
-    /// Skips the rest of the current member. Returns nothing at the archive's end marker.
+    /// Skips the rest of the current member. Returns nothing at the archive's end marker, once it has read all input.
     pub fn next_member(&mut self) -> Result<Option<Member>> {
         let (mut records, mut extension_bytes) = (Vec::new(), 0u64);
         while let Some(header) = self.next_header()? {
@@ -91,27 +119,25 @@ impl<R: Read> TarReader<R> {
                 None => {}
             }
         }
-        // A program that writes to a pipe would fail if its last padding were not read.
-        io::copy(&mut (&mut self.from).take(EXTENSION_BYTES_MAX), &mut io::sink()).map_err(read_error)?;
+        // The checksum of a compressed archive comes last.
+        if !read_padding(&mut self.from).map_err(read_error)? {
+            return Err(invalid(
+                "data follows its end marker, so it is corrupt or several archives in one; unpack it with \
+                 `tar --ignore-zeros`, and archive the result",
+            ));
+        }
         Ok(None)
     }
 
     fn next_header(&mut self) -> Result<Option<Header>> {
         let unread = std::mem::take(&mut self.unread);
         io::copy(&mut (&mut self.from).take(unread), &mut io::sink()).map_err(read_error)?;
-        if self.from.fill_buf().map_err(read_error)?.starts_with(b"\x1f\x8b\x08") {
-            return Err(invalid(
-                "it is compressed with gzip; decompress it first, for example with `gunzip`",
-            ));
-        }
         let mut header = Header::new_old();
         self.from.read_exact(header.as_mut_bytes()).map_err(read_error)?;
         if header.as_bytes() == &[0; 512] {
             return Ok(None);
         }
-        let stated = header.cksum().map_err(malformed)?;
-        header.set_cksum();
-        if header.cksum().ok() == Some(stated) { Ok(Some(header)) } else { Err(malformed(())) }
+        if is_header(header.as_bytes()) { Ok(Some(header)) } else { Err(malformed(())) }
     }
 
     fn member(&mut self, header: &Header, mut stored: u64, records: &[(Vec<u8>, Vec<u8>)]) -> Result<Member> {

@@ -3,6 +3,8 @@
 use crate::common::*;
 use holdfast_files::{ENTRIES_MAX, FilesError, NAMES_BYTES_MAX};
 use std::fs;
+use std::io::{Read, Write};
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::process::Command;
@@ -131,9 +133,7 @@ async fn a_hostile_or_broken_archive_is_refused_with_its_reason() {
         (sparse("GNU.sparse.map=10,2,0,2"), "does not match"),
         (sparse("GNU.sparse.map=98,4"), "does not match"),
         (sparse("GNU.sparse.map=0,3"), "does not match"),
-        (b"\x1f\x8b\x08 and so on".to_vec(), "gzip"),
-        (noise(1, 2048), "uncompressed tar"),
-        (Vec::new(), "truncated"),
+        (noise(1, 2048), "not a tar archive"),
         (file[..514].to_vec(), "truncated"),
         (file.clone(), "truncated"),
     ];
@@ -183,4 +183,111 @@ async fn an_export_reports_the_error_of_its_writer() {
         matches!(&result, Err(FilesError::Disk(why)) if why.contains("cannot write the archive")),
         "{result:?}"
     );
+}
+
+fn gzip(data: &[u8]) -> Vec<u8> {
+    let mut encoder = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(data).unwrap();
+    encoder.finish().unwrap()
+}
+
+/// With a checksum, as the program writes it. The frame does not state its size, so it needs all of its window.
+fn zstd_with_window(data: &[u8], window_log: u32) -> Vec<u8> {
+    let mut encoder = zstd::Encoder::new(Vec::new(), 1).unwrap();
+    encoder.include_checksum(true).unwrap();
+    encoder.window_log(window_log).unwrap();
+    encoder.write_all(data).unwrap();
+    encoder.finish().unwrap()
+}
+
+fn zstd(data: &[u8]) -> Vec<u8> {
+    zstd_with_window(data, 20)
+}
+
+/// Returns one byte at a time at first, as a pipe may.
+struct Trickle(std::io::Cursor<Vec<u8>>);
+
+impl Read for Trickle {
+    fn read(&mut self, into: &mut [u8]) -> std::io::Result<usize> {
+        let len = if self.0.position() < 1000 { into.len().min(1) } else { into.len() };
+        self.0.read(&mut into[..len])
+    }
+}
+
+#[tokio::test]
+async fn a_compressed_archive_is_imported_however_it_was_made() {
+    let bench = Bench::new().await;
+    // The archive begins with this name, which is also the signature of gzip.
+    let name = std::ffi::OsStr::from_bytes(b"\x1f\x8b\x08");
+    fs::write(bench.dir.join(name), noise(1, 3 * BLOCK)).unwrap();
+    let mut plain = tar::Builder::new(Vec::new());
+    plain.append_path_with_name(bench.dir.join(name), name).unwrap();
+    let plain = plain.into_inner().unwrap();
+    let skippable = b"\x50\x2a\x4d\x18\x04\0\0\0size".to_vec();
+    for (how, archive) in [
+        ("plain", plain.clone()),
+        ("tar -z", gnu_tar(&bench.dir, &["-czf-", "."])),
+        ("gzip in members", plain.chunks(300).flat_map(gzip).chain(gzip(b"")).collect()),
+        ("padded gzip", [gzip(&plain), vec![0; 10_000]].concat()),
+        ("zstd", zstd(&plain)),
+        ("zstd --long", zstd_with_window(&plain, 27)),
+        ("pzstd", plain.chunks(BLOCK).flat_map(|part| [skippable.clone(), zstd(part)].concat()).collect()),
+        ("padded zstd", [zstd(&plain), skippable, vec![0; 10_000]].concat()),
+    ] {
+        let from = Trickle(std::io::Cursor::new(archive));
+        let save = bench.key.import(from, bench.next(None), &Default::default()).await.expect(how);
+        let dir = bench.download(save.id).await.unwrap();
+        assert!(save.files == 1 && fs::read(dir.join(name)).unwrap() == noise(1, 3 * BLOCK), "{how}");
+    }
+}
+
+#[tokio::test]
+async fn what_is_not_one_whole_archive_is_refused_and_named() {
+    let bench = Bench::new().await;
+    let file = member(Regular, "file", "data");
+    let whole = archive(std::slice::from_ref(&file));
+    let at = |offset: usize, bytes: &[u8]| [&vec![0; offset][..], bytes, &[0; 4096]].concat();
+    // The checksum comes long after the end marker.
+    let padded = [whole.clone(), vec![0; 2 * MIB]].concat();
+    let flipped = |mut bytes: Vec<u8>, from_end: usize| {
+        *bytes.iter_mut().nth_back(from_end).unwrap() ^= 1;
+        bytes
+    };
+    let cut = |bytes: Vec<u8>| bytes[..bytes.len() - 2].to_vec();
+    let cases = [
+        (Vec::new(), "it is empty"),
+        (vec![0; 10_240], "an archive without members"),
+        (at(1024, b"superblock"), "probably a disk image"),
+        (at(0x438, b"\x53\xef"), "ext4 disk image"),
+        (at(0x8001, b"CD001"), "an ISO image"),
+        (at(0x1_0040, b"_BHRfS_M"), "Btrfs"),
+        (at(0, b"PK\x03\x04"), "a zip archive"),
+        (at(0, b"\xfd7zXZ\0"), "`xz -dc FILE`"),
+        (at(0, b"BZh9"), "`bzip2 -dc FILE`"),
+        (at(0, b"SQLite format 3\0"), "an SQLite database"),
+        (b"CREATE TABLE t;\n".to_vec(), "it is text"),
+        (flipped(whole.clone(), whole.len() - 1), "first header is truncated or corrupt"),
+        (gzip(&at(0x8001, b"CD001")), "gzip, and its content is an ISO image"),
+        (zstd(b""), "zstd, and its content is empty"),
+        (gzip(&gzip(&whole)), "compressed again"),
+        (archive(&[member(Char, "device", "")]), "it has no file"),
+        ([whole.clone(), whole.clone()].concat(), "data follows its end marker"),
+        (archive(&[file.clone(), vec![0; 512], file]), "data follows its end marker"),
+        ([gzip(&whole), gzip(&whole)].concat(), "data follows its end marker"),
+        ([gzip(&whole), at(1, b"more")].concat(), "other data follows"),
+        ([zstd(&whole), b"more than a header".to_vec()].concat(), "zstd data is corrupt"),
+        (flipped(gzip(&padded), 7), "gzip data is corrupt"),
+        (flipped(zstd(&padded), 0), "zstd data is corrupt"),
+        (cut(gzip(&padded)), "truncated"),
+        (cut(zstd(&padded)), "truncated"),
+        (zstd_with_window(&whole, 28), "window exceeds 128 MiB"),
+    ];
+    for (input, reason) in cases {
+        let result = bench.import(input).await;
+        assert!(
+            matches!(&result, Err(FilesError::Invalid(why)) if why.contains(reason)),
+            "{reason}: {result:?}"
+        );
+    }
+    assert_eq!(bench.key.largest().await, Ok(None));
 }

@@ -28,14 +28,15 @@ async fn an_odd_tree_goes_through_s3() {
 async fn every_transfer_can_run_as_a_task_of_its_own() {
     let bench = Bench::new().await;
     let (key, dir, to) = (bench.key.clone(), bench.dir.clone(), bench.unused_path());
+    let archive = bench.unused_path();
     let [a, b, c] = [(); 3].map(|()| bench.next(None));
     let task = tokio::spawn(async move {
         let progress = Progress::default();
         key.save(&dir, a, &progress).await?;
         key.copy(Some(a.id), b).await?;
         key.download(b.id, &to, &progress).await?;
-        key.export(b.id, std::io::sink(), &progress).await?;
-        key.import(&[0u8; 1024][..], c, &progress).await
+        key.export(b.id, fs::File::create(&archive).unwrap(), &progress).await?;
+        key.import(fs::File::open(&archive).unwrap(), c, &progress).await
     });
     assert_eq!(task.await.unwrap().map(|save| save.id), Ok(c.id));
 }

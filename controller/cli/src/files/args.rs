@@ -111,7 +111,7 @@ Example:
 pub(crate) struct ImportArgs {
     #[command(flatten)]
     pub(super) key: KeyArgs,
-    /// Uncompressed tar archive; - for standard input
+    /// Tar archive, which may be compressed with gzip or zstd; - for standard input
     #[arg(default_value = "-")]
     pub(super) file: PathBuf,
     /// The drones' store, s3://BUCKET/PREFIX or file:///PATH; by default $HOLDFAST_FILES_STORE

@@ -73,7 +73,7 @@ async fn write(files: &KeyStore, save: &Save, file: File, doing: &str) -> Result
     let (progress, failure) = (Progress::default(), Arc::new(OnceLock::new()));
     let sink = Sink { file, failure: Arc::clone(&failure) };
     let export = files.export(save.id, sink, &progress);
-    let exported = store::with_bar("exporting", Some(save.bytes), &progress, export).await;
+    let exported = store::with_bar("exporting", Some(save.bytes), || progress.done(), export).await;
     match failure.get() {
         Some(&code) => Err(CliError::io(doing, io::Error::from_raw_os_error(code))),
         None => Ok(exported?),

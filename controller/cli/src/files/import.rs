@@ -14,7 +14,7 @@ use holdfast_api::lock::HeldLock;
 use holdfast_client::{Client, Lease};
 use holdfast_files::{NewSave, Progress, Store};
 use std::fs::File;
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Seek};
 use std::os::fd::AsFd;
 use std::path::Path;
 use std::time::Duration;
@@ -42,7 +42,7 @@ pub(super) async fn run(client: &Client, args: ImportArgs, out: &Out) -> Result<
         let (name, namespace) = (request.name.clone(), request.namespace.clone());
         let commit = FilesCommit { name, namespace, store: store.url().to_owned(), parent, save };
         let info = progress::until("committing", client.commit_files_import(&commit)).await?;
-        Ok::<(FilesInfo, Save), CliError>((info, save))
+        Ok::<(FilesInfo, FilesCommit), CliError>((info, commit))
     };
     let imported = tokio::select! {
         imported = import => imported,
@@ -53,7 +53,13 @@ pub(super) async fn run(client: &Client, args: ImportArgs, out: &Out) -> Result<
     {
         out.note(&format!("{named} stays locked until its lease expires"));
     }
-    let (info, save) = imported?;
+    let (info, FilesCommit { parent, save, .. }) = imported?;
+    if let Some(parent) = parent.filter(|_| save.files == 0) {
+        out.note(&format!(
+            "the archive is of an empty directory, so {named} has no files now; `holdfast files restore` with \
+             `--save {parent}` undoes the import"
+        ));
+    }
     out.result(&info, &format!("imported the save {} of {named}", described(&save)))
 }
 
@@ -66,7 +72,14 @@ fn open(path: &Path) -> Result<File, CliError> {
         true => stdin.as_fd().try_clone_to_owned().map(File::from),
         false => File::open(path),
     };
-    opened.map_err(|error| CliError::io(format!("reading {}", path.display()), error))
+    let path = path.display();
+    let file = opened.map_err(|error| CliError::io(format!("reading {path}"), error))?;
+    if file.metadata().is_ok_and(|about| about.is_dir()) {
+        return Err(CliError::Usage(format!(
+            "{path} is a directory, not a tar archive; pipe `tar -C {path} -c .` into this command"
+        )));
+    }
+    Ok(file)
 }
 
 /// Returns the parent and the new save.
@@ -88,6 +101,9 @@ async fn upload(
         NewSave { id, kind: SaveKind::Import, parent, donor: None, reuses: false, now_ms, keep_ms: u64::MAX };
     let total = archive.metadata().ok().filter(|about| about.is_file()).map(|about| about.len());
     let progress = Progress::default();
-    let import = files.import(std::io::BufReader::new(archive), new, &progress);
-    Ok((parent, store::with_bar("importing", total, &progress, import).await?))
+    // A compressed archive is smaller than its files, so the bar shows the position in it.
+    let twin = archive.try_clone().ok().filter(|_| total.is_some());
+    let done_bytes = || twin.as_ref().and_then(|mut it| it.stream_position().ok()).unwrap_or(progress.done());
+    let import = files.import(archive, new, &progress);
+    Ok((parent, store::with_bar("importing", total, done_bytes, import).await?))
 }

@@ -6,7 +6,7 @@ use crate::format::{clean, key};
 use crate::key_args::KeyArgs;
 use crate::progress;
 use holdfast_api::files::{Save, SaveId};
-use holdfast_files::{FilesError, Progress, Store};
+use holdfast_files::{FilesError, Store};
 use std::pin::pin;
 use std::time::Duration;
 
@@ -57,18 +57,18 @@ pub(super) async fn history(store: &Store, of: &KeyArgs) -> Result<Vec<Save>, Cl
     Ok(store.key(&of.namespace, &of.name).history(head.id, wall_ms(), u64::MAX).await?)
 }
 
-/// Shows `progress` in a bar until `work` is done.
+/// Shows `done_bytes` in a bar until `work` is done.
 pub(super) async fn with_bar<T>(
     doing: &str,
     total: Option<u64>,
-    progress: &Progress,
+    done_bytes: impl Fn() -> u64,
     work: impl Future<Output = T>,
 ) -> T {
     let (bar, mut work) = (progress::bytes(doing, total), pin!(work));
     loop {
         match tokio::time::timeout(UPDATE, &mut work).await {
             Ok(done) => return done,
-            Err(_) => bar.set_position(progress.done()),
+            Err(_) => bar.set_position(done_bytes()),
         }
     }
 }
